@@ -6,8 +6,9 @@
 use std::{fmt, fs, io, path::Path, str::FromStr, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use ed25519_dalek::{Verifier as _, VerifyingKey};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ED25519};
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -42,9 +43,9 @@ impl PublicKey {
 
     /// Whether the owner of this key has signed `message` so.
     pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
-        let signature = [signature.0, signature.1].concat();
-        let key = UnparsedPublicKey::new(&ED25519, &self.0);
-        key.verify(message, &signature).is_ok()
+        let signature = ed25519_dalek::Signature::from_components(signature.0, signature.1);
+        let key = VerifyingKey::from_bytes(&self.0);
+        key.is_ok_and(|key| key.verify(message, &signature).is_ok())
     }
 }
 
