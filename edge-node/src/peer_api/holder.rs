@@ -8,7 +8,7 @@ use cluster::{
     manifest::{Manifest, PieceHash, author::Author, run_hash},
     node::NodeId,
 };
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use tokio::time::timeout;
 use upstream::{
@@ -138,7 +138,8 @@ impl PeerApi {
             Ok(pieces) => pieces,
             Err(word) => return self.refuse(word, StatusCode::NOT_FOUND),
         };
-        upload.promise(head.len() as u64 + range.end - range.start);
+        let length = head.len() as u64 + range.end - range.start;
+        upload.promise(length);
         let reading = match range.is_empty() {
             // The peer wants only the manifest, or the object has no such pieces.
             true => Ok(Reading::Whole(Bytes::new())),
@@ -150,7 +151,7 @@ impl PeerApi {
         };
         metrics.peer_answered("object");
         let transfer = Transfer::new(metrics.clone(), upload, head);
-        let mut response = answer(StatusCode::OK, Answer::Object(Some(reading), transfer));
+        let mut response = of_length(length, Answer::Object(Some(reading), transfer));
         let age = entry.head.freshness.age(self.clock.unix_ms());
         peers::set_age(response.headers_mut(), age);
         response
@@ -190,9 +191,18 @@ impl PeerApi {
         let Ok(Ok(bytes)) = timeout(PIECE_WAIT_MAX, body.read_piece(index)).await else {
             return self.refuse("miss", StatusCode::NOT_FOUND);
         };
-        upload.promise(bytes.len() as u64);
+        let length = bytes.len() as u64;
+        upload.promise(length);
         self.metrics.peer_answered("piece");
         let transfer = Transfer::new(self.metrics.clone(), upload, bytes);
-        answer(StatusCode::OK, Answer::Object(None, transfer))
+        of_length(length, Answer::Object(None, transfer))
     }
+}
+
+/// An answer with a body of `length` bytes. The peer then reads a small one in one go, and has its connection back at once.
+fn of_length(length: u64, body: Answer) -> Response<Answer> {
+    let mut response = answer(StatusCode::OK, body);
+    let fields = response.headers_mut();
+    fields.insert(header::CONTENT_LENGTH, length.into());
+    response
 }

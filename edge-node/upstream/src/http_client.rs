@@ -532,6 +532,14 @@ fn speaking() -> http1::Builder {
     speaking
 }
 
+/// The same with nodes. Their heads have few fields, and those of an object are in the body. Room for more would be allocated
+/// for each answer.
+fn speaking_to_nodes() -> http1::Builder {
+    let mut speaking = http1::Builder::new();
+    speaking.max_buf_size(HEAD_READ_MAX);
+    speaking
+}
+
 /// Reads the answer to a request that was sent already.
 async fn replay(
     request: Request<Body>,

@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use cluster::{integrity::Check, manifest::Manifest, node::NodeId, purge::Position};
-use http::{Method, header};
+use http::{HeaderMap, Method, header};
 use tokio::time::timeout;
 use tracing::debug;
 use upstream::{
@@ -65,14 +65,15 @@ impl Fetcher {
             // It has signed all of the object, and not this.
             held.head.author = None;
         } else if held.pieces.len() == 1
-            && let Some(check) = Check::of(&held.head.headers)
             && let Some(Ok(bytes)) = held.object.pieces.next().await
         {
             // It is compared before anybody gets it, so that the next source can send the right one.
-            let about = (&held.head, &from);
-            if !self.shared.is_as_said(asked, about, check, &bytes).await {
-                filler.supersede(self.shared.now()).await;
-                return Err(filler);
+            if let Some(check) = Check::of(&held.head.headers) {
+                let about = (&held.head, &from);
+                if !self.shared.is_as_said(asked, about, check, &bytes).await {
+                    filler.supersede(self.shared.now()).await;
+                    return Err(filler);
+                }
             }
             small = Some(bytes);
         }
@@ -83,12 +84,12 @@ impl Fetcher {
         let audits = &self.shared.audits;
         let holder = &held.holders[0].id;
         let to_audit = audits.chosen(asked, &held.head, holder, Some(&held.object));
-        let mut writing = filler.share(held.head, from);
         if let Some(bytes) = small {
-            write_small(writing, bytes).await;
+            keep_small(filler, held.head, from, bytes).await;
             audits.add(to_audit);
             return Ok(());
         }
+        let mut writing = filler.share(held.head, from);
         if writing.entry().head.part.is_none() {
             writing.compare();
         }
@@ -299,6 +300,17 @@ impl Fetcher {
             && strong_tag(&head.headers).is_some()
             && *wanted == pieces::all(manifest.length)
             && wanted.len() as u64 >= pieces::SHARED_OUT_MIN
+    }
+}
+
+/// Keeps an object of one piece in one step, if the cache can. Its visitor then gets it on the fast path.
+async fn keep_small(filler: Filler, head: Head, from: Provenance, bytes: Bytes) {
+    // A copy, because the bytes would keep all of the buffer alive into which they were read.
+    let own = Bytes::copy_from_slice(&bytes);
+    let shared = filler.share_whole(head, from.clone(), HeaderMap::new(), own);
+    if let Err(back) = shared.await {
+        let (filler, head, _) = *back;
+        Box::pin(write_small(filler.share(head, from), bytes)).await;
     }
 }
 

@@ -164,6 +164,10 @@ impl Idle {
         if link.idle_max.is_zero() || link.opened.elapsed() >= self.habits.age_max {
             return;
         }
+        if link.sender.is_ready() {
+            // A task would wake another thread.
+            return self.rest(to, link);
+        }
         let idle = self.clone();
         tokio::spawn(async move {
             if link.sender.ready().await.is_ok() {

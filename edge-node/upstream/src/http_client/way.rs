@@ -18,7 +18,7 @@ use super::{
     idle::Link,
     login::{self, Login},
     shared::Stream,
-    speaking,
+    speaking, speaking_to_nodes,
     upload::Upload,
 };
 
@@ -208,7 +208,11 @@ impl Pool {
             }
         };
         let (stream, tally) = Tallied::new(stream);
-        let shaken = speaking().handshake(TokioIo::new(stream)).await;
+        let speaking = match self.links {
+            Some(_) if !to.is_tls => speaking_to_nodes(),
+            _ => speaking(),
+        };
+        let shaken = speaking.handshake(TokioIo::new(stream)).await;
         let (sender, connection) =
             shaken.map_err(|error| SendError::new(fault_of(&error), in_full(&error)))?;
         tokio::spawn(connection.with_upgrades());

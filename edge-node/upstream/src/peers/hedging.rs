@@ -59,11 +59,13 @@ impl Recent {
         if self.values.len() < LEARNED_MIN {
             return None;
         }
-        let mut sorted = self.values.clone();
-        sorted.sort_by(f32::total_cmp);
-        let rank = (sorted.len() as f64 * share).ceil() as usize;
-        let index = rank.saturating_sub(1).min(sorted.len() - 1);
-        sorted.get(index).copied().map(f64::from)
+        let mut room = [0.0; REMEMBERED];
+        let values = &mut room[..self.values.len()];
+        values.copy_from_slice(&self.values);
+        let rank = (values.len() as f64 * share).ceil() as usize;
+        let index = rank.saturating_sub(1).min(values.len() - 1);
+        let (_, value, _) = values.select_nth_unstable_by(index, f32::total_cmp);
+        Some(f64::from(*value))
     }
 }
 
