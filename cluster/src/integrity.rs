@@ -1,8 +1,8 @@
 //! `Repr-Digest` and `Content-Digest` (RFC 9530): whether a body is the one of which its head speaks.
 //!
 //! - `Content-Digest` is of the bytes in this one answer, be they a part of the object.
-//! - `Repr-Digest` is of the whole object, in its content coding. An answer with `Content-Range`, or with several ranges, has
-//!   only parts of that, so there it is not compared.
+//! - `Repr-Digest` is of the whole object, in its content coding. It is not compared in an answer that has only parts of
+//!   that, by its `Content-Range` or with several ranges.
 //!
 //! Answers without a body, to HEAD and with 304, have these fields too; nothing is compared there. Algorithms other than
 //! SHA-256 and SHA-512 are ignored, and so is what is no such field. Fields behind the body come too late. Pure.
@@ -68,7 +68,8 @@ impl Check {
         }
         let kind = fields.get(header::CONTENT_TYPE);
         let kind = kind.and_then(|kind| kind.as_bytes().get(..SEVERAL_RANGES.len()));
-        let is_part = fields.contains_key(header::CONTENT_RANGE)
+        let range = fields.get(header::CONTENT_RANGE);
+        let is_part = range.is_some_and(|range| !is_all(range.as_bytes()))
             || kind.is_some_and(|kind| kind.eq_ignore_ascii_case(SEVERAL_RANGES));
         let named = FIELDS
             .iter()
@@ -110,6 +111,16 @@ impl Check {
             }),
         }
     }
+}
+
+/// Whether a `Content-Range` names all bytes of an object. Players ask for them with `bytes=0-`.
+fn is_all(range: &[u8]) -> bool {
+    let numbers = || {
+        let (_unit, range) = str::from_utf8(range).ok()?.split_once(' ')?;
+        let (last, length) = range.trim().strip_prefix("0-")?.split_once('/')?;
+        Some((last.parse::<u64>().ok()?, length.parse::<u64>().ok()?))
+    };
+    numbers().is_some_and(|(last, length)| last.checked_add(1) == Some(length))
 }
 
 /// The digests in a field, as far as they are known here.
@@ -165,6 +176,13 @@ mod tests {
         let parts = ("content-type", "multipart/byteranges; boundary=a");
         for (fields, expected) in [
             (vec![], None),
+            (
+                vec![
+                    ("repr-digest", OF_ANOTHER),
+                    ("content-range", "bytes 0-4/5"),
+                ],
+                wrong("Repr-Digest", "sha-256"),
+            ),
             (vec![("repr-digest", SHA256_OF_HELLO)], Some(Ok(()))),
             (vec![("content-digest", SHA512_OF_HELLO)], Some(Ok(()))),
             (vec![("repr-digest", &*both)], Some(Ok(()))),
