@@ -11,7 +11,7 @@ use harness::{
 use http::Method;
 
 use crate::{
-    alone, heard_of,
+    SECOND, alone, heard_of,
     homing::{one_region, path_at, settled},
     started, stored,
 };
@@ -174,6 +174,18 @@ async fn a_body_that_contradicts_its_digest_is_neither_stored_nor_passed_on() {
     let lines = lines.unwrap();
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(lines[0].contains("/small"), "{lines:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_body_that_contradicts_its_digest_is_an_error_however_slowly_it_comes() {
+    let (origin, cluster) = alone().await;
+    for (path, digest, status) in [("/wrong", OF_LARGE, 502), ("/right", OF_HELLO, 200)] {
+        let answer = Answer::bytes("hello").field("repr-digest", digest);
+        origin.route(path, answer.max_age(600).slowly(2, SECOND / 20));
+        let answer = cluster.edges[0].get(path).await.unwrap();
+        assert_eq!(answer.status, status, "{}", answer.text());
+        assert_eq!(answer.text() == "hello", status == 200);
+    }
 }
 
 /// `hello` in gzip.

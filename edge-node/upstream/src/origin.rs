@@ -310,11 +310,11 @@ impl Origins {
                 continue;
             }
             let from = (site, &*origin.url, key);
-            return self.accepted(response, withheld, &parts, place, from);
+            return self.accepted(response, withheld, &parts, place, from).await;
         }
         if let Some((response, withheld, origin)) = poor {
             let from = (site, &*origin.url, key);
-            return self.accepted(response, withheld, &parts, place, from);
+            return self.accepted(response, withheld, &parts, place, from).await;
         }
         Err(last.unwrap_or_else(|| OriginError {
             kind: Fault::Connect,
@@ -438,6 +438,7 @@ impl Origins {
             Ok(response) => {
                 self.troubles.answered(&site.name, url);
                 self.accepted(response, None, &parts, place, (site, url, key))
+                    .await
             }
             Err(SendError { fault, detail, .. }) => Err(self.failed(site, url, fault, detail)),
         }

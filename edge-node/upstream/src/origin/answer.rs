@@ -16,6 +16,7 @@ use http::{
     request::Parts,
 };
 use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt as _;
 
 use super::{
     OriginError, Origins,
@@ -28,10 +29,14 @@ use crate::{
     http_client::{Arriving, Fault, HEAD_BYTES_MAX, Heard, Silence, Withheld, body_fault, in_full},
 };
 
+/// A body with a digest is awaited and compared before its head goes on, if it is no longer than this. A wrong one then is an
+/// error of the origin like any other, and not an answer that breaks off.
+const AWAITED_BYTES_MAX: u64 = 64 << 10;
+
 impl Origins {
-    /// An answer that has passed all checks, but for that of a body which is still to come. The bytes of its body are
+    /// An answer that has passed all checks, but for that of a large body which is still to come. The bytes of its body are
     /// counted.
-    pub(super) fn accepted(
+    pub(super) async fn accepted(
         &self,
         response: Response<Arriving>,
         withheld: Option<Withheld>,
@@ -64,6 +69,12 @@ impl Origins {
             origin: origin.to_owned(),
             bytes: body.whole().map_or(0, |bytes| bytes.len() as u64),
         });
+        let length = body.size_hint().exact();
+        if body.exam.is_some() && length.is_some_and(|length| length <= AWAITED_BYTES_MAX) {
+            // Seldom needed.
+            let whole = Box::pin(body.collect()).await?;
+            *body = OriginBody::relayed(whole.to_bytes());
+        }
         Ok(response)
     }
 }
@@ -181,7 +192,7 @@ impl Drop for Tally {
 }
 
 impl OriginBody {
-    /// The body of an answer that another node fetched from the origin.
+    /// A body that is all here, and needs no counting: another node has fetched it, or it is counted already.
     pub fn relayed(bytes: Bytes) -> Self {
         Self {
             incoming: Arriving::Whole(bytes),
