@@ -78,9 +78,18 @@ struct State {
     next_follower: u64,
     /// Whether finished pieces no longer go to the store.
     unstored: bool,
+    /// The position from which readers get nothing unless the body ends well.
+    withheld: Option<u64>,
 }
 
 impl State {
+    /// How many bytes a reader at `position` may have by now, if they are there.
+    fn allowed_from(&self, position: u64) -> usize {
+        let withheld = self.withheld.filter(|_| self.end != Some(Ok(())));
+        let allowed = withheld.map_or(u64::MAX, |from| from.saturating_sub(position));
+        usize::try_from(allowed).unwrap_or(usize::MAX)
+    }
+
     /// Whether `piece` begins with all that is here of the growing one.
     fn begins(&self, piece: &[u8]) -> bool {
         let mut left = Some(piece);
@@ -156,6 +165,11 @@ impl Growing {
         state.tail.push(chunk);
         drop(state);
         self.changed.send_replace(());
+    }
+
+    /// Readers get the last of `length` bytes only if the body ends well. So they never take a wrong body for a whole one.
+    pub(super) fn withhold_end(&self, length: u64) {
+        self.lock().withheld = length.checked_sub(1);
     }
 
     /// How many bytes are missing to the end of the growing piece.
@@ -490,10 +504,14 @@ impl Follower {
     fn look(&mut self) -> Next {
         let body = self.body.clone();
         let state = body.lock();
+        let allowed = state.allowed_from(self.position);
+        if allowed == 0 {
+            return state.end.clone().map_or(Next::Wait, Next::End);
+        }
         let index = piece_index(self.position);
         let mut offset = usize::try_from(self.position % PIECE_BYTES as u64).unwrap_or(0);
         if let Some(piece) = state.done.get(index) {
-            let end = offset.saturating_add(self.part_max);
+            let end = offset.saturating_add(self.part_max.min(allowed));
             match piece {
                 Piece::Memory(bytes) if offset < bytes.len() => {
                     let part = offset..end.min(bytes.len());
@@ -517,7 +535,8 @@ impl Follower {
             while let Some(chunk) = state.tail.get(passed) {
                 if offset < chunk.len() {
                     self.cursor = (index, passed, skipped);
-                    return Next::Chunk(Chunk::Here(chunk.slice(offset..)));
+                    let end = offset.saturating_add(allowed).min(chunk.len());
+                    return Next::Chunk(Chunk::Here(chunk.slice(offset..end)));
                 }
                 offset -= chunk.len();
                 skipped += chunk.len();
@@ -525,10 +544,7 @@ impl Follower {
             }
             self.cursor = (index, passed, skipped);
         }
-        match &state.end {
-            Some(end) => Next::End(end.clone()),
-            None => Next::Wait,
-        }
+        state.end.clone().map_or(Next::Wait, Next::End)
     }
 }
 

@@ -42,8 +42,6 @@ pub struct Writing {
     closed: Option<SinglePiece>,
     /// Compares the body with the digests in its head.
     check: Option<Box<Check>>,
-    /// The end of a body that is compared. Readers get it when all is right.
-    end: Bytes,
     /// The node that has fetched the body, and its author, where the head does not say so.
     descent: Option<(NodeId, Option<Arc<Author>>)>,
 }
@@ -85,7 +83,6 @@ impl Filler {
             storing: true,
             closed: None,
             check: None,
-            end: Bytes::new(),
             descent: None,
         }
     }
@@ -103,17 +100,6 @@ impl Writing {
     ///
     /// A body that cannot be stored has no readers left either: the fill is pointless.
     pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), BodyError> {
-        if self.check.is_some() && !bytes.is_empty() {
-            if !self.end.is_empty() {
-                let error = "its source sends more than it said".to_owned();
-                return Err(BodyError::Source(error));
-            }
-            let length = self.length() + bytes.len() as u64;
-            if self.entry.head.length == Some(length) {
-                self.end = bytes;
-                return Ok(());
-            }
-        }
         while !bytes.is_empty() {
             let part = bytes.split_to(self.growing.room().min(bytes.len()));
             self.growing.push(part);
@@ -158,35 +144,42 @@ impl Writing {
         self.growing.came_from_peers(bytes);
     }
 
-    /// How many bytes have come so far. Readers see them, but for the end of a body that is [compared](Self::compare).
+    /// How many bytes have come so far.
     pub fn length(&self) -> u64 {
-        self.growing.length() + self.end.len() as u64
+        self.growing.length()
+    }
+
+    /// Readers get the last byte only when the body is [committed](Self::commit), because it may still prove wrong. To be called
+    /// before the first byte. The end of a body of unknown length is that commit in any case.
+    pub fn withhold_end(&self) {
+        if let Some(length) = self.entry.head.length {
+            self.growing.withhold_end(length);
+        }
     }
 
     /// Compares the body with the digests in its head from now on, if there are any. To be called before the first byte.
     pub fn compare(&mut self) {
         self.check = Check::of(&self.entry.head.headers);
+        if self.check.is_some() {
+            self.withhold_end();
+        }
     }
 
-    /// All of the body has come. Gives readers the end of it, if it is the one that its head speaks of.
+    /// All of the body has come. Ends its [comparison](Self::compare).
     ///
     /// # Errors
     ///
-    /// It is not.
+    /// It is not the body that its head speaks of.
     pub async fn examine(&mut self) -> Result<(), Contradiction> {
-        if self.check.is_none() {
-            return Ok(());
+        if self.check.is_some() {
+            self.add_to_check(self.growing.tail()).await;
         }
-        let end = mem::take(&mut self.end);
-        let mut rest = self.growing.tail();
-        rest.push(end.clone());
-        self.add_to_check(rest).await;
-        if let Some(check) = self.check.take() {
-            check.end()?;
-        }
-        // This fails only where no readers are left.
-        let _ = self.write(end).await;
-        Ok(())
+        self.check.take().map_or(Ok(()), |check| check.end())
+    }
+
+    /// The hashes of the whole pieces that have come so far, in order.
+    pub fn hashes(&self) -> &[PieceHash] {
+        &self.hashes
     }
 
     async fn add_to_check(&mut self, chunks: Vec<Bytes>) {

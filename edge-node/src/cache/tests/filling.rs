@@ -140,15 +140,43 @@ async fn readers_never_get_the_end_of_a_body_that_contradicts_its_head() {
             panic!("it is still growing");
         };
         assert_eq!(early.next().await.unwrap().unwrap(), "hello ");
+        assert_eq!(early.next().await.unwrap().unwrap(), end[..4]);
         let next = early.next().now_or_never();
         assert!(next.is_none(), "not before it is known to be right");
         writing.commit().await;
         let last = early.next().await.unwrap();
         let looked = look(&cache, &HeaderMap::new()).await;
         match is_right {
-            true => assert!(last.unwrap() == "world" && matches!(looked, Lookup::Fresh(_))),
+            true => assert!(last.unwrap() == "d" && matches!(looked, Lookup::Fresh(_))),
             false => assert!(last.is_err() && matches!(looked, Lookup::Absent(_))),
         }
+    }
+}
+
+/// Pieces of a swarm come whole, and in any order.
+#[tokio::test]
+async fn the_end_of_a_body_is_withheld_however_its_pieces_come() {
+    for length in [2 * PIECE_BYTES, 2 * PIECE_BYTES - 5] {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = open(dir.path(), 1 << 30);
+        let body = pattern(length);
+        let told = with_digest("uU0nuZNNPgilLlLX2n2r+sSE7+N6U4DukIj3rOLvzek=", length);
+        let mut writing = filler(&cache).await.share(told, Provenance::Origin);
+        writing.compare();
+        let opened = writing.entry().open(0..length as u64, &cache);
+        let mut early = opened.unwrap().into_stream();
+        for (index, piece) in [(1, &body[PIECE_BYTES..]), (0, &body[..PIECE_BYTES])] {
+            let hash = *blake3::hash(piece).as_bytes();
+            let put = writing.put(index, Bytes::copy_from_slice(piece), hash);
+            put.await.unwrap();
+        }
+        let mut got = 0;
+        while got < length - 1 {
+            got += early.next().await.unwrap().unwrap().len();
+        }
+        assert_eq!(got, length - 1);
+        writing.commit().await;
+        assert!(early.next().await.unwrap().is_err());
     }
 }
 
