@@ -38,8 +38,8 @@ pub use self::registry::{
     SitesPutAnswer,
 };
 pub use self::trust::{
-    ControlPlane, LISTED_MAX, NewSecret, Quarantined, Revoked, SECRET, TRUST, TRUST_BYTES_MAX,
-    Trust, UNTRUSTED_MAX,
+    ControlPlane, LISTED_MAX, NewSecret, Quarantined, READMITTED_MAX, Readmitted, Revoked, SECRET,
+    TRUST, TRUST_BYTES_MAX, Trust, UNTRUSTED_MAX,
 };
 pub use self::usage::{
     Figures, Machine, Missing, Named, Part, Period, SHARES_MAX, SUMMARIES, SUMMARIES_BYTES_MAX,

@@ -13,11 +13,7 @@ mod delivery;
 pub(crate) mod proxied;
 pub(crate) mod rotation;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use cluster::{
     clock::Clock,
@@ -192,13 +188,7 @@ impl Trusts {
     pub(crate) async fn readmit(&self, node: &NodeId, by: &str) -> Result<bool, StoreError> {
         let now_ms = self.clock.unix_ms();
         let entry = Entry::new(now_ms, by, "node", "readmitted", node.as_str());
-        self.change_list(entry, |list| {
-            let before = list.revoked.len() + list.quarantined.len();
-            list.revoked.retain(|known| known.node != *node);
-            list.quarantined.retain(|known| known.node != *node);
-            Ok(list.revoked.len() + list.quarantined.len() < before)
-        })
-        .await
+        self.change_list(entry, |list| Ok(list.readmit(node))).await
     }
 
     /// Puts a node into quarantine. One that is there already stays as it is.
@@ -286,10 +276,8 @@ pub(crate) async fn heed(
 
 /// Has this node heed the list.
 pub(crate) fn apply(list: &Trust, links: &Links, membership: &Membership) {
-    let revoked: BTreeSet<_> = list.revoked.iter().map(|one| one.node.clone()).collect();
-    let quarantined = list.quarantined.iter().map(|one| one.node.clone());
-    links.revoke(revoked.clone());
-    membership.exclude(revoked.into_iter().chain(quarantined).collect());
+    links.revoke(list.revoked.iter().map(|one| one.node.clone()).collect());
+    membership.exclude(list.untrusted().cloned().collect());
 }
 
 fn is_revoked(list: &Trust, id: &NodeId) -> bool {
@@ -408,6 +396,12 @@ mod tests {
                     at: u64::MAX,
                     reason: "x".repeat(REASON_MAX),
                     by: vec![long(n); WITNESSES_MAX],
+                })
+                .collect(),
+            readmitted: (0..cluster::wire::READMITTED_MAX)
+                .map(|n| cluster::wire::Readmitted {
+                    node: long(n),
+                    untrusted_at: u64::MAX,
                 })
                 .collect(),
             control_planes: (0..LISTED_MAX).map(|n| control(long(n))).collect(),

@@ -39,6 +39,7 @@ use crate::{
     proxy::Lies,
     purges::Purges,
     sites::Sites,
+    trust::Trusts,
 };
 
 /// Longest time for an answer, because `/explain` may read from disk.
@@ -67,6 +68,8 @@ pub(crate) struct Admin {
     pub membership: Option<Arc<Membership>>,
     /// The way to other nodes, in a cluster.
     pub links: Option<Links>,
+    /// Which nodes are believed, in a cluster.
+    pub trust: Option<Trusts>,
     /// Why answers were not stored.
     pub refusals: Refusals,
     /// Objects that were not what the origin has.
@@ -189,6 +192,13 @@ async fn ready(State(admin): State<Admin>) -> Response {
         Readiness::Ready if is_drained => {
             let reason = format!(
                 "drained by an operator; `control-plane nodes resume {}` takes it back\n",
+                admin.me
+            );
+            (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
+        }
+        Readiness::Ready if admin.trust.as_ref().is_some_and(Trusts::is_in_quarantine) => {
+            let reason = format!(
+                "in quarantine; `control-plane nodes readmit {}` takes it back\n",
                 admin.me
             );
             (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()

@@ -215,7 +215,8 @@ impl Edge {
         let (membership, view) =
             opening::join(&config, &environment, me, boot_ms, &sites, &addresses).await?;
         let links = opening::links(&config, key, &view);
-        let trust = opening::trust(&config, net, links.as_ref(), membership.as_ref(), &cache).await;
+        let (linked, gossip) = (links.as_ref(), membership.as_ref());
+        let trust = opening::trust(&config, &environment, linked, gossip, &cache).await;
         addresses.gossip = membership.as_ref().map(|membership| membership.address());
         let upstream = opening::connect(
             &config,

@@ -510,7 +510,12 @@ mod tests {
         let (own, other) = (entry("me"), entry("edge-2"));
         let standing = || [&own, &other].map(|entry| purges.standing(named, entry, true));
         assert_eq!(standing(), [Validity::Good; 2]);
-        cache.distrust([(id("me"), 7), (id("edge-2"), 7)].into());
+        let listed = crate::cache::distrust::Listed {
+            since_ms: 0,
+            reason: "in quarantine",
+            is_over: false,
+        };
+        cache.distrust([(id("me"), listed), (id("edge-2"), listed)].into());
         assert_eq!(standing(), [Validity::Good, Validity::Gone]);
         cache.distrust([].into());
         assert_eq!(standing(), [Validity::Good; 2]);

@@ -3,13 +3,13 @@
 //!
 //! - Links of revoked nodes are refused.
 //! - Revoked nodes and those in quarantine are left out of the view, so that they are neither peers nor shields.
-//! - Nothing is served that a node in quarantine has fetched from an origin.
+//! - Nothing is served that one of them has signed.
 //! - Only listed control planes give orders, and have their purges applied at once.
 
 mod standing;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
@@ -18,13 +18,14 @@ use std::{
 
 use arc_swap::ArcSwap;
 use cluster::{
+    clock::Clock,
     identity::PublicKey,
     link::{LinkPeer, Links},
     membership::Membership,
     net::Net,
     node::{NodeId, NodeInfo, Role},
     secret::ClusterSecret,
-    wire::{NewSecret, Trust},
+    wire::{NewSecret, Quarantined, Trust},
 };
 use futures_util::future::join_all;
 use tokio::{
@@ -39,6 +40,7 @@ use self::standing::{Standing, are_replaced, heed, standing};
 use crate::{
     cache::{
         Cache,
+        distrust::Listed,
         store::{INDEX, SEGMENTS},
     },
     json_file,
@@ -48,6 +50,9 @@ use crate::{
 pub(crate) const FILE: &str = "trust.json";
 /// How long a node may take to show its key where the configuration names a control plane.
 const SHOWN_WITHIN: Duration = Duration::from_secs(3);
+/// How long an edge may take to hear of an untrusted node, in milliseconds, with the difference of two clocks. After a restart,
+/// it does not know when it has heard.
+const HEARD_WITHIN_MS: u64 = 60_000;
 /// Pause between two looks at the file of the secret.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
@@ -65,6 +70,8 @@ struct Shared {
 
 /// What heeds the list.
 pub(crate) struct TrustParts {
+    /// This node.
+    pub me: NodeId,
     /// The way to other nodes.
     pub links: Links,
     /// Gossip, which must end with this node, not with its last request.
@@ -73,6 +80,8 @@ pub(crate) struct TrustParts {
     pub cache: Cache,
     /// The secret that all nodes share.
     pub secret: ClusterSecret,
+    /// The time.
+    pub clock: Clock,
     /// The network.
     pub net: Arc<dyn Net>,
     /// Where the configuration names control planes (`host:port`). Empty: nowhere, or behind proxies that do not pass links on.
@@ -118,6 +127,11 @@ impl Trusts {
         self.0.parts.links.is_revoked(id)
     }
 
+    /// Whether this very node is in quarantine.
+    pub(crate) fn is_in_quarantine(&self) -> bool {
+        quarantine_of(&self.0.list.load(), &self.0.parts.me).is_some()
+    }
+
     /// Heeds a list of a control plane from now on.
     pub(crate) fn take_over(&self, list: Trust) {
         let before = self.now();
@@ -126,6 +140,13 @@ impl Trusts {
             info!(
                 version = list.version,
                 revoked, quarantined, "the list of untrusted nodes has changed"
+            );
+        }
+        let me = &self.0.parts.me;
+        if let (None, Some(own)) = (quarantine_of(&before, me), quarantine_of(&list, me)) {
+            warn!(
+                reason = own.reason,
+                "this node is in quarantine: it is not ready, and fetches its objects anew; `control-plane nodes readmit {me}` ends that"
             );
         }
         // That does not prove that it is another cluster, so the objects stay.
@@ -260,21 +281,46 @@ impl Trusts {
             links,
             membership,
             cache,
+            clock,
             ..
         } = &self.0.parts;
-        let revoked: BTreeSet<_> = list.revoked.iter().map(|one| one.node.clone()).collect();
+        let revoked = list.revoked.iter();
+        links.revoke(revoked.clone().map(|one| one.node.clone()).collect());
+        let revoked = revoked.map(|one| (&one.node, one.at, "revoked", false));
         let quarantined = list.quarantined.iter();
-        let quarantined: BTreeMap<_, _> =
-            quarantined.map(|one| (one.node.clone(), one.at)).collect();
-        links.revoke(revoked.clone());
+        let quarantined = quarantined.map(|one| (&one.node, one.at, "in quarantine", false));
+        let back = list.readmitted.iter();
+        let back = back.map(|one| {
+            (
+                &one.node,
+                one.untrusted_at,
+                "taken back after a quarantine or revocation",
+                true,
+            )
+        });
+        let now_ms = clock.unix_ms();
+        let all = back.chain(quarantined).chain(revoked);
+        let untrusted = all.map(|(node, at_ms, reason, is_over)| {
+            let since_ms = at_ms.saturating_add(HEARD_WITHIN_MS).min(now_ms);
+            let listed = Listed {
+                since_ms,
+                reason,
+                is_over,
+            };
+            (node.clone(), listed)
+        });
+        let untrusted: BTreeMap<_, _> = untrusted.collect();
         if let Some(membership) = membership.upgrade() {
-            let excluded = revoked.iter().chain(quarantined.keys());
-            membership.exclude(excluded.cloned().collect());
+            membership.exclude(list.untrusted().cloned().collect());
             membership.update(|me| me.trust_version = list.version);
         }
-        cache.distrust(quarantined);
+        cache.distrust(untrusted);
         self.0.list.store(Arc::new(list));
     }
+}
+
+fn quarantine_of<'a>(list: &'a Trust, node: &NodeId) -> Option<&'a Quarantined> {
+    list.quarantined.iter().find(|one| one.node == *node)
 }
 
 /// Whether a node is a control plane, by what gossip says of it, and by the list if this node has one.
@@ -344,6 +390,8 @@ mod tests {
                 membership: Weak::new(),
                 cache: cache.clone(),
                 secret: secret.clone(),
+                me: "edge".parse().unwrap(),
+                clock: Clock::system(),
                 net: Arc::new(SystemNet),
                 control_planes: Vec::new(),
                 has_control_planes,

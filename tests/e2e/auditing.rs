@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
+use cluster::site::rules::Shield;
 use harness::{
     cache_status::Source,
     client::Client,
@@ -249,6 +250,44 @@ async fn a_node_that_lies_goes_into_quarantine_until_an_operator_takes_it_back()
     }
     let nodes = nodes(control).await.unwrap();
     assert!(nodes["quarantined"].is_null(), "{nodes}");
+}
+
+/// The origin has sent other bytes to one edge, which has signed them in good faith.
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_of_a_node_in_quarantine_is_used_again_even_by_itself() {
+    let origin = Origin::start().await.unwrap();
+    let paths = ["/a", "/b", "/c"];
+    let plan = plan(3, &origin).site(|site| site.shield = Some(Shield::None));
+    let cluster = started(plan).await;
+    cluster.settled().await.unwrap();
+    let (deceived, finder) = (&cluster.edges[0], &cluster.edges[1]);
+    for path in paths {
+        origin.route(path, tagged("damaged on the way", "1"));
+        stored(deceived, path).await;
+        origin.route(path, tagged(RIGHT, "1"));
+    }
+    heard_of(finder, &deceived.id, 3).await.unwrap();
+    finder.get("/a").await.unwrap();
+    let log = deceived.log();
+    log.said("this node is in quarantine").await.unwrap();
+    let is_ready = async |wanted: bool| {
+        let ready = eventually("balancers know", async || {
+            ensure!((deceived.ask("/readyz").await?.status == 200) == wanted);
+            Ok(())
+        });
+        ready.await.unwrap();
+    };
+    is_ready(false).await;
+    assert_eq!(deceived.get("/b").await.unwrap().text(), RIGHT);
+
+    let control = cluster.control.as_ref().unwrap();
+    let (code, said) = command(control, &["nodes", "readmit", &deceived.id], None).await;
+    assert_eq!(code, 0, "{said}");
+    is_ready(true).await;
+    cluster.settled().await.unwrap();
+    for edge in cluster.edges.iter().rev() {
+        assert_eq!(edge.get("/c").await.unwrap().text(), RIGHT, "{}", edge.id);
+    }
 }
 
 /// The edge avoids the node from then on, so it does not find another lie to report.

@@ -28,9 +28,9 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{
     SECOND,
     admitting::{call, command},
-    installed,
+    heard_of, installed,
     linking::{heard_over, links_of, refusals},
-    started,
+    started, stored,
     upgrading::Kept,
 };
 
@@ -238,6 +238,9 @@ async fn a_revoked_edge_is_out_and_the_others_serve_on() {
     let (code, said) = command(control, &["nodes", "revoke", "edge-3"], None).await;
     assert!(code != 0 && said.contains("--yes"), "{said}");
 
+    stored(&cluster.edges[2], "/shared-its").await;
+    heard_of(&cluster.edges[0], "edge-3", 1).await.unwrap();
+    stored(&cluster.edges[0], "/shared-its").await;
     let visitors = Visitors::of(&cluster.edges[..2]);
     sleep(SECOND).await;
     let path = "/v1/nodes/edge-3/revoke";
@@ -273,6 +276,9 @@ async fn a_revoked_edge_is_out_and_the_others_serve_on() {
     .unwrap();
     sleep(SECOND).await;
     visitors.are_content().await;
+
+    let why = cluster.edges[0].explain("/shared-its").await.unwrap()["why"].to_string();
+    assert!(why.contains("by edge-3, which is revoked"), "{why}");
 
     // Its own visitors are served, but no other node speaks to it.
     assert_eq!(cluster.edges[2].get("/own").await.unwrap().text(), "/own");

@@ -15,6 +15,8 @@ pub const TRUST: &str = "/v1/trust";
 pub const TRUST_BYTES_MAX: usize = 4 << 20;
 /// Most nodes that are revoked, and most that are in quarantine.
 pub const UNTRUSTED_MAX: usize = 1_000;
+/// Most nodes that are remembered as readmitted. The earliest is forgotten first.
+pub const READMITTED_MAX: usize = 100;
 /// Most control planes that are listed. A cluster has a few, and each has another key after it has lost its data directory.
 pub const LISTED_MAX: usize = 64;
 /// Peer listener: `POST {SECRET}?body={hash}` with a [`NewSecret`], only over a link from a control plane; answered by 204
@@ -31,11 +33,37 @@ pub struct Trust {
     pub revoked: Vec<Revoked>,
     /// Nodes that have sent what their origin did not.
     pub quarantined: Vec<Quarantined>,
+    /// Nodes that were one of the two and are trusted again, the latest last.
+    pub readmitted: Vec<Readmitted>,
     /// The control planes, the latest last.
     pub control_planes: Vec<ControlPlane>,
 }
 
 impl Trust {
+    /// Lifts the revocation or the quarantine of a node. Returns whether there was one.
+    pub fn readmit(&mut self, node: &NodeId) -> bool {
+        let revoked = self.revoked.extract_if(.., |one| one.node == *node);
+        let quarantined = self.quarantined.extract_if(.., |one| one.node == *node);
+        let times = revoked
+            .map(|one| one.at)
+            .chain(quarantined.map(|one| one.at));
+        let Some(untrusted_at) = times.max() else {
+            return false;
+        };
+        self.readmitted.retain(|one| one.node != *node);
+        let node = node.clone();
+        self.readmitted.push(Readmitted { node, untrusted_at });
+        let surplus = self.readmitted.len().saturating_sub(READMITTED_MAX);
+        self.readmitted.drain(..surplus);
+        true
+    }
+
+    /// The nodes that are revoked or in quarantine.
+    pub fn untrusted(&self) -> impl Iterator<Item = &NodeId> {
+        let revoked = self.revoked.iter().map(|one| &one.node);
+        revoked.chain(self.quarantined.iter().map(|one| &one.node))
+    }
+
     /// Whether the node with this name and key is listed as a control plane.
     pub fn lists(&self, node: &NodeId, key: &PublicKey) -> bool {
         let mut listed = self.control_planes.iter();
@@ -81,6 +109,15 @@ pub struct Quarantined {
     pub reason: String,
     /// The nodes that have seen it.
     pub by: Vec<NodeId>,
+}
+
+/// A node that is trusted again. What it has fetched before it lost the trust stays unused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Readmitted {
+    /// Its name.
+    pub node: NodeId,
+    /// When it lost the trust, in Unix milliseconds.
+    pub untrusted_at: u64,
 }
 
 /// The lines of the cluster's secret file from now on, the one for sending first.

@@ -303,12 +303,11 @@ struct Reasons {
 impl Reasons {
     /// The same with what is known of the nodes that have fetched the object.
     fn with_trust(mut self, admin: &Admin, key: Key, stored: Option<&Entry>, now_ms: u64) -> Self {
-        if let Some(by) = stored.map(|entry| &entry.head.fetched_by)
-            && let Some(reason) = admin.cache.distrusted().reason(by, now_ms)
-        {
+        let distrust = admin.cache.distrusted();
+        if let Some(taint) = stored.and_then(|entry| distrust.taint(&entry.head, now_ms)) {
             self.then = "fetched anew".to_owned();
-            let why = format!("what is stored is not used: {by} has fetched it, which is {reason}");
-            self.why.push(why);
+            self.why
+                .push(format!("what is stored is not used: {taint}"));
         }
         if let Some(lie) = admin.lies.find(key) {
             let ago_s = now_ms.saturating_sub(lie.at_ms) / 1000;

@@ -9,7 +9,6 @@ use cluster::{
     identity::NodeKey,
     link::{Links, LinksParts, PlainLinks},
     membership::{Membership, MembershipConfig},
-    net::Net,
     node::{NodeInfo, Phase, Role},
     process::directory::Held,
     view::ClusterView,
@@ -151,7 +150,7 @@ pub(super) fn links(config: &Config, key: Option<NodeKey>, view: &View) -> Optio
 /// Which nodes are believed, in a cluster.
 pub(super) async fn trust(
     config: &Config,
-    net: &Arc<dyn Net>,
+    environment: &Environment,
     links: Option<&Links>,
     membership: Option<&Arc<Membership>>,
     cache: &Cache,
@@ -168,11 +167,13 @@ pub(super) async fn trust(
         }
     };
     let parts = TrustParts {
+        me: config.id.clone(),
         links: links?.clone(),
         membership: Arc::downgrade(membership?),
         cache: cache.clone(),
         secret: cluster.secret.clone(),
-        net: net.clone(),
+        clock: environment.clock.clone(),
+        net: environment.net.clone(),
         control_planes,
         has_control_planes: !cluster.control_planes.is_empty(),
         hears_plain: cluster.plain_links == PlainLinks::Any,

@@ -134,6 +134,7 @@ impl Parts {
             certificates: self.certificates.clone(),
             membership: self.membership.clone(),
             links: self.links.clone(),
+            trust: self.trust.clone(),
             refusals: self.refusals.clone(),
             lies: self.lies.clone(),
             metrics: self.metrics.clone(),

@@ -76,10 +76,10 @@ impl Purges {
         confirmed.max(unconfirmed)
     }
 
-    /// Whether an untrusted node has fetched a stored response.
+    /// Whether a stored response may be from an untrusted node.
     fn is_distrusted(&self, entry: &Entry) -> bool {
         let distrust = self.shared.distrust.get().filter(|list| list.any());
-        distrust.is_some_and(|list| list.has(&entry.head.fetched_by, self.now_ms()))
+        distrust.is_some_and(|list| list.taint(&entry.head, self.now_ms()).is_some())
     }
 
     /// Whether purges allow to use a stored response at once. Costs a hit two loads.
