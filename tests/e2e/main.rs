@@ -27,7 +27,7 @@
 //! - [`homing`]: several edges, and how often the origin is asked;
 //! - [`shielding`]: shields that are silent or overloaded;
 //! - [`hanging`]: an edge that hangs without dying, or whose disk hangs;
-//! - [`lying`]: a member that lies to the others;
+//! - [`lying`]: a member that lies to the others; [`relaying`]: one that lies about what it relays;
 //! - [`continuing`]: large bodies whose source is lost;
 //! - [`outliving`]: which stale answers are served, and which are not;
 //! - [`ruling`]: what a site's owner rules; [`meaning`]: what people write for it, and mean;
@@ -162,6 +162,8 @@ mod ranging;
 mod refusing;
 #[cfg(test)]
 mod registering;
+#[cfg(test)]
+mod relaying;
 #[cfg(test)]
 mod revoking;
 #[cfg(test)]

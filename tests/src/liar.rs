@@ -1,6 +1,8 @@
 //! A member of a cluster that lies to the others, as a test tells it. It has the cluster's secret and a key of its own, so it
 //! gossips and accepts links like any edge. It listens on loopback, and asks nobody for anything.
 
+mod relaying;
+
 use std::{
     collections::HashMap,
     convert::Infallible,
@@ -14,7 +16,7 @@ use std::{
 };
 
 use anyhow::Result;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use cluster::{
     clock::Clock,
     digest::Holdings,
@@ -39,15 +41,14 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpListener, task::JoinSet, time::sleep};
-use upstream::{
-    peers,
-    shield::protocol::{self, Refusal},
-};
+use upstream::peers;
 
 use crate::{client::Response as Fetched, cluster::Cluster, origin::lock};
 
 /// Its name, unless a test gives it another one.
 const NAME: &str = "liar";
+/// The field that [`Lie::RewritesHeads`] adds.
+pub const ADDED_FIELD: &str = "refresh";
 /// Time between two rounds of gossip, as edges have it.
 const ROUND: Duration = Duration::from_millis(300);
 /// How long a connection may be silent before its first byte.
@@ -74,6 +75,16 @@ pub enum Lie {
     ForgesManifest,
     /// The same, and it says that it has fetched them itself.
     Invents,
+    /// The same in the name of a node that it has made up, and for which it vouches.
+    MakesUpAuthors,
+    /// As a holder it sends the first pieces as they are. It alters those that it is then asked to relay.
+    AltersTheRest,
+    /// As a shield it relays other bytes without a signature, and names an honest edge as the one that fetched them.
+    RelaysUnsigned,
+    /// As a shield it relays other bytes than it signs.
+    RelaysForged,
+    /// As a shield it says that a copy is current, and adds [`ADDED_FIELD`] to its head.
+    RewritesHeads,
     /// Its digest contains every key that there can be.
     AdvertisesEverything,
     /// It has nothing of what its digest lists.
@@ -100,13 +111,8 @@ pub struct Copied {
 }
 
 impl Copied {
-    /// A copy of an answer. The body has at most one piece.
-    ///
-    /// # Panics
-    ///
-    /// It is longer.
+    /// A copy of an answer.
     pub fn of(answer: &Fetched) -> Self {
-        assert!(answer.body.len() <= PIECE_BYTES, "a copy has one piece");
         let kept = KEPT_FIELDS.into_iter().filter_map(|name| {
             let value = answer.headers.get(name)?;
             Some((name.to_owned(), value.as_bytes().to_vec()))
@@ -149,13 +155,14 @@ struct Member {
     /// A digest to flood others with.
     flood: Vec<u8>,
     asked: AtomicU64,
+    relayed: AtomicU64,
     digest_bytes: AtomicU64,
 }
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 impl Liar {
-    /// Joins this running cluster, in a region of its own. So it is the shield of no key.
+    /// Joins this running cluster. Unless it lies as a shield, it has a region of its own, and so is the shield of no key.
     ///
     /// # Errors
     ///
@@ -182,7 +189,8 @@ impl Liar {
         (me.sites_version, me.certificates_version) = (version, version);
         me.trust_version = version;
         me.be_ready();
-        me.region = "nowhere".to_owned();
+        let region = cluster.edges[0].region.filter(|_| lie.is_of_shields());
+        me.region = region.map_or("nowhere", |region| region.name).to_owned();
         me.peer = listener.local_addr()?.to_string();
         me.key = Some(key.public());
         me.capacity_bytes = 10 << 30;
@@ -226,6 +234,7 @@ impl Liar {
                 _ => Vec::new(),
             },
             asked: AtomicU64::new(0),
+            relayed: AtomicU64::new(0),
             digest_bytes: AtomicU64::new(0),
         });
         let mut tasks = JoinSet::new();
@@ -258,6 +267,11 @@ impl Liar {
     /// Its key.
     pub fn key(&self) -> NodeKey {
         self.member.key.clone()
+    }
+
+    /// How often it has lied in answer to a request to relay an object.
+    pub fn relayed(&self) -> u64 {
+        self.member.relayed.load(Ordering::Relaxed)
     }
 
     /// How often it was asked for an object.
@@ -320,8 +334,8 @@ impl Member {
         if let Some(key) = key_behind(wire::HOLD) {
             return self.hold(key, request.headers()).await;
         }
-        if key_behind(wire::FILL).is_some() {
-            return whole(refusal());
+        if let Some(key) = key_behind(wire::FILL) {
+            return whole(self.relayed(key, request.headers()));
         }
         match (request.method(), &*path) {
             (&Method::GET, wire::DIGEST) => self.digest(request.uri().query()),
@@ -396,15 +410,18 @@ impl Member {
     async fn hold(&self, key: Key, fields: &HeaderMap) -> Response<Body> {
         let asked = self.asked.fetch_add(1, Ordering::Relaxed);
         let object = lock(&self.objects).get(&key).cloned();
-        let is_by_hash = peers::asked_for(fields).is_none_or(|wanted| wanted.hash.is_some());
-        let (Some(object), false) = (object, is_by_hash) else {
+        let wanted = peers::asked_for(fields).filter(|wanted| wanted.hash.is_none());
+        let (Some(object), Some(wanted)) = (object, wanted) else {
             return miss();
         };
         let altered = object.altered();
         let (manifest, body) = match self.lie {
-            Lie::AdvertisesEverything | Lie::LacksWhatItLists | Lie::PosesAsControlPlane => {
-                return miss();
-            }
+            Lie::AdvertisesEverything
+            | Lie::LacksWhatItLists
+            | Lie::PosesAsControlPlane
+            | Lie::RelaysUnsigned
+            | Lie::RelaysForged
+            | Lie::RewritesHeads => return miss(),
             Lie::AltersBytes => (self.manifest(&object), altered.body),
             Lie::ForgesManifest => {
                 let forged = Manifest {
@@ -412,6 +429,13 @@ impl Member {
                     ..self.manifest(&altered)
                 };
                 (forged, altered.body)
+            }
+            Lie::MakesUpAuthors => {
+                let made_up = Manifest {
+                    fetched_by: "ghost".parse().expect("a name"),
+                    ..self.manifest(&altered)
+                };
+                (made_up, altered.body)
             }
             Lie::Invents => (self.manifest(&altered), altered.body),
             Lie::ForeseesPurges => {
@@ -422,10 +446,14 @@ impl Member {
                 };
                 (dated, object.body)
             }
-            Lie::ServesOldVersions | Lie::HidesPurges | Lie::Stalls | Lie::FloodsDigests => {
-                (self.manifest(&object), object.body)
-            }
+            Lie::ServesOldVersions
+            | Lie::HidesPurges
+            | Lie::Stalls
+            | Lie::FloodsDigests
+            | Lie::AltersTheRest => (self.manifest(&object), object.body),
         };
+        let at = |piece: u32| (piece as usize * PIECE_BYTES).min(body.len());
+        let body = body.slice(at(wanted.pieces.start)..at(wanted.pieces.end));
         let head = self.signed(key, &manifest);
         let mut answer = match self.lie {
             Lie::Stalls if asked.is_multiple_of(2) => pending().await,
@@ -450,11 +478,17 @@ impl Member {
         }
     }
 
-    /// The manifest of the object `key` as it goes out, signed with the only key that the liar has.
+    /// The manifest of the object `key` as it goes out, signed with a key that the liar has.
     fn signed(&self, key: Key, manifest: &Manifest) -> Bytes {
-        let author = Author::sign(&self.key, key, manifest);
+        let author = match self.lie {
+            Lie::MakesUpAuthors => {
+                let ghost = Author::sign(&NodeKey::generate(), key, manifest);
+                ghost.vouched(&self.id, &self.key, key, manifest)
+            }
+            _ => Author::sign(&self.key, key, manifest),
+        };
         let manifest = manifest.encode_signed(Some(&author));
-        peers::encode_answer_head(&manifest.expect("an object of one piece"))
+        peers::encode_answer_head(&manifest.expect("an object of some pieces"))
     }
 }
 
@@ -473,14 +507,6 @@ fn miss() -> Response<Body> {
     let word = http::HeaderValue::from_static("miss");
     answer.headers_mut().insert(peers::ANSWER_FIELD, word);
     answer
-}
-
-/// What a node says that is not the shield of a key.
-fn refusal() -> BytesMut {
-    let mut bytes = BytesMut::new();
-    let refused = protocol::Frame::Refused(Refusal::Unknown).write(&mut bytes);
-    refused.expect("a small frame");
-    bytes
 }
 
 /// A body that begins with `head`, and goes on with a byte a second.

@@ -127,6 +127,16 @@ impl Head {
         }
     }
 
+    /// The `author` of what another node has `told`, as it is kept with this head. A voucher does not fit a head that was
+    /// [dated](Self::dated_by) anew: the next node would take this one for a forger.
+    pub fn kept_of(&self, told: &Manifest, author: Arc<Author>) -> Arc<Author> {
+        let is_as_told = (self.fetched_at, self.as_of) == (told.fetched_at, told.as_of);
+        match is_as_told || author.voucher.is_none() {
+            true => author,
+            false => Arc::new(author.unvouched()),
+        }
+    }
+
     /// The same for the body of `before`, which the origin has confirmed and not sent: the edge that fetched it still answers
     /// for it.
     #[must_use]

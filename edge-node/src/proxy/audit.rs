@@ -115,7 +115,8 @@ impl Auditor {
             Some(signed) => Some(signed),
             None => self.stored(&asked).await,
         };
-        let is_own = |signed: &Signed| *signed.answerable(&from) == self.shared().me;
+        let peers = &self.shared().upstream.peers;
+        let is_own = |signed: &Signed| *signed.answerable(&from, peers) == self.shared().me;
         let Some(signed) = signed.filter(|signed| !is_own(signed)) else {
             return "skipped";
         };
@@ -183,7 +184,9 @@ impl Auditor {
     async fn drop_suspect(&self, caught: &Caught) {
         let what = caught.told.difference(&caught.origin);
         let from = &caught.from;
-        let node = caught.signed.answerable(from);
+        let node = caught
+            .signed
+            .answerable(from, &self.shared().upstream.peers);
         let url = &caught.target.url;
         info!(%node, %from, url, what, "an object from another node may not be what the origin had; it is dropped");
         self.shared().cache.forget(caught.target.key).await;
@@ -204,8 +207,8 @@ impl Auditor {
             let now_ms = shared.now();
             shared.cache.avoid(node, now_ms + for_ms, now_ms);
         };
-        let author = signed.author.as_ref();
-        let is_as_signed = author.is_some_and(|author| author.is_of(&signed.manifest));
+        let peers = &shared.upstream.peers;
+        let is_as_signed = signed.sole_signer(peers).is_some();
         // Before the object goes, so that it does not come back. What an avoided node has fetched is used from nowhere, so a
         // node that has only sent it on need not be avoided.
         match is_as_signed {
@@ -222,9 +225,13 @@ impl Auditor {
                 by_now.unwrap_or(signed)
             }
         };
-        let node = signed.answerable(&from);
+        let node = signed.answerable(&from, peers);
         if !is_as_signed {
             avoid(node, AVOIDED_MS);
+            // A voucher may have renewed the lie of the author in good faith.
+            if let Some(author) = &signed.author {
+                avoid(&author.by, AVOIDED_MS);
+            }
         }
         let (url, what) = (&target.url, told.difference(&origin));
         warn!(

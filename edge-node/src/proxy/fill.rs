@@ -1,8 +1,8 @@
 //! Where the bytes of a miss come from: the order of the sources, and each of them.
 //!
 //! Each module uses only modules that come later in this list: `filling`, `source_order`, `purged`, `peers`, `held`,
-//! `coming_pieces`, `shield`, `origin`, `relayed_body`, `next_source`, `proven`, `from_nodes`, `slice`, `version`,
-//! `pieces`.
+//! `coming_pieces`, `shield`, `origin`, `relayed_body`, `next_source`, `signed_pieces`, `proven`, `from_nodes`, `slice`,
+//! `version`, `pieces`.
 
 pub(in crate::proxy) mod coming_pieces;
 pub(in crate::proxy) mod filling;
@@ -16,6 +16,7 @@ mod proven;
 pub(in crate::proxy) mod purged;
 pub(in crate::proxy) mod relayed_body;
 pub(in crate::proxy) mod shield;
+mod signed_pieces;
 pub(in crate::proxy) mod slice;
 pub(in crate::proxy) mod source_order;
 pub(in crate::proxy) mod version;

@@ -62,6 +62,8 @@ impl Proxy {
         mut held: Held,
         place: FillPlace,
     ) -> Option<Response<Payload>> {
+        let (audits, holder) = (&self.shared().audits, &held.holders[0].id);
+        audits.add(audits.chosen(asked, &held.head, holder, Some(&held.object)));
         let (pieces, manifest) = (held.pieces, held.object.manifest);
         let from = Provenance::Peer(held.holders[0].id.clone());
         let range = pieces::bytes_of(&pieces, manifest.length);

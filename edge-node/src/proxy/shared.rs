@@ -55,6 +55,8 @@ pub(super) struct Shared {
     pub(super) untrusted: LogLimit,
     /// Edges that have fetched what is not as its head says, and were logged.
     pub(super) contradictions: LogLimit,
+    /// Shields that have sent objects without a signature, and were logged.
+    pub(super) unsigned: LogLimit,
     pub(super) front: Front,
     pub(super) records: Records,
     /// Whether tunnels are to end. Each has a receiver.
@@ -92,6 +94,7 @@ impl Shared {
             trusted_proxies: ArcSwap::from_pointee(parts.trusted_proxies),
             untrusted: LogLimit::default(),
             contradictions: LogLimit::default(),
+            unsigned: LogLimit::default(),
             front: parts.front,
             records: parts.records,
             tunnels: watch::Sender::new(false),

@@ -15,7 +15,7 @@ use cluster::{
     wire::AuditTarget,
 };
 use tokio::sync::Notify;
-use upstream::peers::PeerObject;
+use upstream::peers::{PeerObject, Peers};
 
 use crate::{cache::entry::Head, metrics::Metrics, proxy::SiteRequest};
 
@@ -35,6 +35,21 @@ pub(in crate::proxy) struct Arrived {
 }
 
 impl Arrived {
+    /// An object that visitors get.
+    fn used(
+        asked: &SiteRequest,
+        head: &Head,
+        from: &NodeId,
+        object: Option<&PeerObject>,
+    ) -> Box<Self> {
+        Box::new(Self {
+            target: asked.audit_target(head),
+            from: from.clone(),
+            signed: object.map(Signed::of),
+            is_doubted: false,
+        })
+    }
+
     /// What `from` has of the `object` with this `head`, in answer to `asked`, and this node does not believe.
     pub(in crate::proxy) fn doubted(
         asked: &SiteRequest,
@@ -65,11 +80,19 @@ impl Signed {
         }
     }
 
-    /// The node that can be held to all of it: the author; or the node that has vouched for another head than the author
-    /// has signed. Without a signature it is the sender.
-    pub(super) fn answerable<'s>(&'s self, sender: &'s NodeId) -> &'s NodeId {
+    /// Its author, if `peers` know that node and it has signed this very head.
+    pub(super) fn sole_signer(&self, peers: &Peers) -> Option<&NodeId> {
+        let author = self.author.as_ref()?;
+        (author.is_of(&self.manifest) && peers.knows(author)).then_some(&author.by)
+    }
+
+    /// The node that can be held to all of it: the author; or the node that has vouched for another head, or for an author
+    /// that it may have made up. Without a signature it is the sender.
+    pub(super) fn answerable<'s>(&'s self, sender: &'s NodeId, peers: &Peers) -> &'s NodeId {
+        if let Some(author) = self.sole_signer(peers) {
+            return author;
+        }
         match &self.author {
-            Some(author) if author.is_of(&self.manifest) => &author.by,
             Some(Author {
                 voucher: Some(voucher),
                 ..
@@ -115,12 +138,18 @@ impl Audits {
             return None;
         }
         self.left.store(next_in(self.share), Ordering::Relaxed);
-        Some(Box::new(Arrived {
-            target: asked.audit_target(head),
-            from: from.clone(),
-            signed: object.map(Signed::of),
-            is_doubted: false,
-        }))
+        Some(Arrived::used(asked, head, from, object))
+    }
+
+    /// The same for an object that should have come with a signature. It is always chosen, unless there are no audits.
+    pub(in crate::proxy) fn suspect(
+        &self,
+        asked: &SiteRequest,
+        head: &Head,
+        from: &NodeId,
+    ) -> Option<Box<Arrived>> {
+        let are_any = self.share.next_in().is_some();
+        are_any.then(|| Arrived::used(asked, head, from, None))
     }
 
     /// Has an object audited that was chosen, and is here now.

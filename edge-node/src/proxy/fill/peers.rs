@@ -183,10 +183,11 @@ impl Fetcher {
             debug!(peer = %holder.id, "peer's object does not fit");
             return Ok(None);
         };
+        let head = head.dated_by(place, self.shared.now());
         // An audit needs it as well.
         let author = object.author.clone().map(Arc::new);
+        let author = author.map(|author| head.kept_of(&object.manifest, author));
         let head = head.said_by(&holder.id, &self.shared.me, author);
-        let head = head.dated_by(place, self.shared.now());
         let length = object.manifest.length;
         let pieces = match may_be_range {
             true => pieces::pieces(&asked.head.headers, &head.headers, length),
@@ -209,12 +210,14 @@ impl Fetcher {
     fn usable(&self, asked: &SiteRequest, peer: &NodeId, object: &PeerObject) -> Option<Head> {
         let now_ms = self.shared.clock.unix_ms();
         let (facts, rules) = (asked.facts(), &*asked.rules);
+        let distrust = self.shared.cache.distrusted();
         let (headers, then_ms) = aged(&object.manifest, object.age, now_ms);
         let status = entry::status_of(&object.manifest);
         let freshness = Freshness::of(status, &headers, rules, then_ms);
         let head = Head::from_manifest(&object.manifest, headers, freshness, then_ms);
         let fits = policy::reuse(&head.freshness, &asked.said, rules, now_ms) == Reuse::Fresh
             && self.shared.is_usable_here(asked, &head)
+            && !distrust.has_signed(&head.fetched_by, object.author.as_ref(), now_ms)
             && policy::storable(&facts, head.status, &head.headers, rules, now_ms).is_ok();
         if !fits {
             return None;
@@ -258,7 +261,7 @@ impl Fetcher {
                 }
             }
             drop(under_way);
-            return Box::pin(self.go_on_from_holder(writing, asked, holder)).await;
+            return Box::pin(self.go_on_from_holder(writing, asked, manifest, holder)).await;
         }
         // A source that failed at its only piece has nothing more to send.
         let under_way = under_way.filter(|pieces| pieces.end() > wanted.start);
@@ -293,8 +296,8 @@ impl Fetcher {
     }
 
     /// Whether the only holder is to share this object out among the nodes that want it. It must be large, all of it must be
-    /// wanted, and a strong validator must make sure that a transfer can go on in the middle with the same version. No
-    /// manifest verifies the pieces then, so this is not for objects that two nodes must have fetched.
+    /// wanted, and a strong validator must make sure that a transfer can go on in the middle with the same version.
+    /// The holder then acts as a shield, and none is asked for objects that two nodes must have fetched.
     fn is_shared_out(&self, head: &Head, manifest: &Manifest, wanted: &Range<u32>) -> bool {
         !self.shared.upstream.two_witnesses
             && strong_tag(&head.headers).is_some()

@@ -84,11 +84,13 @@ impl Shared {
     }
 
     /// The author of a body that the shield `home` has relayed, if that has signed the `manifest`: what the shield said of the
-    /// object, and the pieces that came. `None`: this node cannot tell its author.
+    /// object, and the pieces that came. `None`: there is none, and the shield [owes](upstream::peers::Peers::owes_signatures)
+    /// none.
     ///
     /// # Errors
     ///
-    /// What came is not what the author has signed. The shield is ejected.
+    /// [`PeerError::Forged`]: what came is not what the author has signed, and the shield is ejected.
+    /// [`PeerError::Unproven`]: no known node has signed it.
     pub(in crate::proxy) fn author_behind(
         &self,
         asked: &SiteRequest,
@@ -97,17 +99,21 @@ impl Shared {
         author: Option<Author>,
     ) -> Result<Option<Arc<Author>>, PeerError> {
         let (peers, key) = (&self.upstream.peers, asked.object.key);
-        // A shield may relay what came without a signature.
-        if author.is_none() {
-            return Ok(None);
-        }
-        match peers.verified(home, key, manifest, author) {
-            Ok(author) => Ok(author.map(Arc::new)),
-            Err(PeerError::Forged) => {
+        let verified = author.map(|author| peers.verified(home, key, manifest, Some(author)));
+        match verified {
+            Some(Ok(Some(author))) => Ok(Some(Arc::new(author))),
+            Some(Err(PeerError::Forged)) => {
                 peers.caught(home, &PeerError::Forged);
                 Err(PeerError::Forged)
             }
-            Err(_) => Ok(None),
+            _ if !peers.owes_signatures(home) => Ok(None),
+            _ => {
+                // An honest shield has such objects too, so it is not ejected.
+                if self.unsigned.is_due(home.as_str()) {
+                    warn!(peer = %home, uri = %asked.head.uri, "a shield has sent an object that no known node has signed");
+                }
+                Err(PeerError::Unproven)
+            }
         }
     }
 }

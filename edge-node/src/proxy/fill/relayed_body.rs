@@ -6,10 +6,7 @@ use std::{iter, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use cluster::{
-    manifest::{
-        Manifest, PIECE_BYTES,
-        author::{self, Author},
-    },
+    manifest::{Manifest, PIECE_BYTES, author::Author},
     node::NodeId,
 };
 use futures_util::StreamExt as _;
@@ -28,9 +25,10 @@ use upstream::{
 };
 
 use super::{
-    from_nodes::for_everybody,
+    from_nodes::{for_everybody, trusted},
     next_source::{Next, Remaining},
     pieces,
+    signed_pieces::SignedPieces,
     version::{CHANGED, begins_at, changed, is_change, is_contradiction, strong_tag},
 };
 use crate::{
@@ -50,11 +48,12 @@ pub(in crate::proxy) const GO_ON_LEVEL: Level = Level::ClusterNext;
 
 impl Fetcher {
     /// Continues a body of which whole pieces are here, and which only `holder` has. The holder is asked to relay the
-    /// rest, so that it can share it out among all nodes that want it now.
+    /// rest, so that it can share it out among all nodes that want it now. Each piece must be that of the `manifest`.
     pub(in crate::proxy) async fn go_on_from_holder(
         &self,
         writing: Writing,
         asked: &SiteRequest,
+        manifest: Manifest,
         holder: &Candidate,
     ) {
         let home = Home {
@@ -64,7 +63,8 @@ impl Fetcher {
             may_send_on: false,
         };
         let rest = Err(Stopped::Lost("only one holds it".to_owned()));
-        let body = RelayedBody::new(&self.shared, asked, writing);
+        let mut body = RelayedBody::new(&self.shared, asked, writing);
+        body.signed = Some(Box::new(SignedPieces::new(manifest)));
         Box::pin(body.end(rest, std::slice::from_ref(&home))).await;
     }
 }
@@ -80,6 +80,8 @@ pub(in crate::proxy) struct RelayedBody<'a> {
     author: Option<Author>,
     /// The last node that had to go on with it.
     helper: Option<NodeId>,
+    /// Its pieces, if a manifest came before them.
+    signed: Option<Box<SignedPieces>>,
 }
 
 /// The edge that has fetched a body, and the author that has signed it, if one has.
@@ -99,11 +101,15 @@ impl<'a> RelayedBody<'a> {
             about: None,
             author: None,
             helper: None,
+            signed: None,
         }
     }
 
-    /// The same for a body of which nothing is written, and `about` which its shield says this.
+    /// The same for a body of which nothing is written, and `about` which its shield says this. Its signature comes last.
     pub(in crate::proxy) fn relayed(self, about: Option<Manifest>) -> Self {
+        if about.is_some() {
+            self.writing.withhold_end();
+        }
         let about = about.map(Box::new);
         Self { about, ..self }
     }
@@ -115,32 +121,39 @@ impl RelayedBody<'_> {
         if let Err(error) = self.shared.examined(self.asked, &mut self.writing).await {
             return self.writing.fail(error);
         }
+        let (shared, entry) = (self.shared, self.writing.entry().clone());
+        let mut to_audit = None;
         match self.descent().await {
             Ok(None) => {}
             Ok(Some((by, author))) => self.writing.descends_from(by, author),
-            Err(error) => {
+            // Its own source may have been lost on the way, or it does not want to answer for a lie.
+            Err((home, PeerError::Unproven)) => {
+                to_audit = shared.audits.suspect(self.asked, &entry.head, &home);
+                self.writing.descends_from(home, None);
+            }
+            Err((_, error)) => {
                 let error = format!("its shield {error}");
                 return self.writing.fail(BodyError::Source(error));
             }
         }
         self.writing.commit().await;
+        shared.audits.add(to_audit);
     }
 
     /// Where the body is from, if that is not what the head says.
     ///
     /// # Errors
     ///
-    /// The author has not signed what a shield has sent.
-    async fn descent(&mut self) -> Result<Option<Descent>, PeerError> {
+    /// This shield has sent it, and no known author has signed it so.
+    async fn descent(&mut self) -> Result<Option<Descent>, (NodeId, PeerError)> {
         let (shared, entry) = (self.shared, self.writing.entry().clone());
-        let (head, key) = (&entry.head, self.asked.object.key);
+        let head = &entry.head;
         let helper = match &entry.from {
             Provenance::Peer(id) | Provenance::Home(id) => Some(id),
             Provenance::Origin | Provenance::Store => self.helper.as_ref(),
         };
-        // What came in one go was verified before.
-        let is_verified = head.author.is_some() && self.helper.is_none();
-        let Some(helper) = helper.filter(|_| !is_verified) else {
+        // An author that came with the head has signed a manifest, and that has verified each piece.
+        let Some(helper) = helper.filter(|_| head.author.is_none()) else {
             return Ok(None);
         };
         // What nobody has signed is not this node's own.
@@ -148,27 +161,22 @@ impl RelayedBody<'_> {
             true => (helper.clone(), None),
             false => (head.fetched_by.clone(), None),
         };
-        let pieces = self.writing.pieces().await;
-        let length = self.writing.length();
-        if let Some(author) = &head.author {
-            // A holder has begun with it, and others may have gone on.
-            let manifest = head.manifest(length, pieces);
-            let is_signed = author::has_signed(&author.key, key, &manifest, author);
-            return Ok((!is_signed).then_some(unsigned));
-        }
         let Some(about) = self.about.take() else {
             return Ok(Some(unsigned));
         };
         let manifest = Manifest {
-            length,
-            pieces,
+            pieces: self.writing.pieces().await,
+            length: self.writing.length(),
             ..*about
         };
-        let author = shared.author_behind(self.asked, helper, &manifest, self.author.take())?;
-        Ok(Some(match author {
-            Some(author) => (manifest.fetched_by, Some(author)),
-            None => unsigned,
-        }))
+        match shared.author_behind(self.asked, helper, &manifest, self.author.take()) {
+            Ok(Some(author)) => {
+                let author = head.kept_of(&manifest, author);
+                Ok(Some((manifest.fetched_by, Some(author))))
+            }
+            Ok(None) => Ok(Some(unsigned)),
+            Err(error) => Err((helper.clone(), error)),
+        }
     }
 
     /// Ends the body, or finds another source that continues it.
@@ -223,6 +231,9 @@ impl RelayedBody<'_> {
                 Next::Origin => self.again_from_origin(written).await,
             };
             self.about = None;
+            if let Some(signed) = &mut self.signed {
+                signed.go_on(written);
+            }
             stopped = match next {
                 Ok((mut rest, from)) => {
                     self.helper = rest.node().or(self.helper);
@@ -282,7 +293,9 @@ impl RelayedBody<'_> {
             return Err("one holder alone is not believed".to_owned());
         }
         let (key, head) = (asked.object.key, &self.writing.entry().head);
+        let (distrust, now_ms) = (self.shared.cache.distrusted(), self.shared.now());
         let holders = upstream.peers.holders(key);
+        let holders = trusted(&holders, distrust, now_ms);
         let (Some(tag), false) = (strong_tag(&head.headers), holders.is_empty()) else {
             return Err("no other node holds it for certain".to_owned());
         };
@@ -296,11 +309,16 @@ impl RelayedBody<'_> {
         let object = answered.answer;
         let object = object.map_err(|error| format!("peer {} {error}", by.id))?;
         let manifest = object.manifest;
+        let signed = self.signed.as_ref().map(|signed| signed.hashes());
         let is_same = entry::fields_of(&manifest).get(header::ETAG) == Some(tag)
+            && (manifest.pieces).starts_with(signed.unwrap_or_else(|| self.writing.hashes()))
             && head.length.is_none_or(|length| length == manifest.length)
             && written < manifest.length;
         if !is_same {
             return Err(format!("peer {} holds another version", by.id));
+        }
+        if distrust.has_signed(&manifest.fetched_by, object.author.as_ref(), now_ms) {
+            return Err(format!("peer {} has it from an untrusted node", by.id));
         }
         let takedowns = &self.shared.takedowns;
         let admitted = takedowns.manifest_admitted(asked, &manifest);
@@ -424,6 +442,10 @@ impl RelayedBody<'_> {
         let mut swarm = transfers.swarm(&what, relayed, first);
         while let Some(piece) = swarm.next().await {
             let piece = piece.map_err(stopped_by)?;
+            if let Some(signed) = &self.signed {
+                let checked = signed.check(piece.index, &piece.hash);
+                checked.map_err(|error| self.caught(&home.id, &error))?;
+            }
             if let Body::Growing(growing) = &self.writing.entry().body
                 && piece.index == first_index
                 && !growing.is_begun_like(&piece.bytes)
@@ -446,7 +468,11 @@ impl RelayedBody<'_> {
         first: Bytes,
         mut rest: BodySource<'_>,
     ) -> Result<(), Stopped> {
-        self.writing.write(first).await.map_err(Stopped::For)?;
+        let home = match &rest {
+            BodySource::Home(_, home) => Some(&home.id),
+            BodySource::Holders(..) | BodySource::Origin(_) => None,
+        };
+        self.write(first, home).await?;
         while let Some(bytes) = rest.next().await {
             let bytes = match bytes {
                 Err(Stopped::SharedOut(at)) => return self.write_from_piece(rest, at).await,
@@ -455,12 +481,38 @@ impl RelayedBody<'_> {
             if let BodySource::Holders(..) = rest {
                 self.writing.came_from_peers(bytes.len() as u64);
             }
-            self.writing.write(bytes).await.map_err(Stopped::For)?;
+            self.write(bytes, home).await?;
         }
         if let BodySource::Home(relayed, _) = rest {
             self.author = relayed.author;
         }
         Ok(())
+    }
+
+    /// Writes the next bytes, which this `home` may have relayed. Where a manifest is known, they wait until their piece is
+    /// whole and verified.
+    async fn write(&mut self, mut bytes: Bytes, home: Option<&NodeId>) -> Result<(), Stopped> {
+        let Some(signed) = &mut self.signed else {
+            return self.writing.write(bytes).await.map_err(Stopped::For);
+        };
+        while !bytes.is_empty() {
+            match (signed.take(&mut bytes), home) {
+                (Ok(None), _) => {}
+                (Ok(Some((index, piece, hash))), _) => {
+                    let put = self.writing.put(index, piece, hash).await;
+                    put.map_err(Stopped::For)?;
+                }
+                (Err(error), Some(home)) => return Err(self.caught(home, &error)),
+                (Err(_), None) => return Err(Stopped::Lost(CHANGED.to_owned())),
+            }
+        }
+        Ok(())
+    }
+
+    /// `home` has relayed something else than the manifest names. It is ejected.
+    fn caught(&self, home: &NodeId, error: &PeerError) -> Stopped {
+        self.shared.upstream.peers.caught(home, error);
+        Stopped::Lost(format!("peer {home} {error}"))
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use cluster::{
     integrity::Check,
-    manifest::{Manifest, author::Author, piece_hashes},
+    manifest::{Manifest, piece_hashes},
     purge::Position,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -160,22 +160,15 @@ impl Fetcher {
             // Another may know better.
             ShieldAnswer::Same(told) if !self.is_relayed_newer(asked, &told) => {}
             ShieldAnswer::Object(relayed) if !self.is_relayed_newer(asked, &relayed.head) => {}
-            ShieldAnswer::Same(mut told) => {
-                let head = stored.and_then(|entry| {
-                    let head = self.relayed_head(asked, &told, place)?;
-                    (head.selected_by == entry.head.selected_by).then_some((entry, head))
-                });
-                let Some((entry, mut head)) = head else {
+            ShieldAnswer::Same(told) => {
+                let head = |entry| Some((entry, self.confirmed(asked, entry, *told, home, place)?));
+                let Some((entry, head)) = stored.and_then(head) else {
                     return ControlFlow::Break(Some((filler, own)));
                 };
-                head.length = entry.length();
-                let author = self.author_of_same(asked, entry, &mut told, home);
-                if author.is_none() {
-                    head.fetched_by = entry.head.fetched_by.clone();
-                }
-                head = head.said_by(&home.id, &self.shared.me, author);
+                let to_audit = self.shared.audits.chosen(asked, &head, &home.id, None);
                 let from = Provenance::Home(home.id.clone());
                 filler.refresh(entry, head, from).await;
+                self.shared.audits.add(to_audit);
                 return ControlFlow::Break(None);
             }
             ShieldAnswer::Object(relayed) => {
@@ -193,25 +186,46 @@ impl Fetcher {
         ControlFlow::Continue((filler, own))
     }
 
-    /// The author of `entry`, which a shield has confirmed and names, if that has signed the very body that is here.
-    fn author_of_same(
+    /// The new head of `entry`, which the shield `home` has `told` to be current. `None`: it does not fit, or it says something
+    /// new that no known node has signed together with the very body that is here.
+    fn confirmed(
         &self,
         asked: &SiteRequest,
         entry: &Entry,
-        told: &mut RelayHead,
+        told: RelayHead,
         home: &Home,
-    ) -> Option<Arc<Author>> {
-        let author = told.author.take()?;
-        let Manifest { length, pieces, .. } = entry.manifest()?;
-        let manifest = Manifest {
-            length,
-            pieces,
-            ..told.about.clone()
-        };
+        place: Position,
+    ) -> Option<Head> {
+        let mut head = self.relayed_head(asked, &told, place)?;
+        let tags = [&head, &entry.head].map(|head| head.headers.get(header::ETAG));
+        if head.selected_by != entry.head.selected_by || tags[0] != tags[1] {
+            return None;
+        }
+        head.length = entry.length();
         let (peers, key) = (&self.shared.upstream.peers, asked.object.key);
+        let stored = entry.manifest()?;
+        let manifest = Manifest {
+            length: stored.length,
+            pieces: stored.pieces.clone(),
+            ..told.about
+        };
         // If the bodies differ, neither node need be at fault: the tag may be a weak one.
-        let verified = peers.verified(&home.id, key, &manifest, Some(author));
-        verified.ok().flatten().map(Arc::new)
+        let verify = |author| {
+            peers
+                .verified(&home.id, key, &manifest, Some(author))
+                .ok()?
+        };
+        if let Some(author) = told.author.and_then(verify) {
+            head.author = Some(head.kept_of(&manifest, Arc::new(author)));
+            return Some(head);
+        }
+        // A shield cannot sign what it is still fetching.
+        if manifest.is_same_answer(&stored) {
+            return Some(head.confirming(&entry.head));
+        }
+        head.fetched_by = entry.head.fetched_by.clone();
+        let head = head.said_by(&home.id, &self.shared.me, None);
+        (!peers.owes_signatures(&home.id)).then_some(head)
     }
 
     /// Does what follows from the refusal of a shield.
@@ -366,6 +380,7 @@ impl Fetcher {
             let Ok(author) = (self.shared).author_behind(asked, &home.id, &manifest, author) else {
                 return Err(filler);
             };
+            let author = author.map(|author| head.kept_of(&manifest, author));
             head = head.said_by(&home.id, &self.shared.me, author);
             let shared = filler.share_whole(head, from.clone(), HeaderMap::new(), bytes.clone());
             match shared.await {

@@ -189,6 +189,17 @@ impl Peers {
         self.0.authors.0.own.is_some()
     }
 
+    /// Whether all that the shield `id` relays must have a signature. While nodes of the first preview are alive, it may have an
+    /// object from one of them.
+    pub fn owes_signatures(&self, id: &NodeId) -> bool {
+        self.0.authors.signs(id) && !self.view().has_older()
+    }
+
+    /// Whether gossip names the key of this `author`, or has.
+    pub fn knows(&self, author: &Author) -> bool {
+        self.0.authors.standing(&author.by, &author.key) == Standing::Known
+    }
+
     /// The author of the object `key` that came from the node `from`; `None` if that is of the first preview, or if this node
     /// signed the object itself and has another key by now.
     ///
