@@ -242,7 +242,7 @@ fn start_background(
     tasks.spawn(app.usage.clone().run());
     tasks.spawn(app.journal.clone().run());
     let watching = app.journal.clone();
-    tasks.spawn(watching.watch_edges(nodes(), app.clock.clone()));
+    tasks.spawn(watching.watch_edges(nodes(), app.trust.follow(), app.clock.clone()));
     tasks.spawn(api::problems::look(app.clone()));
     tasks.spawn(api::live::run(app.clone()));
     tasks.spawn(directory::keep(

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use cluster::{
     clock::Clock,
     node::{NodeId, Role},
+    wire::Trust,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -27,12 +28,20 @@ struct Seen {
 }
 
 impl Journal {
-    /// Notes which edges come and go, until gossip ends.
-    pub(crate) async fn watch_edges(self, mut atlas: watch::Receiver<Arc<Atlas>>, clock: Clock) {
+    /// Notes which edges come and go, until gossip ends. An edge that loses the `trust` has an entry of that, and does not go.
+    pub(crate) async fn watch_edges(
+        self,
+        mut atlas: watch::Receiver<Arc<Atlas>>,
+        trust: watch::Receiver<Arc<Trust>>,
+        clock: Clock,
+    ) {
         let settled = Instant::now() + SETTLED_AFTER;
         let mut before = Present::new();
         loop {
-            let now = present(&atlas.borrow_and_update());
+            let mut now = present(&atlas.borrow_and_update());
+            for id in trust.borrow().untrusted() {
+                now.extend(before.get(id).map(|seen| (id.clone(), *seen)));
+            }
             if Instant::now() >= settled {
                 self.saw(entries(&before, &now, clock.unix_ms()));
             }
