@@ -22,6 +22,8 @@ const WINDOW_S: u32 = 10;
 const RATES_MAX: usize = 65_536;
 /// Shortest time between two reports of one kind.
 const REPORT_PAUSE: Duration = Duration::from_secs(60);
+/// The same for what happens seldom.
+const FEW_PAUSE: Duration = Duration::from_hours(1);
 /// Most clients that a report tells apart.
 const REPORTED_MAX: usize = 1_000;
 
@@ -153,9 +155,12 @@ impl Tally {
         }
     }
 
-    /// What there is to tell now: at most once a minute. What happens less than `few` times within a minute is not told.
+    /// What there is to tell now: at most once a minute. What happens less than `few` times within a minute is told once an
+    /// hour.
     pub fn due(&mut self, few: u64, now: Instant) -> Option<Report> {
         let since = self.since?;
+        let is_known = self.reported.is_some_and(|at| now - at < FEW_PAUSE);
+        let few = if is_known { few } else { 1 };
         let is_recent = |at: Instant| now.duration_since(at) < REPORT_PAUSE;
         if self.reported.is_some_and(is_recent) || (self.times < few && is_recent(since)) {
             return None;
@@ -273,17 +278,20 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_now_and_then_is_not_told() {
+    fn what_happens_now_and_then_is_told_once_an_hour() {
         let (mut tally, now) = (Tally::default(), Instant::now());
         let after = |seconds| now + Duration::from_secs(seconds);
         for minute in 0..5 {
             tally.add(at("192.0.2.1"), after(60 * minute));
-            assert_eq!(tally.due(3, after(60 * minute + 1)), None);
+            let report = tally.due(3, after(60 * minute + 1));
+            assert_eq!(report.is_some(), minute == 0, "{minute}");
         }
         // The one of the last minute is not forgotten yet.
         tally.add(at("192.0.2.1"), after(250));
         tally.add(at("192.0.2.1"), after(251));
         assert_eq!(tally.due(3, after(252)).map(|report| report.times), Some(3));
+        tally.add(at("192.0.2.1"), after(4_000));
+        assert!(tally.due(3, after(4_001)).is_some());
     }
 
     #[test]

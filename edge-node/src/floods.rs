@@ -45,7 +45,7 @@ impl Flood {
         )
     }
 
-    /// How many clients within a minute are worth a line in the log.
+    /// How many clients within a minute are worth a line in the log each minute.
     fn few(self) -> u64 {
         match self {
             Self::SlowHead | Self::SlowBody | Self::SlowReader => SLOW_FEW,
