@@ -31,6 +31,8 @@ use tokio::time::Instant;
 
 /// Small objects that one edge gets from another, one after the other.
 const OBJECTS: u64 = 2_000;
+/// So many of them are fetched from one build, then from the next. The speed of a shared machine changes within seconds.
+const TURN: u64 = 50;
 /// Requests at once while the first edge is filled.
 const FILLERS: u64 = 64;
 /// How long the origin takes, so that peers are the better choice.
@@ -92,13 +94,15 @@ async fn main() -> Result<()> {
         // By figure, then by build.
         let mut all: BTreeMap<&str, Vec<Vec<f64>>> = BTreeMap::new();
         for round in 0..options.rounds {
-            let mut order: Vec<_> = builds.iter().enumerate().collect();
+            let mut order: Vec<_> = (0..builds.len()).collect();
             if round % 2 == 1 {
                 order.reverse();
             }
-            for (build, programs) in order {
-                let measured = Box::pin(measure(*scenario, programs, options.large)).await;
-                for (name, figure) in measured.with_context(|| format!("{scenario:?}"))? {
+            let programs: Vec<_> = order.iter().map(|build| &builds[*build]).collect();
+            let measured = Box::pin(measure(*scenario, &programs, options.large)).await;
+            let measured = measured.with_context(|| format!("{scenario:?}"))?;
+            for (build, figures) in order.into_iter().zip(measured) {
+                for (name, figure) in figures {
                     let of_builds = all.entry(name);
                     of_builds.or_insert_with(|| vec![Vec::new(); builds.len()])[build].push(figure);
                 }
@@ -117,26 +121,41 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(scenario: Scenario, programs: &Binaries, large: u64) -> Result<Figures> {
-    match scenario {
-        Scenario::Near => {
-            let [p50, p99, cpu] = small(programs, Duration::ZERO).await?;
-            Ok(vec![
-                ("small object from a peer: p50, µs", p50),
-                ("small object from a peer: p99, µs", p99),
-                ("small object from a peer: processor ms per 1,000", cpu),
-            ])
+/// The figures of each of the `builds`.
+async fn measure(scenario: Scenario, builds: &[&Binaries], large: u64) -> Result<Vec<Figures>> {
+    let (one_way, names): (_, &[_]) = match scenario {
+        Scenario::Near => (
+            Duration::ZERO,
+            &[
+                "small object from a peer: p50, µs",
+                "small object from a peer: p99, µs",
+                "small object from a peer: processor ms per 1,000",
+            ],
+        ),
+        Scenario::Apart => (
+            APART,
+            &[
+                "the same 20 ms away: p50, µs",
+                "the same 20 ms away: p99, µs",
+            ],
+        ),
+        Scenario::Large | Scenario::Purge => {
+            let mut all = Vec::new();
+            for programs in builds {
+                all.push(match scenario {
+                    Scenario::Large => shared_out(programs, large << 20).await?,
+                    _ => purged(programs).await?,
+                });
+            }
+            return Ok(all);
         }
-        Scenario::Apart => {
-            let [p50, p99, _] = small(programs, APART).await?;
-            Ok(vec![
-                ("the same 20 ms away: p50, µs", p50),
-                ("the same 20 ms away: p99, µs", p99),
-            ])
-        }
-        Scenario::Large => shared_out(programs, large << 20).await,
-        Scenario::Purge => purged(programs).await,
-    }
+    };
+    let named = |figures| names.iter().copied().zip(figures).collect();
+    Ok(small(builds, one_way)
+        .await?
+        .into_iter()
+        .map(named)
+        .collect())
 }
 
 async fn started(plan: Plan, programs: &Binaries) -> Result<Cluster> {
@@ -149,8 +168,9 @@ async fn started(plan: Plan, programs: &Binaries) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// The time until an edge has an object that another one holds, and the processor time of both.
-async fn small(programs: &Binaries, one_way: Duration) -> Result<[f64; 3]> {
+/// The time until an edge has an object that another one holds, as p50 and p99, and the processor time of both. All `builds`
+/// run at once, and are asked in turns.
+async fn small(builds: &[&Binaries], one_way: Duration) -> Result<Vec<[f64; 3]>> {
     let origin = Origin::start_by((Ipv4Addr::LOCALHOST, 0).into(), |seen| {
         let number = seen.path().trim_start_matches('/').parse().unwrap_or(0);
         let body = Pattern::new(number, 1_000 + number * 997 % 7_000);
@@ -158,12 +178,49 @@ async fn small(programs: &Binaries, one_way: Duration) -> Result<[f64; 3]> {
         answer.head_after(ORIGIN_TIME).into()
     })
     .await?;
+    let mut pairs = Vec::new();
+    for programs in builds {
+        pairs.push((pair(programs, &origin, one_way).await?, Vec::new(), 0.0));
+    }
+    for (cluster, _, cpu) in &mut pairs {
+        *cpu = cpu_ms(cluster)?;
+    }
+    for first in (0..OBJECTS).step_by(TURN as usize) {
+        for (cluster, times, _) in &mut pairs {
+            for number in first..first + TURN {
+                let begun = Instant::now();
+                let answer = cluster.edges[1].get(&format!("/{number}")).await?;
+                let took = begun.elapsed();
+                if matches!(answer.cache_status().source(), Source::Peer(_)) {
+                    times.push(took.as_secs_f64() * 1e6);
+                }
+            }
+        }
+    }
+    let figures = pairs
+        .into_iter()
+        .map(|(mut cluster, mut times, cpu_before)| {
+            let cpu = cpu_ms(&mut cluster)? - cpu_before;
+            let from_peer = times.len() as u64;
+            ensure!(
+                from_peer * 10 > OBJECTS * 9,
+                "only {from_peer} came from the peer"
+            );
+            times.sort_by(f64::total_cmp);
+            let at = |percent: usize| times[(times.len() - 1) * percent / 100];
+            Ok([at(50), at(99), cpu * 1_000.0 / OBJECTS as f64])
+        });
+    figures.collect()
+}
+
+/// Two edges. The first holds all small objects, and the second knows that.
+async fn pair(programs: &Binaries, origin: &Origin, one_way: Duration) -> Result<Cluster> {
     let mut plan = Plan::new(2, &origin.url()).site(|site| site.shield = Some(Shield::None));
     plan.regions = vec![REGIONS[0]; 2];
     if !one_way.is_zero() {
         plan = plan.lines(Lines::Perfect);
     }
-    let mut cluster = started(plan, programs).await?;
+    let cluster = started(plan, programs).await?;
     if !one_way.is_zero() {
         for (from, to) in [(0, 1), (1, 0)] {
             cluster.line(from, to).set(Conditions::delay(one_way));
@@ -184,24 +241,7 @@ async fn small(programs: &Binaries, one_way: Duration) -> Result<[f64; 3]> {
         Ok(())
     })
     .await?;
-
-    let cpu_before = cpu_ms(&mut cluster)?;
-    let (mut times, mut from_peer) = (Vec::new(), 0);
-    for number in 0..OBJECTS {
-        let begun = Instant::now();
-        let answer = cluster.edges[1].get(&format!("/{number}")).await?;
-        times.push(begun.elapsed().as_secs_f64() * 1e6);
-        let source = answer.cache_status().source();
-        from_peer += u64::from(matches!(source, Source::Peer(_)));
-    }
-    let cpu = cpu_ms(&mut cluster)? - cpu_before;
-    ensure!(
-        from_peer * 10 > OBJECTS * 9,
-        "only {from_peer} came from the peer"
-    );
-    times.sort_by(f64::total_cmp);
-    let at = |percent: usize| times[(times.len() - 1) * percent / 100];
-    Ok([at(50), at(99), cpu * 1_000.0 / OBJECTS as f64])
+    Ok(cluster)
 }
 
 /// The time until ten edges have a large object that none had before.
