@@ -23,7 +23,7 @@ use super::{
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Connections that are accepted in a row before others have their turn. The runtime itself would take 128, and requests on
 /// open connections would wait for milliseconds whenever many new ones come at once.
-const ACCEPTS_IN_A_ROW: usize = 8;
+const ACCEPTS_IN_A_ROW: usize = 2;
 /// How long connections may take to end that are cut.
 const CUT_MAX: Duration = Duration::from_secs(1);
 
