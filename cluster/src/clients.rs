@@ -281,15 +281,15 @@ mod tests {
     fn what_happens_now_and_then_is_told_once_an_hour() {
         let (mut tally, now) = (Tally::default(), Instant::now());
         let after = |seconds| now + Duration::from_secs(seconds);
-        for minute in 0..5 {
+        for minute in 0..6 {
             tally.add(at("192.0.2.1"), after(60 * minute));
             let report = tally.due(3, after(60 * minute + 1));
             assert_eq!(report.is_some(), minute == 0, "{minute}");
         }
         // The one of the last minute is not forgotten yet.
-        tally.add(at("192.0.2.1"), after(250));
-        tally.add(at("192.0.2.1"), after(251));
-        assert_eq!(tally.due(3, after(252)).map(|report| report.times), Some(3));
+        tally.add(at("192.0.2.1"), after(310));
+        tally.add(at("192.0.2.1"), after(311));
+        assert_eq!(tally.due(3, after(312)).map(|report| report.times), Some(3));
         tally.add(at("192.0.2.1"), after(4_000));
         assert!(tally.due(3, after(4_001)).is_some());
     }
