@@ -23,9 +23,7 @@ use super::{
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Connections that are accepted in a row before others have their turn. The runtime itself would take 128, and requests on
 /// open connections would wait for milliseconds whenever many new ones come at once.
-const ACCEPTS_IN_A_ROW: usize = 2;
-/// The same for nodes. They wait only half a second for a connection, and a turn is long while a node is busy.
-const NODES_IN_A_ROW: usize = 8;
+const ACCEPTS_IN_A_ROW: usize = 8;
 /// How long connections may take to end that are cut.
 const CUT_MAX: Duration = Duration::from_secs(1);
 
@@ -99,12 +97,8 @@ async fn accept<F, S>(
     let preamble = Arc::new(preamble);
     let places = Arc::new(Semaphore::new(server.limits.connections));
     let mut room_maker = RoomMaker::new(server.open.clone(), server.limits.clone());
-    let in_a_row = match server.limits.gated {
-        true => NODES_IN_A_ROW,
-        false => ACCEPTS_IN_A_ROW,
-    };
     for accepted in 1_usize.. {
-        if accepted.is_multiple_of(in_a_row) {
+        if accepted.is_multiple_of(ACCEPTS_IN_A_ROW) {
             yield_now().await;
         }
         let place = tokio::select! {
