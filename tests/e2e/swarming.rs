@@ -265,11 +265,7 @@ async fn what_one_edge_holds_the_others_pass_on_to_each_other_as_well() {
     let sent = |edge| scene.cluster.uplink(edge).carried() as f64 / *BYTES as f64;
     let sent: Vec<_> = (0..EDGES).map(sent).collect();
     println!("copies sent by each: {sent:.2?}");
-    // On a busy machine, an edge may get no connection to the holder in time. Then it has to ask the origin.
-    let unreached = format!("peer={} error=cannot be reached", holder.id);
-    let has_lost_it = |edge: &&Node| !edge.log().matching(&unreached).is_empty();
-    let lost = others.iter().filter(has_lost_it).count();
-    assert!(copies < 0.1 + lost as f64, "{copies}, {lost} have lost it");
+    assert!(copies < 0.1, "{copies}");
     // One line would have been full for nine transfers.
     assert!(sent[0] < 4.0, "{sent:?}");
     let last = took.into_iter().max().unwrap();
