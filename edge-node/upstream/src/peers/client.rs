@@ -57,6 +57,13 @@ const CONNECT_NOISE: Duration = Duration::from_millis(500);
 /// choice.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The longest waits for pieces. On a line that is full of other pieces, each step of a handshake waits behind these. A probe
+/// finds a dead peer sooner.
+const PIECES_PATIENCE: Patience = Patience {
+    connect: HEAD_TIMEOUT,
+    head: HEAD_TIMEOUT,
+};
+
 /// An object from a peer.
 #[derive(Debug)]
 pub struct PeerObject {
@@ -206,7 +213,8 @@ impl PeerClient {
         let asked = Instant::now();
         let mut fields = selecting(fields, &wanted);
         fields.insert(AUTHORS_FIELD, HeaderValue::from_static("1"));
-        let (head, mut bytes, round_trip) = self.exchange(to, addr, key, fields).await?;
+        let exchange = self.exchange(to, addr, key, fields, self.patience(to));
+        let (head, mut bytes, round_trip) = exchange.await?;
         let age = age_of(&head).ok_or_else(|| PeerError::Garbage("no age".into()))?;
         let manifest = within(HEAD_TIMEOUT, manifest(&mut bytes)).await;
         let (manifest, author) = manifest.unwrap_or(Err(PeerError::Timeout))?;
@@ -244,7 +252,8 @@ impl PeerClient {
         if let Some(Ok(late)) = late.map(HeaderValue::from_str) {
             fields.insert(LATE_FIELD, late);
         }
-        let (_, bytes, _) = self.exchange(to, addr, key, fields).await?;
+        let exchange = self.exchange(to, addr, key, fields, PIECES_PATIENCE);
+        let (_, bytes, _) = exchange.await?;
         Ok(run.arriving(bytes))
     }
 
@@ -255,9 +264,9 @@ impl PeerClient {
         addr: &str,
         key: Key,
         fields: HeaderMap,
+        patience: Patience,
     ) -> Result<(HeaderMap, Frames, Option<Duration>), PeerError> {
         let path = format!("{}/{key}", wire::HOLD);
-        let patience = self.patience(to);
         // Sign each attempt anew: a peer that has seen the first one would reject a copy as a replay.
         let request = || self.request(to, addr, &path, fields.clone());
         let answer = self.pool.ask(request, patience).await?;

@@ -100,6 +100,8 @@ pub struct PeerHealth {
     probed_at: Option<Instant>,
     /// When anything came from it.
     heard_at: Option<Instant>,
+    /// When a part of an answer came from it that was no answer to a probe.
+    delivered_at: Option<Instant>,
     round_trip: Option<(f64, Instant)>,
     /// The times of the last answers, in milliseconds.
     answers: Recent,
@@ -202,6 +204,17 @@ impl PeerHealth {
     /// Something came from it.
     pub(super) fn heard(&mut self, now: Instant) {
         self.heard_at = Some(now);
+    }
+
+    /// A part of an answer came from it.
+    pub(super) fn delivered(&mut self, now: Instant) {
+        self.heard(now);
+        self.delivered_at = Some(now);
+    }
+
+    /// Whether it has sent parts of other answers since `then`, and does not hang now.
+    pub(super) fn is_sending(&self, then: Instant) -> bool {
+        self.delivered_at.is_some_and(|at| at > then) && !self.is_suspected()
     }
 
     /// It has let a probe wait for so long, and counts as `silent` as that. Returns whether this is news. If anything else

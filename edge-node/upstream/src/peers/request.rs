@@ -79,7 +79,8 @@ impl Peers {
 }
 
 impl PeerRequest {
-    /// The beginning of the answer, if there is one. An error ends the request.
+    /// The beginning of the answer, if there is one. An error ends the request. A peer that lets it time out while it sends
+    /// other answers is [busy](PeerError::Busy): its line is full, and an ejection would end the transfers that fill it.
     pub(crate) fn begun<T>(mut self, answer: Result<T, PeerError>) -> Result<(T, Self), PeerError> {
         match answer {
             Ok(answer) => {
@@ -87,6 +88,10 @@ impl PeerRequest {
                 Ok((answer, self))
             }
             Err(error) => {
+                let (health, asked) = (&self.peers.0.health, self.heard_at);
+                let is_busy =
+                    error.is_silence() && health.with(&self.peer, |peer| peer.is_sending(asked));
+                let error = if is_busy { PeerError::Busy } else { error };
                 self.end_as("hit", Err(&error));
                 Err(error)
             }
@@ -125,7 +130,7 @@ impl PeerRequest {
         let now = Instant::now();
         self.heard_at = now;
         let health = &self.peers.0.health;
-        health.with(&self.peer, |health| health.heard(now));
+        health.with(&self.peer, |health| health.delivered(now));
     }
 
     /// Ends with this result. `success` is its label, unless it is an error.

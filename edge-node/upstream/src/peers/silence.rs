@@ -257,7 +257,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        peers::{FIRST_PIECES, selection::Candidate},
+        peers::{FIRST_PIECES, PeerRequest, selection::Candidate},
         scripted::{Scripted, eventually, serving, upstream},
     };
 
@@ -354,6 +354,31 @@ mod tests {
         assert_eq!(request.hear(never).await, Err(PeerError::Stalled));
         let again = scene.peers.begin(&scene.peer.id);
         assert_eq!(again.map(drop).unwrap_err(), PeerError::Ejected);
+    }
+
+    #[tokio::test]
+    async fn a_peer_whose_line_is_full_of_other_answers_is_busy() {
+        let scene = Scene::new().await;
+        let begin = || scene.peers.begin_pieces(&scene.peer.id).unwrap().1;
+        let timed_out = |request: PeerRequest| {
+            let begun = request.begun::<()>(Err(PeerError::Timeout));
+            begun.map(drop).unwrap_err()
+        };
+        let (mut body, waiting) = (begin(), begin());
+        let part = async {
+            sleep(LOOK_EVERY).await;
+            Ok(1)
+        };
+        assert_eq!(body.hear(part).await, Ok(1));
+        assert_eq!(timed_out(waiting), PeerError::Busy);
+        assert!(!scene.peers.report()[0].ejected);
+
+        // An answer to a probe does not count: a peer that stalls all objects may give one.
+        let waiting = begin();
+        scene.peers.put_in_doubt(&scene.peer.id, Duration::ZERO);
+        eventually(|| scene.peers.0.health.doubt(&scene.peer.id) == Doubt::None).await;
+        assert_eq!(timed_out(waiting), PeerError::Timeout);
+        assert!(scene.peers.report()[0].ejected);
     }
 
     /// The peer is a shield that waits for its origin. Any other source would ask that once more.

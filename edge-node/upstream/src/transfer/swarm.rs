@@ -249,6 +249,8 @@ impl Swarm {
                 });
             }
             Err(PeerError::Busy | PeerError::NotYet) => Ended::Later,
+            // The shield was not asked. Else one failure there would count for every piece, and end the swarm.
+            Err(PeerError::Ejected) if !from_peer => Ended::Later,
             Err(PeerError::Elsewhere(holder)) => Ended::Elsewhere(holder),
             Err(_) => Ended::Failed,
         };
