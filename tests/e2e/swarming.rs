@@ -12,7 +12,11 @@ use harness::{
     proxy::{Conditions, Proxy},
     region::REGIONS,
 };
-use tokio::{task::JoinHandle, time::Instant};
+use tokio::{
+    sync::{Mutex, MutexGuard},
+    task::JoinHandle,
+    time::Instant,
+};
 
 use crate::{heard_of, homing, stored};
 
@@ -23,6 +27,9 @@ static BYTES: LazyLock<u64> = LazyLock::new(|| given("SWARM_BYTES").unwrap_or(64
 /// Bytes per second of each edge's uplink, and of the origin's: thirteen seconds for the whole object. Where
 /// `SWARM_LINE` says another rate, it should be one at which the machine is not what limits.
 static LINE: LazyLock<u64> = LazyLock::new(|| given("SWARM_LINE").unwrap_or(5 << 20));
+
+/// One swarm at a time. The lines must be what limits it, and thirty edges with their lines need more than two cores.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 fn given(name: &str) -> Option<u64> {
     let text = std::env::var_os(name)?.into_string().unwrap();
@@ -39,10 +46,12 @@ struct Scene {
     line: Proxy,
     cluster: Cluster,
     body: Pattern,
+    _turn: MutexGuard<'static, ()>,
 }
 
 impl Scene {
     async fn new(seed: u64) -> Self {
+        let turn = TURN.lock().await;
         let origin = Origin::start().await.unwrap();
         let line = Proxy::start(&origin.address().to_string(), Conditions::limited(*LINE))
             .await
@@ -57,6 +66,7 @@ impl Scene {
             line,
             cluster,
             body,
+            _turn: turn,
         };
         scene.limit(Conditions::limited(*LINE));
         scene
