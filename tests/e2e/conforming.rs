@@ -41,7 +41,6 @@ use tokio::{sync::Semaphore, task::JoinSet};
 use self::{
     gaps::KNOWN_GAPS,
     row::{Case, Exchange, Forwarding, case, get, head, kept, kept_if, not_kept, request},
-    stage::Stage,
 };
 use crate::alone;
 
@@ -92,8 +91,7 @@ async fn an_edge_does_as_the_rfcs_say() {
         let edge = edge.clone();
         running.spawn(async move {
             let _permit = permits.acquire().await.expect("it is never closed");
-            let stage = Stage::new(&origin, number, &case);
-            let failure = case.run(&stage, &client, &edge).await.err();
+            let failure = case.run(&origin, number, &client, &edge).await.err();
             (case.title(), failure)
         });
     }

@@ -12,6 +12,7 @@ use harness::{
     origin::{Origin, Script, Seen},
 };
 use http::Method;
+use tokio::time::Instant;
 
 use super::row::{Case, Check, Exchange, Forwarding, Origins, filled_in};
 
@@ -20,70 +21,74 @@ use super::row::{Case, Check, Exchange, Forwarding, Origins, filled_in};
 const SETTLED: Duration = Duration::from_millis(250);
 /// How long an edge may take to ask the origin behind a client's back.
 const BEHIND_WITHIN: Duration = Duration::from_secs(20);
+/// How much later than its pauses say a play may end. Ages have whole seconds, and the pauses leave 0.7 s until the next one.
+const LAG_MAX: Duration = Duration::from_millis(500);
+/// Most plays of a row.
+const PLAYS_MAX: u32 = 3;
 /// Fields by which a cache asks whether what it has still holds.
 const CONDITIONS: [&str; 2] = ["if-none-match", "if-modified-since"];
 
 /// Where a case plays: a path on the origin, what the origin would answer now, what it was asked.
-pub(super) struct Stage {
+struct Stage {
     base: String,
     scene: Arc<Mutex<Scene>>,
 }
 
 struct Scene {
-    script: Script,
-    /// The answer to unconditional requests, which can get no 304.
-    unconditional: Option<Script>,
+    /// The exchange that is played, and its number.
+    playing: Option<(Exchange, usize)>,
     seen: Vec<Seen>,
 }
 
 impl Scene {
-    fn script(&self, seen: &Seen) -> Script {
+    /// The origin's answer. It is written only now, because an earlier `Date` would make it older.
+    fn script(&self, seen: &Seen, base: &str) -> Script {
+        let Some((exchange, number)) = &self.playing else {
+            return Script::Close;
+        };
         let conditional = CONDITIONS.iter().any(|name| seen.field(name).is_some());
-        let script = match &self.unconditional {
-            Some(script) if !conditional => script,
-            _ => &self.script,
+        let script = match exchange.origin {
+            // An unconditional request can get no 304.
+            Origins::Answer { status: 304, .. } if !conditional => {
+                exchange.clone().answers(200).script(*number, base)
+            }
+            _ => exchange.script(*number, base),
         };
         match script {
             Script::Raw(bytes) if seen.method == "HEAD" => {
                 let end = bytes.windows(4).position(|w| w == b"\r\n\r\n");
                 Script::Raw(bytes.slice(..end.map_or(bytes.len(), |at| at + 4)))
             }
-            script => script.clone(),
+            script => script,
         }
     }
 }
 
 impl Stage {
-    pub(super) fn new(origin: &Origin, number: usize, case: &Case) -> Self {
+    /// A stage for `case` under the path `base`.
+    fn new(origin: &Origin, base: String, case: &Case) -> Self {
         let scene = Scene {
-            script: Script::Close,
-            unconditional: None,
+            playing: None,
             seen: Vec::new(),
         };
         let stage = Self {
-            base: format!("/row-{number}"),
+            base,
             scene: Arc::new(Mutex::new(scene)),
         };
         for exchange in &case.exchanges {
             let path = exchange.at.split('?').next().unwrap_or_default();
-            let scene = stage.scene.clone();
+            let (scene, base) = (stage.scene.clone(), stage.base.clone());
             origin.route_by(&format!("{}{path}", stage.base), move |seen| {
                 let mut scene = scene.lock().unwrap_or_else(PoisonError::into_inner);
                 scene.seen.push(seen.clone());
-                scene.script(seen)
+                scene.script(seen, &base)
             });
         }
         stage
     }
 
     fn set(&self, exchange: &Exchange, number: usize) {
-        let unconditional = match &exchange.origin {
-            Origins::Answer { status: 304, .. } => Some(exchange.clone().answers(200)),
-            _ => None,
-        };
-        let mut scene = self.scene();
-        scene.script = exchange.script(number, &self.base);
-        scene.unconditional = unconditional.map(|e| e.script(number, &self.base));
+        self.scene().playing = Some((exchange.clone(), number));
     }
 
     fn seen(&self) -> Vec<Seen> {
@@ -107,16 +112,45 @@ impl Stage {
 }
 
 impl Case {
+    /// Plays the row with this number. A row says what holds at the times of its pauses, so a play that fails after the
+    /// machine has delayed it proves nothing, and is repeated on another path.
     pub(super) async fn run(
+        &self,
+        origin: &Origin,
+        number: usize,
+        client: &Client,
+        edge: &str,
+    ) -> Result<(), String> {
+        let mut play = 1;
+        loop {
+            let stage = Stage::new(origin, format!("/row-{number}-{play}"), self);
+            let mut due = Instant::now();
+            let played = self.play(&stage, client, edge, &mut due).await;
+            let lag = due.elapsed();
+            match played {
+                Err(wrong) if lag > LAG_MAX && play < PLAYS_MAX => {
+                    println!("{}: {lag:.1?} late, played again: {wrong}", self.title());
+                }
+                played => return played,
+            }
+            play += 1;
+        }
+    }
+
+    /// Plays the row once. Adds its pauses to `due`.
+    async fn play(
         &self,
         stage: &Stage,
         client: &Client,
         edge: &str,
+        due: &mut Instant,
     ) -> Result<(), String> {
         for (index, exchange) in self.exchanges.iter().enumerate() {
             let number = index + 1;
             let settled = if index == 0 { Duration::ZERO } else { SETTLED };
-            tokio::time::sleep(exchange.pause.max(settled)).await;
+            let pause = exchange.pause.max(settled);
+            *due += pause;
+            tokio::time::sleep(pause).await;
             stage.set(exchange, number);
             let before = stage.seen().len();
             let answer = exchange.send(client, edge, &stage.base).await;
