@@ -98,8 +98,13 @@ impl Writing {
     ///
     /// # Errors
     ///
-    /// A body that cannot be stored has no readers left either: the fill is pointless.
+    /// The body is longer than its head says. Or it cannot be stored and has no readers left: the fill is pointless.
     pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), BodyError> {
+        let length = self.length() + bytes.len() as u64;
+        if self.entry.head.length.is_some_and(|said| said < length) {
+            let error = "its source sends more than it said".to_owned();
+            return Err(BodyError::Source(error));
+        }
         while !bytes.is_empty() {
             let part = bytes.split_to(self.growing.room().min(bytes.len()));
             self.growing.push(part);

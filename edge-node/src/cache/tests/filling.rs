@@ -153,6 +153,18 @@ async fn readers_never_get_the_end_of_a_body_that_contradicts_its_head() {
     }
 }
 
+#[tokio::test]
+async fn a_body_ends_as_soon_as_it_is_longer_than_its_head_says() {
+    let dir = tempfile::tempdir().unwrap();
+    let cache = open(dir.path(), 1 << 30);
+    let told = with_digest("uU0nuZNNPgilLlLX2n2r+sSE7+N6U4DukIj3rOLvzek=", 11);
+    let mut writing = filler(&cache).await.share(told, Provenance::Origin);
+    writing.compare();
+    writing.write("hello world".into()).await.unwrap();
+    let more = writing.write("!".into()).await;
+    assert!(matches!(more, Err(BodyError::Source(_))), "{more:?}");
+}
+
 /// Pieces of a swarm come whole, and in any order.
 #[tokio::test]
 async fn the_end_of_a_body_is_withheld_however_its_pieces_come() {
