@@ -51,7 +51,7 @@ struct Follower {
 }
 
 /// A node that the control planes list as untrusted.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
     /// Since when this node knows it, in Unix milliseconds.
     pub since_ms: u64,
@@ -70,14 +70,18 @@ struct Nodes {
 
 impl Nodes {
     /// The list of the cluster is `nodes` now. A node that is not on it any more was taken back by an operator. That
-    /// counts more than what this node has seen.
-    fn list(&mut self, nodes: BTreeMap<NodeId, Listed>) {
+    /// counts more than what this node has seen. Returns whether the list may hit objects that it did not hit before.
+    fn list(&mut self, nodes: BTreeMap<NodeId, Listed>) -> bool {
         let is_in = |list: &BTreeMap<NodeId, Listed>, node: &NodeId| {
             list.get(node).is_some_and(|listed| !listed.is_over)
         };
         let is_back = |node: &NodeId| is_in(&self.listed, node) && !is_in(&nodes, node);
         self.avoided.retain(|node, _| !is_back(node));
+        let is_wider = nodes
+            .iter()
+            .any(|(node, now)| self.listed.get(node) != Some(now));
         self.listed = nodes;
+        is_wider
     }
 
     fn avoid(&mut self, node: NodeId, until_ms: u64, now_ms: u64) {
@@ -181,17 +185,18 @@ impl Distrust {
         follower.is_some_and(|follower| follower.me == *node)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Nodes)) {
+    fn change<T>(&self, change: impl FnOnce(&mut Nodes) -> T) -> T {
         let changing = self.0.changing.lock();
         let _changing = changing.unwrap_or_else(PoisonError::into_inner);
         let before = self.0.nodes.load_full();
         let mut nodes = before.map_or_else(Nodes::default, |nodes| Nodes::clone(&nodes));
-        change(&mut nodes);
+        let changed = change(&mut nodes);
         let is_empty = nodes.listed.is_empty() && nodes.avoided.is_empty();
         self.0.nodes.store((!is_empty).then(|| Arc::new(nodes)));
         if let Some(follower) = self.0.follower.get() {
             (follower.told)();
         }
+        changed
     }
 }
 
@@ -202,8 +207,9 @@ impl Cache {
         for (_, listed) in nodes.iter_mut().filter(|(node, _)| distrust.is_me(node)) {
             listed.is_over = true;
         }
-        distrust.change(|all| all.list(nodes));
-        self.withdraw_distrusted();
+        if distrust.change(|all| all.list(nodes)) {
+            self.withdraw_distrusted();
+        }
     }
 
     /// This node alone distrusts `node` until `until_ms`.
@@ -294,7 +300,8 @@ mod tests {
             counted.fetch_add(1, Relaxed);
         });
         assert!(!distrust.any() && !distrust.has(&id("a"), 5));
-        distrust.change(|nodes| nodes.list([(id("a"), since(3))].into()));
+        let is_wider = || distrust.change(|nodes| nodes.list([(id("a"), since(3))].into()));
+        assert!(is_wider() && !is_wider());
         assert!(distrust.has(&id("a"), 5) && !distrust.has(&id("b"), 5));
         distrust.change(|nodes| nodes.avoid(id("b"), 10, 5));
         assert!(distrust.has(&id("b"), 9) && !distrust.has(&id("b"), 10));
@@ -304,7 +311,7 @@ mod tests {
         // What is over is forgotten with the next change.
         distrust.change(|nodes| nodes.avoid(id("c"), 30, 20));
         assert!(!distrust.has(&id("b"), 9));
-        assert_eq!(changes.load(Relaxed), 5);
+        assert_eq!(changes.load(Relaxed), 6);
     }
 
     #[test]
