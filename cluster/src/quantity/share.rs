@@ -36,16 +36,21 @@ impl Share {
         }
     }
 
+    /// Whether it is more than nothing.
+    pub fn is_any(self) -> bool {
+        self.0 > 0.0
+    }
+
     /// Chooses so many of many, at random.
     pub fn draws(self) -> bool {
-        self.0 >= 1.0 || self.0 > 0.0 && rand::random::<f64>() < self.0
+        self.0 >= 1.0 || self.is_any() && rand::random::<f64>() < self.0
     }
 
     /// How many come until the next one is chosen, itself included, if they are to lie apart as evenly as can be without
     /// being foretold. `None`: none is chosen.
     pub fn next_in(self) -> Option<u64> {
         let apart = rand::random_range(0.5..1.5) / self.0;
-        (self.0 > 0.0).then(|| (apart.round() as u64).max(1))
+        self.is_any().then(|| (apart.round() as u64).max(1))
     }
 }
 

@@ -148,8 +148,7 @@ impl Audits {
         head: &Head,
         from: &NodeId,
     ) -> Option<Box<Arrived>> {
-        let are_any = self.share.next_in().is_some();
-        are_any.then(|| Arrived::used(asked, head, from, None))
+        (self.share.is_any()).then(|| Arrived::used(asked, head, from, None))
     }
 
     /// Has an object audited that was chosen, and is here now.
