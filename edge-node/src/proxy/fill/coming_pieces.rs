@@ -18,6 +18,7 @@ use upstream::{
 use super::{
     next_source::{Next, Remaining},
     pieces,
+    signed_pieces::SignedPieces,
     version::{CHANGED, begins_at, is_change, strong_tag},
 };
 use crate::{
@@ -47,8 +48,9 @@ struct OriginPieces {
     body: OriginBody,
     /// Bytes before the first missing piece.
     skip: u64,
-    /// The beginning of the next piece.
-    begun: Vec<u8>,
+    /// What has come, and is in no piece yet.
+    bytes: Bytes,
+    pieces: SignedPieces,
 }
 
 impl Fetcher {
@@ -88,7 +90,7 @@ impl ComingPieces {
     ) -> Option<Result<Bytes, BodyError>> {
         while !self.missing.is_empty() {
             let piece = match &mut self.source {
-                Some(source) => source.piece(&self.manifest, self.missing.start).await,
+                Some(source) => source.piece().await,
                 None => match self.next_source() {
                     Some((next, pause)) => {
                         if !pause.is_zero() {
@@ -189,31 +191,37 @@ impl ComingPieces {
             StatusCode::OK => begins,
             status => return Err(format!("origin answered {status} to the rest of an object")),
         };
+        let mut pieces = SignedPieces::new(self.manifest.clone());
+        pieces.go_on(start);
         Ok(OriginPieces {
             body: response.into_body(),
             skip,
-            begun: Vec::new(),
+            bytes: Bytes::new(),
+            pieces,
         })
     }
 }
 
 impl PieceSource {
-    /// The next piece, which has this number.
-    async fn piece(&mut self, manifest: &Manifest, index: u32) -> Result<Bytes, String> {
+    /// The next piece.
+    async fn piece(&mut self) -> Result<Bytes, String> {
         match self {
             Self::Holders(gathering) => match gathering.next().await {
                 Some(piece) => piece.map_err(|nobody| nobody.to_string()),
                 None => Err("holders send too few pieces".to_owned()),
             },
-            Self::Origin(origin) => origin.piece(manifest, index).await,
+            Self::Origin(origin) => origin.piece().await,
         }
     }
 }
 
 impl OriginPieces {
-    async fn piece(&mut self, manifest: &Manifest, index: u32) -> Result<Bytes, String> {
-        let length = manifest.piece_length(index);
-        while self.begun.len() < length {
+    async fn piece(&mut self) -> Result<Bytes, String> {
+        loop {
+            let taken = self.pieces.take(&mut self.bytes);
+            if let Some((_, piece, _)) = taken.map_err(|_| CHANGED.to_owned())? {
+                return Ok(piece);
+            }
             let bytes = match self.body.frame().await {
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
                 Some(Err(error)) => return Err(error.to_string()),
@@ -222,13 +230,7 @@ impl OriginPieces {
             let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX);
             let skipped = skipped.min(bytes.len());
             self.skip -= skipped as u64;
-            self.begun.extend_from_slice(&bytes[skipped..]);
-        }
-        let rest = self.begun.split_off(length);
-        let bytes = Bytes::from(mem::replace(&mut self.begun, rest));
-        match *blake3::hash(&bytes).as_bytes() == manifest.pieces[index as usize] {
-            true => Ok(bytes),
-            false => Err(CHANGED.to_owned()),
+            self.bytes = bytes.slice(skipped..);
         }
     }
 }

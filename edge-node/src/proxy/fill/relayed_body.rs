@@ -64,7 +64,7 @@ impl Fetcher {
         };
         let rest = Err(Stopped::Lost("only one holds it".to_owned()));
         let mut body = RelayedBody::new(&self.shared, asked, writing);
-        body.signed = Some(Box::new(SignedPieces::new(manifest)));
+        body.signed = Some(Box::new(SignedPieces::new(Arc::new(manifest))));
         Box::pin(body.end(rest, std::slice::from_ref(&home))).await;
     }
 }

@@ -1,7 +1,7 @@
 //! A body that arrives in blocks although its manifest is known: the blocks are gathered into pieces, and each piece is
 //! compared with the manifest before it is used. Pure.
 
-use std::mem;
+use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use cluster::manifest::{Manifest, PieceHash};
@@ -9,7 +9,7 @@ use upstream::peers::PeerError;
 
 /// The pieces of a manifest, as they come from one source after the other.
 pub(super) struct SignedPieces {
-    manifest: Manifest,
+    manifest: Arc<Manifest>,
     /// The number of the next piece …
     next: u32,
     /// … and its beginning.
@@ -17,7 +17,7 @@ pub(super) struct SignedPieces {
 }
 
 impl SignedPieces {
-    pub(super) fn new(manifest: Manifest) -> Self {
+    pub(super) fn new(manifest: Arc<Manifest>) -> Self {
         Self {
             manifest,
             next: 0,
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn only_whole_pieces_of_the_manifest_go_on() {
         let body: Bytes = (0..PIECE_BYTES + 9).map(|at| (at % 251) as u8).collect();
-        let mut signed = SignedPieces::new(Manifest {
+        let mut signed = SignedPieces::new(Arc::new(Manifest {
             status: 200,
             fields: Vec::new(),
             selected_by: Vec::new(),
@@ -95,7 +95,7 @@ mod tests {
             fetched_by: "edge-1".parse().unwrap(),
             fetched_at: 1,
             as_of: Position::default(),
-        });
+        }));
         assert_eq!(signed.take(&mut Bytes::from("lost")), Ok(None));
         signed.go_on(0);
         assert_eq!(signed.take(&mut body.slice(..5)), Ok(None));
