@@ -106,13 +106,19 @@ impl Head {
         }
     }
 
-    /// The same with what another node, `from`, has said of its author. An object that nobody has signed is not this node's
+    /// The same with the `author` of what another node, `from`, has `told`. An object that nobody has signed is not this node's
     /// own, even if `from` says so: this node could not answer for it.
     #[must_use]
-    pub fn said_by(mut self, from: &NodeId, me: &NodeId, author: Option<Arc<Author>>) -> Self {
+    pub fn said_by(
+        mut self,
+        (from, me): (&NodeId, &NodeId),
+        told: &Manifest,
+        author: Option<Author>,
+    ) -> Self {
         if author.is_none() && self.fetched_by == *me {
             self.fetched_by = from.clone();
         }
+        let author = author.map(|author| self.kept_of(told, author));
         Self { author, ..self }
     }
 
@@ -129,10 +135,10 @@ impl Head {
 
     /// The `author` of what another node has `told`, as it is kept with this head. A voucher does not fit a head that was
     /// [dated](Self::dated_by) anew: the next node would take this one for a forger.
-    pub fn kept_of(&self, told: &Manifest, author: Arc<Author>) -> Arc<Author> {
+    pub fn kept_of(&self, told: &Manifest, author: Author) -> Arc<Author> {
         let is_as_told = (self.fetched_at, self.as_of) == (told.fetched_at, told.as_of);
         match is_as_told || author.voucher.is_none() {
-            true => author,
+            true => Arc::new(author),
             false => Arc::new(author.unvouched()),
         }
     }

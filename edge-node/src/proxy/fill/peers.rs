@@ -1,7 +1,7 @@
 //! A fill from the peers that hold an object: all of it, or the pieces that a range needs. The manifest verifies each
 //! piece before a client gets it; a piece that no peer can send comes from the origin.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 use cluster::{integrity::Check, manifest::Manifest, node::NodeId, purge::Position};
@@ -185,9 +185,8 @@ impl Fetcher {
         };
         let head = head.dated_by(place, self.shared.now());
         // An audit needs it as well.
-        let author = object.author.clone().map(Arc::new);
-        let author = author.map(|author| head.kept_of(&object.manifest, author));
-        let head = head.said_by(&holder.id, &self.shared.me, author);
+        let author = object.author.clone();
+        let head = head.said_by((&holder.id, &self.shared.me), &object.manifest, author);
         let length = object.manifest.length;
         let pieces = match may_be_range {
             true => pieces::pieces(&asked.head.headers, &head.headers, length),

@@ -3,8 +3,6 @@
 //! A body that its head contradicts is no object of the origin: the edge that fetched it has lied, or has not noticed that the
 //! origin did. It is counted, logged and not used, and neither is any copy of it on other nodes. The origin is asked instead.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use cluster::{
     integrity::{Check, Contradiction},
@@ -97,11 +95,11 @@ impl Shared {
         home: &NodeId,
         manifest: &Manifest,
         author: Option<Author>,
-    ) -> Result<Option<Arc<Author>>, PeerError> {
+    ) -> Result<Option<Author>, PeerError> {
         let (peers, key) = (&self.upstream.peers, asked.object.key);
         let verified = author.map(|author| peers.verified(home, key, manifest, Some(author)));
         match verified {
-            Some(Ok(Some(author))) => Ok(Some(Arc::new(author))),
+            Some(Ok(Some(author))) => Ok(Some(author)),
             Some(Err(PeerError::Forged)) => {
                 peers.caught(home, &PeerError::Forged);
                 Err(PeerError::Forged)

@@ -2,11 +2,7 @@
 //! What a shield relays is passed on block by block as it comes in. If the shield is lost on the way, the next source
 //! has to send the same bytes again before anything of it goes on.
 
-use std::{
-    ops::ControlFlow,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{ops::ControlFlow, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use cluster::{
@@ -215,16 +211,16 @@ impl Fetcher {
                 .verified(&home.id, key, &manifest, Some(author))
                 .ok()?
         };
-        if let Some(author) = told.author.and_then(verify) {
-            head.author = Some(head.kept_of(&manifest, Arc::new(author)));
-            return Some(head);
+        let nodes = (&home.id, &self.shared.me);
+        if let author @ Some(_) = told.author.and_then(verify) {
+            return Some(head.said_by(nodes, &manifest, author));
         }
         // A shield cannot sign what it is still fetching.
         if manifest.is_same_answer(&stored) {
             return Some(head.confirming(&entry.head));
         }
         head.fetched_by = entry.head.fetched_by.clone();
-        let head = head.said_by(&home.id, &self.shared.me, None);
+        let head = head.said_by(nodes, &manifest, None);
         (!peers.owes_signatures(&home.id)).then_some(head)
     }
 
@@ -380,8 +376,7 @@ impl Fetcher {
             let Ok(author) = (self.shared).author_behind(asked, &home.id, &manifest, author) else {
                 return Err(filler);
             };
-            let author = author.map(|author| head.kept_of(&manifest, author));
-            head = head.said_by(&home.id, &self.shared.me, author);
+            head = head.said_by((&home.id, &self.shared.me), &manifest, author);
             let shared = filler.share_whole(head, from.clone(), HeaderMap::new(), bytes.clone());
             match shared.await {
                 Ok(()) => {
