@@ -1,0 +1,322 @@
+//! The frames of a shield's answer, and their encoding.
+
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use cluster::{
+    manifest::{FIELDS_MAX, Manifest, PieceHash, author::Author},
+    node::NodeId,
+};
+use serde::{Deserialize, Serialize};
+
+use super::garbage;
+use crate::peers::{Frames, PeerError, taking_timeout, within};
+
+/// Bytes of a body that are verified, and handed on, together: less than a piece, so that the first byte does not wait
+/// for a whole one.
+pub const BLOCK_BYTES: usize = 64 << 10;
+/// How often a shield says that it is alive: often enough to notice a lost one within the
+/// silence that peers may keep.
+pub const BEAT: Duration = Duration::from_secs(1);
+/// Largest frame: a head with all fields that an origin may send, and some room.
+const FRAME_BYTES_MAX: usize = 512 << 10;
+const FRAME_HEAD_BYTES: usize = 5;
+/// A frame of at most this length only says that the shield is alive, or how the answer ended.
+pub const SIGN_BYTES_MAX: usize = 64;
+
+/// An object without its bytes, as a shield sends it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayHead {
+    /// The object's metadata. Its length and pieces are not known yet, and mean nothing.
+    pub about: Manifest,
+    /// Length of the body, if it is known.
+    pub length: Option<u64>,
+    /// Its age in milliseconds.
+    pub age_ms: u64,
+    /// The origin was asked because of this very request.
+    pub asked_for_you: bool,
+    /// The body begins with this piece.
+    pub from: u32,
+    /// The author of an object that the asking node has already. It comes in a frame of its own.
+    #[serde(skip)]
+    pub author: Option<Author>,
+}
+
+/// Why a shield gives no object. None of these is the shield's fault.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The response cannot be shared, or was fetched for another request: the asking node must fetch it itself.
+    Pass,
+    /// The fill under way may itself be waiting for the asking node, so neither may wait for the other.
+    Crossed,
+    /// The shield does not know the site, or computes its keys differently.
+    Unknown,
+    /// The shield has reached its limit of work.
+    Busy,
+    /// The origin could not be asked.
+    OriginFailed {
+        /// How it failed.
+        fault: OriginFault,
+        /// For the log.
+        detail: String,
+    },
+    /// The origin answered with an error.
+    OriginError {
+        /// Its status, 500 or above.
+        status: u16,
+        /// Its fields.
+        fields: Vec<(String, Vec<u8>)>,
+        /// Its body.
+        body: Vec<u8>,
+    },
+    /// The origin has as many requests from the shield as it may have: do not ask it directly instead.
+    OriginBusy,
+    /// The shield lacks purges that the asking node knows.
+    Behind,
+    /// The site has taken the object down.
+    TakenDown,
+    /// The shield has more load than others, and redirects to the next one.
+    SentOn,
+}
+
+/// A piece of an object that is shared out, and which node has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PieceAt {
+    /// Its number.
+    pub index: u32,
+    /// Its hash.
+    pub hash: PieceHash,
+    /// The node that has it, or will have it shortly; `None`: it follows now, in blocks.
+    pub holder: Option<NodeId>,
+}
+
+/// How an origin failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OriginFault {
+    /// It cannot be reached.
+    Unreachable,
+    /// Its answer cannot be understood.
+    BadAnswer,
+    /// It did not answer in time.
+    Timeout,
+}
+
+impl Refusal {
+    /// One word, for metrics.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Pass => "pass",
+            Self::Crossed => "crossed",
+            Self::Unknown => "unknown",
+            Self::Busy => "busy",
+            Self::OriginBusy => "origin_busy",
+            Self::Behind => "behind",
+            Self::TakenDown => "taken_down",
+            Self::SentOn => "sent_on",
+            Self::OriginFailed { .. } | Self::OriginError { .. } => "origin_failed",
+        }
+    }
+}
+
+/// A part of an answer, written as its kind (one byte), its length (u32, little-endian) and its content. An answer is a
+/// head, blocks, perhaps pieces, perhaps the author, and an end; or the head of an object that the asking node has already,
+/// perhaps after its author; or a refusal. Any number of [`Frame::Wait`] may come anywhere.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Frame {
+    /// There is no result yet.
+    Wait,
+    /// An object; its bytes follow.
+    Head(Box<RelayHead>),
+    /// The asking node has the object already.
+    Same(Box<RelayHead>),
+    /// Bytes, after their BLAKE3 hash.
+    Block(Bytes),
+    /// Where a piece is. From the first of these on, the whole body comes by pieces.
+    Piece(PieceAt),
+    /// The author of the object. Only for nodes that ask for this (`cdn-authors`).
+    Author(Box<Author>),
+    /// The end of the body, and how many of its bytes were in blocks. A body without it was cut off.
+    End(u64),
+    /// The shield's own source failed within the body.
+    Failed(String),
+    /// No object.
+    Refused(Refusal),
+}
+
+const WAIT: u8 = 0;
+const HEAD: u8 = 1;
+const SAME: u8 = 2;
+const BLOCK: u8 = 3;
+const END: u8 = 4;
+const FAILED: u8 = 5;
+const REFUSED: u8 = 6;
+const PIECE: u8 = 7;
+const AUTHOR: u8 = 8;
+
+impl Frame {
+    /// Appends it to `out`.
+    ///
+    /// # Errors
+    ///
+    /// It is larger than a frame may be, or cannot be encoded.
+    pub fn write(&self, out: &mut BytesMut) -> Result<(), PeerError> {
+        let encoded = |value: postcard::Result<Vec<u8>>| value.map_err(|e| garbage(e.to_string()));
+        let (kind, payload): (u8, Vec<u8>) = match self {
+            Self::Wait => (WAIT, Vec::new()),
+            Self::Head(head) => (HEAD, encoded(postcard::to_stdvec(head))?),
+            Self::Same(head) => (SAME, encoded(postcard::to_stdvec(head))?),
+            Self::Block(bytes) => {
+                let hash = *blake3::hash(bytes).as_bytes();
+                put_head(out, BLOCK, hash.len() + bytes.len())?;
+                out.put(&hash[..]);
+                out.put(&bytes[..]);
+                return Ok(());
+            }
+            Self::Piece(at) => (PIECE, encoded(postcard::to_stdvec(at))?),
+            Self::Author(author) => (AUTHOR, encoded(postcard::to_stdvec(author))?),
+            Self::End(total) => (END, total.to_le_bytes().to_vec()),
+            Self::Failed(detail) => (FAILED, detail.as_bytes().to_vec()),
+            Self::Refused(refusal) => (REFUSED, encoded(postcard::to_stdvec(refusal))?),
+        };
+        put_head(out, kind, payload.len())?;
+        out.put(&payload[..]);
+        Ok(())
+    }
+
+    /// Decodes a frame; `block` is the number of a block, for the error if its hash is wrong.
+    fn read(kind: u8, mut payload: Bytes, block: u32) -> Result<Self, PeerError> {
+        let unclear = |e: postcard::Error| garbage(e.to_string());
+        let checked = |head: RelayHead| {
+            let about = &head.about;
+            let fits = (200..=599).contains(&about.status) && about.fields.len() <= FIELDS_MAX;
+            fits.then(|| Box::new(head))
+                .ok_or_else(|| garbage("a head that cannot be".into()))
+        };
+        Ok(match kind {
+            WAIT => Self::Wait,
+            HEAD => Self::Head(checked(postcard::from_bytes(&payload).map_err(unclear)?)?),
+            SAME => Self::Same(checked(postcard::from_bytes(&payload).map_err(unclear)?)?),
+            BLOCK if payload.len() > size_of::<blake3::Hash>() => {
+                let hash = payload.split_to(size_of::<blake3::Hash>());
+                if blake3::hash(&payload).as_bytes()[..] != hash[..] {
+                    return Err(PeerError::Corrupt { piece: block });
+                }
+                Self::Block(payload)
+            }
+            PIECE => Self::Piece(postcard::from_bytes(&payload).map_err(unclear)?),
+            AUTHOR => Self::Author(postcard::from_bytes(&payload).map_err(unclear)?),
+            END if payload.len() == size_of::<u64>() => Self::End(payload.get_u64_le()),
+            FAILED => Self::Failed(String::from_utf8_lossy(&payload).into_owned()),
+            REFUSED => Self::Refused(postcard::from_bytes(&payload).map_err(unclear)?),
+            _ => return Err(garbage(format!("a frame of kind {kind}"))),
+        })
+    }
+}
+
+fn put_head(out: &mut BytesMut, kind: u8, length: usize) -> Result<(), PeerError> {
+    if length > FRAME_BYTES_MAX {
+        return Err(garbage(format!("a frame of {length} bytes")));
+    }
+    out.reserve(FRAME_HEAD_BYTES + length);
+    out.put_u8(kind);
+    out.put_u32_le(u32::try_from(length).expect("under the bound"));
+    Ok(())
+}
+
+/// Receives the next frame; `block` is as for [`Frame::read`].
+pub(super) async fn next_frame(frames: &mut Frames, block: u32) -> Result<Frame, PeerError> {
+    let mut head = frames.take(FRAME_HEAD_BYTES).await?;
+    let (kind, length) = (head.get_u8(), head.get_u32_le() as usize);
+    if length > FRAME_BYTES_MAX {
+        return Err(garbage(format!("a frame of {length} bytes")));
+    }
+    let payload = match length {
+        0 => Bytes::new(),
+        length => {
+            let taken = within(taking_timeout(length), frames.take(length)).await;
+            taken.unwrap_or(Err(PeerError::Stalled))?
+        }
+    };
+    Frame::read(kind, payload, block)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use cluster::{identity::NodeKey, key::Key, purge::Position};
+
+    use super::*;
+
+    pub(in crate::shield) fn head() -> RelayHead {
+        RelayHead {
+            about: Manifest {
+                status: 200,
+                fields: vec![("etag".into(), b"\"a\"".to_vec())],
+                selected_by: vec![],
+                length: 0,
+                pieces: vec![],
+                fetched_by: "edge-1".parse().unwrap(),
+                fetched_at: 1,
+                as_of: Position::default(),
+            },
+            length: None,
+            age_ms: 5,
+            asked_for_you: true,
+            from: 0,
+            author: None,
+        }
+    }
+
+    pub(in crate::shield) fn author() -> Author {
+        Author::sign(&NodeKey::generate(), Key(7), &head().about)
+    }
+
+    #[test]
+    fn frames_survive_their_encoding_and_a_flipped_bit_does_not() {
+        let frames = [
+            Frame::Wait,
+            Frame::Head(Box::new(head())),
+            Frame::Same(Box::new(head())),
+            Frame::Block(Bytes::from_static(b"bytes")),
+            Frame::Piece(PieceAt {
+                index: 7,
+                hash: [3; 32],
+                holder: Some("edge-2".parse().unwrap()),
+            }),
+            Frame::Author(Box::new(author())),
+            Frame::End(5),
+            Frame::Failed("why".into()),
+            Frame::Refused(Refusal::Crossed),
+            Frame::Refused(Refusal::OriginBusy),
+            Frame::Refused(Refusal::OriginError {
+                status: 503,
+                fields: vec![],
+                body: b"sorry".to_vec(),
+            }),
+        ];
+        for frame in frames {
+            let mut out = BytesMut::new();
+            frame.write(&mut out).unwrap();
+            let mut bytes = out.freeze();
+            let (kind, length) = (bytes.get_u8(), bytes.get_u32_le());
+            assert_eq!(length as usize, bytes.len());
+            assert_eq!(Frame::read(kind, bytes, 0).unwrap(), frame);
+        }
+        let mut out = BytesMut::new();
+        Frame::Block(Bytes::from_static(b"bytes"))
+            .write(&mut out)
+            .unwrap();
+        let last = out.len() - 1;
+        out[last] ^= 1;
+        let bytes = out.freeze().slice(FRAME_HEAD_BYTES..);
+        assert_eq!(
+            Frame::read(BLOCK, bytes, 7).unwrap_err(),
+            PeerError::Corrupt { piece: 7 }
+        );
+        let mut impossible = head();
+        impossible.about.status = 100;
+        let payload = postcard::to_stdvec(&impossible).unwrap();
+        assert!(Frame::read(HEAD, payload.into(), 0).is_err());
+        assert!(Frame::read(99, Bytes::new(), 0).is_err());
+        assert!(Frame::read(END, Bytes::from_static(b"1"), 0).is_err());
+    }
+}
