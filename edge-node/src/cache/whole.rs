@@ -50,7 +50,22 @@ impl Filler {
         Ok(())
     }
 
-    /// The same for an object that the [cache takes whole](super::Cache::takes_whole), without a `Vary`, under a key that was
+    /// Shares and stores a body that is all here: in one step if the cache can, or else like one that arrives.
+    pub async fn share_complete(self, head: Head, from: Provenance, bytes: Bytes) {
+        // A copy, because the bytes would keep all of the buffer alive into which they were read.
+        let own = match self.cache.takes_whole(bytes.len()) {
+            true => Bytes::copy_from_slice(&bytes),
+            false => bytes.clone(),
+        };
+        let shared = self.share_whole(head, from.clone(), HeaderMap::new(), own);
+        if let Err(back) = shared.await {
+            let (filler, head, _) = *back;
+            // Seldom needed, and large.
+            Box::pin(filler.share(head, from).commit_with(bytes)).await;
+        }
+    }
+
+    /// As [`Self::share_whole`], for an object that the [cache takes whole](super::Cache::takes_whole), without a `Vary`, under a key that was
     /// [absent](super::Cache::claim_absent). If it returns a future, that has to be awaited: the disk is behind, or the key
     /// has changed meanwhile.
     pub fn share_small(

@@ -295,6 +295,14 @@ impl Writing {
         }
     }
 
+    /// Writes `bytes`, which are all of the body, and commits it.
+    pub async fn commit_with(mut self, bytes: Bytes) {
+        match self.write(bytes).await {
+            Ok(()) => self.commit().await,
+            Err(error) => self.fail(error),
+        }
+    }
+
     /// Closes the last piece. Returns the body if that is its only one.
     async fn close(&mut self) -> SinglePiece {
         if let Some(closed) = &self.closed {

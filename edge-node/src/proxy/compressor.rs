@@ -20,7 +20,7 @@ use upstream::{Upstream, origin::is_event_stream, peers::FIRST_PIECES};
 use super::{ProxyParts, SiteRequest};
 use crate::{
     cache::{
-        Cache, Filler, Writing, coded,
+        Cache, Writing, coded,
         entry::{self, Body, Entry, Head, Made, Provenance},
         growing::BodyError,
         key,
@@ -215,7 +215,7 @@ impl Compressor {
         let body = Body::Whole(bytes.clone());
         let object = Entry::new(key, 0, head.clone(), body, from.clone());
         let made = fitted(entry, coding, &object);
-        keep(filler, head, from, bytes).await;
+        filler.share_complete(head, from, bytes).await;
         Some(Made::Entry(made))
     }
 
@@ -314,19 +314,6 @@ fn fitted(entry: &Entry, coding: Coding, coded: &Entry) -> Arc<Entry> {
     };
     let (body, from) = (coded.body.clone(), coded.from.clone());
     Arc::new(Entry::new(coded.key, coded.object, head, body, from))
-}
-
-/// Stores a body that is complete.
-async fn keep(filler: Filler, head: Head, from: Provenance, bytes: Bytes) {
-    let kept = filler.share_whole(head, from.clone(), HeaderMap::new(), bytes.clone());
-    if let Err(back) = kept.await {
-        let (filler, head, _) = *back;
-        let mut writing = filler.share(head, from);
-        match writing.write(bytes).await {
-            Ok(()) => writing.commit().await,
-            Err(error) => writing.fail(error),
-        }
-    }
 }
 
 /// Compresses a body of which memory holds but a piece at a time.

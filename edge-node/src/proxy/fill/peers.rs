@@ -3,9 +3,8 @@
 
 use std::{ops::Range, time::Duration};
 
-use bytes::Bytes;
 use cluster::{integrity::Check, manifest::Manifest, node::NodeId, purge::Position};
-use http::{HeaderMap, Method, header};
+use http::{Method, header};
 use tokio::time::timeout;
 use tracing::debug;
 use upstream::{
@@ -85,7 +84,7 @@ impl Fetcher {
         let holder = &held.holders[0].id;
         let to_audit = audits.chosen(asked, &held.head, holder, Some(&held.object));
         if let Some(bytes) = small {
-            keep_small(filler, held.head, from, bytes).await;
+            filler.share_complete(held.head, from, bytes).await;
             audits.add(to_audit);
             return Ok(());
         }
@@ -246,7 +245,7 @@ impl Fetcher {
             && let Some(Ok(bytes)) = pieces.next().await
         {
             // What is small comes at once and takes no task.
-            return write_small(writing, bytes).await;
+            return writing.commit_with(bytes).await;
         }
         if let (Some(begun), [holder]) = (&mut under_way, &holders[..])
             && self.is_shared_out(&writing.entry().head, &manifest, &wanted)
@@ -302,25 +301,6 @@ impl Fetcher {
             && strong_tag(&head.headers).is_some()
             && *wanted == pieces::all(manifest.length)
             && wanted.len() as u64 >= pieces::SHARED_OUT_MIN
-    }
-}
-
-/// Keeps an object of one piece in one step, if the cache can. Its visitor then gets it on the fast path.
-async fn keep_small(filler: Filler, head: Head, from: Provenance, bytes: Bytes) {
-    // A copy, because the bytes would keep all of the buffer alive into which they were read.
-    let own = Bytes::copy_from_slice(&bytes);
-    let shared = filler.share_whole(head, from.clone(), HeaderMap::new(), own);
-    if let Err(back) = shared.await {
-        let (filler, head, _) = *back;
-        Box::pin(write_small(filler.share(head, from), bytes)).await;
-    }
-}
-
-/// Writes a body that is all here.
-async fn write_small(mut writing: Writing, bytes: Bytes) {
-    match writing.write(bytes).await {
-        Ok(()) => writing.commit().await,
-        Err(error) => writing.fail(error),
     }
 }
 
