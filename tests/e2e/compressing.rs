@@ -277,10 +277,12 @@ async fn what_was_compressed_is_found_again_after_a_start_and_by_peers() {
     assert_eq!(compressed(holder, Coding::Br, "kept").await, 1.0);
     // Of the page, and of its compressed copy, for which only a near holder is asked.
     heard_of(other, &holder.id, 2).await.unwrap();
+    // Before the round trip is looked at, because a first fetch over a new connection makes it longer.
+    stored(other, "/page").await;
     eventually("they know how near they are", async || {
         let peers = other.ask("/peers").await?.json()?;
         let trip = peers["peers"][0]["rtt_ms"].as_f64();
-        ensure!(trip.is_some_and(|ms| ms < 5.0), "{peers}");
+        ensure!(trip.is_some_and(|ms| ms < 4.5), "{peers}");
         Ok(())
     })
     .await

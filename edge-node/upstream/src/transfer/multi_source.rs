@@ -421,13 +421,14 @@ mod tests {
             (bytes, None)
         }
 
-        fn standing(&self, number: usize) -> PeerState {
+        /// The state of a holder by what is known now, as if no time had passed since `then`.
+        fn standing(&self, number: usize, then: Instant) -> PeerState {
             let health = self
                 .transfers
                 .peers
                 .health()
                 .of(&id(&format!("edge-{number}")));
-            health.standing(Instant::now())
+            health.standing(then)
         }
     }
 
@@ -441,9 +442,10 @@ mod tests {
             Manner::Other,
         ])
         .await;
+        let begun = Instant::now();
         let (bytes, error) = bench.gather().await;
         assert!(bytes == body() && error.is_none(), "{error:?}");
-        let standings: Vec<_> = (0..5).map(|number| bench.standing(number)).collect();
+        let standings: Vec<_> = (0..5).map(|number| bench.standing(number, begun)).collect();
         assert_eq!(
             standings,
             [
@@ -505,12 +507,16 @@ mod tests {
         assert!(first.answer.is_ok() && begun.elapsed() < Duration::from_millis(1_400));
         assert_eq!((first.by, first.asked), (1, 2));
         assert_eq!(bench.events.of("hedge won"), 1);
-        assert_eq!(bench.standing(0), PeerState::Good, "lateness is no failure");
+        assert_eq!(
+            bench.standing(0, begun),
+            PeerState::Good,
+            "lateness is no failure"
+        );
         // The budget is spent: the next request waits, until only a peer that hangs would not have answered.
         let next = peers.ask_first(&holders, Key(7), &fields, FIRST).await;
         assert_eq!(next.answer.unwrap_err(), PeerError::Timeout);
         assert_eq!((next.by, next.asked), (0, 1));
         assert_eq!(bench.events.of("hedge denied"), 1);
-        assert_eq!(bench.standing(0), PeerState::Ejected);
+        assert_eq!(bench.standing(0, begun), PeerState::Ejected);
     }
 }
