@@ -491,6 +491,51 @@ async fn silent_uploads_end_and_are_told() {
     stage.serves().await;
 }
 
+/// Else clients that replace each closed connection would keep the listener busy with thousands a second.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flood_of_refused_uploads_is_answered_and_stays_connected() {
+    const UPLOADS: usize = 400;
+    let mut stage = Stage::new(|plan| plan).await;
+    let request = "POST / HTTP/1.1\r\nhost: unknown.test\r\ncontent-length: 9000000\r\n\r\nx";
+    let mut uploads = Vec::new();
+    for _ in 0..UPLOADS {
+        uploads.push(TcpStream::connect(stage.edge().http).await.unwrap());
+    }
+    for upload in &mut uploads {
+        upload.write_all(request.as_bytes()).await.unwrap();
+    }
+    let refused = uploads.into_iter().map(async |mut upload| {
+        let mut answer = Vec::new();
+        upload.read_buf(&mut answer).await.unwrap();
+        assert!(raw_status(&answer).is_some_and(|status| status >= 400));
+        let ended = timeout(SECOND, upload.read_to_end(&mut answer)).await;
+        ended.is_err().then_some(upload)
+    });
+    let mut parked: Vec<_> = join_all(refused).await.into_iter().flatten().collect();
+    // The first ones are no flood yet.
+    assert!(
+        (UPLOADS / 2..UPLOADS).contains(&parked.len()),
+        "{}",
+        parked.len()
+    );
+    stage.serves().await;
+
+    // A fast upload is told to stop, and no connection keeps the edge from ending. Parking alone would take longer.
+    let is_closed = async |upload: &mut TcpStream| {
+        let mut rest = Vec::new();
+        timeout(7 * SECOND, upload.read_to_end(&mut rest))
+            .await
+            .is_ok()
+    };
+    let (fast, slow) = parked.split_at_mut(1);
+    fast[0].write_all(&[b'x'; 100 << 10]).await.unwrap();
+    assert!(is_closed(&mut fast[0]).await);
+    let closed = join_all(slow.iter_mut().map(&is_closed));
+    let (ended, closed) = tokio::join!(stage.cluster.edges[0].terminate(), closed);
+    ended.unwrap();
+    assert!(closed.into_iter().all(|is_closed| is_closed));
+}
+
 /// Uploads of one visitor that never end leave a place to others, who need not wait until they are stopped.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_cannot_have_all_places_at_the_origin() {

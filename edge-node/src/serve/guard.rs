@@ -21,6 +21,8 @@ use crate::{
 
 /// A client with more than this part of all places has so many more than others that it gives way before them.
 const LARGE_SHARE: usize = 16;
+/// Connections a second that are closed while their clients still send a body. More of them are a flood.
+const EARLY_CLOSES_PER_S: u32 = 10;
 
 /// Protects listeners together: a client's connections count whichever it comes to. A clone-able handle.
 #[derive(Clone)]
@@ -32,6 +34,8 @@ struct Shared {
     clients: Clients,
     /// Handshakes over QUIC from addresses that may be forged.
     unproven: Clients,
+    /// Connections that were closed within an upload, by the address of this node: a flood may come from many clients.
+    closed_early: Clients,
     scarce_memory: fn() -> Option<u64>,
     /// For one look at a time whether a client has vanished.
     looking: Semaphore,
@@ -49,6 +53,7 @@ impl Guard {
             floods,
             clients: Clients::default(),
             unproven: Clients::default(),
+            closed_early: Clients::default(),
             scarce_memory,
             looking: Semaphore::new(1),
         }))
@@ -90,6 +95,12 @@ impl Guard {
             true => connections,
             false => 0,
         }
+    }
+
+    /// Counts a connection that ends while its client still sends a body. `false`: there is a flood of those.
+    pub(super) fn may_close_early(&self, arrival: &Arrival) -> bool {
+        let closed = &self.0.closed_early;
+        closed.may_begin(arrival.to.ip(), EARLY_CLOSES_PER_S, Instant::now())
     }
 
     /// The frames that an HTTP/2 client may send. A trusted proxy may send any number of them, because it speaks for any

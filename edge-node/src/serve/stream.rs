@@ -46,6 +46,7 @@ use super::{
     connection::{Connection, NotHttp, Opened},
     fast_path::{LINE_BYTES_MAX, PendingAnswer, Session},
     framing::Scanner,
+    guard::Guard,
     handover::Handover,
     limits::ConnectionLimits,
     preamble::has_proxy_header,
@@ -100,6 +101,8 @@ pub(super) struct ConnectionStream {
     from_client: Option<Frames>,
     refused_heads: RefusedHeads,
     frame_limits: Option<FrameLimits>,
+    /// `None` on listeners that are not public.
+    guard: Option<Guard>,
     linger: Option<Linger>,
     /// Where the next request goes once another process has taken over.
     handover: Option<Handover>,
@@ -142,6 +145,7 @@ impl ConnectionStream {
             from_client: None,
             refused_heads: RefusedHeads::default(),
             frame_limits,
+            guard: guard.cloned(),
             linger: None,
             handover: limits.handover.clone(),
             relayed: None,

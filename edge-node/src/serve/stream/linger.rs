@@ -1,7 +1,11 @@
 //! Reads on after the last answer, while the client is still sending (RFC 9112 §9.6). Closing at once would reset the
 //! connection, and the client might lose the answer that tells it to stop.
+//!
+//! While many connections end like that, further ones are *parked* first: they stay open in both directions. A client that
+//! reads its answer closes by itself. A flood of slow uploads reads nothing, and would replace each closed connection at once.
 
 use std::{
+    io,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -9,7 +13,7 @@ use std::{
 
 use tokio::{
     io::ReadBuf,
-    time::{Sleep, sleep},
+    time::{Instant, Sleep, sleep},
 };
 
 use super::socket::Socket;
@@ -18,25 +22,77 @@ use super::socket::Socket;
 pub(in crate::serve) const LINGER: Duration = Duration::from_secs(2);
 /// Most bytes per read.
 const READ_BYTES: usize = 16 << 10;
+/// A connection is parked for at least so long …
+const PARKED_MIN: Duration = Duration::from_secs(10);
+/// … and for up to this much longer, so that clients that came together do not come again together.
+const PARKED_SPREAD: Duration = Duration::from_secs(20);
+/// A client that sends more while it is parked is not slow, and is told to stop.
+const PARKED_BYTES_MAX: usize = 64 << 10;
 
-pub(super) struct Linger(Pin<Box<Sleep>>);
+pub(super) struct Linger {
+    phase: Phase,
+    until: Pin<Box<Sleep>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The client has sent so many bytes since.
+    Parked(usize),
+    /// This direction is being closed.
+    Closing,
+    /// Only the client may still send.
+    HalfClosed,
+}
 
 impl Linger {
-    pub(super) fn new() -> Self {
-        Self(Box::pin(sleep(LINGER)))
+    /// Closes this direction at once.
+    pub(super) fn closing() -> Self {
+        Self {
+            phase: Phase::Closing,
+            until: Box::pin(sleep(LINGER)),
+        }
     }
 
-    /// Drops what the client still sends, until it ends or [`LINGER`] is over.
-    pub(super) fn poll(&mut self, socket: &mut Socket, context: &mut Context<'_>) -> Poll<()> {
-        if self.0.as_mut().poll(context).is_ready() {
-            return Poll::Ready(());
+    /// Parks a connection from this `port`. Its answer must end without the connection.
+    pub(super) fn parked(port: u16) -> Self {
+        // Fibonacci hashing, because the ports of one client follow each other.
+        let share = f64::from(port.wrapping_mul(40_503)) / f64::from(u16::MAX);
+        Self {
+            phase: Phase::Parked(0),
+            until: Box::pin(sleep(PARKED_MIN + PARKED_SPREAD.mul_f64(share))),
         }
+    }
+
+    /// Drops what the client still sends, until it ends or the time is over. A connection that `must_close` is not parked.
+    pub(super) fn poll(
+        &mut self,
+        socket: &mut Socket,
+        must_close: bool,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut sink = [0; READ_BYTES];
         loop {
-            let mut sink = ReadBuf::new(&mut sink);
-            match ready!(socket.poll_read(context, &mut sink)) {
-                Ok(()) if !sink.filled().is_empty() => {}
-                Ok(()) | Err(_) => return Poll::Ready(()),
+            let is_over = self.until.as_mut().poll(context).is_ready();
+            match self.phase {
+                Phase::Parked(bytes) if is_over || must_close || bytes > PARKED_BYTES_MAX => {
+                    self.phase = Phase::Closing;
+                }
+                Phase::Closing => {
+                    ready!(socket.poll_shutdown(context))?;
+                    self.until.as_mut().reset(Instant::now() + LINGER);
+                    self.phase = Phase::HalfClosed;
+                }
+                Phase::HalfClosed if is_over => return Poll::Ready(Ok(())),
+                Phase::Parked(_) | Phase::HalfClosed => {
+                    let mut sink = ReadBuf::new(&mut sink);
+                    let read = ready!(socket.poll_read(context, &mut sink));
+                    if read.is_err() || sink.filled().is_empty() {
+                        return Poll::Ready(Ok(()));
+                    }
+                    if let Phase::Parked(bytes) = &mut self.phase {
+                        *bytes += sink.filled().len();
+                    }
+                }
             }
         }
     }

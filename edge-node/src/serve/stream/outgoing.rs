@@ -76,6 +76,18 @@ impl ConnectionStream {
         self.socket.poll_write_all(context, &mut self.interim)
     }
 
+    /// How the connection ends after an answer that came before the end of its request.
+    fn begin_linger(&self) -> Linger {
+        let (arrival, (before, line)) = (&self.connection.arrival, &self.line);
+        let is_flood = (self.guard.as_ref()).is_some_and(|guard| !guard.may_close_early(arrival));
+        // Over HTTP/1.0, the end of the connection may be that of the answer.
+        let is_delimited = before + 1 == self.answered && line.ends_with(b" HTTP/1.1\r");
+        match is_flood && is_delimited {
+            true => Linger::parked(arrival.from.port()),
+            false => Linger::closing(),
+        }
+    }
+
     pub(super) fn poll_frames(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.frames {
             Some(frames) => frames.poll_write(&mut self.socket, context),
@@ -145,15 +157,14 @@ impl AsyncWrite for ConnectionStream {
             // The server closes the connection, but not at once.
             return Poll::Ready(Ok(()));
         }
-        if this.linger.is_none() {
-            ready!(this.socket.poll_shutdown(context))?;
-        }
         // A client that is not admitted is not waited for either.
         let is_sending = this.scanner.is_within_body() && !this.connection.is_tunnel();
-        if is_sending && this.may_write().is_ok() {
-            let linger = this.linger.get_or_insert_with(Linger::new);
-            ready!(linger.poll(&mut this.socket, context));
+        if this.linger.is_none() && is_sending && this.may_write().is_ok() {
+            this.linger = Some(this.begin_linger());
         }
-        Poll::Ready(Ok(()))
+        match &mut this.linger {
+            Some(linger) => linger.poll(&mut this.socket, this.connection.is_closing(), context),
+            None => this.socket.poll_shutdown(context),
+        }
     }
 }
