@@ -65,9 +65,9 @@ impl Filler {
         }
     }
 
-    /// As [`Self::share_whole`], for an object that the [cache takes whole](super::Cache::takes_whole), without a `Vary`, under a key that was
-    /// [absent](super::Cache::claim_absent). If it returns a future, that has to be awaited: the disk is behind, or the key
-    /// has changed meanwhile.
+    /// As [`Self::share_whole`], for an object that the [cache takes whole](super::Cache::takes_whole), without a `Vary`,
+    /// under a key that was [absent](super::Cache::claim_absent). If it returns a future, that has to be awaited: the disk is
+    /// behind, or the key has changed meanwhile.
     pub fn share_small(
         mut self,
         Small { head, meta, body }: Small,

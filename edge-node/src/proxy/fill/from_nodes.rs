@@ -178,6 +178,13 @@ mod tests {
             let head = Head::from_manifest(&manifest, headers, freshness, NOW_MS);
             let head = head.dated_by(at(3), NOW_MS);
             assert_eq!((head.fetched_at, head.as_of), expected);
+
+            // A voucher covers the dates, so it is dropped with them. Else this node would seem to have forged them.
+            let (own, node) = (NodeKey::generate(), &manifest.fetched_by);
+            let vouched = Author::sign(&own, KEY, &manifest).vouched(node, &own, KEY, &manifest);
+            let head = head.said_by((node, node), &manifest, Some(vouched));
+            let is_as_told = (fetched_at, as_of) == expected;
+            assert_eq!(head.author.unwrap().voucher.is_some(), is_as_told);
         }
     }
 
