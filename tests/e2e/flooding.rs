@@ -520,13 +520,21 @@ async fn a_flood_of_refused_uploads_is_answered_and_stays_connected() {
     );
     stage.serves().await;
 
-    // A fast upload is told to stop, and no connection keeps the edge from ending. Parking alone would take longer.
+    // Parking alone would take longer.
     let is_closed = async |upload: &mut TcpStream| {
         let mut rest = Vec::new();
         timeout(7 * SECOND, upload.read_to_end(&mut rest))
             .await
             .is_ok()
     };
+    // A client that has ended its upload may want to send another request.
+    let short = request.replace("9000000", "2");
+    let mut ended = TcpStream::connect(stage.edge().http).await.unwrap();
+    ended.write_all(short.as_bytes()).await.unwrap();
+    ended.read_u8().await.unwrap();
+    ended.write_all(b"x").await.unwrap();
+    assert!(is_closed(&mut ended).await);
+    // A fast upload is told to stop, and no connection keeps the edge from ending.
     let (fast, slow) = parked.split_at_mut(1);
     fast[0].write_all(&[b'x'; 100 << 10]).await.unwrap();
     assert!(is_closed(&mut fast[0]).await);

@@ -17,6 +17,7 @@ use tokio::{
 };
 
 use super::socket::Socket;
+use crate::serve::framing::Scanner;
 
 /// Long enough for the answer to arrive, and for the bytes that the client has sent by then; too short for an upload.
 pub(in crate::serve) const LINGER: Duration = Duration::from_secs(2);
@@ -64,17 +65,20 @@ impl Linger {
     }
 
     /// Drops what the client still sends, until it ends or the time is over. A connection that `must_close` is not parked.
+    /// Neither is one whose `scanner` has seen the end of the body: its client may send another request, and wait.
     pub(super) fn poll(
         &mut self,
         socket: &mut Socket,
+        scanner: &mut Scanner,
         must_close: bool,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         let mut sink = [0; READ_BYTES];
         loop {
             let is_over = self.until.as_mut().poll(context).is_ready();
+            let may_park = !is_over && !must_close && scanner.is_within_body();
             match self.phase {
-                Phase::Parked(bytes) if is_over || must_close || bytes > PARKED_BYTES_MAX => {
+                Phase::Parked(bytes) if !may_park || bytes > PARKED_BYTES_MAX => {
                     self.phase = Phase::Closing;
                 }
                 Phase::Closing => {
@@ -91,6 +95,7 @@ impl Linger {
                     }
                     if let Phase::Parked(bytes) = &mut self.phase {
                         *bytes += sink.filled().len();
+                        scanner.scan(sink.filled());
                     }
                 }
             }

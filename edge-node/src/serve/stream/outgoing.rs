@@ -162,8 +162,9 @@ impl AsyncWrite for ConnectionStream {
         if this.linger.is_none() && is_sending && this.may_write().is_ok() {
             this.linger = Some(this.begin_linger());
         }
+        let must_close = this.connection.is_closing();
         match &mut this.linger {
-            Some(linger) => linger.poll(&mut this.socket, this.connection.is_closing(), context),
+            Some(linger) => linger.poll(&mut this.socket, &mut this.scanner, must_close, context),
             None => this.socket.poll_shutdown(context),
         }
     }
