@@ -141,6 +141,14 @@ impl PeerHealth {
         standing != PeerState::Ejected
     }
 
+    /// Whether a request for more pieces of an object may go out now. The answer to a probe may be the first pieces of that
+    /// object, so the others do not wait for its end once it has begun.
+    pub(super) fn admit_pieces(&mut self, now: Instant) -> bool {
+        let probe = self.probing_until.zip(self.delivered_at);
+        let is_answered = probe.is_some_and(|(until, at)| now < until && until <= at + PROBE_MAX);
+        is_answered || self.admit(now)
+    }
+
     /// The peer did what was asked, or declined properly.
     pub fn succeeded(&mut self, now: Instant) {
         self.heard(now);
@@ -457,6 +465,20 @@ mod tests {
             health.admit(now + PROBE_MAX),
             "a probe without outcome does not last"
         );
+    }
+
+    #[test]
+    fn more_pieces_are_asked_for_once_the_answer_to_the_probe_has_begun() {
+        let start = Instant::now();
+        let mut health = PeerHealth::default();
+        fail(&mut health, start);
+        health.delivered(start);
+        let now = start + SECOND;
+        assert!(health.admit(now) && !health.admit_pieces(now));
+        health.delivered(now);
+        assert!(health.admit_pieces(now) && !health.admit(now));
+        fail(&mut health, now);
+        assert!(!health.admit_pieces(now));
     }
 
     #[test]

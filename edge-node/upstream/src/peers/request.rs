@@ -32,7 +32,9 @@ pub(crate) struct PeerRequest {
 impl Peers {
     /// Begins a request to `peer` for an object, unless that is ejected or lets a probe wait.
     pub(crate) fn begin(&self, peer: &NodeId) -> Result<(&PeerClient, PeerRequest), PeerError> {
-        self.begin_before(Doubt::Suspected, peer)
+        self.begin_if(peer, |health, now| {
+            health.doubt() < Doubt::Suspected && health.admit(now)
+        })
     }
 
     /// The same for pieces of an object that is under way. A peer whose line is full of them lets a probe wait.
@@ -40,7 +42,9 @@ impl Peers {
         &self,
         peer: &NodeId,
     ) -> Result<(&PeerClient, PeerRequest), PeerError> {
-        self.begin_before(Doubt::Silent, peer)
+        self.begin_if(peer, |health, now| {
+            health.doubt() < Doubt::Silent && health.admit_pieces(now)
+        })
     }
 
     /// An answer of `peer` that had ended well was wrong after all.
@@ -55,15 +59,14 @@ impl Peers {
         request.end_as("", Err(error));
     }
 
-    /// Begins a request, unless `peer` is ejected or as silent as that.
-    fn begin_before(
+    /// Begins a request, if the health of `peer` `admits` it.
+    fn begin_if(
         &self,
-        silent: Doubt,
         peer: &NodeId,
+        admits: impl FnOnce(&mut PeerHealth, Instant) -> bool,
     ) -> Result<(&PeerClient, PeerRequest), PeerError> {
         let (client, now) = (self.client()?, Instant::now());
-        let admit = |health: &mut PeerHealth| health.doubt() < silent && health.admit(now);
-        if !self.0.health.with(peer, admit) {
+        if !self.0.health.with(peer, |health| admits(health, now)) {
             self.0.events.peer_result(peer, PeerError::Ejected.label());
             return Err(PeerError::Ejected);
         }

@@ -262,7 +262,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        peers::{self, ANSWER_FIELD, FIRST_PIECES, asked_for, health::PeerState},
+        peers::{
+            self, ANSWER_FIELD, FIRST_PIECES, asked_for,
+            health::{PeerState, Severity},
+        },
         scripted::{Counted, Scripted, serving, upstream},
     };
 
@@ -355,21 +358,11 @@ mod tests {
         .await
     }
 
-    fn candidate(number: usize, peer: &Scripted) -> Candidate {
-        Candidate {
-            id: id(&format!("edge-{number}")),
-            region: String::new(),
-            addr: peer.address(),
-            score: 1.0,
-            round_trip_ms: 1.0,
-            why: String::new(),
-        }
-    }
-
     struct Bench {
         transfers: Transfers,
         events: Arc<Counted>,
         peers: Vec<Scripted>,
+        round_trip_ms: f64,
     }
 
     impl Bench {
@@ -386,14 +379,20 @@ mod tests {
                 transfers,
                 events,
                 peers,
+                round_trip_ms: 1.0,
             }
         }
 
         fn candidates(&self) -> Vec<Candidate> {
-            let peers = self.peers.iter().enumerate();
-            peers
-                .map(|(number, peer)| candidate(number, peer))
-                .collect()
+            let candidate = |(number, peer): (usize, &Scripted)| Candidate {
+                id: id(&format!("edge-{number}")),
+                region: String::new(),
+                addr: peer.address(),
+                score: 1.0,
+                round_trip_ms: self.round_trip_ms,
+                why: String::new(),
+            };
+            self.peers.iter().enumerate().map(candidate).collect()
         }
 
         /// All bytes that came, and the error if some are missing.
@@ -472,6 +471,22 @@ mod tests {
                 piece: FIRST_PIECES
             })
         );
+    }
+
+    /// It was ejected, as after a restart. It is far away, so all pieces are asked for while the first ones come.
+    #[tokio::test]
+    async fn a_holder_that_is_tried_again_sends_all_pieces() {
+        let mut bench = Bench::new(&[Manner::Honest]).await;
+        bench.round_trip_ms = 500.0;
+        let failed_at = Instant::now() - Duration::from_secs(2);
+        let health = bench.transfers.peers.health();
+        health.with(&id("edge-0"), |health| {
+            health.failed(Severity::Failed, "connect", failed_at);
+        });
+        assert_eq!(bench.standing(0, Instant::now()), PeerState::HalfOpen);
+        let (bytes, error) = bench.gather().await;
+        assert!(error.is_none() && bytes == body(), "{error:?}");
+        assert_eq!(bench.standing(0, Instant::now()), PeerState::Good);
     }
 
     #[tokio::test]
