@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cluster::{
     key::Key,
     manifest::{Manifest, PIECE_BYTES},
+    node::NodeId,
 };
 use http::HeaderMap;
 use tokio::{
@@ -54,11 +55,17 @@ impl Spare {
 }
 
 /// No holder is left that could give the next piece.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no holder is left for piece {piece}")]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no holder is left for piece {piece}{}", last_words(last.as_ref()))]
 pub struct NobodyLeft {
     /// The piece that is missing.
     pub piece: u32,
+    /// The last holder that has failed, and how.
+    last: Option<(NodeId, PeerError)>,
+}
+
+fn last_words(last: Option<&(NodeId, PeerError)>) -> String {
+    last.map_or_else(String::new, |(id, error)| format!(": peer {id} {error}"))
 }
 
 /// The pieces of an object, in order, from all its holders. Dropping it cancels all requests.
@@ -72,7 +79,9 @@ pub struct Gathering {
     /// Pieces that came before their turn.
     early: BTreeMap<u32, Bytes>,
     requests: JoinSet<()>,
-    running: HashMap<u64, (AbortHandle, Range<u32>)>,
+    /// The task of each request, with the pieces that are still to come of it.
+    running: HashMap<u64, (AbortHandle, Ask)>,
+    last_failure: Option<(NodeId, PeerError)>,
     report: mpsc::Sender<(u64, SourceEvent)>,
     events: mpsc::Receiver<(u64, SourceEvent)>,
     _room: Option<OwnedSemaphorePermit>,
@@ -122,6 +131,7 @@ impl Transfers {
             early: BTreeMap::new(),
             requests: JoinSet::new(),
             running: HashMap::new(),
+            last_failure: None,
             report,
             events,
             _room: room,
@@ -154,8 +164,8 @@ impl Gathering {
             match self.schedule.progress() {
                 TransferProgress::Complete => return None,
                 TransferProgress::Stuck => {
-                    let piece = self.schedule.position();
-                    return Some(Err(NobodyLeft { piece }));
+                    let (piece, last) = (self.schedule.position(), self.last_failure.take());
+                    return Some(Err(NobodyLeft { piece, last }));
                 }
                 TransferProgress::Going => {}
             }
@@ -169,7 +179,7 @@ impl Gathering {
 
     fn learn(&mut self, (request, event): (u64, SourceEvent), now: Instant) {
         // The result of a cancelled request is ignored.
-        let Some((_, pieces)) = self.running.get_mut(&request) else {
+        let Some((_, Ask { holder, pieces, .. })) = self.running.get_mut(&request) else {
             return;
         };
         match event {
@@ -181,12 +191,15 @@ impl Gathering {
                 }
             }
             SourceEvent::Ended(how) => {
-                self.running.remove(&request);
                 let ended = match how {
                     Ok(()) => Ended::Done,
                     Err(PeerError::Busy) => Ended::Later,
                     Err(_) => Ended::Failed,
                 };
+                if let Err(error) = how {
+                    self.last_failure = Some((self.holders[*holder].id.clone(), error));
+                }
+                self.running.remove(&request);
                 self.schedule.ended(request, ended, now);
             }
         }
@@ -222,7 +235,7 @@ impl Gathering {
             // The receiver may be gone.
             let _ = report.send((request, SourceEvent::Ended(ended))).await;
         });
-        self.running.insert(request, (task, ask.pieces));
+        self.running.insert(request, (task, ask));
     }
 }
 
@@ -252,7 +265,7 @@ impl Drop for Gathering {
 mod tests {
     use cluster::{
         manifest::run_hash,
-        node::{NodeId, NodeInfo, Role},
+        node::{NodeInfo, Role},
         view::ClusterView,
     };
     use http::{Request, Response};
@@ -465,12 +478,13 @@ mod tests {
         let bench = Bench::new(&[Manner::Lying, Manner::Other]).await;
         let (bytes, error) = bench.gather().await;
         assert!(bytes == body()[..FIRST_PIECES as usize * PIECE_BYTES]);
-        assert_eq!(
-            error,
-            Some(NobodyLeft {
-                piece: FIRST_PIECES
-            })
-        );
+        let said = error.unwrap().to_string();
+        let reason = said.strip_prefix("no holder is left for piece 4: peer ");
+        let is_named = reason.is_some_and(|reason| {
+            reason.starts_with("edge-0 sent a wrong piece")
+                || reason == "edge-1 holds another version"
+        });
+        assert!(is_named, "{said}");
     }
 
     /// It was ejected, as after a restart. It is far away, so all pieces are asked for while the first ones come.
