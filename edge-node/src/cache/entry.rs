@@ -65,6 +65,19 @@ pub struct Head {
     pub author: Option<Arc<Author>>,
 }
 
+/// The edge whose fetch an object counts as, if another node, `from`, names `fetched_by` and this `author`. What nobody has
+/// signed is not this node's own, even if `from` says so: this node could not answer for it.
+pub(crate) fn descent(
+    fetched_by: &NodeId,
+    author: Option<&Author>,
+    (from, me): (&NodeId, &NodeId),
+) -> NodeId {
+    match author.is_none() && fetched_by == me {
+        true => from.clone(),
+        false => fetched_by.clone(),
+    }
+}
+
 impl Head {
     /// The manifest for a peer.
     pub fn manifest(&self, length: u64, pieces: Vec<PieceHash>) -> Manifest {
@@ -106,18 +119,15 @@ impl Head {
         }
     }
 
-    /// The same with the `author` of what another node, `from`, has `told`. An object that nobody has signed is not this node's
-    /// own, even if `from` says so: this node could not answer for it.
+    /// The same with the `author` of what another node has `told`. `nodes` are that one and this one, as for `descent`.
     #[must_use]
     pub fn said_by(
         mut self,
-        (from, me): (&NodeId, &NodeId),
+        nodes: (&NodeId, &NodeId),
         told: &Manifest,
         author: Option<Author>,
     ) -> Self {
-        if author.is_none() && self.fetched_by == *me {
-            self.fetched_by = from.clone();
-        }
+        self.fetched_by = descent(&self.fetched_by, author.as_ref(), nodes);
         let author = author.map(|author| self.kept_of(told, author));
         Self { author, ..self }
     }

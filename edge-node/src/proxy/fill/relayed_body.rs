@@ -26,7 +26,11 @@ use super::{
     version::{is_change, is_contradiction, strong_tag},
 };
 use crate::{
-    cache::{Writing, entry::Provenance, growing::BodyError},
+    cache::{
+        Writing,
+        entry::{self, Provenance},
+        growing::BodyError,
+    },
     proxy::{Fetcher, SiteRequest, shared::Shared},
 };
 
@@ -144,11 +148,10 @@ impl RelayedBody<'_> {
         let Some(helper) = helper.filter(|_| head.author.is_none()) else {
             return Ok(None);
         };
-        // What nobody has signed is not this node's own.
-        let unsigned = match head.fetched_by == shared.me {
-            true => (helper.clone(), None),
-            false => (head.fetched_by.clone(), None),
-        };
+        let unsigned = (
+            entry::descent(&head.fetched_by, None, (helper, &shared.me)),
+            None,
+        );
         let Some(about) = self.about.take() else {
             return Ok(Some(unsigned));
         };
@@ -184,10 +187,6 @@ impl RelayedBody<'_> {
                 Ok(()) if is_all || length.is_none() => return self.commit().await,
                 // Only the word that this was all is missing.
                 Err(Stopped::Lost(_) | Stopped::Behind(_)) if is_all => return self.commit().await,
-                _ if let Some(length) = length.filter(|length| *length < written) => {
-                    let error = format!("{written} bytes of {length}");
-                    return self.writing.fail(BodyError::Source(error));
-                }
                 Ok(()) => format!("only {written} bytes came"),
                 Err(Stopped::Behind(error)) if !has_tag => {
                     return self.writing.fail(BodyError::Source(error));

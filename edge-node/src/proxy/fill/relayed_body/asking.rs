@@ -106,11 +106,8 @@ impl RelayedBody<'_> {
         let wanted = known..pieces::all(manifest.length).end;
         let begun = Some(object.pieces).filter(|pieces| pieces.end() > known);
         let others = holders.iter().filter(|other| other.id != by.id);
-        // What nobody has signed is not this node's own.
-        let fetched_by = match manifest.fetched_by == self.shared.me && object.author.is_none() {
-            true => by.id.clone(),
-            false => manifest.fetched_by.clone(),
-        };
+        let nodes = (&by.id, &self.shared.me);
+        let fetched_by = entry::descent(&manifest.fetched_by, object.author.as_ref(), nodes);
         let gathering = upstream.transfers.gather(
             key,
             &asked.head.headers,
