@@ -27,19 +27,46 @@ impl Filler {
     ///
     /// `self` and `head`.
     pub async fn share_whole(
+        self,
+        head: Head,
+        from: Provenance,
+        withheld: HeaderMap,
+        bytes: Bytes,
+    ) -> Result<(), Box<(Self, Head, HeaderMap)>> {
+        if !self.is_one_step(&head, bytes.len()) {
+            return Err(Box::new((self, head, withheld)));
+        }
+        self.share_in_one_step(head, from, withheld, bytes).await;
+        Ok(())
+    }
+
+    /// Shares and stores a body that is all here: in one step if the cache can, or else like one that arrives.
+    pub async fn share_complete(self, head: Head, from: Provenance, bytes: Bytes) {
+        if !self.is_one_step(&head, bytes.len()) {
+            // Seldom needed, and large.
+            return Box::pin(self.share(head, from).commit_with(bytes)).await;
+        }
+        // A copy, because the bytes would keep all of the buffer alive into which they were read.
+        let own = Bytes::copy_from_slice(&bytes);
+        self.share_in_one_step(head, from, HeaderMap::new(), own)
+            .await;
+    }
+
+    /// Whether an object with a body of `length` bytes can be kept in one step.
+    fn is_one_step(&self, head: &Head, length: usize) -> bool {
+        self.cache.takes_whole(length)
+            && vary::selecting_fields(&head.headers) == Vary::None
+            && self.claimed == self.primary
+            && head.part.is_none()
+    }
+
+    async fn share_in_one_step(
         mut self,
         mut head: Head,
         from: Provenance,
         withheld: HeaderMap,
         bytes: Bytes,
-    ) -> Result<(), Box<(Self, Head, HeaderMap)>> {
-        let fits = self.cache.takes_whole(bytes.len());
-        let is_plain = vary::selecting_fields(&head.headers) == Vary::None
-            && self.claimed == self.primary
-            && head.part.is_none();
-        if !fits || !is_plain {
-            return Err(Box::new((self, head, withheld)));
-        }
+    ) {
         self.variants = None;
         head.length = Some(bytes.len() as u64);
         let withheld = (!withheld.is_empty()).then(|| Box::new(withheld));
@@ -47,22 +74,6 @@ impl Filler {
         let mut entry = self.entry_of(head, body.clone(), from);
         entry.withheld = Mutex::new(withheld);
         self.keep_small(Arc::new(entry), storable(meta), body).await;
-        Ok(())
-    }
-
-    /// Shares and stores a body that is all here: in one step if the cache can, or else like one that arrives.
-    pub async fn share_complete(self, head: Head, from: Provenance, bytes: Bytes) {
-        // A copy, because the bytes would keep all of the buffer alive into which they were read.
-        let own = match self.cache.takes_whole(bytes.len()) {
-            true => Bytes::copy_from_slice(&bytes),
-            false => bytes.clone(),
-        };
-        let shared = self.share_whole(head, from.clone(), HeaderMap::new(), own);
-        if let Err(back) = shared.await {
-            let (filler, head, _) = *back;
-            // Seldom needed, and large.
-            Box::pin(filler.share(head, from).commit_with(bytes)).await;
-        }
     }
 
     /// As [`Self::share_whole`], for an object that the [cache takes whole](super::Cache::takes_whole), without a `Vary`,

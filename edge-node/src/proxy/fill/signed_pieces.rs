@@ -48,13 +48,17 @@ impl SignedPieces {
         let index = self.next;
         let length = self.manifest.piece_length(index);
         let missing = length - self.begun.len();
-        self.begun.reserve_exact(missing);
         let part = bytes.split_to(missing.min(bytes.len()));
-        self.begun.extend_from_slice(&part);
-        if self.begun.len() < length {
-            return Ok(None);
-        }
-        let piece = Bytes::from(mem::take(&mut self.begun));
+        let piece = if part.len() == length {
+            part
+        } else {
+            self.begun.reserve_exact(missing);
+            self.begun.extend_from_slice(&part);
+            if self.begun.len() < length {
+                return Ok(None);
+            }
+            Bytes::from(mem::take(&mut self.begun))
+        };
         let hash = *blake3::hash(&piece).as_bytes();
         self.check(index, &hash)?;
         self.next += 1;
