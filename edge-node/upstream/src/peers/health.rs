@@ -27,6 +27,9 @@ pub(crate) const EJECTED_MAX: Duration = Duration::from_secs(60);
 const PROBE_MAX: Duration = Duration::from_secs(30);
 /// How long a peer that said it is busy is asked after others.
 const BUSY_FOR: Duration = Duration::from_secs(2);
+/// How long a body may stand still while its peer lets a probe wait and this machine is busy: twice the time of a probe. The
+/// probe alone cannot bound that, because it takes the longer the busier the machine is.
+const BUSY_BODY_PATIENCE: Duration = Duration::from_millis(1_600);
 /// Weight of the newest outcome in the error average.
 const ERRORS_ALPHA: f64 = 0.3;
 /// Errors lose half their weight in this time. Otherwise a peer that gets no requests would stay bad for ever.
@@ -70,9 +73,9 @@ pub(super) enum Doubt {
     None,
     /// It lets a request wait. Others go to it meanwhile.
     Asked,
-    /// It lets the probe wait as well. Requests for objects go elsewhere.
+    /// It lets the probe wait as well. Requests for objects go elsewhere, and bodies that stand still for long.
     Suspected,
-    /// It does so although this machine is not busy. Bodies that stand still go on elsewhere, too.
+    /// It does so although this machine is not busy. Bodies that stand still go on elsewhere sooner.
     Hanging,
     /// It has done so for long. All bodies that it has begun to send go on elsewhere.
     Silent,
@@ -81,7 +84,12 @@ pub(super) enum Doubt {
 impl Doubt {
     /// Whether a body goes on elsewhere if nothing of it has come for `quiet`, and its gaps may take up to `patience`.
     pub(super) fn ends_body(self, quiet: Duration, patience: Duration) -> bool {
-        self == Self::Silent || self == Self::Hanging && quiet >= patience
+        match self {
+            Self::None | Self::Asked => false,
+            Self::Suspected => quiet >= patience.max(BUSY_BODY_PATIENCE),
+            Self::Hanging => quiet >= patience,
+            Self::Silent => true,
+        }
     }
 }
 
@@ -556,17 +564,20 @@ mod tests {
 
     #[test]
     fn a_body_goes_on_elsewhere_when_its_peer_hangs() {
-        for (doubt, after_half, after_all) in [
-            (Doubt::None, false, false),
-            (Doubt::Asked, false, false),
+        for (doubt, expected) in [
+            (Doubt::None, [false, false, false]),
+            (Doubt::Asked, [false, false, false]),
             // The machine of the peer may be as busy as this one.
-            (Doubt::Suspected, false, false),
-            (Doubt::Hanging, false, true),
-            (Doubt::Silent, true, true),
+            (Doubt::Suspected, [false, false, true]),
+            (Doubt::Hanging, [false, true, true]),
+            (Doubt::Silent, [true, true, true]),
         ] {
-            let ends = [SECOND / 2, SECOND].map(|quiet| doubt.ends_body(quiet, SECOND));
-            assert_eq!(ends, [after_half, after_all], "{doubt:?}");
+            let quiet = [SECOND / 2, SECOND, SECOND * 2];
+            let ends = quiet.map(|quiet| doubt.ends_body(quiet, SECOND));
+            assert_eq!(ends, expected, "{doubt:?}");
         }
+        let has_long_gaps = Doubt::Suspected.ends_body(SECOND * 2, SECOND * 3);
+        assert!(!has_long_gaps);
     }
 
     #[test]
