@@ -55,7 +55,7 @@ const URLS_MAX: usize = 16;
 const REQUESTS_MAX: usize = 100;
 /// Longest wait for control planes when this process ends.
 const END_MAX: Duration = Duration::from_secs(2);
-/// Time between two looks at the files.
+/// How often the files are brought up to date.
 const FILES_EVERY: Duration = Duration::from_secs(60);
 
 /// What reports need of this node.
@@ -141,7 +141,12 @@ impl Reports {
         loop {
             let into = self.0.parts.clock.unix_ms() % every_ms;
             sleep(Duration::from_millis(every_ms - into)).await;
-            self.with_files(Self::measure).await;
+            self.with_files(|reports| {
+                // The process before this one may have ended since.
+                reports.inherit(false);
+                reports.measure();
+            })
+            .await;
             sleep(spread).await;
             for plane in self.due() {
                 sending.spawn(self.clone().report(plane));
@@ -149,11 +154,7 @@ impl Reports {
             while sending.try_join_next().is_some() {}
             if files_due <= Instant::now() {
                 files_due = Instant::now() + FILES_EVERY;
-                self.with_files(|reports| {
-                    reports.inherit(false);
-                    reports.leave(false);
-                })
-                .await;
+                self.with_files(|reports| reports.leave(false)).await;
             }
         }
     }
