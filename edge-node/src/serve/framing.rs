@@ -20,7 +20,7 @@ pub(super) use self::head::end_of_head;
 
 use self::{
     chunked::{Chunked, Malformed, skip},
-    head::{Framing, read},
+    head::{Framing, is_http_11, read},
 };
 
 /// Follows the bytes of one connection from the client.
@@ -34,6 +34,8 @@ pub(super) struct Scanner {
     line_too_long: bool,
     /// Line ends behind the last request: hyper may hold a part of them.
     line_ends: bool,
+    /// The last request with a body is of HTTP/1.1.
+    is_http_11: bool,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,7 @@ impl Scanner {
             heads: 0,
             line_too_long: false,
             line_ends: false,
+            is_http_11: false,
         }
     }
 
@@ -123,6 +126,11 @@ impl Scanner {
         matches!(self.at, At::Body { .. } | At::Chunked(_))
     }
 
+    /// Whether that body belongs to the last of so many `answered` requests, and its answer has ended without the connection.
+    pub(super) fn is_within_answered_body(&self, answered: u64) -> bool {
+        self.is_within_body() && self.is_http_11 && self.heads == answered
+    }
+
     /// Whether the client has sent a request line that is longer than a head may be, and all requests before it,
     /// so many, were answered.
     pub(super) fn has_long_line(&self, answered: u64) -> bool {
@@ -140,13 +148,13 @@ impl Scanner {
         // An end may lie across two reads; a head that came whole is not copied.
         let before = self.head.len();
         let found = if self.head.is_empty() {
-            end_of_head(bytes, 0).map(|end| (read(&bytes[..end]), end))
+            end_of_head(bytes, 0).map(|end| (&bytes[..end], end))
         } else {
             self.head.extend_from_slice(bytes);
             end_of_head(&self.head, before.saturating_sub(3))
-                .map(|end| (read(&self.head[..end]), end.saturating_sub(before)))
+                .map(|end| (&self.head[..end], end.saturating_sub(before)))
         };
-        let Some((framing, used)) = found else {
+        let Some((head, used)) = found else {
             if self.head.is_empty() {
                 self.head.extend_from_slice(bytes);
             }
@@ -158,6 +166,10 @@ impl Scanner {
         };
         if before + used > self.head_bytes_max {
             return Err(self.too_large(bytes));
+        }
+        let framing = read(head);
+        if !matches!(framing, Ok(Framing::Length(0))) {
+            self.is_http_11 = is_http_11(head);
         }
         self.head.clear();
         self.heads += 1;
@@ -294,6 +306,23 @@ mod tests {
                 let parts: Vec<_> = text.as_bytes().chunks(size).collect();
                 assert_eq!(scan_in(&parts), expected, "{size} {}", text.len());
             }
+        }
+    }
+
+    #[test]
+    fn an_answer_ends_without_the_connection_over_http_11_only() {
+        let long = format!("POST /{} HTTP/1.1\r\n", "x".repeat(9_000));
+        for (line, answered, expected) in [
+            ("POST / HTTP/1.1\r\n", 1, true),
+            ("POST / HTTP/1.1\n", 1, true),
+            (&long, 1, true),
+            ("POST / HTTP/1.0\r\n", 1, false),
+            ("POST / HTTP/1.1\r\n", 0, false),
+        ] {
+            let mut scanner = Scanner::new(1 << 16);
+            scanner.scan(format!("{line}content-length: 9\r\n\r\nx").as_bytes());
+            let is_within = scanner.is_within_answered_body(answered);
+            assert_eq!(is_within, expected, "{line:.20}");
         }
     }
 

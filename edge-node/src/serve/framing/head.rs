@@ -67,6 +67,12 @@ pub(super) fn read(head: &[u8]) -> Result<Framing, Flaw> {
     }
 }
 
+/// Whether this is a head of HTTP/1.1. Its answer does not end with the connection, as one over HTTP/1.0 may.
+pub(super) fn is_http_11(head: &[u8]) -> bool {
+    let line = head.split(|&b| b == b'\n').next().unwrap_or_default();
+    line.trim_ascii_end().ends_with(b" HTTP/1.1")
+}
+
 /// Whether the target of a request line has a `#`; a method may have one.
 fn has_fragment(line: &[u8]) -> bool {
     let target = line.split(|&b| b == b' ').nth(1);

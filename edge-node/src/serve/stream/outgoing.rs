@@ -78,11 +78,9 @@ impl ConnectionStream {
 
     /// How the connection ends after an answer that came before the end of its request.
     fn begin_linger(&self) -> Linger {
-        let (arrival, (before, line)) = (&self.connection.arrival, &self.line);
+        let arrival = &self.connection.arrival;
         let is_flood = (self.guard.as_ref()).is_some_and(|guard| !guard.may_close_early(arrival));
-        // Over HTTP/1.0, the end of the connection may be that of the answer.
-        let is_delimited = before + 1 == self.answered && line.ends_with(b" HTTP/1.1\r");
-        match is_flood && is_delimited {
+        match is_flood && self.scanner.is_within_answered_body(self.answered) {
             true => Linger::parked(arrival.from.port()),
             false => Linger::closing(),
         }
