@@ -11,6 +11,7 @@ use cluster::{
     certificate::{Certificate, authority::Authority},
     clock::Clock,
 };
+use futures_util::future::try_join_all;
 use harness::{
     cluster::{Cluster, HOST, Plan},
     origin::{Answer, Origin},
@@ -62,17 +63,23 @@ async fn started(plan: Plan) -> (Cluster, Https) {
     if let Some(control) = &mut cluster.control {
         control.start().await.unwrap();
     }
-    for edge in &mut cluster.edges {
-        edge.start().await.unwrap();
-    }
+    // All at once, because an order waits only for the edges that are known when it begins.
+    let starts = cluster
+        .edges
+        .iter_mut()
+        .map(async |edge| edge.start().await);
+    try_join_all(starts).await.unwrap();
     (cluster, https)
 }
 
+/// Where the authority asks. Until its connections are accepted, they wait: an order may begin before all edges have started.
+async fn listening(port: u16) -> TcpListener {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+    listener.unwrap()
+}
+
 /// Sends each new connection to the next edge, as DNS with several addresses does.
-async fn in_turns(port: u16, edges: Vec<SocketAddr>) -> JoinHandle<()> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
-        .await
-        .unwrap();
+fn in_turns(listener: TcpListener, edges: Vec<SocketAddr>) -> JoinHandle<()> {
     tokio::spawn(async move {
         for edge in edges.iter().cycle().copied() {
             let Ok((mut client, _)) = listener.accept().await else {
@@ -138,9 +145,10 @@ async fn one_control_plane_orders_and_any_edge_answers() {
             .into();
         site.tls = Some("auto".into());
     });
+    let listener = listening(port).await;
     let (mut cluster, https) = started(with_https(plan, Some(&pebble))).await;
     let edges = cluster.edges.iter().map(|edge| edge.http).collect();
-    let _dns = in_turns(port, edges).await;
+    let _dns = in_turns(listener, edges);
     let root = pebble.root().await.unwrap();
     for host in ["a.test", "b.test", "c.test"] {
         pages(&cluster, &https, host, &root).await;
@@ -181,9 +189,10 @@ async fn an_operator_has_a_certificate_renewed_at_once() {
         site.hosts = vec!["a.test".into()];
         site.tls = Some("auto".into());
     });
+    let listener = listening(port).await;
     let (mut cluster, https) = started(with_https(plan, Some(&pebble))).await;
     let edges = cluster.edges.iter().map(|edge| edge.http).collect();
-    let _dns = in_turns(port, edges).await;
+    let _dns = in_turns(listener, edges);
     let root = pebble.root().await.unwrap();
     pages(&cluster, &https, "a.test", &root).await;
     let control = cluster.control.as_ref().unwrap();
@@ -232,7 +241,7 @@ async fn an_order_that_was_cut_off_is_begun_again() {
     cluster.control().kill9().await.unwrap();
     drop((held, silent));
     let edges = cluster.edges.iter().map(|edge| edge.http).collect();
-    let _dns = in_turns(port, edges).await;
+    let _dns = in_turns(listening(port).await, edges);
     cluster.control().start().await.unwrap();
     let root = pebble.root().await.unwrap();
     pages(&cluster, &https, "a.test", &root).await;

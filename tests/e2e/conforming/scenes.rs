@@ -6,17 +6,19 @@ mod others;
 mod parts;
 mod variants;
 
+use anyhow::ensure;
 use harness::{
     cache_status::Source,
     client::{Client, Response, digest},
     cluster::{HOST, Plan},
     origin::{Answer, Origin, Script, Seen},
     pattern::Pattern,
+    process::eventually,
 };
 use tokio::sync::watch;
 
 use super::A_SECOND_PASSES;
-use crate::{SECOND, alone, heard_of, reached, started, stored, unshared};
+use crate::{SECOND, alone, reached, started, stored, unshared};
 
 /// An answer that is stored and stale from the beginning: its time ran out on the way here.
 fn stale(answer: Answer) -> Answer {
@@ -355,12 +357,18 @@ async fn what_a_peer_holds_is_used_as_if_it_were_stored_here() {
         one.get(&path(number)).await.unwrap();
     }
     // Answers without freshness left are not in the digest.
-    let lasts = |said: &&(Fields, Fields, bool)| {
-        let says = |what| said.0.iter().any(|(_, value)| *value == what);
+    let lasts = |said: Fields| {
+        let says = |what| said.iter().any(|(_, value)| *value == what);
         !says("max-age=1") && (!says("no-cache") || says("max-age=600"))
     };
-    let lasting = rows.iter().filter(lasts).count();
-    heard_of(two, "edge-1", lasting as u64).await.unwrap();
+    for (number, _) in (rows.iter().enumerate()).filter(|(_, (said, ..))| lasts(said)) {
+        let is_listed = eventually("the other edge knows who has it", async || {
+            let told = two.explain(&path(number)).await?;
+            ensure!(told["holders"][0]["id"] == "edge-1", "{told}");
+            Ok(())
+        });
+        is_listed.await.unwrap();
+    }
     tokio::time::sleep(A_SECOND_PASSES).await;
     for (number, (said, asked, shared)) in rows.iter().enumerate() {
         let answer = two.get_with(&path(number), asked).await.unwrap();
