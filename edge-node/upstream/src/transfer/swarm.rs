@@ -305,3 +305,115 @@ impl Swarm {
         usize::try_from(left).expect("a piece is at most PIECE_BYTES long")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use cluster::{
+        forwarded::Scheme, manifest::Manifest, purge::Position, view::ClusterView, wire,
+    };
+    use http::{Request, Response};
+    use http_body_util::Full;
+    use hyper::body::Incoming;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::{
+        peers::health::Severity,
+        scripted::{Scripted, serving, upstream},
+        shield::{
+            protocol::{Frame, RelayHead, ShieldAnswer, ShieldRequest},
+            route::Level,
+        },
+    };
+
+    const PIECE: &[u8] = b"the only piece";
+
+    /// A shield that relays the head of an object, and sends its piece when it is asked for that.
+    async fn shield() -> Scripted {
+        let head = RelayHead {
+            about: Manifest {
+                status: 200,
+                fields: Vec::new(),
+                selected_by: Vec::new(),
+                length: 0,
+                pieces: Vec::new(),
+                fetched_by: "shield".parse().unwrap(),
+                fetched_at: 1,
+                as_of: Position::default(),
+            },
+            length: Some(PIECE.len() as u64),
+            age_ms: 0,
+            asked_for_you: true,
+            from: 0,
+            author: None,
+        };
+        let mut relayed = BytesMut::new();
+        Frame::Head(Box::new(head)).write(&mut relayed).unwrap();
+        Frame::End(0).write(&mut relayed).unwrap();
+        let relayed = relayed.freeze();
+        serving(move |request: Request<Incoming>| {
+            let body = match request.uri().path().starts_with(wire::HOLD) {
+                true => Bytes::from_static(PIECE),
+                false => relayed.clone(),
+            };
+            async move { Response::new(Full::from(body)) }
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_shield_that_is_ejected_for_a_moment_is_waited_for() {
+        let server = shield().await;
+        let home = Home {
+            id: "shield".parse().unwrap(),
+            addr: server.address(),
+            level: Level::Region,
+            may_send_on: false,
+        };
+        let view = watch::Sender::new(Arc::new(ClusterView::new([])));
+        let upstream = upstream("me".parse().unwrap(), view.subscribe(), Arc::default());
+        let (key, fields) = (Key(7), &HeaderMap::new());
+        let wanted = ShieldRequest {
+            key,
+            site: "www",
+            host: "www.test",
+            scheme: Scheme::Http,
+            port: None,
+            target: "/",
+            slice: None,
+            fields,
+            visitor: [192, 0, 2, 1].into(),
+            have: None,
+            from: 0,
+            shares: true,
+            purged: Position::default(),
+        };
+        let Ok(ShieldAnswer::Object(relayed)) = upstream.shields.fill(&home, wanted).await else {
+            panic!("the shield relays nothing");
+        };
+        // The second ejection lasts two seconds, so more than one of them is left.
+        for ago_ms in [2_000, 600] {
+            let at = Instant::now() - Duration::from_millis(ago_ms);
+            let health = upstream.peers.health();
+            health.with(&home.id, |health| {
+                health.failed(Severity::Failed, "timeout", at)
+            });
+        }
+        let what = SharedOut {
+            key,
+            fields,
+            home: &home,
+            length: PIECE.len() as u64,
+        };
+        let first = PieceAt {
+            index: 0,
+            hash: *blake3::hash(PIECE).as_bytes(),
+            holder: Some("gone".parse().unwrap()),
+        };
+        let mut swarm = upstream.transfers.swarm(&what, *relayed, first);
+        let piece = swarm.next().await.unwrap().unwrap();
+        assert!(piece.bytes == PIECE && !piece.from_peer);
+    }
+}
