@@ -89,12 +89,13 @@ impl Writer {
             segment = lost.segment.id,
             "segment file is missing; its objects in use are written again"
         );
-        self.shared.counters.lost_segments.fetch_add(1, Relaxed);
         if self.active.is_none()
             && let Err(error) = self.begin()
         {
             self.complain(&error);
         }
         self.reclaim(&lost.segment, lost.len);
+        // Only now, so that the objects that count as being on disk are in files that exist.
+        self.shared.counters.lost_segments.fetch_add(1, Relaxed);
     }
 }
