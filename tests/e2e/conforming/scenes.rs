@@ -362,7 +362,7 @@ async fn what_a_peer_holds_is_used_as_if_it_were_stored_here() {
         !says("max-age=1") && (!says("no-cache") || says("max-age=600"))
     };
     for (number, _) in (rows.iter().enumerate()).filter(|(_, (said, ..))| lasts(said)) {
-        let is_listed = eventually("the other edge knows who has it", async || {
+        let is_listed = eventually("the other edge lists the holder", async || {
             let told = two.explain(&path(number)).await?;
             ensure!(told["holders"][0]["id"] == "edge-1", "{told}");
             Ok(())
