@@ -225,6 +225,8 @@ impl Peers {
         // It may have to wait for others on a full line.
         let is_lost = |doubt: Doubt, _| doubt == Doubt::Silent;
         let sent = self.hear(&candidate.id, is_lost, sent).await;
+        // A holder that is busy is asked again later.
+        let sent = sent.map_err(|error| request.judged(error));
         let (mut pieces, request) = request.begun(sent)?;
         pieces.report_to(request);
         Ok(pieces)

@@ -82,8 +82,8 @@ impl Peers {
 }
 
 impl PeerRequest {
-    /// The beginning of the answer, if there is one. An error ends the request. A peer that lets it time out while it sends
-    /// other answers is [busy](PeerError::Busy): its line is full, and an ejection would end the transfers that fill it.
+    /// The beginning of the answer, if there is one. An error ends the request, and counts as it is [judged](Self::judged).
+    /// It is returned as it came: visitors are turned away if their shield is busy, and only the shield can say that.
     pub(crate) fn begun<T>(mut self, answer: Result<T, PeerError>) -> Result<(T, Self), PeerError> {
         match answer {
             Ok(answer) => {
@@ -91,14 +91,19 @@ impl PeerRequest {
                 Ok((answer, self))
             }
             Err(error) => {
-                let (health, asked) = (&self.peers.0.health, self.heard_at);
-                let is_busy =
-                    error.is_silence() && health.with(&self.peer, |peer| peer.is_sending(asked));
-                let error = if is_busy { PeerError::Busy } else { error };
-                self.end_as("hit", Err(&error));
+                let judged = self.judged(error.clone());
+                self.end_as("hit", Err(&judged));
                 Err(error)
             }
         }
+    }
+
+    /// What an `error` before the answer says of the peer. One that lets a request time out while it sends other answers is
+    /// [busy](PeerError::Busy): its line is full, and an ejection would end the transfers that fill it.
+    pub(super) fn judged(&self, error: PeerError) -> PeerError {
+        let (health, asked) = (&self.peers.0.health, self.heard_at);
+        let is_busy = error.is_silence() && health.with(&self.peer, |peer| peer.is_sending(asked));
+        if is_busy { PeerError::Busy } else { error }
     }
 
     /// The `result` for which a shield that has begun to answer waits. Another one may bring it sooner if this one lets a

@@ -361,8 +361,11 @@ mod tests {
         let scene = Scene::new().await;
         let begin = || scene.peers.begin_pieces(&scene.peer.id).unwrap().1;
         let timed_out = |request: PeerRequest| {
+            let judged = request.judged(PeerError::Timeout);
             let begun = request.begun::<()>(Err(PeerError::Timeout));
-            begun.map(drop).unwrap_err()
+            // It has not said that it is busy, so no visitor is turned away for it.
+            assert_eq!(begun.map(drop), Err(PeerError::Timeout));
+            judged
         };
         let (mut body, waiting) = (begin(), begin());
         let part = async {

@@ -227,17 +227,6 @@ impl ShieldRequests<'_> {
     }
 }
 
-/// As [`PeerRequest::begun`], but silence stays silence. Visitors are turned away if their shield is busy, and only the shield
-/// can say that: its line may just have been cut.
-fn heard<T>(
-    request: PeerRequest,
-    answer: Result<T, PeerError>,
-) -> Result<(T, PeerRequest), PeerError> {
-    let error = answer.as_ref().err().cloned();
-    let begun = request.begun(answer);
-    begun.map_err(|judged| error.unwrap_or(judged))
-}
-
 /// A shield that has begun to answer. From then on, it says once a second that it is alive.
 struct Answering {
     request: PeerRequest,
@@ -252,7 +241,7 @@ impl Answering {
         let (client, request) = peers.begin(&home.id)?;
         let begun = Instant::now();
         let asked = protocol::ask(client, home, wanted).await;
-        let ((frames, round_trip), request) = heard(request, asked)?;
+        let ((frames, round_trip), request) = request.begun(asked)?;
         if let Some(round_trip) = round_trip {
             let ms = round_trip.as_secs_f64() * 1e3;
             let health = peers.health();
@@ -269,7 +258,7 @@ impl Answering {
     async fn result(mut self) -> Result<ShieldAnswer, PeerError> {
         let answer = protocol::read_answer(self.frames, self.round_trip);
         let answer = self.request.hear_result(answer).await;
-        let (mut answer, request) = heard(self.request, answer)?;
+        let (mut answer, request) = self.request.begun(answer)?;
         match &mut answer {
             ShieldAnswer::Object(relayed) => relayed.report_to(request),
             ShieldAnswer::Same(_) => request.end_as("same", Ok(())),
@@ -310,19 +299,6 @@ mod tests {
             level: Level::Region,
             may_send_on: false,
         }
-    }
-
-    #[tokio::test]
-    async fn a_shield_that_is_silent_beside_other_answers_has_not_said_that_it_is_busy() {
-        let view = watch::Sender::new(Arc::new(ClusterView::new([])));
-        let peers = upstream("edge-1".parse().unwrap(), view.subscribe(), Arc::default()).peers;
-        let shield = "edge-2".parse().unwrap();
-        let begin = || peers.begin(&shield).unwrap().1;
-        let waiting = begin();
-        tokio::time::sleep(LOOK_EVERY).await;
-        assert!(heard(begin(), Ok(())).is_ok());
-        let silent = heard::<()>(waiting, Err(PeerError::Timeout));
-        assert_eq!(silent.map(drop), Err(PeerError::Timeout));
     }
 
     /// They find out together, and the next request does not wait at all.
