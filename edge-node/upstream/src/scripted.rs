@@ -14,9 +14,10 @@ use std::{
 
 use bytes::Bytes;
 use cluster::{
-    clock::Clock, net::SystemNet, node::NodeId, secret::ClusterSecret, view::ClusterView,
+    clock::Clock, forwarded::Scheme, key::Key, manifest::Manifest, net::SystemNet, node::NodeId,
+    purge::Position, secret::ClusterSecret, view::ClusterView,
 };
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -28,7 +29,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Upstream, UpstreamConfig, events::Events};
+use crate::{
+    Upstream, UpstreamConfig,
+    events::Events,
+    shield::{
+        protocol::{RelayHead, ShieldRequest},
+        route::{Home, Level},
+    },
+};
 
 pub(super) use std::future::pending;
 
@@ -64,6 +72,46 @@ pub(super) fn upstream(
     events: Arc<Counted>,
 ) -> Upstream {
     Upstream::new(config(me, view, events))
+}
+
+/// A request to a shield for the whole of an object that the asking edge does not have.
+pub(super) fn shield_request(fields: &HeaderMap) -> ShieldRequest<'_> {
+    ShieldRequest {
+        key: Key(7),
+        site: "www",
+        host: "www.test",
+        scheme: Scheme::Http,
+        port: None,
+        target: "/",
+        slice: None,
+        fields,
+        visitor: [192, 0, 2, 1].into(),
+        have: None,
+        from: 0,
+        shares: false,
+        purged: Position::default(),
+    }
+}
+
+/// The head that a shield relays of an object of unknown length.
+pub(super) fn relay_head() -> RelayHead {
+    RelayHead {
+        about: Manifest {
+            status: 200,
+            fields: vec![("etag".into(), b"\"a\"".to_vec())],
+            selected_by: vec![],
+            length: 0,
+            pieces: vec![],
+            fetched_by: "edge-1".parse().unwrap(),
+            fetched_at: 1,
+            as_of: Position::default(),
+        },
+        length: None,
+        age_ms: 5,
+        asked_for_you: true,
+        from: 0,
+        author: None,
+    }
 }
 
 /// A server on loopback that runs a script per connection. Dropping it closes all of them.
@@ -110,6 +158,16 @@ impl Scripted {
 
     pub(super) fn address(&self) -> String {
         self.address.to_string()
+    }
+
+    /// This server as the shield of a region.
+    pub(super) fn as_home(&self, name: &str) -> Home {
+        Home {
+            id: name.parse().unwrap(),
+            addr: self.address(),
+            level: Level::Region,
+            may_send_on: false,
+        }
     }
 
     pub(super) fn connections(&self) -> usize {

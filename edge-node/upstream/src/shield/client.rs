@@ -274,10 +274,7 @@ mod tests {
 
     use bytes::BytesMut;
     use cluster::{
-        forwarded::Scheme,
-        key::Key,
         node::{NodeInfo, Role},
-        purge::Position,
         view::ClusterView,
     };
     use futures_util::future::join_all;
@@ -288,18 +285,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        scripted::{Scripted, pending, serving, upstream},
+        scripted::{pending, serving, shield_request, upstream},
         shield::protocol::{Frame, Refusal},
     };
-
-    fn home(name: &str, server: &Scripted) -> Home {
-        Home {
-            id: name.parse().unwrap(),
-            addr: server.address(),
-            level: Level::Region,
-            may_send_on: false,
-        }
-    }
 
     /// They find out together, and the next request does not wait at all.
     #[tokio::test]
@@ -314,7 +302,7 @@ mod tests {
             async move { Response::new(Full::from(refusal)) }
         })
         .await;
-        let route = [home("edge-2", &hangs), home("edge-3", &answers)];
+        let route = [hangs.as_home("edge-2"), answers.as_home("edge-3")];
         let nodes = route.iter().map(|home| {
             let mut node = NodeInfo::new(home.id.clone(), Role::Edge);
             node.peer.clone_from(&home.addr);
@@ -324,21 +312,7 @@ mod tests {
         let me = "edge-1".parse().unwrap();
         let shields = upstream(me, view.subscribe(), Arc::default()).shields;
         let fields = HeaderMap::new();
-        let wanted = ShieldRequest {
-            key: Key(7),
-            site: "www",
-            host: "www.test",
-            scheme: Scheme::Http,
-            port: None,
-            target: "/",
-            slice: None,
-            fields: &fields,
-            visitor: [192, 0, 2, 1].into(),
-            have: None,
-            from: 0,
-            shares: false,
-            purged: Position::default(),
-        };
+        let wanted = shield_request(&fields);
         let crowd = (0..50).map(|_| async { shields.ask(&route, wanted).next().await });
         for first in join_all(crowd).await {
             let Some((1, Ok(ShieldAnswer::Refused(Refusal::Crossed)))) = first else {

@@ -223,21 +223,17 @@ mod tests {
 
     use bytes::BytesMut;
     use cluster::{
-        auth::Signer, clock::Clock, forwarded::Scheme, key::Key, net::SystemNet, purge::Position,
+        auth::Signer, clock::Clock, forwarded::Scheme, net::SystemNet, purge::Position,
         secret::ClusterSecret,
     };
     use http::{HeaderMap, Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
 
-    use super::{
-        frame::tests::{author, head},
-        *,
-    };
+    use super::{frame::tests::author, *};
     use crate::{
         http_client::{Habits, Pool},
-        scripted::serving,
-        shield::route::Level,
+        scripted::{relay_head, serving, shield_request},
     };
 
     fn encoded(frames: &[Frame]) -> Bytes {
@@ -265,25 +261,16 @@ mod tests {
             health: Arc::default(),
         };
         let home = Home {
-            id: "edge-2".parse().unwrap(),
-            addr: server.address(),
-            level: Level::Region,
             may_send_on: true,
+            ..server.as_home("edge-2")
         };
+        let fields = HeaderMap::new();
         let wanted = ShieldRequest {
-            key: Key(7),
-            site: "www",
-            host: "www.test",
             scheme: Scheme::Https,
             port: Some(8443),
             target: "/a?b",
-            slice: None,
-            fields: &HeaderMap::new(),
-            visitor: [192, 0, 2, 1].into(),
-            have: None,
-            from: 0,
-            shares: false,
             purged: Position { log: 3, seq: 4 },
+            ..shield_request(&fields)
         };
         let (frames, round_trip) = ask(&client, &home, wanted).await?;
         let mut heard = Vec::new();
@@ -299,7 +286,7 @@ mod tests {
     #[tokio::test]
     async fn an_end_is_told_from_a_cut_and_from_a_lie() {
         let one = Frame::Block(Bytes::from_static(b"one"));
-        let head = Frame::Head(Box::new(head()));
+        let head = Frame::Head(Box::new(relay_head()));
         let good = Ok(Said::Bytes(Bytes::from_static(b"one")));
         let signed = Frame::Author(Box::new(author()));
         let whole = [

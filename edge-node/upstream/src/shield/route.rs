@@ -360,10 +360,9 @@ impl HomeReport {
 
 #[cfg(test)]
 mod tests {
-    use std::{net::Ipv4Addr, sync::Arc};
+    use std::sync::Arc;
 
     use bytes::BytesMut;
-    use cluster::forwarded::Scheme;
     use cluster::node::{Phase, Role};
     use http::{HeaderMap, Request, Response};
     use http_body_util::Full;
@@ -373,7 +372,7 @@ mod tests {
     use super::*;
     use crate::{
         peers::PeerError,
-        scripted::{Counted, serving, upstream},
+        scripted::{Counted, serving, shield_request, upstream},
         shield::protocol::{Frame, OriginFault, Refusal, ShieldRequest},
     };
 
@@ -645,20 +644,10 @@ mod tests {
                 .find(|key| !shields.route(&site, *key, Level::Client).is_empty());
             let key = key.unwrap();
             let route = shields.route(&site, key, Level::Client);
+            let fields = HeaderMap::new();
             let wanted = ShieldRequest {
                 key,
-                site: "www",
-                host: "www.test",
-                visitor: Ipv4Addr::UNSPECIFIED.into(),
-                scheme: Scheme::Http,
-                port: None,
-                target: "/",
-                slice: None,
-                fields: &HeaderMap::new(),
-                have: None,
-                from: 0,
-                shares: false,
-                purged: cluster::purge::Position::default(),
+                ..shield_request(&fields)
             };
             let told = shields.fill(&route[0], wanted).await;
             assert_eq!(told.is_err(), ejected);

@@ -310,9 +310,7 @@ impl Swarm {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
-    use cluster::{
-        forwarded::Scheme, manifest::Manifest, purge::Position, view::ClusterView, wire,
-    };
+    use cluster::{view::ClusterView, wire};
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
@@ -321,11 +319,8 @@ mod tests {
     use super::*;
     use crate::{
         peers::health::Severity,
-        scripted::{Scripted, serving, upstream},
-        shield::{
-            protocol::{Frame, RelayHead, ShieldAnswer, ShieldRequest},
-            route::Level,
-        },
+        scripted::{Scripted, relay_head, serving, shield_request, upstream},
+        shield::protocol::{Frame, RelayHead, ShieldAnswer, ShieldRequest},
     };
 
     const PIECE: &[u8] = b"the only piece";
@@ -333,21 +328,8 @@ mod tests {
     /// A shield that relays the head of an object, and sends its piece when it is asked for that.
     async fn shield() -> Scripted {
         let head = RelayHead {
-            about: Manifest {
-                status: 200,
-                fields: Vec::new(),
-                selected_by: Vec::new(),
-                length: 0,
-                pieces: Vec::new(),
-                fetched_by: "shield".parse().unwrap(),
-                fetched_at: 1,
-                as_of: Position::default(),
-            },
             length: Some(PIECE.len() as u64),
-            age_ms: 0,
-            asked_for_you: true,
-            from: 0,
-            author: None,
+            ..relay_head()
         };
         let mut relayed = BytesMut::new();
         Frame::Head(Box::new(head)).write(&mut relayed).unwrap();
@@ -366,29 +348,13 @@ mod tests {
     #[tokio::test]
     async fn a_shield_that_is_ejected_for_a_moment_is_waited_for() {
         let server = shield().await;
-        let home = Home {
-            id: "shield".parse().unwrap(),
-            addr: server.address(),
-            level: Level::Region,
-            may_send_on: false,
-        };
+        let home = server.as_home("shield");
         let view = watch::Sender::new(Arc::new(ClusterView::new([])));
         let upstream = upstream("me".parse().unwrap(), view.subscribe(), Arc::default());
-        let (key, fields) = (Key(7), &HeaderMap::new());
+        let fields = &HeaderMap::new();
         let wanted = ShieldRequest {
-            key,
-            site: "www",
-            host: "www.test",
-            scheme: Scheme::Http,
-            port: None,
-            target: "/",
-            slice: None,
-            fields,
-            visitor: [192, 0, 2, 1].into(),
-            have: None,
-            from: 0,
             shares: true,
-            purged: Position::default(),
+            ..shield_request(fields)
         };
         let Ok(ShieldAnswer::Object(relayed)) = upstream.shields.fill(&home, wanted).await else {
             panic!("the shield relays nothing");
@@ -402,7 +368,7 @@ mod tests {
             });
         }
         let what = SharedOut {
-            key,
+            key: wanted.key,
             fields,
             home: &home,
             length: PIECE.len() as u64,

@@ -242,40 +242,21 @@ pub(super) async fn next_frame(frames: &mut Frames, block: u32) -> Result<Frame,
 
 #[cfg(test)]
 pub(super) mod tests {
-    use cluster::{identity::NodeKey, key::Key, purge::Position};
+    use cluster::{identity::NodeKey, key::Key};
 
     use super::*;
-
-    pub(in crate::shield) fn head() -> RelayHead {
-        RelayHead {
-            about: Manifest {
-                status: 200,
-                fields: vec![("etag".into(), b"\"a\"".to_vec())],
-                selected_by: vec![],
-                length: 0,
-                pieces: vec![],
-                fetched_by: "edge-1".parse().unwrap(),
-                fetched_at: 1,
-                as_of: Position::default(),
-            },
-            length: None,
-            age_ms: 5,
-            asked_for_you: true,
-            from: 0,
-            author: None,
-        }
-    }
+    use crate::scripted::relay_head;
 
     pub(in crate::shield) fn author() -> Author {
-        Author::sign(&NodeKey::generate(), Key(7), &head().about)
+        Author::sign(&NodeKey::generate(), Key(7), &relay_head().about)
     }
 
     #[test]
     fn frames_survive_their_encoding_and_a_flipped_bit_does_not() {
         let frames = [
             Frame::Wait,
-            Frame::Head(Box::new(head())),
-            Frame::Same(Box::new(head())),
+            Frame::Head(Box::new(relay_head())),
+            Frame::Same(Box::new(relay_head())),
             Frame::Block(Bytes::from_static(b"bytes")),
             Frame::Piece(PieceAt {
                 index: 7,
@@ -312,7 +293,7 @@ pub(super) mod tests {
             Frame::read(BLOCK, bytes, 7).unwrap_err(),
             PeerError::Corrupt { piece: 7 }
         );
-        let mut impossible = head();
+        let mut impossible = relay_head();
         impossible.about.status = 100;
         let payload = postcard::to_stdvec(&impossible).unwrap();
         assert!(Frame::read(HEAD, payload.into(), 0).is_err());
