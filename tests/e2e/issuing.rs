@@ -11,7 +11,6 @@ use cluster::{
     certificate::{Certificate, authority::Authority},
     clock::Clock,
 };
-use futures_util::future::try_join_all;
 use harness::{
     cluster::{Cluster, HOST, Plan},
     origin::{Answer, Origin},
@@ -60,15 +59,7 @@ async fn started(plan: Plan) -> (Cluster, Https) {
         edge.configure("advertise", "https", advertised).unwrap();
         https.push(at);
     }
-    if let Some(control) = &mut cluster.control {
-        control.start().await.unwrap();
-    }
-    // All at once, because an order waits only for the edges that are known when it begins.
-    let starts = cluster
-        .edges
-        .iter_mut()
-        .map(async |edge| edge.start().await);
-    try_join_all(starts).await.unwrap();
+    cluster.start().await.unwrap();
     (cluster, https)
 }
 
