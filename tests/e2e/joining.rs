@@ -191,8 +191,9 @@ async fn three_fresh_machines_are_a_cluster_after_a_command_on_each_and_a_token(
         .await
         .unwrap();
 
-    // A page goes from the origin to one edge, and from there to the other.
-    let [first, second] = &edges;
+    // A page goes from the origin to one edge, and from there to the other. Its shield comes first: the other edge would ask
+    // that or the origin, depending on what gossip has told it by then.
+    let [second, first] = &edges;
     eventually("the first edge has the page", async || {
         let answer = first.visit("/page").await?;
         ensure!(answer.contains("; hit"), "{answer}");
@@ -212,7 +213,7 @@ async fn three_fresh_machines_are_a_cluster_after_a_command_on_each_and_a_token(
     .unwrap();
     let answer = second.visit("/page").await.unwrap();
     assert!(answer.ends_with("hello"), "{answer}");
-    assert!(answer.contains("detail=\"peer:fra-1\""), "{answer}");
+    assert!(answer.contains("detail=\"peer:vir-1\""), "{answer}");
 
     // They get another secret, and keep it where the first one was. Each is started again with the same line.
     operate("secret rotate").await.unwrap();
