@@ -1,10 +1,6 @@
 //! Where lines go: files that are renamed, standard output, a full disk, and syslog servers.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, path::Path, time::Duration};
 
 use anyhow::ensure;
 use harness::{
@@ -64,7 +60,21 @@ async fn a_log_is_renamed_under_traffic() {
         sleep(SECOND / 20).await;
     }
     visits.await.unwrap();
+    let numbers = || {
+        let files = fs::read_dir(dir.path()).unwrap();
+        let all = files.flat_map(|file| lines(&file.unwrap().path()));
+        let mut numbers: Vec<usize> = all.filter_map(|line| line.parse().ok()).collect();
+        numbers.sort_unstable();
+        numbers
+    };
     if let Some(logrotate) = installed("logrotate") {
+        // Lines that are written together may be in any order.
+        let written = eventually("all visits are in the log", async || {
+            let count = numbers().len();
+            ensure!(count >= VISITS, "{count}");
+            Ok(())
+        });
+        written.await.unwrap();
         edge.get("/page?before").await.unwrap();
         ends_with(&log, "before").await;
         let (file, pid) = (log.display(), edge.process().id().unwrap());
@@ -82,14 +92,7 @@ async fn a_log_is_renamed_under_traffic() {
         assert_eq!(lines(&log), ["after"]);
     }
     edge.terminate().await.unwrap();
-    let files = fs::read_dir(dir.path()).unwrap();
-    let files = files
-        .map(|file| file.unwrap().path())
-        .collect::<Vec<PathBuf>>();
-    let all = files.iter().flat_map(|file| lines(file));
-    let mut numbers: Vec<usize> = all.filter_map(|line| line.parse().ok()).collect();
-    numbers.sort_unstable();
-    assert_eq!(numbers, (0..VISITS).collect::<Vec<_>>());
+    assert_eq!(numbers(), (0..VISITS).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread")]
