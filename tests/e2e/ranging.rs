@@ -11,6 +11,7 @@ use harness::{
     origin::{Answer, Origin},
     pattern::Pattern,
     process::eventually,
+    proxy::Conditions,
     region::REGIONS,
 };
 
@@ -108,13 +109,16 @@ async fn of_what_peers_hold_only_the_pieces_of_a_range_move() {
         .await
         .unwrap();
 
-        // Ten pieces come from both holders.
+        // Ten pieces come from both holders. On lines without a limit, one may send all before the other is worth asking.
+        let set_lines = |conditions| (0..2).for_each(|e| scene.cluster.uplink(e).set(conditions));
+        set_lines(Conditions::limited(8 * PIECE));
         let before: Vec<_> = (0..2).map(|e| scene.cluster.uplink(e).carried()).collect();
         scene.range(edge, 20 * PIECE - 5, 30 * PIECE + 5).await;
         for (holder, before) in before.into_iter().enumerate() {
             let sent = scene.cluster.uplink(holder).carried() - before;
             assert!(sent > PIECE && sent < 12 * PIECE, "{holder} sent {sent}");
         }
+        set_lines(Conditions::default());
         // From the end, and behind it.
         let tail = edge
             .get_with(PATH, &[("range", "bytes=-100")])
