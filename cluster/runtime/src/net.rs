@@ -3,6 +3,7 @@
 //! All network access of the project goes through the trait [`Net`]. Tests implement it with simulated hosts.
 
 mod prefixed;
+mod remote;
 mod writes;
 
 use std::{
@@ -20,7 +21,11 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
 };
 
-pub use self::prefixed::PrefixedStream;
+use self::remote::RemoteStream;
+pub use self::{
+    prefixed::PrefixedStream,
+    remote::{QueueSize, allows_bbr},
+};
 
 /// The byte stream of a connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -92,6 +97,15 @@ pub trait Net: Send + Sync + 'static {
     /// The name does not resolve, or the connection fails.
     async fn connect(&self, to: &str) -> io::Result<BoxStream>;
 
+    /// Opens a stream like [`Self::connect`], and also returns the remote address if it is known.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::connect`].
+    async fn dial(&self, to: &str) -> io::Result<(BoxStream, Option<SocketAddr>)> {
+        Ok((self.connect(to).await?, to.parse().ok()))
+    }
+
     /// Binds a datagram socket at `at`.
     ///
     /// # Errors
@@ -129,7 +143,10 @@ impl Net for SystemNet {
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
         let stream = TcpStream::connect(to).await?;
         stream.set_nodelay(true)?;
-        Ok(Box::new(stream))
+        // The probes also keep an idle connection in the tables of NAT routers and firewalls.
+        SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+        let remote = stream.peer_addr()?;
+        Ok(boxed(stream, remote))
     }
 
     async fn datagrams(&self, at: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
@@ -149,20 +166,12 @@ impl Net for SystemNet {
 /// limit.
 const BACKLOG: u32 = 4096;
 
-/// TCP keep-alive: a client is probed after 20 s of idleness, and dropped after three unanswered probes 10 s apart.
+/// TCP keep-alive: the other end is probed after 20 s of idleness, and dropped after three unanswered probes 10 s apart.
 /// This closes connections to dead machines, whatever the protocol.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(20))
     .with_interval(Duration::from_secs(10))
     .with_retries(3);
-
-/// Maximum number of unsent bytes that the kernel buffers for a client, beyond those in flight. The rest of a body is
-/// written as the client's acknowledgements arrive. A smaller buffer wakes the sender more often: with 512 KiB, a 1 MiB
-/// body costs a third more CPU time, and a 32 MiB body a tenth more. A slow client gets a smaller buffer, because the
-/// kernel limits it to about twice the bytes in flight. Only `tcp_wmem` limits the bytes in flight, and with them the
-/// throughput over long distances.
-#[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 2 << 20;
 
 /// Send buffer size for a client on this machine, such as a TLS terminator in front of a node without TLS. Such a
 /// connection has few bytes in flight, and a larger buffer does not fit in the CPU cache: with the kernel's default of
@@ -170,6 +179,14 @@ const UNSENT_BYTES_MAX: u32 = 2 << 20;
 /// often.
 #[cfg(target_os = "linux")]
 const SAME_MACHINE_BYTES: usize = 1 << 20;
+
+/// Boxes a connection, and tunes it if `remote` is another machine.
+fn boxed(stream: TcpStream, remote: SocketAddr) -> BoxStream {
+    match remote.ip().to_canonical().is_loopback() {
+        true => Box::new(stream),
+        false => Box::new(RemoteStream::new(stream)),
+    }
+}
 
 /// Opens a socket at `at`. `[::]` means all addresses including IPv4, even on a kernel without IPv6.
 fn open_at<T>(at: SocketAddr, open: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
@@ -269,7 +286,7 @@ fn prepare(socket: &SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&KEEPALIVE)?;
     #[cfg(target_os = "linux")]
-    socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    socket.set_tcp_notsent_lowat(remote::QUEUE_BYTES_MAX as u32)?;
     Ok(())
 }
 
@@ -309,7 +326,7 @@ impl Listener for SystemListener {
             false => self.local,
         };
         Ok(AcceptedStream {
-            stream: Box::new(stream),
+            stream: boxed(stream, from),
             from: canonical(from),
             to,
         })
@@ -377,7 +394,10 @@ mod tests {
         assert_eq!(socket.tcp_keepalive_retries().unwrap(), 3);
         #[cfg(target_os = "linux")]
         {
-            assert_eq!(socket.tcp_notsent_lowat().unwrap(), UNSENT_BYTES_MAX);
+            assert_eq!(
+                socket.tcp_notsent_lowat().unwrap() as usize,
+                remote::QUEUE_BYTES_MAX
+            );
             let holds_less = socket.send_buffer_size().unwrap() == SAME_MACHINE_BYTES;
             assert_eq!(holds_less, allows_send_buffer(SAME_MACHINE_BYTES).unwrap());
         }

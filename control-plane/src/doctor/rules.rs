@@ -72,7 +72,7 @@ impl Finding {
 /// A rule: a function that finds one kind of problem in the facts.
 type Rule = fn(&Facts) -> Vec<Finding>;
 
-const RULES: [Rule; 22] = [
+const RULES: [Rule; 23] = [
     nodes::clocks,
     nodes::same_ids,
     nodes::unresponsive,
@@ -89,6 +89,7 @@ const RULES: [Rule; 22] = [
     misbehaviour_reports::unproven,
     misbehaviour_reports::false_reports,
     machines::disks,
+    machines::congestion_control,
     machines::purges,
     machines::store,
     sites::origins,

@@ -1,4 +1,6 @@
-//! Rules about machines: their disks, their pending purges, and the store. No I/O.
+//! Rules about machines: their disks, their TCP settings, their pending purges, and the store. No I/O.
+
+use std::net::SocketAddr;
 
 use super::Finding;
 use crate::doctor::{
@@ -68,6 +70,24 @@ fn disk(node: &NodeFacts) -> Option<Finding> {
     None
 }
 
+/// Reports the edges that cannot use BBR. It makes no difference to an edge that other nodes reach over loopback.
+pub(super) fn congestion_control(facts: &Facts) -> Vec<Finding> {
+    let lacks_bbr = |node: &&NodeFacts| {
+        let address = node.status.peer.parse::<SocketAddr>();
+        matches!(&node.health, Health::Reported(health) if health.lacks_bbr)
+            && !address.is_ok_and(|address| address.ip().is_loopback())
+    };
+    let finding = |node: &NodeFacts| {
+        let id = &node.status.id;
+        let summary =
+            format!("{id} cannot use BBR, so transfers over long or lossy paths are slow");
+        let hint = "On its machine, run as root: `modprobe tcp_bbr && sysctl -w \
+            net.ipv4.tcp_allowed_congestion_control=\"reno cubic bbr\"`. New connections then use BBR.";
+        Finding::new(format!("bbr-{id}"), Severity::Warn, summary, hint).at(id)
+    };
+    facts.edges().filter(lacks_bbr).map(finding).collect()
+}
+
 pub(super) fn purges(facts: &Facts) -> Vec<Finding> {
     let behind = facts.edges().filter(|node| node.missing.count > 0);
     let finding = |node: &NodeFacts| {
@@ -119,7 +139,7 @@ pub(super) fn store(facts: &Facts) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::wire::EdgeHealth;
+    use cluster::{membership::node::Role, wire::EdgeHealth};
 
     use super::{
         super::tests::{healthy, run_rule},
@@ -228,5 +248,33 @@ mod tests {
         let expected = "control-1 cannot store changes: /data is gone from the disk: ";
         assert!(text.starts_with(expected), "{text}");
         assert_eq!(kind, Severity::Bad);
+    }
+
+    #[test]
+    fn an_edge_without_bbr_gets_the_command_that_allows_it() {
+        for (lacks_bbr, peer, count) in [
+            (true, "192.0.2.1:7947", 1),
+            (false, "192.0.2.1:7947", 0),
+            (true, "127.0.0.1:7947", 0),
+        ] {
+            let mut facts = healthy();
+            let edge = facts
+                .nodes
+                .iter_mut()
+                .find(|node| node.status.role == Role::Edge)
+                .unwrap();
+            edge.status.peer = peer.to_owned();
+            edge.health = Health::Reported(EdgeHealth {
+                lacks_bbr,
+                ..EdgeHealth::default()
+            });
+            let found = congestion_control(&facts);
+            assert_eq!(found.len(), count);
+            assert!(
+                found
+                    .iter()
+                    .all(|finding| finding.hint.contains("tcp_allowed_congestion_control"))
+            );
+        }
     }
 }
