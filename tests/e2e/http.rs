@@ -9,6 +9,7 @@ mod head_requests;
 pub(crate) mod http3;
 mod malformed;
 mod passthrough;
+mod priorities;
 mod real_clients;
 mod rfc9111;
 pub(crate) mod slow_origins;

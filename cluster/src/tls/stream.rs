@@ -14,7 +14,7 @@ use rustls::{HandshakeKind, ProtocolVersion, ServerConnection, pki_types::Certif
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum number of encrypted bytes waiting for the socket. They stay in the CPU cache until the kernel copies them.
-const UNSENT_BYTES_MAX: usize = 64 << 10;
+const UNSENT_BYTES_MAX: usize = 128 << 10;
 
 /// A TLS connection as a stream of plaintext.
 pub struct TlsStream {

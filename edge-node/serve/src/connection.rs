@@ -3,9 +3,12 @@
 pub mod country;
 pub mod framing;
 pub mod interim_responses;
+pub(crate) mod priority;
 pub mod protocol;
 pub(crate) mod responses;
 
+use self::priority::scheduler::Scheduler;
+use std::task::Waker;
 use std::{
     any::Any,
     convert::Infallible,
@@ -155,6 +158,10 @@ pub struct Connection {
     prepared: Mutex<Option<PreparedResponse>>,
     pub(super) interim: Arc<InterimQueue>,
     pub(super) continues: Arc<ContinueQueue>,
+    /// The scheduler of responses; set on HTTP/2 connections of visitors.
+    pub(super) scheduler: OnceLock<Arc<Scheduler>>,
+    /// Whether the last write or flush is blocked on the client.
+    is_write_blocked: AtomicBool,
 
     /// Number of fast-path requests whose response had to be awaited.
     fast_requests: AtomicU64,
@@ -308,6 +315,8 @@ impl Connection {
             prepared: Mutex::default(),
             interim: Arc::default(),
             continues: Arc::default(),
+            scheduler: OnceLock::new(),
+            is_write_blocked: AtomicBool::new(false),
             fast_requests: AtomicU64::new(0),
             has_pending_fast_response: AtomicBool::new(false),
             fast_response_ended: Notify::new(),
@@ -409,6 +418,20 @@ impl Connection {
     /// Counts a new poll (turn) of the connection's task. Only that task calls this.
     pub(super) fn begin_turn(&self) {
         self.turns.store(self.turn() + 1, Ordering::Relaxed);
+    }
+
+    /// Ends a poll of the connection's task, which `waker` wakes. Unless a write is blocked, h2 has written all it can,
+    /// so further responses may send.
+    pub(super) fn end_turn(&self, waker: &Waker) {
+        if let Some(scheduler) = self.scheduler.get()
+            && !self.is_write_blocked.load(Ordering::Relaxed)
+        {
+            scheduler.next_round(waker);
+        }
+    }
+
+    pub(super) fn set_write_blocked(&self, is_blocked: bool) {
+        self.is_write_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Records a read or a write. `is_stuck` means that the write blocked on the client.

@@ -8,10 +8,13 @@ use upstream::http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 use super::{guard::Guard, handover::Handover, unserved::UnservedRecorder};
 use crate::{config::LimitsSection, floods::Flood};
 
-/// Receive window per stream and per connection over HTTP/2 and HTTP/3: enough for uploads of 10 Gbit/s at 1 ms, or 80
-/// Mbit/s at 100 ms. The connection window caps the total of 256 streams.
-pub(super) const STREAM_WINDOW: u32 = 1 << 20;
-pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
+/// Receive window of a stream over HTTP/2 and HTTP/3: more than Linux lets a TCP connection have in flight by default,
+/// and enough for uploads of 300 Mbit/s at 200 ms.
+pub(super) const STREAM_WINDOW: u32 = 8 << 20;
+/// Receive window of a visitor's connection. It caps the total of all streams, and one stalled upload blocks no other.
+const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW;
+/// Receive window of a node's connection, which carries the uploads of up to 64 visitors.
+const PEER_CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 
 /// Write timeout for a peer that reads nothing of a response. When an object is distributed, the shield announces
 /// pieces far ahead, and itself sends few to a node that was late. The node reads them only when it gets to them, and
@@ -117,6 +120,14 @@ impl ConnectionLimits {
     pub(super) fn count(&self, limit: Flood, from: IpAddr) {
         if let Some(guard) = &self.guard {
             guard.count(limit, from);
+        }
+    }
+
+    /// Returns the receive window of an HTTP/2 or HTTP/3 connection.
+    pub(super) fn connection_window(&self) -> u32 {
+        match self.gated {
+            true => PEER_CONNECTION_WINDOW,
+            false => CONNECTION_WINDOW,
         }
     }
 

@@ -10,8 +10,14 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use http::{Request, Response};
-use hyper::{body::Incoming, rt::Executor, service::Service};
+use hyper::{
+    body::Incoming,
+    rt::Executor,
+    service::{Service, service_fn},
+};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
@@ -23,10 +29,16 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{
-    connection::{Connection, ConnectionInfo, NotHttp, OpenedConnection},
+    connection::{
+        Connection, ConnectionInfo, NotHttp, OpenedConnection,
+        priority::{
+            Priority,
+            body::{ScheduledBody, Ticket},
+        },
+    },
     fast_path::FastPath,
     guard::Guard,
-    limits::{CONNECTION_WINDOW, ConnectionLimits, STREAM_WINDOW},
+    limits::{ConnectionLimits, STREAM_WINDOW},
     open_connections::OpenConnections,
     preamble::UNEXPECTED_PROXY_HEADER,
     stream::ConnectionStream,
@@ -55,7 +67,7 @@ pub trait HttpService<R = Incoming>:
     + 'static
 {
     /// The response body type.
-    type Body: http_body::Body<Data: Send, Error: Into<BoxError>> + Send + 'static;
+    type Body: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static;
 }
 
 impl<S, R, B> HttpService<R> for S
@@ -63,7 +75,7 @@ where
     S: Service<Request<R>, Response = Response<B>, Future: Send + 'static, Error: Into<BoxError>>
         + Send
         + 'static,
-    B: http_body::Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
     type Body = B;
 }
@@ -119,7 +131,7 @@ impl<F> Server<F> {
         let fast_path = self.fast_path.as_ref();
         let session = fast_path.map(|fast_path| fast_path.session(&connection));
         let stream = ConnectionStream::new(opened, &self.limits, connection.clone(), session);
-        let service = (self.service)(connection.clone());
+        let service = prioritized((self.service)(connection.clone()), connection.clone());
         let (hyper, stream) = (&self.hyper, TokioIo::new(stream));
         let served = hyper.serve_connection_with_upgrades(stream, service);
         // Box hyper's connection future here; moving it into the task unboxed would reserve space for it twice.
@@ -134,6 +146,7 @@ impl<F> Server<F> {
                     if let Poll::Ready(ended) = served.as_mut().poll(context) {
                         return Poll::Ready(ended);
                     }
+                    connection.end_turn(context.waker());
                     if is_closing {
                         return ends.as_mut().poll(context).map(Ok);
                     }
@@ -163,6 +176,18 @@ impl<F> Server<F> {
             drop((registration, slot));
         }
     }
+}
+
+/// Makes the responses of `service` follow their priorities, if the connection has a scheduler.
+fn prioritized<S: HttpService>(service: S, connection: Arc<Connection>) -> impl HttpService {
+    service_fn(move |request: Request<Incoming>| {
+        let ticket = connection.scheduler.get().map(|scheduler| Ticket {
+            scheduler: scheduler.clone(),
+            request: connection.calls() + 1,
+            requested: Priority::requested(request.headers()),
+        });
+        (service.call(request)).map_ok(|response| ScheduledBody::wrap(response, ticket))
+    })
 }
 
 /// Counts the limit for which a connection was closed, and delays the close after a flood of frames.
@@ -223,7 +248,7 @@ fn hyper(limits: &ConnectionLimits, has_fast_path: bool) -> auto::Builder<Stream
         .max_concurrent_streams(limits.h2_streams.max(1))
         .max_header_list_size(u32::try_from(limits.field_section_max()).unwrap_or(u32::MAX))
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_connection_window_size(limits.connection_window())
         .max_pending_accept_reset_streams(H2_RESETS_MAX);
     builder
 }

@@ -11,18 +11,18 @@ use cluster::tls::quic::QuicTls;
 use h3::error::Code;
 use quinn::{
     ConnectionError, EndpointConfig, IdleTimeout, ServerConfig, TokioRuntime, TransportConfig,
-    crypto::rustls::QuicServerConfig,
+    congestion::BbrConfig, crypto::rustls::QuicServerConfig,
 };
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::transport::{Transport, code};
-use crate::limits::{CONNECTION_WINDOW, ConnectionLimits, STREAM_WINDOW};
+use super::transport::{Transport, UNACKNOWLEDGED_BYTES_MAX, code};
+use crate::limits::{ConnectionLimits, STREAM_WINDOW};
 
 /// Maximum number of unidirectional streams per client: the control and QPACK streams, and a few of reserved types.
 const UNIDIRECTIONAL_STREAMS: u32 = 8;
-/// Maximum unacknowledged response bytes per client: enough for 320 Mbit/s at 100 ms.
-const UNACKNOWLEDGED_BYTES_MAX: u64 = 4 << 20;
+/// The initial congestion window: 32 packets. quinn's default for BBR, 200 packets, overflows the queue of a home line.
+const INITIAL_WINDOW_BYTES: u64 = 32 * 1_200;
 /// Idle timeout for a client that sends no packets. A client waiting for a response gets several keep-alive pings
 /// within this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -102,14 +102,16 @@ impl Endpoint {
 }
 
 fn transport_config(limits: &ConnectionLimits) -> TransportConfig {
-    let mut config = TransportConfig::default();
+    let (mut config, mut bbr) = (TransportConfig::default(), BbrConfig::default());
+    bbr.initial_window(INITIAL_WINDOW_BYTES);
     let idle_timeout = IdleTimeout::try_from(IDLE_TIMEOUT).expect("30 s is a valid idle timeout");
     config
         .max_concurrent_bidi_streams(limits.h2_streams.max(1).into())
         .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS.into())
         .stream_receive_window(STREAM_WINDOW.into())
-        .receive_window(CONNECTION_WINDOW.into())
+        .receive_window(limits.connection_window().into())
         .send_window(UNACKNOWLEDGED_BYTES_MAX)
+        .congestion_controller_factory(Arc::new(bbr))
         .datagram_receive_buffer_size(None)
         .max_idle_timeout(Some(idle_timeout))
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL));

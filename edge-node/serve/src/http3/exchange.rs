@@ -1,5 +1,6 @@
 //! One HTTP/3 request, from its headers to the acknowledged end of its response.
 
+use crate::connection::priority::Priority;
 use std::{
     convert::Infallible,
     fmt,
@@ -165,9 +166,10 @@ impl Exchange {
             }
         };
         self.pending.reached_service();
+        let requested = Priority::requested(request.headers());
         let responding = service.call(request.map(|()| body));
         let sent = self
-            .respond(responding, &method, body_wanted, &mut outgoing)
+            .respond(responding, (&method, requested), body_wanted, &mut outgoing)
             .await;
         match sent {
             Ok(()) => self.wait_for_ack().await,
@@ -193,7 +195,7 @@ impl Exchange {
     async fn respond<B>(
         &mut self,
         responding: impl Future<Output = Result<Response<B>, Infallible>>,
-        method: &Method,
+        (method, requested): (&Method, Option<Priority>),
         body_wanted: Option<Arc<Notify>>,
         outgoing: &mut OutgoingStream,
     ) -> Result<(), ResponseError>
@@ -224,6 +226,8 @@ impl Exchange {
         };
         let (parts, body) = response.into_parts();
         let (status, mut headers) = (parts.status, parts.headers);
+        self.monitor
+            .set_priority(Priority::of_response(requested, &headers));
         let length = body.size_hint().exact();
         head::finish(&mut headers, status, method, length, self.clock.unix_ms());
         let mut head = Response::new(());

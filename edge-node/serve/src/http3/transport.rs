@@ -4,12 +4,13 @@
 //! an unread body with code 0 rather than `H3_NO_ERROR`, which tells clients that their request failed; a response
 //! dropped halfway looks complete; and nothing limits how much of a frame `h3` buffers.
 
+use crate::connection::priority::{Priority, URGENCY_MAX};
 use std::{
     future::Future,
     io,
     pin::{Pin, pin},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
@@ -30,6 +31,12 @@ const PACKETS_PER_READ: usize = 16;
 /// Factor by which a frame may exceed the header size limit, so that slightly oversized headers get a proper error
 /// response.
 const HEAD_SLACK: u64 = 2;
+
+/// Maximum unacknowledged response bytes per client: enough for 320 Mbit/s at 100 ms.
+pub(super) const UNACKNOWLEDGED_BYTES_MAX: u64 = 4 << 20;
+/// The part of that limit that each urgency keeps free for more urgent responses. quinn sends by priority, but accepts
+/// data in any order.
+const RESERVED_BYTES_PER_URGENCY: u64 = 128 << 10;
 
 pub(super) fn code(code: Code) -> VarInt {
     number(code.value())
@@ -98,12 +105,19 @@ struct Progress {
     bytes_sent: AtomicU64,
     /// Whether a response has started, and so is incomplete until its end is sent.
     is_responding: AtomicBool,
+    /// The response's priority, once its headers are known.
+    priority: OnceLock<Priority>,
 }
 
 impl StreamMonitor {
     /// Marks the response as started, so that dropping it before its end resets the stream.
     pub(super) fn begin_response(&self) {
         self.sending.is_responding.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets the priority of the response.
+    pub(super) fn set_priority(&self, priority: Priority) {
+        let _ = self.sending.priority.set(priority);
     }
 
     /// Returns the response bytes accepted by the send buffer.
@@ -178,7 +192,7 @@ impl<B: Buf> quic::Connection<B> for Transport {
             });
             let frames = FrameScanner::for_request(self.frame_bytes_max);
             return Poll::Ready(Ok(RequestStreams {
-                sending: SendHalf::new(sending, progress),
+                sending: SendHalf::new(&self.connection, sending, progress),
                 receiving: RecvHalf::new(receiving, frames),
             }));
         }
@@ -213,7 +227,7 @@ impl<B: Buf> quic::OpenStreams<B> for Transport {
         let stream = ready!(opening.as_mut().poll(context));
         self.opening = None;
         let stream = stream.map_err(stream_error)?;
-        Poll::Ready(Ok(SendHalf::new(stream, Arc::default())))
+        Poll::Ready(Ok(SendHalf::new(&self.connection, stream, Arc::default())))
     }
 
     fn close(&mut self, why: Code, reason: &[u8]) {
@@ -371,6 +385,7 @@ impl Drop for RecvHalf {
 /// The sending half of a stream. Dropping it before the end of a response resets the stream, so that the client sees
 /// that the response is truncated.
 pub(super) struct SendHalf<B: Buf> {
+    connection: quinn::Connection,
     stream: quinn::SendStream,
     writing: Option<WriteBuf<B>>,
     progress: Arc<Progress>,
@@ -378,8 +393,30 @@ pub(super) struct SendHalf<B: Buf> {
 }
 
 impl<B: Buf> SendHalf<B> {
-    fn new(stream: quinn::SendStream, progress: Arc<Progress>) -> Self {
+    /// Applies the response's priority to the next write. Without one, as for control streams, data goes first.
+    fn prioritize(&self) {
+        let mut window = UNACKNOWLEDGED_BYTES_MAX;
+        if let Some(priority) = self.progress.priority.get() {
+            window -= RESERVED_BYTES_PER_URGENCY * u64::from(priority.urgency + 1);
+            // quinn sends higher values first, and streams with equal values in turn.
+            let places = i32::MAX / (i32::from(URGENCY_MAX) + 2);
+            let place = match priority.is_incremental {
+                true => places,
+                false => (self.stream.id().index() % places as u64) as i32 + 1,
+            };
+            // Ignore the error: the next write reports a closed stream.
+            let _ = (self.stream).set_priority(-(i32::from(priority.urgency) * places + place));
+        }
+        self.connection.set_send_window(window);
+    }
+
+    fn new(
+        connection: &quinn::Connection,
+        stream: quinn::SendStream,
+        progress: Arc<Progress>,
+    ) -> Self {
         Self {
+            connection: connection.clone(),
             stream,
             writing: None,
             progress,
@@ -390,6 +427,7 @@ impl<B: Buf> SendHalf<B> {
 
 impl<B: Buf> quic::SendStream<B> for SendHalf<B> {
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StreamErrorIncoming>> {
+        self.prioritize();
         while let Some(data) = self.writing.as_mut().filter(|data| data.has_remaining()) {
             let stream = Pin::new(&mut self.stream);
             let written = match ready!(stream.poll_write(context, data.chunk())) {

@@ -9,6 +9,7 @@
 //! - a PING frame after each of those: gRPC measures the link this way, with every message if latency is low
 //! - a reset for one in [`RESETS_SHARE`] streams: many visitors may share a proxy's connection
 
+use crate::connection::priority::Priority;
 use std::{mem, time::Duration};
 
 use tokio::time::Instant;
@@ -44,6 +45,9 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
+/// The type of the frame that changes a priority (RFC 9218 §7.1), and the maximum payload size that is read.
+const PRIORITY_UPDATE: u8 = 16;
+const PRIORITY_UPDATE_BYTES_MAX: u64 = 64;
 
 /// The identifier of `SETTINGS_HEADER_TABLE_SIZE` (§6.5.2).
 const HEADER_TABLE_SIZE: u16 = 1;
@@ -71,6 +75,10 @@ pub(super) struct FrameTracker {
     uploads: Vec<(u64, u32)>,
     /// The bytes received so far of one setting (§6.5.1), within a SETTINGS frame.
     setting: Option<Vec<u8>>,
+    /// The payload received so far, within a PRIORITY_UPDATE frame.
+    priority_update: Option<Vec<u8>>,
+    /// The priority changes in the last bytes scanned, each with the number of its request.
+    priority_updates: Vec<(u64, Priority)>,
     /// The client's `SETTINGS_HEADER_TABLE_SIZE`.
     table_bytes: Option<u32>,
     /// Counts of the rate-limited frame types in the current window.
@@ -102,6 +110,8 @@ impl FrameTracker {
             last_request: 0,
             uploads: Vec::new(),
             setting: None,
+            priority_update: None,
+            priority_updates: Vec::new(),
             table_bytes: None,
             counts: [0; 5],
             opened: 0,
@@ -165,6 +175,7 @@ impl FrameTracker {
             let skipped = skipped.min(bytes.len());
             self.skips -= skipped as u64;
             self.read_settings(&bytes[..skipped]);
+            self.read_priority_update(&bytes[..skipped]);
             bytes = &bytes[skipped..];
             if bytes.is_empty() {
                 return;
@@ -197,11 +208,36 @@ impl FrameTracker {
         }
     }
 
+    /// Collects a part of the current payload, if that belongs to a PRIORITY_UPDATE frame.
+    fn read_priority_update(&mut self, part: &[u8]) {
+        let Some(payload) = &mut self.priority_update else {
+            return;
+        };
+        payload.extend_from_slice(part);
+        if let Some(payload) = self.priority_update.take_if(|_| self.skips == 0)
+            && let Some((stream, value)) = payload.split_first_chunk()
+        {
+            // Clients number their streams 1, 3, 5 and so on. One that skips numbers changes the wrong response.
+            let stream = i64::from(u32::from_be_bytes(*stream));
+            let later = (stream - i64::from(self.last_request) + 1).div_euclid(2);
+            let request = self.requests.saturating_add_signed(later);
+            self.priority_updates
+                .push((request, Priority::DEFAULT.with(value)));
+        }
+    }
+
+    /// Removes and returns the priority changes, each with the number of its request.
+    pub(super) fn take_priority_updates(&mut self) -> impl Iterator<Item = (u64, Priority)> {
+        self.priority_updates.drain(..)
+    }
+
     /// Processes a complete frame header.
     fn begin(&mut self, now: &impl Fn() -> Instant) -> Option<Flood> {
         let [a, b, c, kind, flags, stream @ ..] = self.head;
         self.skips = u32::from_be_bytes([0, a, b, c]).into();
         self.setting = (kind == SETTINGS).then(Vec::new);
+        let is_update = kind == PRIORITY_UPDATE && self.skips <= PRIORITY_UPDATE_BYTES_MAX;
+        self.priority_update = is_update.then(Vec::new);
         self.skips_head = matches!(kind, HEADERS | CONTINUATION);
         if self.skips_head {
             self.is_head_open = flags & END_HEADERS == 0;
@@ -471,5 +507,40 @@ mod tests {
                 frames.scan(&read, || now);
             }
         }
+    }
+
+    #[test]
+    fn a_priority_update_names_a_past_or_future_request() {
+        let mut tracker = FrameTracker::new(LIMITS, Instant::now());
+        let mut bytes = vec![0; PREFACE_BYTES as usize];
+        for (kind, stream, payload) in [
+            (PRIORITY_UPDATE, 0, &b"\0\0\0\x01u=0"[..]),
+            (HEADERS, 1, b""),
+            (HEADERS, 3, b""),
+            (PRIORITY_UPDATE, 0, b"\0\0\0\x01u=1, i"),
+            (PRIORITY_UPDATE, 0, b"\0\0\0\x05u=2"),
+            (PRIORITY_UPDATE, 0, b"\0\0"),
+        ] {
+            bytes.extend([
+                0,
+                0,
+                payload.len() as u8,
+                kind,
+                END_HEADERS,
+                0,
+                0,
+                0,
+                stream,
+            ]);
+            bytes.extend(payload);
+        }
+        bytes
+            .chunks(5)
+            .for_each(|part| tracker.scan(part, Instant::now));
+        let updates = tracker.take_priority_updates();
+        let updates: Vec<_> = updates
+            .map(|(request, priority)| (request, priority.urgency))
+            .collect();
+        assert_eq!(updates, [(1, 0), (1, 1), (3, 2)]);
     }
 }

@@ -3,6 +3,7 @@
 
 use std::{
     io,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -18,6 +19,9 @@ impl ConnectionStream {
         self.frames = Some(FrameBatch::default());
         let limits = self.frame_limits.take();
         self.client_frames = limits.map(|limits| FrameTracker::new(limits, Instant::now()));
+        if self.client_frames.is_some() {
+            self.connection.scheduler.get_or_init(Arc::default);
+        }
         self.connection.set_http2();
     }
 
@@ -31,6 +35,12 @@ impl ConnectionStream {
         let before = open_head(frames);
         frames.set_bytes_sent(self.connection.bytes_sent());
         frames.scan(bytes, Instant::now);
+        if let Some(scheduler) = self.connection.scheduler.get() {
+            let refused = self.rejected_requests.settled();
+            for (number, priority) in frames.take_priority_updates() {
+                scheduler.update(number.saturating_sub(refused), priority);
+            }
+        }
         let now = open_head(frames);
         if now.is_some() && now != before {
             self.restart_head_timeout();
@@ -63,12 +73,7 @@ impl ConnectionStream {
             return self.socket.poll_write_vectored(context, slices);
         };
         let is_mid_frame = batch.is_mid_frame();
-        let written = if let Some(length) = batch.add(slices) {
-            length
-        } else {
-            ready!(batch.poll_write(&mut self.socket, context))?;
-            ready!(batch.write_through(slices, &mut self.socket, context))?
-        };
+        let written = ready!(batch.poll_add(slices, &mut self.socket, context))?;
         // Scan only the first buffer for rejections: any further buffers hold just frame payloads.
         if let Some(frames) = slices.first().filter(|_| !is_mid_frame) {
             self.scan_for_rejections(frames);

@@ -115,6 +115,7 @@ impl Socket {
         written: Poll<io::Result<T>>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
+        self.connection.set_write_blocked(written.is_pending());
         if written.is_pending() {
             let over = self.stalled.poll(context);
             if over.is_ready() {
