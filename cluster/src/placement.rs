@@ -6,13 +6,20 @@
 //! those [near the origin](near_origin). Both use the same scores. So if all nodes of a region are near the origin, a
 //! cluster shield there is also the region's shield, and no request passes through two of its nodes.
 //!
+//! With `shield = "auto"`, the candidates are the nodes on the fastest [routes] to the origin.
+//!
 //! **Bounded load**: a first shield that is [overloaded](is_overloaded) passes requests on to the next one. Only the
 //! shield decides that, from its own view. If peers judged its load from gossip, two peers with different information
 //! would use two shields for one key.
 
+pub mod routes;
+
+use std::borrow::Cow;
+
 use crate::{
     membership::node::{Load, NodeId, NodeInfo},
     object::key::{Key, mix},
+    site::{Site, rules::Shield},
 };
 
 /// Maximum number of shields tried in turn for a key. The second covers for one that has just died. A third would delay
@@ -71,7 +78,7 @@ pub fn near_origin<'a>(
     let Some(best) = serving.iter().filter_map(time).min_by(f64::total_cmp) else {
         return serving;
     };
-    let limit = (best * NEAR_ORIGIN_FACTOR).max(best + NEAR_ORIGIN_MS);
+    let limit = near_origin_limit(best);
     let times = serving
         .iter()
         .map(|node| (time(node).unwrap_or(best), *node));
@@ -79,6 +86,26 @@ pub fn near_origin<'a>(
     near.sort_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.id.cmp(&b.1.id)));
     let nearest = near.into_iter().take(NEAR_ORIGIN_MAX);
     nearest.map(|(_, node)| node).collect()
+}
+
+/// Returns the highest origin latency that counts as near, if the lowest is `best_ms`.
+fn near_origin_limit(best_ms: f64) -> f64 {
+    (best_ms * NEAR_ORIGIN_FACTOR).max(best_ms + NEAR_ORIGIN_MS)
+}
+
+/// Returns the name under which nodes publish their latency to the origins of `site`; `None` if its shields do not
+/// depend on that. With `shield = "auto"` it is a hash of the origins, so sites that share them share one measurement,
+/// and it sorts after the site names that earlier versions read.
+pub fn origin_label(site: &Site) -> Option<Cow<'_, str>> {
+    match site.shield() {
+        Shield::None | Shield::Region => None,
+        Shield::Cluster => Some(Cow::Borrowed(&site.name)),
+        Shield::Auto => {
+            let urls = site.origins.iter().map(|origin| &origin.url);
+            let hash = urls.fold(0, |all, url| hash(Key(all.into()), url));
+            Some(Cow::Owned(format!("~{:08x}", hash as u32)))
+        }
+    }
 }
 
 /// Sorts `nodes` into their order as shields of `key`, highest score first.

@@ -178,7 +178,7 @@ pub struct Site {
     /// Which part of an object is fetched for a range that is not stored; the whole object when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range_miss: Option<RangeMiss>,
-    /// Which nodes fetch from the origin when no node holds an object; `region` when absent.
+    /// Which nodes fetch from the origin when no node holds an object; `auto` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shield: Option<Shield>,
     /// How long a node serves from its cache without contact with a control plane, directly or through peers. After
@@ -230,6 +230,9 @@ pub struct Site {
     /// own setting when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_log: Option<Share>,
+    /// Whether responses get a `Server-Timing` header with the nodes on their route and the time at each.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub server_timing: bool,
     /// Which uncompressed origin responses edges compress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compression: Compression,

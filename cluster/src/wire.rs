@@ -87,6 +87,14 @@ pub const PURGE_PAGE_BYTES_MAX: usize = 4 << 20;
 pub const DRAIN: &str = "/v1/drain";
 /// Peer listener: `GET {PING}` returns 204 immediately, for measuring the round-trip time.
 pub const PING: &str = "/v1/ping";
+/// Peer listener: `GET {PADDING}?bytes=N` returns that many zeros, and `POST {PADDING}` discards its body. Both open the
+/// congestion window of a new link. Earlier versions return 404 and 405.
+pub const PADDING: &str = "/v1/padding";
+/// Maximum size of the padding in each direction.
+pub const PADDING_BYTES_MAX: usize = 2 << 20;
+/// Peer listener: `POST {PASS}/{key}` carries a visitor's request, which the node sends to the origin without caching
+/// the response.
+pub const PASS: &str = "/v1/pass";
 /// Control plane: the site registry; `GET {SITES}?keys=N` omits keys that the requesting node does not know
 /// ([`crate::site::keys`]). Peer listener: `GET {SITES}?version=V` announces a new version, which the node pulls
 /// immediately; returns 204.

@@ -8,6 +8,7 @@
 //! - [`workers`]: background jobs; [`peer_api`]: serves other edges;
 //! - [`admin`]: serves the operator;
 //! - [`proxy`]: serves visitors and fills the cache;
+//! - [`popularity`]: offers popular objects to other edges;
 //! - [`certificates`]; [`config`];
 //! - [`telemetry`]: metrics and the access log;
 //! - [`purges`]: the purges that this node has applied; [`trust`]: the nodes that it trusts;
@@ -22,6 +23,7 @@ mod certificates;
 pub mod config;
 pub mod edge;
 mod peer_api;
+mod popularity;
 mod proxy;
 mod purges;
 mod sites;

@@ -5,9 +5,10 @@
 //! - `fill` goes to the shield of a key. The shield may contact shields of a lower level, the origin
 //!   ([`Relay::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
 //!   requests between nodes cannot loop.
+//! - `pass` goes straight to the origin, and [padding] contacts no other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
-//!   [popular](crate::peer_api::popularity::announce) objects, each at most once a minute. This node fetches them as
+//!   [popular](crate::popularity::announce) objects, each at most once a minute. This node fetches them as
 //!   for a client. That may cause requests to other nodes, but never another prefetch.
 //! - A control plane drains this node, or returns it to service, for the operator.
 //! - A control plane requests this node's [health](inspection), an explanation of how it would handle a request, or an
@@ -17,11 +18,12 @@
 //! ([`serve::ConnectionLimits::gated`]).
 
 mod audit;
+mod body;
 mod drain;
 mod holder;
 mod inspection;
+mod padding;
 mod pieces;
-pub(crate) mod popularity;
 mod prefetch;
 mod purges;
 mod trust;
@@ -30,14 +32,12 @@ pub(crate) mod upload_limits;
 use std::{
     collections::HashSet,
     net::IpAddr,
-    pin::Pin,
     sync::{Arc, Mutex, Weak},
-    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
-use cache::{Cache, entry::growing::BodyError, tiers::body_reader::BodyReader};
+use cache::Cache;
 use cluster::{
     link::auth::{self, AuthError, Verifier},
     membership::{
@@ -47,31 +47,28 @@ use cluster::{
     object::key::Key,
     wire::{self, WarmBatch},
 };
-use futures_util::stream::{BoxStream, StreamExt as _};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
-use http_body::{Body, Frame};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
-use runtime::{clock::Clock, log_limit::LogLimit, timer::Alarm};
+use runtime::{clock::Clock, log_limit::LogLimit};
 use serve::{Connection, NotAdmitted};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc::Receiver},
-    time::{Instant, timeout},
-};
+use tokio::{sync::Semaphore, time::timeout};
 use tracing::warn;
 use upstream::{
     peers,
-    shield::{protocol, route::Level},
+    shield::{pass::PassedRequest, protocol, route::Level},
 };
 
 use self::{
     audit::AUDITS_MAX,
+    body::{PeerBody, Transfer},
     inspection::INSPECTIONS_MAX,
-    upload_limits::{Upload, Uploads},
+    upload_limits::Uploads,
 };
 use crate::{
     admin::Admin,
-    peer_api::{popularity::announce::Announcer, prefetch::Warmer},
+    peer_api::prefetch::Warmer,
+    popularity::announce::{self, Announcer},
     proxy::{Auditor, Fetcher, Prefetcher, Relay, RelayRequest},
     purges::Purges,
     telemetry::metrics::Metrics,
@@ -89,9 +86,6 @@ const PUSHES_MAX: usize = 32;
 /// Maximum number of concurrent purge pushes from nodes not known to be control planes. The limit is separate, so that
 /// they cannot take the control planes' slots.
 const UNCONFIRMED_PUSHES_MAX: usize = 8;
-/// Timeout for reading the next bytes of an object from disk. Beyond it, the disk is stalled, and the peer is better
-/// served elsewhere.
-const DISK_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The request handler of the peer listener.
 pub(crate) struct PeerApi {
@@ -122,7 +116,7 @@ pub(crate) struct PeerApi {
 
 impl PeerApi {
     /// Creates a handler that serves the nodes accepted by `verifier`, within the limits of `uploads`, from `cache` or
-    /// through `fetcher`. `announcer` is notified of the requested objects.
+    /// through `fetcher`.
     #[expect(
         clippy::too_many_arguments,
         reason = "each argument is a separate component"
@@ -134,11 +128,11 @@ impl PeerApi {
         uploads: Uploads,
         metrics: Arc<Metrics>,
         clock: Clock,
-        announcer: Announcer,
         purges: Purges,
         membership: Weak<Membership>,
     ) -> Self {
         Self {
+            announcer: fetcher.announcer().clone(),
             relay: Relay::new(fetcher.clone()),
             auditor: Auditor::new(fetcher.clone()),
             warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),
@@ -146,7 +140,6 @@ impl PeerApi {
             verifier,
             metrics,
             clock,
-            announcer,
             batches: Arc::new(Semaphore::new(BATCHES_MAX)),
             pushes: Semaphore::new(PUSHES_MAX),
             unconfirmed_pushes: Semaphore::new(UNCONFIRMED_PUSHES_MAX),
@@ -193,6 +186,8 @@ impl PeerApi {
             (&Method::POST, wire::DRAIN) => self.drain(connection, request).await,
             (&Method::POST, wire::SECRET) => self.new_secret(&from, connection, request).await,
             (&Method::POST, wire::AUDIT) => Box::pin(self.audit(connection, request)).await,
+            (&Method::POST, wire::PADDING) => padding::discard(request.into_body()).await,
+            (&Method::POST, path) if path.starts_with(wire::PASS) => self.pass(request),
             (&Method::GET, _) => self.get(from, request, connection.arrival.from.ip()).await,
             _ => response_with(StatusCode::METHOD_NOT_ALLOWED, PeerBody::Empty),
         })
@@ -241,6 +236,7 @@ impl PeerApi {
             wire::TRUST => return self.handle_trust_announcement(query),
             wire::HEALTH => return Box::pin(self.health(query)).await,
             wire::EXPLAIN => return Box::pin(self.explain(request.uri())).await,
+            wire::PADDING => return padding::send(query, &self.uploads),
             wire::PING => {
                 self.metrics.count_peer_response("ping");
                 return response_with(StatusCode::NO_CONTENT, PeerBody::Empty);
@@ -259,14 +255,17 @@ impl PeerApi {
             let forwarded = protocol::VisitorRequest::unpack(&mut headers);
             self.announcer.record_request(key, &from, &headers);
             let level = Level::from_query(query, protocol::is_for_second_shield(&headers));
-            self.fill(level.map(|level| RelayRequest {
-                key,
-                level,
-                requester: from,
-                from: ip,
-                fields: headers,
-                forwarded,
-            }))
+            self.fill(
+                request.version(),
+                level.map(|level| RelayRequest {
+                    key,
+                    level,
+                    requester: from,
+                    from: ip,
+                    fields: headers,
+                    forwarded,
+                }),
+            )
         } else if let Some(key) = key_after(wire::OFFER) {
             self.handle_offer(key, headers)
         } else if let Some(key) = key_after(wire::CHANGED) {
@@ -301,6 +300,9 @@ impl PeerApi {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
         };
         self.metrics.count_peer_response("offer");
+        if headers.contains_key(announce::IF_ACTIVE_HEADER) && !self.announcer.has_visitors(site) {
+            return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
+        }
         let (scheme, port) = protocol::parse_scheme_and_port(headers);
         let port = port.map_or_else(String::new, |port| format!(":{port}"));
         let url = format!("{scheme}://{host}{port}{target}");
@@ -356,7 +358,7 @@ impl PeerApi {
         response
     }
 
-    fn fill(&self, request: Option<RelayRequest>) -> Response<PeerBody> {
+    fn fill(&self, version: Version, request: Option<RelayRequest>) -> Response<PeerBody> {
         let Some(request) = request else {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
         };
@@ -365,9 +367,33 @@ impl PeerApi {
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
         };
         self.metrics.count_peer_response("fill");
-        let transfer = Transfer::new(self.metrics.clone(), upload, Bytes::new());
+        let transfer = Transfer::new(
+            self.metrics.clone(),
+            upload,
+            padding::first_packet(version, &self.uploads),
+        );
         let relayed = self.relay.serve(request);
         response_with(StatusCode::OK, PeerBody::Fill(relayed, transfer))
+    }
+
+    fn pass(&self, request: Request<Incoming>) -> Response<PeerBody> {
+        let Some(request) = PassedRequest::unpack(request) else {
+            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
+        };
+        let Some(upload) = self.uploads.pass() else {
+            self.metrics.count_peer_response("busy");
+            return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
+        };
+        self.metrics.count_peer_response("pass");
+        let transfer = Transfer::new(
+            self.metrics.clone(),
+            upload,
+            padding::first_packet(Version::HTTP_2, &self.uploads),
+        );
+        response_with(
+            StatusCode::OK,
+            PeerBody::Pass(self.relay.pass(request), transfer.uncounted()),
+        )
     }
 
     fn log_once(&self, from: IpAddr, denied: &AuthError) {
@@ -408,118 +434,4 @@ fn response_with(status: StatusCode, body: PeerBody) -> Response<PeerBody> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response
-}
-
-/// An object transfer to a peer. Until dropped, it holds an upload slot and counts towards this node's load.
-pub(crate) struct Transfer {
-    metrics: Arc<Metrics>,
-    upload: Upload,
-    /// Bytes that were read but not sent yet.
-    rest: Bytes,
-    /// When the pending read of the object's body started.
-    read_started_at: Option<Instant>,
-    stall: Alarm,
-}
-
-impl Transfer {
-    /// Starts a transfer that first sends the bytes in `rest`.
-    fn new(metrics: Arc<Metrics>, upload: Upload, rest: Bytes) -> Self {
-        metrics.in_flight().inc();
-        Self {
-            metrics,
-            upload,
-            rest,
-            read_started_at: None,
-            stall: Alarm::default(),
-        }
-    }
-
-    /// Aborts the response if the pending read takes too long.
-    fn poll_stall(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let since = *self.read_started_at.get_or_insert_with(Instant::now);
-        ready!(self.stall.poll_at(since + DISK_READ_TIMEOUT, context));
-        let error = BodyError::Source("the cache disk is stalled".to_owned());
-        Poll::Ready(Some(Err(error)))
-    }
-}
-
-impl Drop for Transfer {
-    fn drop(&mut self) {
-        self.metrics.in_flight().dec();
-    }
-}
-
-/// The body of a response to a peer.
-pub(crate) enum PeerBody {
-    /// No body.
-    Empty,
-    /// A body that is sent in one piece.
-    Whole(Option<Bytes>),
-    /// An object: first the bytes buffered in the transfer, which start with the manifest, then the body's pieces.
-    Object(Option<BodyReader>, Transfer),
-    /// A stream of text lines, each sent as soon as it is ready.
-    Lines(
-        BoxStream<'static, Bytes>,
-        #[expect(dead_code, reason = "the batch holds its slot until it ends")]
-        OwnedSemaphorePermit,
-    ),
-    /// A stream of shield protocol frames ([`upstream::shield::protocol`]).
-    Fill(Receiver<Bytes>, Transfer),
-}
-
-impl Body for PeerBody {
-    type Data = Bytes;
-    type Error = BodyError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let (transfer, read) = match &mut *self {
-            Self::Empty => return Poll::Ready(None),
-            Self::Whole(bytes) => return Poll::Ready(bytes.take().map(|b| Ok(Frame::data(b)))),
-            Self::Lines(lines, _) => {
-                let line = ready!(lines.poll_next_unpin(context));
-                return Poll::Ready(line.map(|line| Ok(Frame::data(line))));
-            }
-            Self::Object(_, transfer) | Self::Fill(_, transfer) if !transfer.rest.is_empty() => {
-                (transfer, None)
-            }
-            Self::Fill(frames, transfer) => match ready!(frames.poll_recv(context)) {
-                // Keep-alive frames bypass the upload limit, because a waiting peer needs them in time.
-                Some(bytes) if bytes.len() <= protocol::CONTROL_FRAME_BYTES_MAX => {
-                    return Poll::Ready(Some(Ok(Frame::data(bytes))));
-                }
-                frame => (transfer, frame.map(Ok)),
-            },
-            Self::Object(reading, transfer) => {
-                let read = match reading {
-                    None => None,
-                    Some(BodyReader::Whole(bytes)) => {
-                        let bytes = std::mem::take(bytes);
-                        *reading = None;
-                        (!bytes.is_empty()).then_some(Ok(bytes))
-                    }
-                    Some(BodyReader::Stream(stream)) => match stream.as_mut().poll_next(context) {
-                        Poll::Ready(read) => read,
-                        Poll::Pending => return transfer.poll_stall(context),
-                    },
-                };
-                (transfer, read)
-            }
-        };
-        if transfer.rest.is_empty() {
-            match read {
-                Some(Ok(bytes)) => (transfer.rest, transfer.read_started_at) = (bytes, None),
-                other => return Poll::Ready(other.map(|read| read.map(Frame::data))),
-            }
-        }
-        let most = ready!(transfer.upload.poll_turn(context, transfer.rest.len()));
-        let bytes = transfer.rest.split_to(most);
-        transfer.metrics.sent(bytes.len() as u64);
-        Poll::Ready(Some(Ok(Frame::data(bytes))))
-    }
 }

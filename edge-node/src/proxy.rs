@@ -13,7 +13,7 @@
 //!    [`Prefetcher`] fetches objects ahead of demand, and [`Relay`] serves other nodes.
 //! 4. [`lookup`], [`fill`]: [`Fetcher`] looks objects up and fetches them, for all of the above.
 //! 5. [`invalidation`]: removes changed objects, here and on other nodes.
-//! 6. [`request`]: a request that has been matched to a site.
+//! 6. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
 //! 7. [`services`]: the cache, the upstream clients and the other [`Services`] that every layer uses.
 
 mod audit;
@@ -29,6 +29,7 @@ mod ranges;
 mod receive;
 mod request;
 pub(crate) mod respond;
+mod server_timing;
 mod services;
 
 pub(crate) use self::{
@@ -275,6 +276,13 @@ impl Proxy {
         }
         let (edits, via) = (&request.site.edits, &self.state.via);
         edits.apply(response.headers_mut(), request.visited_url(), via);
+        let started_ms = request.validity.now_ms;
+        server_timing::finish(
+            self.services(),
+            request.site(),
+            started_ms,
+            response.headers_mut(),
+        );
         response
     }
 

@@ -6,6 +6,7 @@ mod multi_source;
 mod prefetch;
 mod ranges;
 mod resume;
+mod routes;
 pub(crate) mod shield;
 mod shield_failure;
 mod slices;

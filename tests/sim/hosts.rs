@@ -37,7 +37,7 @@ pub(crate) async fn run_edge(config: &str, net: Arc<dyn Net>) -> Result<()> {
             Err(error) => return Err(error.into()),
         }
     };
-    edge.run(std::future::pending()).await;
+    Box::pin(edge.run(std::future::pending())).await;
     Ok(())
 }
 

@@ -24,8 +24,8 @@ pub(crate) const VALUE_BYTES_MAX: usize = 1024;
 pub const ROUND_TRIPS_MAX: usize = 32;
 /// The latency that a node publishes for an unreachable origin, in milliseconds: higher than any real one.
 pub const UNREACHABLE_MS: f64 = 1e6;
-/// Maximum number of sites for which a node publishes its origin latency.
-pub const ORIGINS_MAX: usize = 32;
+/// Maximum number of origin latencies that a node publishes. Earlier versions read the first 32.
+pub const ORIGINS_MAX: usize = 64;
 
 /// A node's name: 1 to 64 characters of `a-z 0-9 . _ -`, unique in the cluster and stable across restarts. Clones share
 /// the string, because every cached object records the node that fetched it.
@@ -177,7 +177,7 @@ pub struct NodeInfo {
     /// Clock skew relative to the control planes in seconds, positive if ahead. 0 if unknown, or small enough for
     /// [requests between nodes](crate::link::auth).
     pub clock_ahead_s: i64,
-    /// Measured latency to each site's origin, in milliseconds.
+    /// Measured latency to origins in milliseconds, by [label](crate::placement::origin_label).
     pub origins_ms: BTreeMap<String, f64>,
 }
 

@@ -45,6 +45,9 @@ impl Site {
         sentences.extend(self.describe_cookies());
         sentences.extend(self.describe_origin_limits());
         sentences.push(shield(self.shield()).to_owned());
+        if self.server_timing {
+            sentences.push("responses show their route in a Server-Timing header".to_owned());
+        }
         sentences.push(self.describe_targets());
         if self.forwards_tags() {
             let tags = "headers with purge tags, such as Surrogate-Key, are forwarded to clients";
@@ -499,6 +502,10 @@ fn reloads(honoured: bool) -> &'static str {
 
 fn shield(shield: Shield) -> &'static str {
     match shield {
+        Shield::Auto => {
+            "edges reach the origins by the fastest measured route, usually through the edge nearest to them \
+             (shield = \"auto\")"
+        }
         Shield::None => "each edge fetches uncached objects from the origins (shield = \"none\")",
         Shield::Region => {
             "one edge per region fetches uncached objects from the origins, and the others in the region fetch \

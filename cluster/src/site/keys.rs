@@ -5,6 +5,7 @@
 //! A new key, of the site or of any table in it, needs an entry with a new generation at the end of `LATER`; a test
 //! fails without it.
 
+use super::rules::Shield;
 use serde_json::{Value, json};
 
 use super::{Site, rules::PathRule};
@@ -13,6 +14,8 @@ use super::{Site, rules::PathRule};
 /// generation; that counts as 1.
 pub const KEYS: u32 = LATER[LATER.len() - 1].1;
 
+/// The first generation that knows `shield = "auto"`. Older nodes get no `shield`, and use their own default.
+const AUTO_SHIELD_SINCE: u32 = 6;
 const STRIP_COOKIES: &str = "rule.strip_cookies";
 
 /// Site config keys added after the first preview release, each with its generation. `a.b` is the key `b` of the table
@@ -29,6 +32,7 @@ const LATER: &[(&str, u32)] = &[
     ("private_origins", 3),
     ("access_log", 4),
     (STRIP_COOKIES, 5),
+    ("server_timing", AUTO_SHIELD_SINCE),
 ];
 
 impl Site {
@@ -40,6 +44,9 @@ impl Site {
         let mut is_less = false;
         for (key, _) in newer() {
             is_less |= remove(&mut site, key);
+        }
+        if generation < AUTO_SHIELD_SINCE && self.shield == Some(Shield::Auto) {
+            is_less |= remove(&mut site, "shield");
         }
         if let Some(Value::Array(rules)) = site.get_mut("rule") {
             // Drop path rules that have only `path` left, because an older node rejects them.

@@ -160,10 +160,12 @@ pub enum RangeMiss {
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub enum Shield {
+    /// The nodes on the fastest measured route to the origin. Uncacheable requests take that route too.
+    #[default]
+    Auto,
     /// No shield: every node fetches from the origin itself.
     None,
     /// One node in each region. This saves origin requests, and adds one hop within the region to a miss.
-    #[default]
     Region,
     /// One node in the whole cluster, for expensive or slow origins. A miss may cross an ocean twice.
     Cluster,

@@ -32,6 +32,8 @@ pub struct EdgeHealth {
     pub lacks_data_dir: bool,
     /// Whether the disk is stalled: writes neither complete nor fail.
     pub is_disk_still: bool,
+    /// Whether the system does not let the edge use BBR congestion control.
+    pub lacks_bbr: bool,
     /// The current disk cache limit in bytes. Lower than configured if the disk is too small for that.
     pub disk_limit_bytes: u64,
     /// The origins whose last request failed; at most [`HEALTH_PROBLEMS_MAX`].

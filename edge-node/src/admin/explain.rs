@@ -32,7 +32,7 @@ use serve::visitor::{Scheme, Visitor};
 use upstream::{
     origin::selection::OriginReport,
     peers::{AvoidedPeer, cost::Comparison},
-    shield::route::ShieldsReport,
+    shield::report::ShieldsReport,
 };
 
 use super::{

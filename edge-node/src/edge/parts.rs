@@ -18,7 +18,8 @@ use crate::{
     admin::{Admin, Readiness},
     certificates::Certificates,
     config::{Config, sites},
-    peer_api::{PeerApi, popularity::announce::Announcer, upload_limits::Uploads},
+    peer_api::{PeerApi, upload_limits::Uploads},
+    popularity::announce::Announcer,
     proxy::{Fetcher, Forgeries, Proxy, Services},
     purges::{Checks, Purges},
     sites::{Sites, public_endpoints::PublicEndpoints},
@@ -60,7 +61,13 @@ impl Parts {
     /// Builds the handler for visitors. `http3` is the address of the HTTP/3 endpoint.
     pub(super) fn proxy(&self, http3: Option<SocketAddr>) -> Proxy {
         let config = self.config.load();
+        let offers = config
+            .cluster
+            .as_ref()
+            .map_or(0, |cluster| cluster.offers.0);
+        let (cache, metrics) = (self.cache.clone(), self.metrics.clone());
         let services = Services {
+            announcer: Announcer::new(self.upstream.clone(), cache, metrics, offers),
             me: config.id.clone(),
             cache: self.cache.clone(),
             upstream: self.upstream.clone(),
@@ -103,17 +110,14 @@ impl Parts {
     pub(super) fn peer_api(&self, proxy: &Proxy) -> Option<PeerApi> {
         let config = self.config.load();
         let cluster = config.cluster.as_ref()?;
-        let (cache, metrics) = (self.cache.clone(), self.metrics.clone());
-        let offers = cluster.offers.0;
         let membership = self.membership.as_ref();
         let api = PeerApi::new(
-            cache.clone(),
+            self.cache.clone(),
             proxy.fetcher().clone(),
             Verifier::new(cluster.secret.clone(), config.id.clone()),
             Uploads::new(config.peer.uploads, config.peer.upload_bytes_per_s.0),
-            metrics.clone(),
+            self.metrics.clone(),
             self.clock.clone(),
-            Announcer::new(self.upstream.clone(), cache, metrics, offers),
             self.purges.clone(),
             membership.map(Arc::downgrade).unwrap_or_default(),
         );
@@ -217,10 +221,7 @@ impl Parts {
         if let Some(reports) = &self.reports {
             tasks.spawn(reports.clone().run());
         }
-        tasks.spawn(workers::origin_latency::run(
-            upstream.clone(),
-            self.sites.clone(),
-        ));
+        tasks.spawn(workers::routes::run(upstream.clone(), self.sites.clone()));
         tasks.spawn(workers::seeds::remember(
             config.id.clone(),
             membership.clone(),

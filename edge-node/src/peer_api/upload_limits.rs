@@ -24,12 +24,15 @@ const PART_BYTES: usize = 64 << 10;
 const BURST: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent `fill` requests: each may wait for the origin, and holds at most two 64 KiB blocks.
 const RELAYS_MAX: usize = 1024;
+/// Maximum number of concurrent `pass` requests. They have their own limit, because tunnels keep their slots for long.
+const PASSES_MAX: usize = 2048;
 
 /// The uploads of this node. A cloneable handle.
 #[derive(Clone, Debug)]
 pub(crate) struct Uploads {
     slots: Arc<Semaphore>,
     relays: Arc<Semaphore>,
+    passes: Arc<Semaphore>,
     rate_limit: Option<Arc<RateLimit>>,
 }
 
@@ -75,8 +78,14 @@ impl Uploads {
         Self {
             slots: Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS))),
             relays: Arc::new(Semaphore::new(RELAYS_MAX)),
+            passes: Arc::new(Semaphore::new(PASSES_MAX)),
             rate_limit: (bytes_per_s > 0).then(|| Arc::new(rate_limit)),
         }
+    }
+
+    /// Checks whether the total rate is limited.
+    pub(super) fn has_rate_limit(&self) -> bool {
+        self.rate_limit.is_some()
     }
 
     /// Acquires an upload slot. Returns `None` if this node is busy.
@@ -94,6 +103,11 @@ impl Uploads {
     /// limit, but is not refused because of the backlog: another node would then have to contact the origin.
     pub(super) fn relay(&self) -> Option<Upload> {
         self.upload(&self.relays)
+    }
+
+    /// Acquires a slot for a `pass` request, like [`Self::relay`].
+    pub(super) fn pass(&self) -> Option<Upload> {
+        self.upload(&self.passes)
     }
 
     fn upload(&self, slots: &Arc<Semaphore>) -> Option<Upload> {

@@ -25,6 +25,7 @@ pub(super) mod source_order;
 mod verification;
 pub(super) mod version;
 
+use crate::popularity::announce::Announcer;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -73,5 +74,10 @@ impl Fetcher {
             unsigned_object_log: LogLimit::default(),
             services,
         }
+    }
+
+    /// Returns the sender of offers for popular objects.
+    pub(crate) fn announcer(&self) -> &Announcer {
+        &self.services.announcer
     }
 }

@@ -4,6 +4,7 @@
 pub(super) mod tunnel;
 pub(super) mod upload;
 
+use super::fill::origin::FetchingShield;
 use std::sync::Arc;
 
 use cache::{
@@ -200,8 +201,7 @@ impl Proxy {
         let moment = self.services().moment();
         site_request.open_interim();
         let request = site_request.to_origin(site_request.head.method.clone(), headers, body);
-        let host = site_request.host_for_origin();
-        let sending = (self.fetcher()).send_to_origin(site_request, &host, request, slot);
+        let sending = (self.fetcher()).send_by_fastest_route(site_request, request, slot);
         let result = sending.await;
         let response = result.map_err(|error| match &upload {
             Some(upload) if upload.is_too_large() => ServeError::new(Kind::BodyTooLarge, error),
@@ -255,6 +255,9 @@ impl Proxy {
         fwd: Fwd,
         headers: &HeaderMap,
     ) -> Result<Response<Payload>, ServeError> {
+        if response.extensions().get::<FetchingShield>().is_some() {
+            return Ok(self.pass_response(request, response, fwd));
+        }
         let Ok(slot) = self.fetcher().admission.fill_slot() else {
             return Ok(self.pass_response(request, response, fwd));
         };

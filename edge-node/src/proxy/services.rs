@@ -9,6 +9,7 @@ use runtime::clock::Clock;
 use upstream::Upstream;
 
 use crate::{
+    popularity::announce::Announcer,
     purges::Purges,
     sites::{Sites, public_endpoints::PublicEndpoints},
     telemetry::metrics::Metrics,
@@ -22,6 +23,8 @@ pub(crate) struct Services {
     pub cache: Cache,
     /// The clients for origins, peers, shields and control planes.
     pub upstream: Upstream,
+    /// The sender of offers for popular objects.
+    pub announcer: Announcer,
     /// The sites served, in their newest version.
     pub sites: Arc<ArcSwap<Sites>>,
     /// The purges known to this node.

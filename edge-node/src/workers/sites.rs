@@ -96,7 +96,7 @@ impl SitesWorker {
             // Measure before gossip announces this node as ready, because other nodes then also use its origin
             // latencies.
             let sites = self.sites.load_full();
-            let _ = timeout(MEASURING_MAX, upstream.origins.measure(sites.all())).await;
+            let _ = timeout(MEASURING_MAX, upstream.measure_origins(sites.all())).await;
             membership.update(|me| me.origins_ms = upstream.origins.times());
             // The node may have begun to drain meanwhile.
             if !is_waiting() {

@@ -1,7 +1,7 @@
 //! The HTTP client for origins, peers and control planes. Only this module and its children use hyper's client.
 //!
 //! HTTP/1.1 over the connections that [`Net`] opens, with TLS for `https`. Under load, requests to a node
-//! [share](shared) connections. Every wait has a timeout, every header block has a size limit, and every error says
+//! [share](shared) connections, and distant nodes have a [warm] one. Every wait has a timeout, every header block has a size limit, and every error says
 //! which side is at fault (see [`Fault`]).
 
 mod checkout;
@@ -10,23 +10,27 @@ pub(crate) mod dial;
 mod early_response;
 mod error;
 pub mod fast;
+pub mod header_case;
 mod idle;
 mod idle_timeout;
+mod keep_alive;
 pub mod login;
+mod opener;
 mod response_body;
 mod shared;
+mod sweeper;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod warm;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use cluster::{link::Links, tls::client::Connector};
-use http::{HeaderMap, Request, Response, Uri, header, uri::PathAndQuery};
+use http::{HeaderMap, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
 use http_body_util::{BodyExt as _, Empty, combinators::UnsyncBoxBody};
-use hyper::{body::Incoming, client::conn::http1};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use runtime::net::Net;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -35,19 +39,22 @@ use self::{
     checkout::Checkout,
     connect::Destination,
     error::{classify, fault_of},
-    fast::{HandoffStream, HeaderCase, PlainOutcome, PlainPool},
-    idle::{IdlePool, Link},
+    fast::{Exchange, HandoffStream, HeaderCase, PlainOutcome, PlainPool},
+    idle::{DISTANT_OPENING, IdlePool},
     login::Login,
+    opener::{Link, Opener, Tls, http1_builder},
     shared::{MultiplexedPool, SendOutcome},
     upload::{Upload, track_upload},
 };
 pub use self::{error::Fault, idle_timeout::with_idle_timeout, upload::OnInterim};
 pub(crate) use self::{
     error::{SendError, body_fault, error_chain},
-    idle::KeepAliveLimits,
     idle_timeout::{IdleTimer, ReadOutcome},
+    keep_alive::KeepAliveLimits,
+    opener::TlsSettings,
     response_body::IncomingBody,
-    upload::WithheldBody,
+    upload::{WithheldBody, expects_continue},
+    warm::WarmStream,
 };
 
 /// Maximum size of a header block, from origins and between nodes: the default for requests, and fixed for responses.
@@ -100,8 +107,7 @@ impl RequestTimeouts {
 pub enum Reuse {
     /// Use an idle connection, or else a new one.
     Allowed,
-    /// Use a connection that was active a moment ago, or a new one, because an older one may be closing. For requests
-    /// that must not be sent twice.
+    /// Use a connection that the server is not about to close, or a new one. For requests that must not be sent twice.
     Fresh,
     /// Always open a new connection.
     Never,
@@ -133,61 +139,44 @@ pub(crate) struct Document {
 /// A pool of connections. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Pool {
-    net: Arc<dyn Net>,
-    /// TLS links to cluster nodes.
-    links: Option<Links>,
-    tls: Tls,
-    /// The name that the server's certificate must match, if it differs from the URL's host.
-    name: Option<Arc<str>>,
+    opener: Opener,
     idle: Arc<IdlePool>,
     /// Multiplexed connections to nodes, used under load.
     shared: Arc<MultiplexedPool>,
     plain_pool: Arc<PlainPool>,
 }
 
-/// The trusted CAs and the client certificate.
-#[derive(Clone)]
-enum Tls {
-    /// The public CAs, and no client certificate.
-    Default(Connector),
-    /// A site's own CAs or client certificate.
-    Custom(Arc<dyn TlsSettings>),
-}
-
-/// TLS settings that may change during a pool's lifetime, for example because they are read from files.
-#[async_trait]
-pub(crate) trait TlsSettings: Send + Sync {
-    /// Returns the configuration for the next connection.
-    ///
-    /// # Errors
-    ///
-    /// A file or certificate is missing or unusable; the message says why and how to fix it.
-    async fn current(&self) -> Result<Connector, String>;
-}
-
 impl Pool {
     /// Creates a pool over `net` that trusts Mozilla's root CAs.
     pub(crate) fn new(net: Arc<dyn Net>, limits: KeepAliveLimits) -> Self {
         let tls = Tls::Default(Connector::to_origins(None, None));
-        Self::from_parts(net, tls, None, limits)
+        Self::with_opener(Opener {
+            net,
+            links: None,
+            tls,
+            name: None,
+            limits,
+        })
     }
 
     /// Makes this a pool for cluster nodes: requests other than `https` go over `links`.
     #[must_use]
     pub(crate) fn with_links(self, links: Option<Links>) -> Self {
-        Self { links, ..self }
+        Self::with_opener(Opener {
+            links,
+            ..self.opener
+        })
     }
 
     /// Returns a separate pool that does not use TLS links.
     #[must_use]
     pub(crate) fn without_links(&self) -> Self {
-        let (net, tls) = (self.net.clone(), self.tls.clone());
-        Self::from_parts(net, tls, None, self.idle.limits())
+        self.clone().with_links(None)
     }
 
     /// Checks whether a request to this control plane URL must be wrapped in an [envelope](cluster::link::envelope).
     pub(crate) fn needs_envelope(&self, url: &str) -> bool {
-        let Some((links, url)) = self.links.as_ref().zip(url.parse::<Uri>().ok()) else {
+        let Some((links, url)) = self.opener.links.as_ref().zip(url.parse::<Uri>().ok()) else {
             return false;
         };
         let to = Destination::of(&url).filter(|to| !to.is_tls);
@@ -203,24 +192,21 @@ impl Pool {
         name: Option<&str>,
         tls: Option<Arc<dyn TlsSettings>>,
     ) -> Self {
-        let tls = tls.map_or_else(|| self.tls.clone(), Tls::Custom);
-        Self::from_parts(net, tls, name.map(Arc::from), self.idle.limits())
-    }
-
-    fn from_parts(
-        net: Arc<dyn Net>,
-        tls: Tls,
-        name: Option<Arc<str>>,
-        limits: KeepAliveLimits,
-    ) -> Self {
-        Self {
-            plain_pool: Arc::new(PlainPool::new(net.clone(), limits)),
-            idle: Arc::new(IdlePool::new(limits)),
-            shared: Arc::new(MultiplexedPool::new(limits)),
+        Self::with_opener(Opener {
             net,
             links: None,
-            tls,
-            name,
+            tls: tls.map_or_else(|| self.opener.tls.clone(), Tls::Custom),
+            name: name.map(Arc::from),
+            limits: self.opener.limits,
+        })
+    }
+
+    fn with_opener(opener: Opener) -> Self {
+        Self {
+            plain_pool: Arc::new(PlainPool::new(opener.limits)),
+            idle: Arc::new(IdlePool::new(opener.clone())),
+            shared: Arc::new(MultiplexedPool::new(opener.limits)),
+            opener,
         }
     }
 
@@ -267,9 +253,18 @@ impl Pool {
         })
     }
 
+    /// Keeps spare connections to the server at `url` for the next few minutes, if it is distant and uses TLS. A plain
+    /// HTTP server gets none before it has kept a connection alive, because an idle one may block its only worker.
+    pub(crate) fn expect_requests(&self, url: &str) {
+        let to = url.parse().ok().and_then(|uri| Destination::of(&uri));
+        if let Some(to) = to.filter(|to| to.is_tls) {
+            self.idle.expect_requests(to);
+        }
+    }
+
     /// Checks whether a new connection would be unencrypted because the node runs an older version.
     fn is_plaintext(&self, to: &Destination) -> bool {
-        let links = self.links.as_ref().filter(|_| !to.is_tls);
+        let links = self.opener.links.as_ref().filter(|_| !to.is_tls);
         links.is_some_and(|links| links.is_plain(&to.address))
     }
 
@@ -287,11 +282,13 @@ impl Pool {
             Some(login) => Some(wait_for_turn(login, timeouts).await?),
             None => None,
         };
-        let mut link = self.existing_link(&to, login, timeouts, reuse).await;
+        let mut existing = self
+            .existing(&mut request, &to, login, timeouts, reuse)
+            .await;
         let deadline = Instant::now() + timeouts.connect;
         loop {
-            let checkout = if let Some(link) = link.take() {
-                Checkout::Dedicated(link)
+            let checkout = if let Some(existing) = existing.take() {
+                existing
             } else {
                 let shares = login.is_none() && self.can_multiplex(&request, &to, reuse);
                 let is_new = login.is_some() || reuse == Reuse::Never;
@@ -317,6 +314,14 @@ impl Pool {
                 () = upload.wait_for_timeout(sent_at, timeouts.head) => return Err(timeouts.response_timeout_error()),
             };
             match sent {
+                // Servers close a connection that sends no first request with a 408, which may cross the request.
+                Ok(response)
+                    if connection.was_spare()
+                        && response.status() == StatusCode::REQUEST_TIMEOUT =>
+                {
+                    let error = SendError::new(Fault::ClosedEarly, "spare connection timed out");
+                    return Err(self.lost(&to, &connection, error));
+                }
                 Ok(response) => {
                     let round_trip = Some(sent_at.elapsed());
                     self.release(to, connection, login, response.headers());
@@ -328,19 +333,37 @@ impl Pool {
                 }
                 Err(mut error) => match error.take_message() {
                     // The connection closed before it accepted the request.
-                    Some(unsent) if connection.is_used => request = unsent,
-                    _ => return Err(classify(&error.into_error(), &connection.counter)),
+                    Some(unsent) if connection.idled.is_some() => request = unsent,
+                    _ => return Err(self.failure(&to, &connection, &error.into_error())),
                 },
             }
         }
     }
 
+    /// Classifies the failure of a request on `link`.
+    fn failure(&self, to: &Destination, link: &Link, error: &hyper::Error) -> SendError {
+        let error = classify(error, &link.counter);
+        let is_unanswered = error.fault == Fault::ClosedEarly && !link.has_responded();
+        match error.reused || link.was_spare() && is_unanswered {
+            true => self.lost(to, link, error),
+            false => error,
+        }
+    }
+
+    /// Records that a request was sent while the server was closing an idle connection, and marks its error.
+    fn lost(&self, to: &Destination, link: &Link, error: SendError) -> SendError {
+        self.idle.record_lost(&to.key, link);
+        SendError {
+            reused: true,
+            ..error
+        }
+    }
+
     /// Keeps a connection for reuse after a response with these headers.
-    fn release(&self, to: Destination, mut link: Link, login: Option<&Login>, headers: &HeaderMap) {
-        link.apply_keep_alive(headers);
+    fn release(&self, to: Destination, link: Link, login: Option<&Login>, headers: &HeaderMap) {
         // Gossip may have revealed that the node runs an older version while the connection was being opened.
         if to.key.starts_with(PLAINTEXT_KEY_PREFIX) == self.is_plaintext(&to) {
-            self.put_back(to.key, link, login, headers);
+            self.put_back(to, link, login, headers);
         }
     }
 
@@ -374,19 +397,46 @@ impl Pool {
             return None;
         }
         let target = parts.uri.path_and_query().map_or("/", |pq| pq.as_str());
-        let deadline = Instant::now() + timeouts.connect;
-        let opened = self
-            .plain_pool
-            .open(authority, deadline, reuse == Reuse::Allowed);
-        let exchange = match opened.await {
-            Ok(exchange) => exchange,
-            Err((fault, detail)) => return Some(Err(SendError::new(fault, detail))),
+        let idle = match reuse {
+            Reuse::Allowed => self.plain_pool.reuse(authority).await,
+            Reuse::Fresh | Reuse::Never => None,
+        };
+        let exchange = match idle {
+            Some(exchange) => exchange,
+            None => match Box::pin(self.open_plain(origin, authority, timeouts)).await {
+                Ok(exchange) => exchange?,
+                Err(error) => return Some(Err(error)),
+            },
         };
         let deadline = Instant::now() + timeouts.head;
         let response = exchange
             .get(target, &parts.headers, header_case, deadline)
             .await;
         Some(Self::finish_plain(response, parts, deadline).await)
+    }
+
+    /// Opens a connection for a plain exchange. Returns `None` if the origin is distant: it is left to the regular pool,
+    /// which keeps connections ready, because they matter more there than CPU time.
+    async fn open_plain<'a>(
+        &'a self,
+        origin: &str,
+        authority: &'a str,
+        timeouts: RequestTimeouts,
+    ) -> Result<Option<Exchange<'a>>, SendError> {
+        let to = origin.parse().ok().and_then(|uri| Destination::of(&uri));
+        let Some(to) = to.filter(|to| !self.idle.is_distant(&to.key)) else {
+            return Ok(None);
+        };
+        let opened = Instant::now();
+        let connected = timeout(timeouts.connect, self.opener.connect(&to)).await;
+        let (stream, address) = connected.map_err(|_| timeouts.connect_timeout_error())??;
+        let is_remote = address.is_some_and(|address| !address.ip().is_loopback());
+        if is_remote && opened.elapsed() >= DISTANT_OPENING {
+            let link = self.opener.establish(&to, (stream, address), None, opened);
+            self.idle.insert_when_ready(to.clone(), link.await?).await;
+            return Ok(None);
+        }
+        Ok(Some(self.plain_pool.adopt(authority, &to.address, stream)))
     }
 
     /// Completes a plain exchange: returns its response, waiting for it until `deadline` if necessary.
@@ -539,27 +589,6 @@ pub(super) fn plain_authority(origin: &str) -> Option<&str> {
 /// Returns the pool key of connections for `uri`.
 pub(super) fn destination(uri: &Uri) -> Option<String> {
     Destination::of(uri).map(|to| to.key)
-}
-
-/// Configures HTTP/1.1 with our limits, preserving the case of header names.
-fn http1_builder() -> http1::Builder {
-    let mut builder = http1::Builder::new();
-    builder
-        .max_buf_size(HEAD_READ_MAX)
-        .max_headers(HEADER_COUNT_MAX)
-        .allow_spaces_after_header_name_in_responses(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .ignore_invalid_headers_in_responses(true)
-        .preserve_header_case(true);
-    builder
-}
-
-/// Configures HTTP/1.1 for nodes. Their responses have few headers, because an object's headers are in the body. A
-/// higher header limit would cost an allocation for each response.
-fn node_http1_builder() -> http1::Builder {
-    let mut builder = http1::Builder::new();
-    builder.max_buf_size(HEAD_READ_MAX);
-    builder
 }
 
 /// Reads the response to a request that was already sent.

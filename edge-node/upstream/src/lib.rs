@@ -25,6 +25,7 @@ pub mod shield;
 mod tests;
 pub mod transfer;
 
+use cluster::{membership::node::Role, site::Site};
 use std::{
     collections::HashMap,
     path::PathBuf,
@@ -154,6 +155,16 @@ impl Upstream {
             sites: SiteRegistry::new(sites_version),
             two_witnesses,
         }
+    }
+
+    /// Measures the latency to the origins of `sites`, which must be all sites, where that is due.
+    pub async fn measure_origins(&self, sites: impl Iterator<Item = &Site>) {
+        let (view, me) = (self.peers.view(), self.peers.me());
+        let is_alone = !view
+            .nodes()
+            .any(|node| node.role == Role::Edge && node.id != *me);
+        // Boxed, because this future is large and part of the node's own.
+        Box::pin(self.origins.measure(sites, is_alone)).await;
     }
 
     /// Starts the background tasks, and returns them with their names. Aborting a task ends it cleanly.

@@ -23,6 +23,7 @@ pub use self::{
     response::OriginBody,
 };
 
+use serde::{Deserialize, Serialize};
 use std::{
     collections::HashMap,
     net::IpAddr,
@@ -73,7 +74,7 @@ const ORIGINS_TRIED_MAX: usize = 4;
 const CUSTOM_POOLS_MAX: usize = 256;
 
 /// The reason why an origin sent no complete response.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("origin {origin} {kind}: {detail}")]
 pub struct OriginError {
     /// The kind of failure; [`Fault::RequestBody`] is the client's fault, everything else the origin's.
@@ -232,6 +233,13 @@ impl Origins {
         self.failures.record_remote(&site.name, detail);
     }
 
+    /// Keeps connections to the first origin of `site` ready, because this node makes the last hop for other edges.
+    pub fn expect_requests(&self, site: &Site) {
+        if let Some(origin) = site.origins.first() {
+            self.pool(site, origin).expect_requests(&origin.url);
+        }
+    }
+
     /// Returns the network, restricted to the addresses that the site may use.
     fn net(&self, site: &Site) -> Dialer {
         self.dialer.restricted_to(site.private_origins.clone())
@@ -366,6 +374,9 @@ impl Origins {
     fn record_failure(&self, site: &Site, url: &str, fault: Fault, detail: String) -> OriginError {
         self.failures
             .record_failure(&site.name, url, fault, &detail);
+        if fault.is_unreachable() {
+            self.latencies.expedite(site);
+        }
         OriginError {
             kind: fault,
             origin: url.to_owned(),

@@ -3,6 +3,7 @@
 //!
 //! - [`fetch`] requests an object from the peers that [`selection`] picks, unless [`cost`] prefers the origin;
 //!   [`authors`] verifies the object's author;
+//! - [`warm_links`] keeps connections ready;
 //! - [`digests`], [`probe`] and [`ranking`] gather data about each peer;
 //! - [`hold`] is the wire protocol, and [`pieces`] reads and verifies its response bodies;
 //! - [`request`] records the result of each request, and [`hang_detection`] ends the wait for a hung peer;
@@ -32,6 +33,7 @@ mod report;
 mod request;
 pub mod selection;
 mod timeouts;
+pub mod warm_links;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -48,9 +50,11 @@ use cluster::{
     geo::coordinates::Coordinate,
     membership::{
         node::{NodeId, NodeInfo, ROUND_TRIPS_MAX, Role},
+        proximity::NetworkPath,
         view::ClusterView,
     },
     object::{digest::Digest, key::Key},
+    placement::routes::TOLERANCE_MS,
     wire::PeersResponse,
 };
 use tokio::{sync::watch, task::JoinHandle};
@@ -221,9 +225,39 @@ impl Peers {
             .collect()
     }
 
+    /// Returns edges that are far from every copy of `key` and from each other, with their addresses. This node, the
+    /// nodes in `holders` and those whose digests list the key have copies. Only peers with a known digest count.
+    pub fn edges_far_from_copies(&self, key: Key, holders: &[&NodeId]) -> Vec<(NodeId, String)> {
+        let (digests, view) = (self.digests(), self.view());
+        let known = view
+            .serving_edges()
+            .filter(|node| digests.contains_key(&node.id));
+        let (mut covered, mut lacking): (Vec<_>, Vec<_>) = known
+            .partition(|node| holders.contains(&&node.id) || advertises(&digests, &node.id, key));
+        self.0.health.with_distances(|distance| {
+            lacking.retain(|node| distance(&node.id).is_some_and(|ms| ms > TOLERANCE_MS));
+        });
+        let mut far = Vec::new();
+        for node in lacking {
+            if covered
+                .iter()
+                .all(|other| NetworkPath::between(node, other).cost().0 > TOLERANCE_MS)
+            {
+                far.push((node.id.clone(), self.address(node).to_owned()));
+                covered.push(node);
+            }
+        }
+        far
+    }
+
     /// Returns the client, if this node may send requests to peers.
-    fn client(&self) -> Result<&PeerClient, PeerError> {
+    pub(crate) fn client(&self) -> Result<&PeerClient, PeerError> {
         self.0.client.as_ref().ok_or(PeerError::Denied)
+    }
+
+    /// Counts the `result` of a request to `peer`.
+    pub(crate) fn count_result(&self, peer: &NodeId, result: &'static str) {
+        self.0.events.peer_result(peer, result);
     }
 
     /// Returns a snapshot of all peers' digests.

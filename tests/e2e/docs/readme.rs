@@ -304,7 +304,9 @@ async fn the_laboratory_answers_as_it_says() {
         let place = format!("location: http://localhost:{}", port + 1);
         let is_true = match claim.as_deref() {
             None => response.len() > 50,
-            Some("a miss: from the origin") => has("fwd=uri-miss") && has("detail=\"origin\""),
+            Some("a miss: from the origin, by the fastest route") => {
+                has("fwd=uri-miss") && has("detail=\"home:edge-2\"")
+            }
             Some("a hit") => has("; hit;"),
             Some("a miss: from the peer edge-1") => {
                 has("fwd=uri-miss") && has("detail=\"peer:edge-1\"")
@@ -336,10 +338,10 @@ async fn the_laboratory_answers_as_it_says() {
     assert!(lab.terminate().await.unwrap().success());
 }
 
-/// Checks that the demo page reports an origin fetch on the first visit and a cache hit on the second.
+/// Checks that the demo page reports a fetch through the shield on the first visit and a cache hit on the second.
 async fn the_demo_site_tells_the_truth(port: u16) {
     let chromium = installed("chromium");
-    for expected in ["fetched it from the origin", "served it from its own cache"] {
+    for expected in ["fetched it through", "served it from its own cache"] {
         let profile = tempfile::tempdir().unwrap();
         let (profile, url) = (
             format!("--user-data-dir={}", profile.path().display()),

@@ -44,22 +44,30 @@ const CONCURRENT_RUNS: usize = 16;
 async fn applications_behave_the_same_behind_edges() {
     let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
     let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
-    check_scenarios(first, count).await;
+    check_scenarios(first, count, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applications_behave_the_same_over_distance() {
+    let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
+    let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
+    check_scenarios(first, count, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
 async fn more_applications_behave_the_same_behind_edges() {
-    check_scenarios(SCENARIOS_DEFAULT, SCENARIOS_SLOW).await;
+    check_scenarios(SCENARIOS_DEFAULT, SCENARIOS_SLOW, false).await;
 }
 
-async fn check_scenarios(first: u64, count: u64) {
+async fn check_scenarios(first: u64, count: u64, is_distant: bool) {
     println!("DIFFERENTIAL_SEED={first} DIFFERENTIAL_SCENARIOS={count}");
 
-    let testbed = Arc::new(Box::pin(Testbed::start()).await);
+    let testbed = Arc::new(Box::pin(Testbed::start(is_distant)).await);
     let runs = (first..first + count).flat_map(|seed| {
         let scenario = Arc::new(Scenario::generate(seed));
-        Route::all().map(move |route| (scenario.clone(), route))
+        let routes = Route::all().filter(move |route| !is_distant || route.is_measured());
+        routes.map(move |route| (scenario.clone(), route))
     });
     let mut runs = stream::iter(runs)
         .map(|(scenario, route)| tokio::spawn(check(testbed.clone(), scenario, route)))

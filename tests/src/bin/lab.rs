@@ -178,11 +178,12 @@ async fn run_cluster(
         edge.launch()?;
         report_problems(&edge.id, &edge.log());
     }
+    cluster.update_origin_delays();
     for edge in &mut cluster.edges {
         edge.ready().await?;
     }
-    cluster.update_origin_delays();
     cluster.settled().await?;
+    wait_for_routes(cluster).await?;
     let tour = Tour::prepare(cluster, arguments).await?;
     println!(
         "{}",
@@ -332,6 +333,25 @@ fn report_problems(name: &str, log: &Log) {
 /// How long an edge may take to learn what another has cached. It usually takes about a second.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Waits until the edges have had time to measure their distances to the origin and to tell each other.
+async fn wait_for_routes(cluster: &Cluster) -> Result<()> {
+    let begun = tokio::time::Instant::now();
+    for edge in cluster.edges.iter().filter(|_| cluster.edges.len() > 1) {
+        while begun.elapsed() < ANNOUNCE_TIMEOUT {
+            let explained = edge
+                .get_admin("/explain?url=http://localhost/")
+                .await?
+                .json()?;
+            let why = explained["homes"]["cluster"][0]["why"].as_str();
+            if why.is_some_and(|why| why.contains("from the origin")) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+    Ok(())
+}
+
 /// URLs for the printed example requests, prepared so that each behaves as described right away.
 struct Tour {
     /// Not cached on any edge.
@@ -363,7 +383,7 @@ impl Tour {
         if first.id != last.id {
             first.get_with(&cached, &[("host", "localhost")]).await?;
             let target = format!("/explain?url=http://localhost{cached}");
-            let expected = format!("asked of \"{}\"", first.id);
+            let expected = format!("requested from \"{}\"", first.id);
             let begun = tokio::time::Instant::now();
             while !from_peer && begun.elapsed() < ANNOUNCE_TIMEOUT {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -494,7 +514,7 @@ fn write_requests(
         false => vec![
             (
                 format!("{CURL_HEADERS} {here}{new}"),
-                "a miss: from the origin",
+                "a miss: from the origin, by the fastest route",
             ),
             (format!("{CURL_HEADERS} {here}{new}"), "a hit"),
         ],

@@ -74,8 +74,9 @@ impl Stage {
         let origin_at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
         let mut plan = Plan::new(EDGES, &format!("http://{origin_at}"))
             .links(EdgeLinks::Perfect)
+            .site(|site| site.shield = None)
             .edge_setting("cache", "memory", format!("{MEMORY_MIB}MiB"));
-        // Two regions, so that some edges use a shield and some share a region.
+        // Two regions, so that popular objects are offered within each.
         plan.regions = [0, 0, 0, 1, 1].map(|at| REGIONS[at]).to_vec();
         let mut cluster = plan.prepare().await?;
         for (number, edge) in cluster.edges.iter().enumerate() {

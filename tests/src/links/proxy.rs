@@ -78,8 +78,8 @@ pub struct Proxy {
     accepting: JoinHandle<()>,
 }
 
-/// Returns the delay for a client's address, if there is one. Called once for each connection.
-pub type ByClient = Arc<dyn Fn(SocketAddr) -> Option<Duration> + Send + Sync>;
+/// Returns the delay for a connection from a client's address to the proxy's, if there is one.
+pub type ByClient = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<Duration> + Send + Sync>;
 
 impl Proxy {
     /// Starts a link to `to` (`host:port`) on a free loopback port.
@@ -88,7 +88,7 @@ impl Proxy {
     ///
     /// Fails if no socket can be bound.
     pub async fn start(to: &str, conditions: Conditions) -> io::Result<Self> {
-        Self::start_by(to, conditions, Arc::new(|_| None)).await
+        Self::start_by(to, conditions, Arc::new(|_, _| None)).await
     }
 
     /// Starts a link whose delay depends on the client's address, if `by` returns one for it.
@@ -232,7 +232,8 @@ async fn carry(
         return Ok(());
     }
     // Looking up the client's delay may read `/proc`, which blocks.
-    let own = tokio::task::spawn_blocking(move || by(from)).await?;
+    let local = client.local_addr()?;
+    let own = tokio::task::spawn_blocking(move || by(from, local)).await?;
     let one_way = move |c: &Conditions| own.unwrap_or(c.one_way);
     let server = TcpStream::connect(to).await?;
     client.set_nodelay(true)?;
@@ -269,10 +270,13 @@ async fn pass(
         let mut free = handshake_done;
         loop {
             let mut buffer = BytesMut::with_capacity(READ_BYTES);
-            if from.read_buf(&mut buffer).await? == 0 {
+            let is_end = from.read_buf(&mut buffer).await? == 0;
+            let now = *read_conditions.borrow();
+            if is_end {
+                // The end of the stream travels as long as data does.
+                sleep_until(Instant::now() + one_way(&now)).await;
                 return io::Result::Ok(());
             }
-            let now = *read_conditions.borrow();
             free = link.take(direction, &now, &mut buffer, free.max(Instant::now()));
             let due = free + one_way(&now);
             if sender.send((due, buffer.freeze())).await.is_err() {

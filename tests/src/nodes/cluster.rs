@@ -3,6 +3,7 @@
 mod config;
 mod node;
 
+use cluster::site::rules::Shield;
 use std::{
     collections::{BTreeMap, HashMap},
     fmt::Write as _,
@@ -87,13 +88,16 @@ pub enum EdgeLinks {
 
 impl Plan {
     /// `edges` edges in different regions with a control plane, in front of `origin` (a base URL), for the hosts
-    /// `site.test` and `*.site.test`.
+    /// `site.test` and `*.site.test`. Several edges get `shield = "region"`, so that each one's first source is the
+    /// origin; with the default, it would depend on the key.
     pub fn new(edges: usize, origin: &str) -> Self {
+        let mut site = Site::new("site", &[HOST, "*.site.test"], &[origin]);
+        site.shield = (edges > 1).then_some(Shield::Region);
         Self {
             regions: REGIONS[..edges].to_vec(),
             control_plane: true,
             doubled: false,
-            site: Site::new("site", &[HOST, "*.site.test"], &[origin]),
+            site,
             links: EdgeLinks::Direct,
             base_port: None,
             data: None,
@@ -340,13 +344,13 @@ impl Plan {
             format!("{authority}:80")
         };
         let delays = delays.clone();
-        let by = move |from| {
+        let by = move |from, to| {
             let delays = delays
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .clone();
             let ids: Vec<_> = delays.keys().copied().collect();
-            connection_owner(from, &ids).and_then(|id| delays.get(&id).copied())
+            connection_owner(from, to, &ids).and_then(|id| delays.get(&id).copied())
         };
         let link = Proxy::start_by(&to, Conditions::default(), Arc::new(by)).await?;
         self.site.origins = vec![Origin::from(&*format!("http://{}", link.address()))];
@@ -441,16 +445,21 @@ impl Cluster {
         for edge in &mut self.edges {
             edge.launch()?;
         }
+        self.update_origin_delays();
         for edge in &mut self.edges {
             edge.ready().await?;
         }
-        self.update_origin_delays();
         Ok(())
     }
 
     /// The control plane, in a plan that has one.
     pub fn control(&mut self) -> &mut Node {
         self.control.as_mut().expect("the plan has a control plane")
+    }
+
+    /// Returns the proxy in front of the origin, in a plan with delayed links.
+    pub fn origin_link(&self) -> Option<&Proxy> {
+        self.origin_link.as_ref()
     }
 
     /// Returns the link from edge `from` to edge `to`. The plan must have proxied links.

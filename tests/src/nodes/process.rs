@@ -11,7 +11,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::{
+    net,
+    process::{Pid, Signal, kill_process},
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, BufReader},
     process::{Child, Command},
@@ -197,31 +200,57 @@ pub fn is_free(port: u16) -> bool {
     TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok()
 }
 
-/// Returns which of the process IDs in `candidates` owns the loopback connection with the local address `end`. Blocks
-/// while it reads /proc.
-pub fn connection_owner(end: SocketAddr, candidates: &[u32]) -> Option<u32> {
-    let SocketAddr::V4(end) = end else {
-        return None;
-    };
-    // The kernel writes the address in host order and the port in hexadecimal.
-    let ip = u32::from_ne_bytes(end.ip().octets());
-    let near = format!("{ip:08X}:{:04X}", end.port());
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    // Closed connections to other ports can have the same local address.
-    let sockets: Vec<_> = table
-        .lines()
-        .map(|line| line.split_whitespace().collect::<Vec<_>>())
-        .filter(|words| words.get(1) == Some(&near.as_str()))
-        .filter_map(|words| Some(format!("socket:[{}]", words.get(9)?)))
-        .collect();
+/// Returns which of the process IDs in `candidates` owns the loopback connection `from` one address `to` another.
+/// Blocks while it reads /proc.
+pub fn connection_owner(from: SocketAddr, to: SocketAddr, candidates: &[u32]) -> Option<u32> {
+    let socket = format!("socket:[{}]", socket_inode(from, to)?);
     candidates.iter().copied().find(|id| {
         let Ok(open) = std::fs::read_dir(format!("/proc/{id}/fd")) else {
             return false;
         };
         open.flatten()
             .filter_map(|entry| std::fs::read_link(entry.path()).ok())
-            .any(|target| sockets.iter().any(|socket| target.as_os_str() == &**socket))
+            .any(|target| target.as_os_str() == &*socket)
     })
+}
+
+/// Looks up an IPv4 TCP socket with `sock_diag(7)`. `/proc/net/tcp` is slow on a busy machine, and skips entries.
+fn socket_inode(from: SocketAddr, to: SocketAddr) -> Option<u32> {
+    const REQUEST_BYTES: usize = 72;
+    const BY_FAMILY: u16 = 20;
+    const INODE_AT: usize = 84;
+    let (SocketAddr::V4(from), SocketAddr::V4(to)) = (from, to) else {
+        return None;
+    };
+    let request: [&[u8]; 14] = [
+        // The netlink header: length, type, the request flag, sequence number and port.
+        &(REQUEST_BYTES as u32).to_ne_bytes(),
+        &BY_FAMILY.to_ne_bytes(),
+        &1_u16.to_ne_bytes(),
+        &[0; 8],
+        // IPv4, TCP, and any state.
+        &[2, 6, 0, 0],
+        &[0xff; 4],
+        &from.port().to_be_bytes(),
+        &to.port().to_be_bytes(),
+        &from.ip().octets(),
+        &[0; 12],
+        &to.ip().octets(),
+        &[0; 12],
+        // Any interface, and no cookie.
+        &[0; 4],
+        &[0xff; 8],
+    ];
+    let socket = net::socket(
+        net::AddressFamily::NETLINK,
+        net::SocketType::DGRAM,
+        Some(net::netlink::SOCK_DIAG),
+    );
+    let (socket, mut response) = (socket.ok()?, [0; 256]);
+    rustix::io::write(&socket, &request.concat()).ok()?;
+    rustix::io::read(&socket, &mut response).ok()?;
+    let inode = response[INODE_AT..].first_chunk()?;
+    (response[4..6] == BY_FAMILY.to_ne_bytes()).then(|| u32::from_ne_bytes(*inode))
 }
 
 /// A running process. Dropping it kills it, and prints the end of its log if the test has failed.
@@ -564,8 +593,8 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let me = std::process::id();
-        let end = near.local_addr().unwrap();
-        assert_eq!(connection_owner(end, &[1, me]), Some(me));
-        assert_eq!(connection_owner(end, &[1]), None);
+        let (from, to) = (near.local_addr().unwrap(), near.peer_addr().unwrap());
+        assert_eq!(connection_owner(from, to, &[1, me]), Some(me));
+        assert_eq!(connection_owner(from, to, &[1]), None);
     }
 }

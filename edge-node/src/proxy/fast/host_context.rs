@@ -88,7 +88,9 @@ impl FastProxy {
             context.matches(visitor, now_ms) && Arc::ptr_eq(&context.sites, &sites)
         })
         .or_else(|| {
-            let selected = sites.select(parse::host(host)?)?;
+            let selected = sites.select(parse::host(host)?);
+            // Only the full path measures the times for `Server-Timing`.
+            let selected = selected.filter(|selected| !selected.site.config.server_timing)?;
             (self.proxy).detect_untrusted_proxy(visitors, &selected.site.config, headers);
             let (endpoints, http_policy) = (&self.services().endpoints, selected.site.config.http);
             let (scheme, foreign_port) = (visitor.scheme, endpoints.foreign_port(visitor));

@@ -13,6 +13,7 @@ use cache::{
 use cluster::membership::node::NodeId;
 use http::{HeaderMap, Method, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
+use std::sync::atomic::Ordering;
 use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
 
 use super::Fetcher;
@@ -38,6 +39,12 @@ impl Fetcher {
     ) {
         let headers = self.origin_headers(request, self.fill_headers(request));
         let (is_conditional, is_head) = (forward::is_conditional(&headers), method == Method::HEAD);
+        if request.is_authorized() && !self.services.cache.is_cacheable(request.object_key()) {
+            request
+                .progress
+                .is_likely_private
+                .store(true, Ordering::Relaxed);
+        }
         let result = self.request_origin(Some(&filler), request, method, headers);
         let (mut response, moment) = match result.await {
             Ok(result) => result,

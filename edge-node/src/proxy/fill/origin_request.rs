@@ -11,9 +11,10 @@ use tokio::time::timeout_at;
 use upstream::{
     http_client::{self, Fault, OnInterim},
     origin::{OriginBody, OriginError, fast_path::StartedExchange, queue::OriginSlot},
+    shield::pass::PassOutcome,
 };
 
-use super::Fetcher;
+use super::{Fetcher, origin::FetchingShield};
 use crate::{
     proxy::request::{SiteRequest, validity::Moment},
     sites::{
@@ -223,6 +224,34 @@ impl Fetcher {
         )
     }
 
+    /// Sends a request whose response will not be stored: over a link if that is faster, or else directly. A response
+    /// that came over a link has a [`FetchingShield`] extension. It must not be stored, because this node would sign it.
+    pub(in crate::proxy) async fn send_by_fastest_route(
+        &self,
+        site_request: &SiteRequest,
+        mut request: Request<http_client::Body>,
+        mut slot: OriginSlot,
+    ) -> Result<Response<OriginBody>, OriginError> {
+        let (shields, site) = (&self.services.upstream.shields, site_request.site());
+        let host = site_request.host_for_origin();
+        let distrust = self.services.cache.distrusted();
+        if let Some(relay) = shields.relay(site, &request)
+            && !distrust.has(&relay.id, self.services.now())
+        {
+            let object = (site, site_request.object_key(), &*host);
+            match Box::pin(shields.pass(relay, object, request, slot)).await {
+                PassOutcome::Direct(unsent, unused) => (request, slot) = (unsent, unused),
+                PassOutcome::Relayed(response, relay) => {
+                    let mut response = response?;
+                    response.extensions_mut().insert(FetchingShield(relay));
+                    return Ok(response);
+                }
+            }
+        }
+        self.send_to_origin(site_request, &host, request, slot)
+            .await
+    }
+
     /// Sends a request to the origin once a slot is free. With a `filler`, it queues only while the fill has waiters.
     /// Also returns when the request was sent: the response's age counts from then, however long the request queued.
     pub(in crate::proxy) async fn request_origin(
@@ -275,9 +304,17 @@ impl Fetcher {
                 let moment = self.services.moment();
                 let request = site_request.to_origin(method, headers, http_client::empty());
                 let host = site_request.host_for_origin();
-                let result = self
-                    .send_to_origin(site_request, &host, request, slot)
-                    .await;
+                let result = match site_request
+                    .progress
+                    .is_likely_private
+                    .swap(false, Ordering::Relaxed)
+                {
+                    true => Box::pin(self.send_by_fastest_route(site_request, request, slot)).await,
+                    false => {
+                        self.send_to_origin(site_request, &host, request, slot)
+                            .await
+                    }
+                };
                 (result, moment)
             }
         };

@@ -2,6 +2,7 @@
 //! body is passed on block by block as it arrives. If the shield fails midway, the next source must prove that it sends
 //! the same version before its bytes are used.
 
+use cluster::site::rules::Shield;
 use std::{ops::ControlFlow, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
@@ -118,7 +119,8 @@ impl Fetcher {
         let mut busy = None;
         let error = loop {
             let (shield, reply) = match timeout_at(deadline, shields.next()).await {
-                Ok(None) => match busy {
+                // One edge may be the last hop for the whole cluster, and must not limit its capacity.
+                Ok(None) => match busy.filter(|_| request.site().shield() != Shield::Auto) {
                     Some(shield) => break self.admission.shed_by_shield(shield, Kind::Overloaded),
                     None => return Some((filler, leader)),
                 },
@@ -326,6 +328,13 @@ impl Fetcher {
             Refusal::TakenDown => {
                 let detail = format!("taken down according to shield {}", shield.id);
                 ServeError::new(Kind::Blocked, detail)
+            }
+            // The request has not reached the origin, and the path from here may work.
+            Refusal::OriginFailed { detail, .. }
+                if request.site().shield() == Shield::Auto
+                    && Fault::find_in_message(&detail).is_some_and(Fault::is_connect) =>
+            {
+                return ControlFlow::Break(Some((filler, leader)));
             }
             Refusal::OriginFailed { fault, detail } => {
                 self.origin_failed_at_shield(request, shield, fault, &detail)

@@ -1,18 +1,25 @@
 //! The order in which sources are tried for a missing object, and the measurement of their response times.
 
-use std::sync::Arc;
+use cluster::site::rules::Shield;
+use std::sync::{Arc, atomic::Ordering};
 
 use cache::{
     FillObserver, Filler, Outcome,
-    entry::{Body, Entry},
+    entry::{Body, Entry, Provenance},
 };
-use http::Method;
+use http::{HeaderMap, Method};
 use runtime::request_error::ServeError;
 use tokio::time::Instant;
 use tracing::debug;
 use upstream::{
-    peers::cost::{FetchSource, Order, Sample},
-    shield::route::{Level, ShieldRoute},
+    peers::{
+        cost::{FetchSource, Order, Sample},
+        selection::Candidate,
+    },
+    shield::{
+        protocol,
+        route::{Level, ShieldRoute},
+    },
 };
 
 use super::Fetcher;
@@ -39,10 +46,12 @@ impl Fetcher {
         let skips_peers = !peers.is_enabled() || request.is_sent_by_fast_path();
         if is_stale || request.requester.level != Level::Client || skips_peers {
             if !is_stale && request.requester.level != Level::Client {
-                let holders = match request.is_just_purged() {
-                    true => Vec::new(),
-                    false => peers.holders(request.object.key),
-                };
+                let mut holders = peers.holders(request.object.key);
+                if !holders.is_empty()
+                    && (request.is_just_purged() || self.is_origin_nearer(request, &holders))
+                {
+                    holders.clear();
+                }
                 filler = match Box::pin(self.fill_from_peers(filler, request, &holders)).await {
                     Ok(()) => return,
                     Err(filler) => filler,
@@ -51,8 +60,41 @@ impl Fetcher {
             let filled = self.fill_from_upstream(filler, request, stored, method, route, leader);
             return filled.await;
         }
+        let observer = filler.observe();
         let filled = self.fill_in_best_order(filler, request, stored, method, route, leader);
         filled.await;
+        if let Some(Outcome::Shared(entry)) = observer.outcome() {
+            self.report_demand(request, &entry);
+        }
+    }
+
+    /// Checks whether the route to the origin is faster than the best of `holders`.
+    fn is_origin_nearer(&self, request: &SiteRequest, holders: &[Candidate]) -> bool {
+        let (peers, path) = (&self.services.upstream.peers, request.head.uri.path());
+        (holders.first()).is_some_and(|holder| peers.is_too_far(request.site(), path, &holder.id))
+    }
+
+    /// Reports a visitor's miss, which `entry` served. If another edge had fetched the object shortly before, it is
+    /// becoming popular.
+    fn report_demand(&self, request: &SiteRequest, entry: &Arc<Entry>) {
+        let is_visitor = request.client.visitor.known_address().is_some();
+        if !is_visitor || request.site().shield() != Shield::Auto {
+            return;
+        }
+        let announcer = &self.services.announcer;
+        announcer.record_miss(&request.site().name);
+        let was_cached = !request.progress.has_reached_origin.load(Ordering::Relaxed);
+        if let Provenance::Peer(source) | Provenance::Shield(source) = &entry.from
+            && was_cached
+            && request.object.slice.is_none()
+        {
+            let url = || {
+                let headers =
+                    protocol::request_headers(request.anonymous_request(&HeaderMap::new()));
+                Some(protocol::url_headers(&headers.ok()?))
+            };
+            announcer.spread(request.object.key, entry, source, self.services.now(), url);
+        }
     }
 
     /// Fills a client's miss from holders or from upstream, whichever should be faster, and measures the result.
@@ -70,9 +112,11 @@ impl Fetcher {
         let (started, observer) = (Instant::now(), filler.observe());
         let holders = peers.holders(request.object.key);
         let is_just_purged = !holders.is_empty() && request.is_just_purged();
-        let order = (!holders.is_empty()).then(|| match is_just_purged {
-            true => Order::OriginFirst,
-            false => peers.choose_source(site, path),
+        let order = (!holders.is_empty()).then(|| {
+            match is_just_purged || self.is_origin_nearer(request, &holders) {
+                true => Order::OriginFirst,
+                false => peers.choose_source(site, path),
+            }
         });
         let mut rescued = None;
         match order {

@@ -12,6 +12,8 @@ use upstream::{
     shield::protocol::{Frame, HEARTBEAT_INTERVAL, ResponseHead},
 };
 
+/// Maximum number of writes queued for a slow requester, each of about one block.
+pub(super) const FRAME_QUEUE_MAX: usize = 2;
 /// Maximum number of queued interim responses. Further ones are dropped, because they are only hints.
 const INTERIM_QUEUE_MAX: usize = 16;
 

@@ -1,7 +1,10 @@
 //! The response that a shield relays to another node: a shared object, the origin's response to that node's request, or
 //! a refusal with a reason. Slices for visitors are looked up in the same way.
 
+use crate::proxy::fill::origin_request::origin_error;
+use http::Method;
 use std::sync::Arc;
+use upstream::{http_client, shield::protocol::ConditionsSent};
 
 use cache::{FillRole, deliver::cache_status::Fwd, entry::Entry};
 use http::{Response, header};
@@ -80,6 +83,34 @@ impl Fetcher {
             }
         }
         RelayResponse::Refused(Refusal::Pass)
+    }
+
+    /// Sends a distant node's request to the origin although its response cannot be shared, because a refusal would cost
+    /// that node another round trip. The request is refused after all if the origin's slots are in demand.
+    pub(super) async fn pass_for_relay(&self, request: &SiteRequest) -> RelayResponse {
+        let (upstream, site, requester) =
+            (&self.services.upstream, request.site(), &request.requester);
+        let is_relayed = requester.forwarder.is_some()
+            && request.object.slice.is_none()
+            && !forward::is_loop(&request.head.headers, &self.services.me)
+            && (requester.node.as_ref())
+                .is_some_and(|node| upstream.shields.relays_for(site, node));
+        let Some(slot) = is_relayed
+            .then(|| upstream.origins.acquire_spare_slot(site))
+            .flatten()
+        else {
+            return RelayResponse::Refused(Refusal::Pass);
+        };
+        let mut headers = request.head.headers.clone();
+        self.add_hop(request, &mut headers);
+        let to_origin = request.to_origin(Method::GET, headers, http_client::empty());
+        match self.send_by_fastest_route(request, to_origin, slot).await {
+            Ok(mut response) => {
+                response.extensions_mut().insert(ConditionsSent);
+                RelayResponse::Private(Box::new(response))
+            }
+            Err(error) => RelayResponse::Refused(refusal_of(&origin_error(error))),
+        }
     }
 
     /// Checks whether the requester should be referred to the next shield.

@@ -10,7 +10,10 @@ use std::{net::IpAddr, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use cache::{
-    entry::{Body, Entry, growing::Follower},
+    entry::{
+        Body, Entry,
+        growing::{BodyError, Follower},
+    },
     policy,
     tiers::body_reader::BodyStream,
 };
@@ -21,21 +24,22 @@ use cluster::{
         manifest::{Manifest, PIECE_BYTES, PieceHash, author::Author},
     },
 };
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, Uri, Version, header};
 use serve::visitor::Visitor;
 use tokio::{sync::mpsc, time::timeout};
 use upstream::{
     peers::Peers,
     shield::{
+        pass::PassedRequest,
         protocol::{self, BLOCK_BYTES, Frame, Refusal, RelayHead, Slice, VisitorRequest},
         route::Level,
     },
 };
 
 use super::{
-    frame_sender::{FrameSender, RequesterGone},
-    private,
+    frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
+    pass, private,
     relay_response::RelayResponse,
     swarm::{Member, READ_TIMEOUT, SwarmBody, Swarms},
 };
@@ -44,14 +48,13 @@ use crate::{
         fill::{Fetcher, pieces, version::strong_etag},
         lookup::DeliveryInfo,
         request::{Caller, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
+        server_timing,
         services::Services,
     },
     sites::{forward, public_endpoints::SchemeDecision},
     telemetry::metrics,
 };
 
-/// Maximum number of writes queued for a slow requester, each of about one block.
-const FRAME_QUEUE_MAX: usize = 2;
 /// How long a request waits for this node to catch up with the purges that the requester knows: two round trips to a
 /// control plane.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
@@ -247,6 +250,14 @@ impl Relay {
         receiver
     }
 
+    /// Starts sending another node's uncacheable request to the origin, and returns the body of the response.
+    pub(crate) fn pass(
+        &self,
+        request: PassedRequest,
+    ) -> BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>> {
+        pass::serve(self.fetcher.services.clone(), request)
+    }
+
     async fn relay_to(
         &self,
         mut out: FrameSender,
@@ -277,7 +288,10 @@ impl Relay {
             false => RelayResponse::Refused(Refusal::Behind),
         };
         let (entry, delivery) = match found {
-            RelayResponse::Private(response) => return private::relay(&mut out, *response).await,
+            RelayResponse::Private(mut response) => {
+                self.add_timing(&request, response.headers_mut());
+                return private::relay(&mut out, *response).await;
+            }
             RelayResponse::StaleOnError(entry, _, refusal) if options.has(&entry) => {
                 return out.send(&[Frame::Refused(refusal)]).await;
             }
@@ -307,7 +321,10 @@ impl Relay {
             is_wanted: options.wants_author,
         };
         let is_forwarded = request.requester.forwarder.is_some();
-        let own_headers = delivery.own_headers.take().filter(|_| is_forwarded);
+        let mut own_headers = delivery.own_headers.take().filter(|_| is_forwarded);
+        if let Some(headers) = &mut own_headers {
+            self.add_timing(request, headers);
+        }
         // The origin may have sent another body under the same entity tag.
         let is_own_body = own_headers.is_some() && delivery.is_fetched();
         let mut frames = Vec::from_iter(own_headers.map(|headers| Frame::OwnHeaders(*headers)));
@@ -345,6 +362,15 @@ impl Relay {
         frames.extend(signer.frame());
         frames.push(Frame::End(sent));
         out.send(&frames).await
+    }
+
+    fn add_timing(&self, request: &SiteRequest, headers: &mut HeaderMap) {
+        server_timing::add_hop(
+            self.services(),
+            request.site(),
+            request.validity.now_ms,
+            headers,
+        );
     }
 
     /// Adds `requester` to the swarm for `entry`, if the object is large and its length is known.
@@ -489,7 +515,10 @@ impl Relay {
         if takedowns.check_node_request(request).is_err() {
             return RelayResponse::Refused(Refusal::TakenDown);
         }
-        let found = self.fetcher.find_for_relay(request).await;
+        let mut found = self.fetcher.find_for_relay(request).await;
+        if matches!(found, RelayResponse::Refused(Refusal::Pass)) {
+            found = Box::pin(self.fetcher.pass_for_relay(request)).await;
+        }
         if let RelayResponse::Entry(entry, _) | RelayResponse::StaleOnError(entry, ..) = &found
             && takedowns.check_body(request, entry).await.is_err()
         {

@@ -14,7 +14,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, 
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use runtime::request_error::ServeError;
+use runtime::{net::BoxStream, request_error::ServeError};
 use serve::body::RequestBody;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -22,7 +22,7 @@ use tokio::{
     time::timeout,
 };
 use tracing::debug;
-use upstream::http_client;
+use upstream::{http_client, shield::pass::tunnel::Tunnel};
 
 use crate::{
     proxy::{
@@ -86,14 +86,13 @@ impl Proxy {
             headers,
             http_client::empty(),
         );
-        let host = site_request.host_for_origin();
-        let sending = (self.fetcher()).send_to_origin(site_request, &host, request, slot);
+        let sending = (self.fetcher()).send_by_fastest_route(site_request, request, slot);
         let result = sending.await;
         let mut origin_response = result.map_err(origin_error)?;
         if origin_response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self.pass_response(site_request, origin_response, Fwd::Bypass));
         }
-        let origin = hyper::upgrade::on(&mut origin_response);
+        let origin = origin_stream(&mut origin_response);
         let (tunnel, started) = oneshot::channel();
         let (uri, tunnels) = (
             site_request.head.uri.clone(),
@@ -123,14 +122,28 @@ impl Proxy {
     }
 }
 
+/// Returns the stream to the origin that has switched protocols with `response`: its connection, or a tunnel over a link.
+fn origin_stream<B>(
+    response: &mut Response<B>,
+) -> impl Future<Output = hyper::Result<BoxStream>> + use<B> {
+    let relayed = response.extensions_mut().remove::<Tunnel>();
+    let upgraded = hyper::upgrade::on(response);
+    async move {
+        Ok(match relayed.and_then(|tunnel| tunnel.take()) {
+            Some(stream) => Box::new(stream) as BoxStream,
+            None => Box::new(TokioIo::new(upgraded.await?)),
+        })
+    }
+}
+
 /// Copies bytes between the upgraded client and origin connections, once the response has `started`.
 async fn copy_tunnel(
     uri: Uri,
-    (client, origin): (OnUpgrade, OnUpgrade),
+    (client, origin): (OnUpgrade, impl Future<Output = hyper::Result<BoxStream>>),
     started: oneshot::Receiver<Box<Trace>>,
     mut tunnels: watch::Receiver<bool>,
 ) {
-    let (client, origin) = match tokio::try_join!(client, origin) {
+    let (client, mut origin) = match tokio::try_join!(client, origin) {
         Ok(both) => both,
         Err(error) => return debug!(%uri, %error, "upgrade failed"),
     };
@@ -142,7 +155,6 @@ async fn copy_tunnel(
         client: TokioIo::new(client),
         sent: &mut trace.sent,
     };
-    let mut origin = TokioIo::new(origin);
     let copied = tokio::select! {
         copied = tokio::io::copy_bidirectional(&mut client, &mut origin) => copied,
         () = shutdown_signal(&mut tunnels) => {

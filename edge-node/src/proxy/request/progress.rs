@@ -1,6 +1,9 @@
 //! The state that a request accumulates while it is processed.
 
-use std::sync::{Mutex, OnceLock, PoisonError, atomic::AtomicBool};
+use std::sync::{
+    Mutex, OnceLock, PoisonError,
+    atomic::{AtomicBool, Ordering},
+};
 
 use cache::deliver::cache_status::Fwd;
 use cluster::purge::Position;
@@ -22,6 +25,10 @@ pub(in crate::proxy) struct RequestProgress {
     pub(in crate::proxy) deadline: OnceLock<Instant>,
     /// Whether a shield reported that the response is not shareable. The origin then gets its full timeout.
     pub(in crate::proxy) is_unshareable: AtomicBool,
+    /// Whether the response to the next origin request will probably not be stored, so that it may come over a link.
+    pub(in crate::proxy) is_likely_private: AtomicBool,
+    /// Whether the origin has responded to this very request with a response that is stored.
+    pub(in crate::proxy) has_reached_origin: AtomicBool,
     /// The response headers that are not stored, such as `Set-Cookie` (RFC 9111 §3.1). Set if the origin responded to
     /// this very request and the response is stored.
     pub(super) own_headers: Mutex<Option<Box<HeaderMap>>>,
@@ -40,6 +47,7 @@ pub(in crate::proxy) struct RequestProgress {
 impl RequestProgress {
     /// Records that the origin has responded to this very request, with the headers that only this request gets.
     pub(in crate::proxy) fn set_own_headers(&self, headers: HeaderMap) {
+        self.has_reached_origin.store(true, Ordering::Relaxed);
         let own = self.own_headers.lock();
         *own.unwrap_or_else(PoisonError::into_inner) = Some(Box::new(headers));
     }

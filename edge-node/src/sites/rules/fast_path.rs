@@ -37,6 +37,7 @@ impl FastPathScope {
             hosts: _,
             http: _,
             query: _,
+            server_timing: _,
             // The fast path applies these settings in `OriginFastPath`.
             origin_host: _,
             private_origins: _,

@@ -2,8 +2,7 @@
 
 use http::{HeaderMap, Method, Request, header};
 use http_body::Body as _;
-use hyper_util::rt::TokioIo;
-use runtime::net::BoxStream;
+use std::time::Duration;
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::yield_now,
@@ -11,14 +10,10 @@ use tokio::{
 };
 
 use super::{
-    Fault, Pool, RequestTimeouts, Reuse, SendError, Tls,
-    connect::{CountingStream, Destination},
-    early_response::EarlyResponseStream,
-    error::{error_chain, fault_of},
-    http1_builder,
-    idle::Link,
+    Fault, Pool, RequestTimeouts, Reuse, SendError,
+    connect::Destination,
     login::{self, Login},
-    node_http1_builder,
+    opener::Link,
     shared::Stream,
     upload::Upload,
 };
@@ -32,8 +27,27 @@ pub(super) enum Checkout {
 }
 
 impl Pool {
-    /// Returns the login's connection, or an idle one that the request may use.
-    pub(super) async fn existing_link(
+    /// Returns an open connection for the request: the login's, a warm link, or an idle one.
+    pub(super) async fn existing(
+        &self,
+        request: &mut Request<Upload>,
+        to: &Destination,
+        login: Option<&Login>,
+        timeouts: RequestTimeouts,
+        reuse: Reuse,
+    ) -> Option<Checkout> {
+        if reuse == Reuse::Allowed
+            && self.opener.links.is_some()
+            && request.method() == Method::GET
+            && let Some(stream) = self.shared.warm_stream(&to.key, 0)
+        {
+            return Some(Checkout::Shared(stream));
+        }
+        let link = self.existing_link(to, login, timeouts, reuse).await;
+        link.map(Checkout::Dedicated)
+    }
+
+    async fn existing_link(
         &self,
         to: &Destination,
         login: Option<&Login>,
@@ -53,20 +67,20 @@ impl Pool {
     /// pool.
     pub(super) fn put_back(
         &self,
-        to: String,
+        to: Destination,
         mut link: Link,
         login: Option<&Login>,
         response_headers: &HeaderMap,
     ) {
         match login {
             Some(login) if login.has_begun() => {
-                link.is_used = true;
-                login.keep(to, link);
+                link.idled = Some((Duration::ZERO, true));
+                login.keep(to.key, link);
             }
             // Close the connection: it may be logged in, and its next request might belong to another visitor.
             Some(_) => {}
             None if login::is_offered(response_headers) => {}
-            None => self.idle.put_back(to, link),
+            None => self.idle.put_back(to, link, response_headers),
         }
     }
 
@@ -78,7 +92,7 @@ impl Pool {
         to: &Destination,
         reuse: Reuse,
     ) -> bool {
-        let Some(links) = self.links.as_ref().filter(|_| !to.is_tls) else {
+        let Some(links) = self.opener.links.as_ref().filter(|_| !to.is_tls) else {
             return false;
         };
         reuse != Reuse::Fresh
@@ -111,7 +125,7 @@ impl Pool {
             return self.stream_or_freed(to, is_new, deadline).await;
         }
         let opened = match is_new {
-            true => timeout_at(deadline, self.open(to, slot)).await,
+            true => timeout_at(deadline, self.opener.open(to, slot)).await,
             false => self.open_or_freed(to, slot, deadline).await,
         };
         Ok(opened?.map(Checkout::Dedicated))
@@ -136,7 +150,8 @@ impl Pool {
         let pending = self.shared.join(&to.key, is_new, || {
             let (pool, to) = (self.clone(), to.clone());
             async move {
-                let connected = timeout_at(deadline, pool.connect(&to)).await;
+                let connected = timeout_at(deadline, pool.opener.connect(&to)).await;
+                let connected = connected.map(|connected| Ok(connected?.0));
                 connected.unwrap_or_else(|_| {
                     let detail = "timed out connecting";
                     Err(SendError::new(Fault::ConnectTimeout, detail))
@@ -163,76 +178,21 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Result<Link, SendError>, Elapsed> {
         let (pool, destination) = (self.clone(), to.clone());
-        let opening = async move { timeout_at(deadline, pool.open(&destination, slot)).await };
+        let opening =
+            async move { timeout_at(deadline, pool.opener.open(&destination, slot)).await };
         let mut opening = Box::pin(opening);
         tokio::select! {
             biased;
             freed = self.idle.next(&to.key) => {
-                let (idle, key) = (self.idle.clone(), to.key.clone());
+                let (idle, to) = (self.idle.clone(), to.clone());
                 tokio::spawn(async move {
                     if let Ok(Ok(link)) = opening.await {
-                        idle.put_back(key, link);
+                        idle.insert_when_ready(to, link).await;
                     }
                 });
                 Ok(Ok(freed))
             }
             opened = &mut opening => opened,
         }
-    }
-
-    /// Opens the transport stream, as a TLS link if the destination is a node that supports links. The caller sets the
-    /// deadline.
-    async fn connect(&self, to: &Destination) -> Result<BoxStream, SendError> {
-        let stream = match &self.links {
-            Some(links) if !to.is_tls => links.open(&*self.net, &to.address).await,
-            _ => self.net.connect(&to.address).await,
-        };
-        stream.map_err(|e| SendError::new(Fault::from_connect_error(&e), e.to_string()))
-    }
-
-    /// Opens a connection for one request at a time. The caller sets the deadline.
-    async fn open(
-        &self,
-        to: &Destination,
-        slot: Option<OwnedSemaphorePermit>,
-    ) -> Result<Link, SendError> {
-        let opened = Instant::now();
-        let tls = match (&self.tls, to.is_tls) {
-            (_, false) => None,
-            (Tls::Default(tls), true) => Some(tls.clone()),
-            (Tls::Custom(own), true) => {
-                let tls = own.current().await;
-                Some(tls.map_err(|reason| SendError::new(Fault::Credentials, reason))?)
-            }
-        };
-        let stream: BoxStream = Box::new(EarlyResponseStream::new(self.connect(to).await?));
-        let stream = match tls {
-            None => stream,
-            Some(tls) => {
-                let name = self.name.as_deref().unwrap_or(&to.host);
-                let secured = tls.connect(stream, name).await;
-                secured.map_err(|error| {
-                    let fault = Fault::from_tls_error(&error).unwrap_or(Fault::Tls);
-                    SendError::new(fault, error_chain(&error))
-                })?
-            }
-        };
-        let (stream, counter) = CountingStream::new(stream);
-        let builder = match self.links {
-            Some(_) if !to.is_tls => node_http1_builder(),
-            _ => http1_builder(),
-        };
-        let handshake = builder.handshake(TokioIo::new(stream)).await;
-        let (sender, connection) =
-            handshake.map_err(|error| SendError::new(fault_of(&error), error_chain(&error)))?;
-        tokio::spawn(connection.with_upgrades());
-        Ok(Link {
-            sender,
-            counter,
-            opened,
-            is_used: false,
-            idle_max: self.idle.limits().idle_max,
-            slot,
-        })
     }
 }

@@ -109,7 +109,10 @@ impl Dialer {
         }
     }
 
-    async fn connect_to_any(&self, addresses: Vec<SocketAddr>) -> io::Result<BoxStream> {
+    async fn connect_to_any(
+        &self,
+        addresses: Vec<SocketAddr>,
+    ) -> io::Result<(BoxStream, SocketAddr)> {
         let mut order = self
             .failed
             .sort_failed_last(interleave_families(addresses), Instant::now());
@@ -135,7 +138,7 @@ impl Dialer {
                     Some((address, Ok(stream))) => {
                         pending.ended(address);
                         self.failed.forget(address);
-                        return Ok(stream);
+                        return Ok((stream, address));
                     }
                     Some((address, Err(error))) => {
                         pending.ended(address);
@@ -242,11 +245,16 @@ impl Net for Dialer {
     }
 
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
+        Ok(self.dial(to).await?.0)
+    }
+
+    async fn dial(&self, to: &str) -> io::Result<(BoxStream, Option<SocketAddr>)> {
         let addresses = self.allowed(self.addresses(to).await?)?;
-        match &addresses[..] {
-            [one] => self.net.connect(&one.to_string()).await,
-            _ => self.connect_to_any(addresses).await,
-        }
+        let (stream, address) = match addresses[..] {
+            [one] => (self.net.connect(&one.to_string()).await?, one),
+            _ => self.connect_to_any(addresses).await?,
+        };
+        Ok((stream, Some(address)))
     }
 
     async fn datagrams(&self, at: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {

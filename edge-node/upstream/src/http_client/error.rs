@@ -1,5 +1,6 @@
 //! Failures of exchanges, and which side is at fault.
 
+use serde::{Deserialize, Serialize};
 use std::io;
 
 use cluster::tls::client::HandshakeFailure;
@@ -7,8 +8,9 @@ use cluster::tls::client::HandshakeFailure;
 use super::{Body, connect::ReadCounter, dial::DialError};
 
 /// The kind of failure of a request, which also says which side is at fault. Other nodes, including older releases,
-/// match the messages that [`Fault::find_in_message`] looks for, so keep their wording.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+/// match the messages that [`Fault::find_in_message`] looks for, so keep their wording. Variants are sent by number, so
+/// add new ones last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Fault {
     /// The host name does not resolve.
     #[error("has a name that does not resolve")]
@@ -87,7 +89,7 @@ impl Fault {
     ];
 
     /// Checks whether the fault occurred before any request could reach the server.
-    pub(crate) fn is_connect(self) -> bool {
+    pub fn is_connect(self) -> bool {
         Self::CONNECT_FAULTS.contains(&self)
     }
 

@@ -32,7 +32,7 @@ pub(crate) use self::{
     handoff::HandoffStream,
     pool::{IdleConnection, PlainPool},
 };
-use super::{Fault, idle::announced_idle_timeout, login};
+use super::{Fault, keep_alive::announced_idle_timeout, login};
 
 /// Maximum body size read here; such a body usually arrives together with its headers.
 const BODY_BYTES_MAX: usize = 64 << 10;

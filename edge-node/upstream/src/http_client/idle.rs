@@ -1,152 +1,160 @@
-//! Idle connections, and how long they are kept. The other end closes idle connections as well, and a request that is
-//! sent at that moment is lost.
+//! The pool of idle HTTP/1.1 connections. It observes how long each server keeps them open, checks that names still
+//! resolve to their addresses, and opens spare connections to distant origins that are in use.
 
 use std::{
     collections::HashMap,
+    net::SocketAddr,
     pin::pin,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use cluster::object::key::KeyHashes;
 use http::{HeaderMap, HeaderName};
-use hyper::client::conn::http1::SendRequest;
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit},
-    time::{Instant, sleep},
+    sync::Notify,
+    time::{Instant, timeout},
 };
 
-use super::{IDLE_PER_HOST_MAX, connect::ReadCounter, upload::Upload};
+use super::{
+    IDLE_PER_HOST_MAX,
+    connect::Destination,
+    keep_alive::{AGE_MAX, KeepAliveLimits, ObservedTimeout, announced_idle_timeout},
+    opener::{Link, Opener},
+    sweeper::Sweeper,
+};
 use crate::lock;
 
-/// How long connections are kept.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct KeepAliveLimits {
-    /// Maximum idle time, unless the server announces a keep-alive timeout.
-    pub(crate) idle_max: Duration,
-    /// Maximum connection age. After that, the name is resolved again.
-    pub(crate) age_max: Duration,
-}
-
-impl KeepAliveLimits {
-    /// Limits for origins. Apache and Node close idle connections after 5 s, and few servers do so earlier. Addresses
-    /// may change, and the DNS TTL of such names is usually a minute or less.
-    pub(crate) const ORIGINS: Self = Self {
-        idle_max: Duration::from_secs(4),
-        age_max: Duration::from_secs(30),
-    };
-    /// Limits for cluster nodes, whose keep-alive timeout is two minutes. Gossip reports address changes.
-    pub(crate) const NODES: Self = Self {
-        idle_max: Duration::from_secs(30),
-        age_max: Duration::from_secs(3_600),
-    };
-}
-
-/// A connection is closed this much earlier than the other end announces.
-const MARGIN: Duration = Duration::from_secs(1);
-/// Longest idle time, however long the other end would wait.
-const ANNOUNCED_IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long a connection may have been idle for a request that must not be sent twice: no server closes so early.
-const FRESH_IDLE_MAX: Duration = Duration::from_secs(1);
-
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-
-/// Returns how long a connection may be idle according to a `Keep-Alive` response header (RFC 2068 §19.7.1); `None` if
-/// the header has no timeout.
-pub(super) fn announced_idle_timeout(keep_alive: &[u8]) -> Option<Duration> {
-    let text = std::str::from_utf8(keep_alive).ok()?;
-    let seconds = text.split(',').find_map(|parameter| {
-        let (name, value) = parameter.split_once('=')?;
-        let is_it = name.trim().eq_ignore_ascii_case("timeout");
-        is_it.then(|| value.trim().trim_matches('"').parse().ok())?
-    });
-    let announced = Duration::from_secs(seconds?);
-    Some(announced.saturating_sub(MARGIN).min(ANNOUNCED_IDLE_MAX))
-}
-
-/// A connection to send requests on.
-pub(super) struct Link {
-    pub(super) sender: SendRequest<Upload>,
-    pub(super) counter: Arc<ReadCounter>,
-    pub(super) opened: Instant,
-    /// Whether the connection has carried a request before.
-    pub(super) is_used: bool,
-    pub(super) idle_max: Duration,
-    /// The permit that counts this connection towards the limit of connections to a node that are not
-    /// [shared](super::shared).
-    pub(super) slot: Option<OwnedSemaphorePermit>,
-}
-
-impl Link {
-    pub(super) fn apply_keep_alive(&mut self, headers: &HeaderMap) {
-        let announced = headers
-            .get(KEEP_ALIVE)
-            .and_then(|v| announced_idle_timeout(v.as_bytes()));
-        self.idle_max = announced.unwrap_or(self.idle_max);
-    }
-}
-
-struct IdleLink {
-    link: Link,
-    since: Instant,
-}
-
-impl IdleLink {
-    fn is_usable(&self, now: Instant, limits: KeepAliveLimits) -> bool {
-        now.duration_since(self.since) < self.link.idle_max
-            && now.duration_since(self.link.opened) < limits.age_max
-            && !self.link.sender.is_closed()
-    }
-}
+/// A destination is in use for this long after its last response. Its spares and observations last as long.
+const ACTIVE_FOR: Duration = Duration::from_secs(300);
+/// Number of idle connections that are kept open to a distant destination in use.
+const SPARES: usize = 2;
+/// A destination is distant if no connection to it was opened faster than this.
+pub(super) const DISTANT_OPENING: Duration = Duration::from_millis(5);
+/// Minimum time between two rounds of opening spares or resolving the name, and the timeout for each.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Site owners control the origin host names, so hash them with a secret key against collision attacks.
-type ByDestination = HashMap<String, Vec<IdleLink>, KeyHashes>;
+type ByDestination = HashMap<String, Server, KeyHashes>;
 
 /// Idle connections by destination.
 pub(super) struct IdlePool {
-    limits: KeepAliveLimits,
-    connections: Mutex<ByDestination>,
+    opener: Opener,
+    servers: Mutex<ByDestination>,
     /// Wakes requests that are opening a connection when another one becomes free.
     freed: Notify,
     sweeper: Sweeper,
 }
 
-impl IdlePool {
-    pub(super) fn new(limits: KeepAliveLimits) -> Self {
+/// The idle connections to one destination, and what they have shown about it.
+struct Server {
+    to: Destination,
+    /// The connections, most recently used last.
+    idle: Vec<IdleLink>,
+    /// The timeouts before a connection's first request and between requests, which servers configure separately.
+    timeouts: [ObservedTimeout; 2],
+    /// The shortest time that opening a connection took.
+    opening: Duration,
+    /// When a connection last stayed open after a response.
+    used_at: Option<Instant>,
+    upkeep_at: Instant,
+}
+
+struct IdleLink {
+    link: Link,
+    since: Instant,
+    /// The idle time at the last sweep that found the connection open.
+    open_after: Duration,
+    /// Whether the connection has carried a response. A 408 with which the server closes it does not count.
+    has_responded: bool,
+}
+
+impl IdleLink {
+    fn is_usable(&self, now: Instant) -> bool {
+        now - self.since < self.link.idle_max
+            && now < self.link.expires
+            && !self.link.sender.is_closed()
+    }
+}
+
+impl Server {
+    fn new(to: Destination, now: Instant) -> Self {
         Self {
-            limits,
-            connections: Mutex::default(),
+            to,
+            idle: Vec::new(),
+            timeouts: Default::default(),
+            opening: Duration::MAX,
+            used_at: None,
+            upkeep_at: now,
+        }
+    }
+
+    fn timeout(&mut self, has_responded: bool) -> &mut ObservedTimeout {
+        &mut self.timeouts[usize::from(has_responded)]
+    }
+
+    fn is_active(&self, now: Instant) -> bool {
+        self.used_at.is_some_and(|at| now - at < ACTIVE_FOR)
+    }
+
+    /// Closes the connections that are no longer usable, and records those that the server has closed.
+    fn sweep(&mut self, limits: KeepAliveLimits, now: Instant) {
+        for one in &mut self.idle {
+            let timeout = &mut self.timeouts[usize::from(one.has_responded)];
+            match one.link.sender.is_closed() {
+                true => timeout.record_close(one.open_after),
+                false => one.open_after = now - one.since,
+            }
+        }
+        self.idle.retain(|one| one.is_usable(now));
+        limits.trim(&mut self.idle, |one| now - one.since);
+    }
+
+    /// Returns whether to resolve the name and how many spares to open, if either is due.
+    fn due_upkeep(&mut self, limits: KeepAliveLimits, now: Instant) -> Option<(bool, usize)> {
+        let is_expiring = |one: &IdleLink| one.link.expires < now + 2 * UPKEEP_INTERVAL;
+        let resolves =
+            limits.lifetime(&self.to.address) < AGE_MAX && self.idle.iter().any(is_expiring);
+        let spares =
+            match limits.has_spares && self.opening >= DISTANT_OPENING && self.is_active(now) {
+                true => SPARES.saturating_sub(self.idle.len()),
+                false => 0,
+            };
+        (now >= self.upkeep_at && (resolves || spares > 0)).then(|| {
+            self.upkeep_at = now + UPKEEP_INTERVAL;
+            (resolves, spares)
+        })
+    }
+}
+
+impl IdlePool {
+    pub(super) fn new(opener: Opener) -> Self {
+        Self {
+            opener,
+            servers: Mutex::default(),
             freed: Notify::new(),
             sweeper: Sweeper::default(),
         }
     }
 
-    pub(super) fn limits(&self) -> KeepAliveLimits {
-        self.limits
-    }
-
-    /// Takes the most recently used connection that is still usable; with `fresh`, only if it was used a moment ago.
-    pub(super) fn take(&self, to: &str, fresh: bool) -> Option<Link> {
+    /// Takes the most recently used connection that is still usable. With `safe_only`, the server must not be about to
+    /// close it.
+    pub(super) fn take(&self, to: &str, safe_only: bool) -> Option<Link> {
         let now = Instant::now();
-        let mut connections = lock(&self.connections);
-        let all = connections.get_mut(to)?;
-        while let Some(last) = all.pop() {
-            if !last.is_usable(now, self.limits) {
-                continue;
-            }
-            if fresh && now.duration_since(last.since) >= FRESH_IDLE_MAX {
-                // The remaining connections have been idle even longer.
-                all.push(last);
-                return None;
-            }
-            if last.link.sender.is_ready() {
-                return Some(last.link);
-            }
-        }
-        None
+        let mut servers = lock(&self.servers);
+        let Server { idle, timeouts, .. } = servers.get_mut(to)?;
+        let at = idle.iter().rposition(|one| {
+            let timeout = timeouts[usize::from(one.has_responded)];
+            one.is_usable(now)
+                && one.link.sender.is_ready()
+                && (!safe_only || now - one.since < timeout.safe_idle_time())
+        })?;
+        let IdleLink {
+            mut link, since, ..
+        } = idle.remove(at);
+        link.idled = Some((now - since, link.has_responded()));
+        Some(link)
     }
 
     /// Waits for a connection to this destination to become free.
@@ -162,9 +170,38 @@ impl IdlePool {
         }
     }
 
-    /// Returns a connection to the pool once its response has been read, unless it closes.
-    pub(super) fn put_back(self: &Arc<Self>, to: String, mut link: Link) {
-        if link.idle_max.is_zero() || link.opened.elapsed() >= self.limits.age_max {
+    /// Checks whether connections to this destination take long to open.
+    pub(super) fn is_distant(&self, to: &str) -> bool {
+        let servers = lock(&self.servers);
+        servers
+            .get(to)
+            .is_some_and(|server| server.opening >= DISTANT_OPENING)
+    }
+
+    /// Counts the destination as in use, so that it gets spare connections without any request.
+    pub(super) fn expect_requests(self: &Arc<Self>, to: Destination) {
+        let now = Instant::now();
+        lock(&self.servers)
+            .entry(to.key.clone())
+            .or_insert_with(|| Server::new(to, now))
+            .used_at = Some(now);
+        self.sweeper.start(self, Self::sweep);
+    }
+
+    /// Records that a request was lost because the server had closed `link` unnoticed. Its idle timeout is then unknown.
+    pub(super) fn record_lost(&self, to: &str, link: &Link) {
+        if let Some((server, (_, had_responded))) = lock(&self.servers).get_mut(to).zip(link.idled)
+        {
+            server.timeout(had_responded).record_close(Duration::ZERO);
+        }
+    }
+
+    /// Returns a connection to the pool once the response with these headers has been read, unless it closes.
+    pub(super) fn put_back(self: &Arc<Self>, to: Destination, mut link: Link, headers: &HeaderMap) {
+        let announced = headers.get(KEEP_ALIVE);
+        let announced = announced.and_then(|value| announced_idle_timeout(value.as_bytes()));
+        link.idle_max = announced.unwrap_or(link.idle_max);
+        if link.idle_max.is_zero() {
             return;
         }
         if link.sender.is_ready() {
@@ -172,90 +209,95 @@ impl IdlePool {
             return self.insert(to, link);
         }
         let idle = self.clone();
-        tokio::spawn(async move {
-            if link.sender.ready().await.is_ok() {
-                idle.insert(to, link);
-            }
-        });
+        tokio::spawn(async move { idle.insert_when_ready(to, link).await });
     }
 
-    fn insert(self: &Arc<Self>, to: String, mut link: Link) {
-        link.is_used = true;
-        let since = Instant::now();
+    /// Adds a connection to the pool as soon as it can take a request.
+    pub(super) async fn insert_when_ready(self: &Arc<Self>, to: Destination, mut link: Link) {
+        if link.sender.ready().await.is_ok() {
+            self.insert(to, link);
+        }
+    }
+
+    fn insert(self: &Arc<Self>, to: Destination, link: Link) {
+        let now = Instant::now();
         {
-            let mut connections = lock(&self.connections);
-            let all = connections.entry(to).or_default();
-            if all.len() < IDLE_PER_HOST_MAX {
-                all.push(IdleLink { link, since });
+            let mut servers = lock(&self.servers);
+            let server = match servers.get_mut(&to.key) {
+                Some(server) => server,
+                None => servers
+                    .entry(to.key.clone())
+                    .or_insert_with(|| Server::new(to, now)),
+            };
+            server.opening = server.opening.min(link.opening);
+            if link.has_responded() {
+                server.used_at = Some(now);
+            }
+            if let Some((idle, had_responded)) = link.idled {
+                server.timeout(had_responded).record_response(idle);
+            }
+            if server.idle.len() < IDLE_PER_HOST_MAX && now < link.expires {
+                // A connection that has carried responses is preferred, because its congestion window may be larger.
+                let at = if link.has_responded() {
+                    server.idle.len()
+                } else {
+                    0
+                };
+                server.idle.insert(
+                    at,
+                    IdleLink {
+                        has_responded: link.has_responded(),
+                        link,
+                        since: now,
+                        open_after: Duration::ZERO,
+                    },
+                );
             }
         }
         self.freed.notify_waiters();
         self.sweeper.start(self, Self::sweep);
     }
 
-    /// Closes connections that are no longer usable. Returns `false` if none is left; the sweeper then ends.
-    fn sweep(&self) -> bool {
-        let now = Instant::now();
-        let mut connections = lock(&self.connections);
-        connections.retain(|_, all| {
-            all.retain(|one| one.is_usable(now, self.limits));
-            !all.is_empty()
-        });
-        self.sweeper.set_running(!connections.is_empty())
-    }
-}
-
-/// Interval between sweeps for expired idle connections, while the pool has any.
-const SWEEP_EVERY: Duration = Duration::from_secs(5);
-
-/// A flag that says whether a pool's sweeper task, which closes expired idle connections, is running.
-#[derive(Default)]
-pub(super) struct Sweeper(AtomicBool);
-
-impl Sweeper {
-    /// Starts the sweeper task, unless it is running. It ends when `pool` is dropped, or when `sweep` returns `false`.
-    pub(super) fn start<P: Send + Sync + 'static>(&self, pool: &Arc<P>, sweep: fn(&P) -> bool) {
-        if self.0.load(Ordering::Relaxed) || self.0.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let pool = Arc::downgrade(pool);
-        tokio::spawn(async move {
-            loop {
-                sleep(SWEEP_EVERY).await;
-                if !pool.upgrade().is_some_and(|pool| sweep(&pool)) {
-                    return;
+    /// Maintains the connections to all destinations. Returns `false` if none is left; the sweeper then ends.
+    fn sweep(self: &Arc<Self>) -> bool {
+        let (now, limits) = (Instant::now(), self.opener.limits);
+        let mut servers = lock(&self.servers);
+        servers.retain(|_, server| {
+            server.sweep(limits, now);
+            if let Some((resolves, spares)) = server.due_upkeep(limits, now) {
+                if resolves {
+                    tokio::spawn(self.clone().confirm_addresses(server.to.clone()));
+                }
+                for _ in 0..spares {
+                    tokio::spawn(self.clone().open_spare(server.to.clone()));
                 }
             }
+            !server.idle.is_empty() || server.is_active(now)
         });
+        self.sweeper.set_running(!servers.is_empty())
     }
 
-    /// Records whether the sweeper task is still needed. Call it under the pool's lock, so that a connection added
-    /// afterwards starts a new task.
-    pub(super) fn set_running(&self, is_needed: bool) -> bool {
-        self.0.store(is_needed, Ordering::Release);
-        is_needed
+    /// Extends the life of the idle connections whose address the destination's name still has.
+    async fn confirm_addresses(self: Arc<Self>, to: Destination) {
+        let found = timeout(UPKEEP_INTERVAL, self.opener.net.resolve(&to.address)).await;
+        let found: Vec<SocketAddr> = found.ok().and_then(Result::ok).unwrap_or_default();
+        let until = Instant::now() + self.opener.limits.address_ttl;
+        let mut servers = lock(&self.servers);
+        let idle = servers.get_mut(&to.key).map(|server| &mut server.idle);
+        for IdleLink { link, .. } in idle.into_iter().flatten() {
+            if link.address.is_some_and(|address| found.contains(&address)) {
+                link.expires = until.min(link.opened + AGE_MAX);
+            }
+        }
+    }
+
+    /// Opens a connection for a later request. A failure is left for that request to report.
+    async fn open_spare(self: Arc<Self>, to: Destination) {
+        if let Ok(Ok(link)) = timeout(UPKEEP_INTERVAL, self.opener.open(&to, None)).await {
+            self.insert_when_ready(to, link).await;
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn idle_timeout_is_shorter_than_the_servers() {
-        for (announced, seconds) in [
-            ("timeout=5", Some(4)),
-            ("timeout=5, max=100", Some(4)),
-            ("max=100, Timeout = 15", Some(14)),
-            ("timeout=1", Some(0)),
-            ("timeout=0", Some(0)),
-            ("timeout=100000", Some(60)),
-            ("max=100", None),
-            ("timeout=soon", None),
-            ("", None),
-        ] {
-            let found = announced_idle_timeout(announced.as_bytes());
-            assert_eq!(found, seconds.map(Duration::from_secs), "{announced}");
-        }
-    }
-}
+mod tests;

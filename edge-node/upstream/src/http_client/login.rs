@@ -13,7 +13,7 @@ use std::{
 use http::{HeaderMap, header};
 use tokio::sync::MutexGuard;
 
-use super::idle::Link;
+use super::opener::Link;
 use crate::lock;
 
 /// Authentication schemes that log in a connection instead of a request (RFC 4559, and Microsoft's NTLM).

@@ -2,6 +2,10 @@
 
 use std::{
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     task::{Context, Poll},
 };
 
@@ -9,6 +13,9 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
+
+/// A response is large if it declares this length, or once this much of it has been read.
+const LARGE_BYTES: usize = 4 << 20;
 
 /// A response body.
 #[derive(Debug)]
@@ -18,10 +25,23 @@ pub(crate) enum IncomingBody {
     /// A body streamed from a shared connection. Dropping it frees a slot for another request.
     Shared {
         incoming: Incoming,
-        _slot: OwnedSemaphorePermit,
+        slot: StreamSlot,
     },
     /// The whole body; empty once it was taken.
     Whole(Bytes),
+}
+
+impl IncomingBody {
+    /// Describes the rest of a body on a shared connection. A tunnel or event stream `is_endless`, and does not count as
+    /// large, because its bytes come slowly.
+    pub(crate) fn expect(&mut self, length: Option<u64>, is_endless: bool) {
+        if let Self::Shared { slot, .. } = self {
+            slot.is_endless = is_endless;
+            if length.is_some_and(|length| length >= LARGE_BYTES as u64) {
+                slot.count(LARGE_BYTES);
+            }
+        }
+    }
 }
 
 impl Body for IncomingBody {
@@ -33,9 +53,11 @@ impl Body for IncomingBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match &mut *self {
-            Self::Stream(incoming) | Self::Shared { incoming, .. } => {
-                Pin::new(incoming).poll_frame(cx)
-            }
+            Self::Stream(incoming) => Pin::new(incoming).poll_frame(cx),
+            Self::Shared { incoming, slot } => Pin::new(incoming).poll_frame(cx).map_ok(|frame| {
+                slot.count(frame.data_ref().map_or(0, Bytes::len));
+                frame
+            }),
             Self::Whole(bytes) => {
                 let bytes = std::mem::take(bytes);
                 Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
@@ -55,5 +77,40 @@ impl Body for IncomingBody {
             Self::Stream(incoming) | Self::Shared { incoming, .. } => incoming.size_hint(),
             Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
         }
+    }
+}
+
+/// A response's slot on a shared connection. It counts the response as large once it is.
+#[derive(Debug)]
+pub(crate) struct StreamSlot {
+    _permit: OwnedSemaphorePermit,
+    large_responses: Arc<AtomicUsize>,
+    bytes: usize,
+    is_endless: bool,
+}
+
+impl StreamSlot {
+    pub(super) fn new(permit: OwnedSemaphorePermit, large_responses: Arc<AtomicUsize>) -> Self {
+        Self {
+            _permit: permit,
+            large_responses,
+            bytes: 0,
+            is_endless: false,
+        }
+    }
+
+    fn count(&mut self, bytes: usize) {
+        if self.bytes < LARGE_BYTES && !self.is_endless {
+            self.bytes += bytes;
+            self.large_responses
+                .fetch_add((self.bytes >= LARGE_BYTES).into(), Relaxed);
+        }
+    }
+}
+
+impl Drop for StreamSlot {
+    fn drop(&mut self) {
+        self.large_responses
+            .fetch_sub((self.bytes >= LARGE_BYTES).into(), Relaxed);
     }
 }

@@ -3,14 +3,14 @@
 //!
 //! Up to [`DEDICATED_MAX`] dedicated connections to a node carry one request at a time. They are preferred, because no
 //! other transfer can delay their request. Further requests join a shared connection: the first one opens it, and the
-//! others wait. When it is full, another one is opened.
+//! others wait. When it is full, another one is opened. A [warm](super::warm) connection comes before all of them.
 
 use std::{
     collections::HashMap,
     pin::pin,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -29,7 +29,9 @@ use super::{
     HEAD_READ_MAX, HEADER_COUNT_MAX, IncomingBody, KeepAliveLimits, RequestTimeouts, TimedResponse,
     connect::{CountingStream, ReadCounter},
     error::{Fault, SendError, classify_shared, error_chain},
-    idle::Sweeper,
+    keep_alive::AGE_MAX,
+    response_body::StreamSlot,
+    sweeper::Sweeper,
     upload::Upload,
 };
 use crate::lock;
@@ -43,9 +45,11 @@ const CONNECTIONS_MAX: usize = 16;
 
 /// Flow-control window of a stream: one piece, or 80 Mbit/s over 100 ms. A request thus buffers at most 1 MiB.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow-control window of a connection: 1 Gbit/s over half a second. It covers all streams, so that responses which are
-/// not being read do not block others.
-const CONNECTION_WINDOW: u32 = STREAM_WINDOW * STREAMS_MAX as u32;
+/// Flow-control window of a stream on a warm connection: more than Linux lets a TCP connection have in flight by default.
+pub(super) const WARM_STREAM_WINDOW: u32 = 8 << 20;
+/// A warm connection takes no further requests while it carries this many large responses. They would have to share
+/// the throughput of one TCP connection, and each may buffer a whole window.
+const LARGE_RESPONSES_MAX: usize = 2;
 /// Maximum frame size. Larger frames would delay small responses.
 const FRAME_BYTES_MAX: u32 = 64 << 10;
 /// Maximum header list size as HTTP/2 counts it, with 32 extra bytes per header (RFC 9113 §6.5.2).
@@ -73,6 +77,8 @@ pub(super) struct MultiplexedPool {
 struct Node {
     /// One permit per dedicated connection.
     dedicated: Arc<Semaphore>,
+    /// The warm connection, if the node has one.
+    warm: Option<Connection>,
     /// The shared connections, oldest first.
     shared: Vec<Connection>,
     /// Round-robin index of the connection to wait on when all are full.
@@ -80,7 +86,7 @@ struct Node {
 }
 
 /// A connection that is open, or is being opened.
-struct Connection {
+pub(super) struct Connection {
     /// One permit per free stream.
     slots: Arc<Semaphore>,
     state: watch::Receiver<State>,
@@ -102,12 +108,20 @@ struct OpenConnection {
     receive_state: Arc<ReceiveState>,
 }
 
+impl OpenConnection {
+    fn works(&self) -> bool {
+        !self.sender.is_closed() && !self.receive_state.is_stalled.load(Relaxed)
+    }
+}
+
 /// The receive state of a shared connection: bytes read, and whether it is stalled.
 struct ReceiveState {
     counter: Arc<ReadCounter>,
     has_responded: AtomicBool,
     /// Whether a request on this connection received nothing for [`STALL_TIMEOUT`].
     is_stalled: AtomicBool,
+    /// The number of large responses in progress.
+    large_responses: Arc<AtomicUsize>,
 }
 
 impl MultiplexedPool {
@@ -147,10 +161,45 @@ impl MultiplexedPool {
                 // Remove the oldest connection to make room. Its requests in flight continue.
                 node.shared.remove(0);
             }
-            let connection = Connection::open(connect(), now);
+            let connection = Connection::open(connect(), STREAM_WINDOW, now);
             let pending = connection.join();
             node.shared.push(connection);
             pending.expect("a new connection has a free slot")
+        })
+    }
+
+    /// Makes `connection` the warm connection to this node.
+    pub(super) fn set_warm(self: &Arc<Self>, to: &str, connection: Connection) {
+        self.with_node(to, |node| node.warm = Some(connection));
+    }
+
+    /// Keeps the warm connection to this node open for another idle period. Returns `false` if there is none.
+    pub(super) fn keep_warm(&self, to: &str) -> bool {
+        let mut nodes = lock(&self.nodes);
+        let warm = nodes.get_mut(to).and_then(|node| node.warm.as_mut());
+        warm.is_some_and(|warm| {
+            warm.last_used = Instant::now();
+            warm.is_usable(self.limits, warm.last_used)
+        })
+    }
+
+    /// Takes a stream on the warm connection to this node, if more than `reserved` are free.
+    pub(super) fn warm_stream(&self, to: &str, reserved: usize) -> Option<Stream> {
+        let nodes = lock(&self.nodes);
+        let warm = nodes.get(to)?.warm.as_ref()?;
+        let State::Open(connection) = warm.state.borrow().clone() else {
+            return None;
+        };
+        let has_room = warm.slots.available_permits() > reserved
+            && connection.receive_state.large_responses.load(Relaxed) < LARGE_RESPONSES_MAX;
+        if !has_room || !connection.works() {
+            return None;
+        }
+        let slot = warm.slots.clone().try_acquire_owned().ok()?;
+        Some(Stream {
+            connection,
+            slot,
+            is_warm: true,
         })
     }
 
@@ -166,12 +215,14 @@ impl MultiplexedPool {
     }
 
     /// Closes connections that are no longer of use. Returns `false` if none is left; the sweeper then ends.
-    fn sweep(&self) -> bool {
+    fn sweep(self: &Arc<Self>) -> bool {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
         nodes.retain(|_, node| {
             node.drop_unusable(self.limits, now);
-            !node.shared.is_empty() || node.dedicated.available_permits() < DEDICATED_MAX
+            node.warm.is_some()
+                || !node.shared.is_empty()
+                || node.dedicated.available_permits() < DEDICATED_MAX
         });
         self.sweeper.set_running(!nodes.is_empty())
     }
@@ -181,6 +232,7 @@ impl Node {
     fn new() -> Self {
         Self {
             dedicated: Arc::new(Semaphore::new(DEDICATED_MAX)),
+            warm: None,
             shared: Vec::new(),
             next_index: 0,
         }
@@ -188,7 +240,8 @@ impl Node {
 
     fn drop_unusable(&mut self, limits: KeepAliveLimits, now: Instant) {
         self.shared
-            .retain_mut(|connection| connection.is_usable(limits, now));
+            .retain_mut(|one| one.is_usable(limits, now) && now - one.opened_at < AGE_MAX);
+        self.warm.take_if(|warm| !warm.is_usable(limits, now));
     }
 
     /// Joins the first connection with a free slot, so that the later ones go idle when the load drops.
@@ -207,14 +260,16 @@ impl Node {
 }
 
 impl Connection {
-    fn open(
+    /// Starts to open a connection whose streams have this flow-control window.
+    pub(super) fn open(
         connect: impl Future<Output = Result<BoxStream, SendError>> + Send + 'static,
+        stream_window: u32,
         now: Instant,
     ) -> Self {
         let (opened, state) = watch::channel(State::Opening);
         // Open in a task: other requests wait for the connection even if the first one is cancelled.
         tokio::spawn(async move {
-            opened.send_replace(match open(connect).await {
+            opened.send_replace(match open(connect, stream_window).await {
                 Ok(open) => State::Open(open),
                 Err(error) => State::Failed(error.fault, error.detail),
             });
@@ -227,26 +282,22 @@ impl Connection {
         }
     }
 
-    /// Checks whether the connection can take more requests: it is not closed, unresponsive, too old or idle too long.
+    /// Checks whether the connection can take more requests: it is not closed, unresponsive or idle too long.
     fn is_usable(&mut self, limits: KeepAliveLimits, now: Instant) -> bool {
         let works = match &*self.state.borrow() {
             // An error means that the task that opens the connection is gone.
             State::Opening => self.state.has_changed().is_ok(),
-            State::Open(connection) => {
-                !connection.sender.is_closed() && !connection.receive_state.is_stalled.load(Relaxed)
-            }
+            State::Open(connection) => connection.works(),
             State::Failed(..) => false,
         };
         if self.slots.available_permits() < STREAMS_MAX {
             self.last_used = now;
         }
-        works
-            && now.duration_since(self.last_used) < limits.idle_max
-            && now.duration_since(self.opened_at) < limits.age_max
+        works && now.duration_since(self.last_used) < limits.idle_max
     }
 
     /// Takes a slot, if one is free.
-    fn join(&self) -> Option<PendingStream> {
+    pub(super) fn join(&self) -> Option<PendingStream> {
         let slot = self.slots.clone().try_acquire_owned().ok()?;
         Some(self.pending_stream(Some(slot)))
     }
@@ -284,7 +335,11 @@ impl PendingStream {
         let is_settled = |state: &State| !matches!(state, State::Opening);
         let state = self.state.wait_for(is_settled).await;
         match state.map(|state| state.clone()) {
-            Ok(State::Open(connection)) => Ok(Stream { connection, slot }),
+            Ok(State::Open(connection)) => Ok(Stream {
+                connection,
+                slot,
+                is_warm: false,
+            }),
             Ok(State::Failed(fault, detail)) => Err(SendError::new(fault, detail)),
             Ok(State::Opening) | Err(_) => {
                 let detail = "the connection attempt was cancelled";
@@ -298,6 +353,7 @@ impl PendingStream {
 pub(super) struct Stream {
     connection: OpenConnection,
     slot: OwnedSemaphorePermit,
+    is_warm: bool,
 }
 
 /// A guard for a pending request. Dropping it marks the connection as unresponsive if nothing arrived for too long.
@@ -328,7 +384,7 @@ pub(super) enum SendOutcome {
 }
 
 impl Stream {
-    /// Sends `request`, which has no body, and waits for the response headers.
+    /// Sends `request`, and waits for the response headers.
     pub(super) async fn send(
         mut self,
         request: Request<Upload>,
@@ -353,13 +409,12 @@ impl Stream {
         match sent {
             Ok(response) => {
                 receive_state.has_responded.store(true, Relaxed);
-                let slot = self.slot;
+                let large_responses = receive_state.large_responses.clone();
+                let is_unqueued = self.is_warm && large_responses.load(Relaxed) == 0;
+                let slot = StreamSlot::new(self.slot, large_responses);
                 SendOutcome::Response(TimedResponse {
-                    response: response.map(|incoming| IncomingBody::Shared {
-                        incoming,
-                        _slot: slot,
-                    }),
-                    round_trip: None,
+                    response: response.map(|incoming| IncomingBody::Shared { incoming, slot }),
+                    round_trip: is_unqueued.then(|| sent_at.elapsed()),
                     withheld: None,
                 })
             }
@@ -376,9 +431,12 @@ impl Stream {
 
 async fn open(
     connect: impl Future<Output = Result<BoxStream, SendError>>,
+    stream_window: u32,
 ) -> Result<OpenConnection, SendError> {
     let (stream, counter) = CountingStream::new(connect.await?);
-    let handshake = http2_builder().handshake(TokioIo::new(stream)).await;
+    let handshake = http2_builder(stream_window)
+        .handshake(TokioIo::new(stream))
+        .await;
     let (sender, connection) =
         handshake.map_err(|error| SendError::new(Fault::ClosedEarly, error_chain(&error)))?;
     tokio::spawn(connection);
@@ -386,6 +444,7 @@ async fn open(
         counter,
         has_responded: AtomicBool::new(false),
         is_stalled: AtomicBool::new(false),
+        large_responses: Arc::default(),
     });
     Ok(OpenConnection {
         sender,
@@ -394,12 +453,13 @@ async fn open(
 }
 
 /// Configures HTTP/2 with our limits.
-fn http2_builder() -> Builder<TokioExecutor> {
+fn http2_builder(stream_window: u32) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(stream_window)
+        // The window covers all streams, so that responses which are not being read do not block others.
+        .initial_connection_window_size(stream_window * STREAMS_MAX as u32)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_header_list_size(HEADER_LIST_BYTES_MAX)
         // Frames of a cancelled response keep arriving for a while. That is not misbehaviour by the node.

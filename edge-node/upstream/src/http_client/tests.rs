@@ -88,7 +88,8 @@ fn trusting(pem: Option<&str>, client_certificate: Option<&Certificate>) -> Pool
     let identity = client_certificate.map(|certificate| certificate.identity().clone());
     let client_certificate = identity.map(|identity| Arc::new(move || Some(identity.clone())) as _);
     let tls = Tls::Default(Connector::to_origins(trusted, client_certificate));
-    Pool::from_parts(Arc::new(SystemNet), tls, None, KeepAliveLimits::ORIGINS)
+    let pool = Pool::new(Arc::new(SystemNet), KeepAliveLimits::ORIGINS);
+    Pool::with_opener(Opener { tls, ..pool.opener })
 }
 
 async fn body_of(pool: &Pool, url: &str) -> Result<Bytes, SendError> {

@@ -33,7 +33,7 @@ impl OnInterim {
     }
 
     /// Passes on one interim response.
-    pub(crate) fn send(&self, status: StatusCode, headers: &HeaderMap) {
+    pub fn send(&self, status: StatusCode, headers: &HeaderMap) {
         (self.0)(status, headers);
     }
 }
@@ -74,7 +74,8 @@ pub(super) fn track_upload(request: Request<Body>) -> (Request<Upload>, Upload) 
     (request, upload)
 }
 
-fn expects_continue(headers: &HeaderMap) -> bool {
+/// Checks whether a request's body waits for `100 Continue`.
+pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
     headers
         .get(header::EXPECT)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))

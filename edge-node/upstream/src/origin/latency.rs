@@ -2,14 +2,17 @@
 //! measure it in the same way, and before the first request, so that they agree early on which nodes are near
 //! ([`cluster::placement::near_origin`]).
 
+use std::ops::Range;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Mutex,
     time::Duration,
 };
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use cluster::{
     membership::node::{ORIGINS_MAX, UNREACHABLE_MS},
+    placement::origin_label,
     site::{Site, origin::Origin, rules::Shield},
 };
 use futures_util::{StreamExt as _, stream};
@@ -25,12 +28,18 @@ use crate::lock;
 const INTERVAL: Duration = Duration::from_secs(300);
 /// Interval between the first few measurements, which is short because the first one includes the DNS lookup.
 const INITIAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Longest time between two measurements of an unreachable origin, so that routes return soon after an outage.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Successes in a row after which a site is measured every [`INTERVAL`].
 const INITIAL_SAMPLES: u32 = 3;
 /// Failures in a row after which an origin no longer counts as near.
 const FAILURES_MAX: u32 = 3;
 /// An origin that takes longer to connect to is not near.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The times to close a connection that indicate a tunnel, if that many samples in a row are in this range. A shorter
+/// time is a local server's own delay, and a longer one means that it ignores the close.
+const TUNNEL_ROUND_TRIPS: Range<Duration> = Duration::from_millis(40)..Duration::from_millis(600);
+const TUNNEL_SAMPLES: usize = 3;
 /// Maximum number of a site's origins whose latency is measured. The lowest latency counts.
 const ORIGINS_MEASURED_MAX: usize = 4;
 /// Maximum number of sites whose origin latency is measured concurrently.
@@ -79,10 +88,12 @@ impl Latency {
         }
         let pause = match self.successes < INITIAL_SAMPLES {
             // The longer an origin is unreachable, the more rarely it is tried.
-            true => INITIAL_INTERVAL.saturating_mul(1 << self.failures.min(16)),
+            true => {
+                RETRY_INTERVAL_MAX.min(INITIAL_INTERVAL.saturating_mul(1 << self.failures.min(16)))
+            }
             false => INTERVAL,
         };
-        self.due = Some(now + pause.min(INTERVAL));
+        self.due = Some(now + pause);
     }
 
     fn is_due(&self, now: Instant) -> bool {
@@ -92,23 +103,24 @@ impl Latency {
 
 impl Origins {
     /// Measures the latency to the origins of those `sites` whose shields depend on it, unless it was measured
-    /// recently. `sites` must be all sites.
-    pub async fn measure(&self, sites: impl Iterator<Item = &Site>) {
+    /// recently. `sites` must be all sites. An edge that `is_alone` has no routes to compare.
+    pub async fn measure(&self, sites: impl Iterator<Item = &Site>, is_alone: bool) {
+        let sites = sites.filter(|site| !is_alone || site.shield() != Shield::Auto);
         self.latencies.measure(|site| self.net(site), sites).await;
     }
 
-    /// Returns the origin latency of each site in milliseconds, to publish through gossip.
+    /// Returns the origin latencies in milliseconds, by label, to publish through gossip.
     pub fn times(&self) -> BTreeMap<String, f64> {
         self.latencies.advertised()
     }
 }
 
-/// Latency to the origins of all sites with a shield for the whole cluster.
+/// Latency to the origins of all sites whose shields depend on it, by [label](origin_label).
 #[derive(Debug, Default)]
 pub(super) struct Latencies(Mutex<HashMap<String, Latency>>);
 
 impl Latencies {
-    /// Returns the latencies to advertise, by site, in milliseconds; [`UNREACHABLE_MS`] if no origin is reachable.
+    /// Returns the latencies to advertise, by label, in milliseconds; [`UNREACHABLE_MS`] if no origin is reachable.
     pub(super) fn advertised(&self) -> BTreeMap<String, f64> {
         let existing = lock(&self.0);
         let advertised = |latency: &Latency| {
@@ -122,6 +134,16 @@ impl Latencies {
         advertised.collect()
     }
 
+    /// Schedules a measurement now, because a request could not connect to an origin of `site`. Routes must not lead
+    /// to a node that has lost its connection to the origin.
+    pub(super) fn expedite(&self, site: &Site) {
+        let mut existing = lock(&self.0);
+        let latency = origin_label(site).and_then(|label| existing.get_mut(&*label));
+        if let Some(latency) = latency.filter(|latency| latency.successes >= INITIAL_SAMPLES) {
+            latency.due = None;
+        }
+    }
+
     /// Measures those of `sites` that are due. `sites` are all sites; forgets any other. Skips sites beyond
     /// [`ORIGINS_MAX`], because their times could not be advertised. `net` is the network as a site may use it.
     pub(super) async fn measure<N: Net>(
@@ -130,25 +152,25 @@ impl Latencies {
         sites: impl Iterator<Item = &Site>,
     ) {
         let now = Instant::now();
-        let mut sites: Vec<&Site> = sites.filter(|s| s.shield() == Shield::Cluster).collect();
-        sites.sort_by(|a, b| a.name.cmp(&b.name));
-        sites.truncate(ORIGINS_MAX);
+        let labelled = sites.filter_map(|site| Some((origin_label(site)?.into_owned(), site)));
+        let labelled: BTreeMap<String, &Site> = labelled.collect();
+        let mut sites: Vec<_> = labelled.into_iter().take(ORIGINS_MAX).collect();
         {
             let mut existing = lock(&self.0);
-            existing.retain(|name, _| sites.iter().any(|site| site.name == *name));
-            sites.retain(|s| {
+            existing.retain(|known, _| sites.iter().any(|(label, _)| label == known));
+            sites.retain(|(label, _)| {
                 existing
-                    .get(&s.name)
+                    .get(label)
                     .is_none_or(|latency| latency.is_due(now))
             });
         }
         let net = &net;
         stream::iter(sites)
-            .for_each_concurrent(CONCURRENCY_MAX, |site| async move {
+            .for_each_concurrent(CONCURRENCY_MAX, |(label, site)| async move {
                 let ms = connect_ms(&net(site), site).await;
                 debug!(site = site.name, ms, "origin measured");
                 let mut existing = lock(&self.0);
-                let latency = existing.entry(site.name.clone()).or_default();
+                let latency = existing.entry(label).or_default();
                 latency.record(ms, Instant::now());
             })
             .await;
@@ -160,17 +182,38 @@ async fn connect_ms(net: &dyn Net, site: &Site) -> Option<f64> {
     let addresses = site.origins.iter().filter_map(Origin::address);
     stream::iter(addresses.take(ORIGINS_MEASURED_MAX))
         .filter_map(|(host, port)| async move {
-            let address = format!("{host}:{port}");
-            let started = Instant::now();
-            let connected = timeout(CONNECT_TIMEOUT, net.connect(&address)).await;
-            let took = started.elapsed();
-            connected.ok()?.ok()?;
+            let took = round_trip(net, &format!("{host}:{port}")).await?;
             Some(took.as_secs_f64() * 1e3)
         })
         .collect::<Vec<f64>>()
         .await
         .into_iter()
         .min_by(f64::total_cmp)
+}
+
+/// Measures the round trip to `address` as the time to connect. A loopback address may be the near end of a tunnel, such
+/// as `ssh -L`, which accepts at once. The time until the far end responds to a close then shows the distance.
+async fn round_trip(net: &dyn Net, address: &str) -> Option<Duration> {
+    let mut shortest = Duration::MAX;
+    for _ in 0..TUNNEL_SAMPLES {
+        let started = Instant::now();
+        let (mut stream, remote) = timeout(CONNECT_TIMEOUT, net.dial(address))
+            .await
+            .ok()?
+            .ok()?;
+        let connected = started.elapsed();
+        if !remote.is_some_and(|remote| remote.ip().is_loopback()) {
+            return Some(connected);
+        }
+        let closing = async { stream.shutdown().await.and(stream.read(&mut [0]).await) };
+        match timeout(TUNNEL_ROUND_TRIPS.end, closing).await {
+            Ok(_) if started.elapsed() >= TUNNEL_ROUND_TRIPS.start => {
+                shortest = shortest.min(started.elapsed())
+            }
+            _ => return Some(connected),
+        }
+    }
+    Some(shortest)
 }
 
 #[cfg(test)]

@@ -160,6 +160,13 @@ impl OriginQueue {
     }
 }
 
+impl OriginSlot {
+    /// Returns a slot that counts towards no limit here, for a request that holds a slot on another node.
+    pub fn held_elsewhere(site: &Site) -> Option<Self> {
+        OriginQueue::default().try_acquire(Limits::of(site))
+    }
+}
+
 impl Drop for OriginSlot {
     fn drop(&mut self) {
         self.queue.state().release(self.client);

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster::{link::auth::Signer, membership::node::NodeId, object::key::Key, wire};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use runtime::clock::Clock;
 
 use super::{
@@ -42,6 +42,18 @@ impl PeerClient {
         to: &NodeId,
         addr: &str,
         path_and_query: &str,
+        headers: HeaderMap,
+    ) -> Result<http::Request<http_client::Body>, PeerError> {
+        self.request_with(Method::GET, to, addr, path_and_query, headers)
+    }
+
+    /// Builds a signed request like [`Self::request`], with this method. The caller adds the body.
+    pub(crate) fn request_with(
+        &self,
+        method: Method,
+        to: &NodeId,
+        addr: &str,
+        path_and_query: &str,
         mut headers: HeaderMap,
     ) -> Result<http::Request<http_client::Body>, PeerError> {
         if !self.shares_headers {
@@ -54,15 +66,16 @@ impl PeerClient {
         let unusable = |e: String| PeerError::Connect(format!("{addr:?}: {e}"));
         let mut request = http_client::get(&format!("http://{addr}{path_and_query}"), headers)
             .map_err(|e| unusable(e.to_string()))?;
-        for (name, value) in self
-            .signer
-            .sign(to, "GET", path_and_query, self.clock.unix_ms())
+        for (name, value) in
+            self.signer
+                .sign(to, method.as_str(), path_and_query, self.clock.unix_ms())
         {
             let value = HeaderValue::try_from(value).map_err(|e| unusable(e.to_string()))?;
             request
                 .headers_mut()
                 .insert(HeaderName::from_static(name), value);
         }
+        *request.method_mut() = method;
         Ok(request)
     }
 

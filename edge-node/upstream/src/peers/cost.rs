@@ -10,6 +10,10 @@
 //! by more than a factor ([`tolerance`]), and no request goes to the origin only to measure it. If the origin comes
 //! first, peers are the fallback when it fails.
 
+use cluster::{
+    membership::node::NodeId,
+    placement::routes::{ORIGIN_ROUND_TRIPS, TOLERANCE_MS},
+};
 use std::{
     collections::HashMap,
     sync::{Mutex, MutexGuard},
@@ -62,7 +66,7 @@ fn tolerance(shield: Shield) -> f64 {
     match shield {
         Shield::None => 1.0,
         Shield::Region => SHIELD_REGION_TOLERANCE,
-        Shield::Cluster => SHIELD_CLUSTER_TOLERANCE,
+        Shield::Cluster | Shield::Auto => SHIELD_CLUSTER_TOLERANCE,
     }
 }
 
@@ -354,6 +358,19 @@ impl Peers {
         };
         self.0.events.first_source_chosen(&site.name, first);
         order
+    }
+
+    /// Checks whether `holder` is so far away that the route to the origin has proved faster, on a site with
+    /// `shield = "auto"`. A holder sends a whole object in one round trip, and the origin takes longer than its first byte.
+    pub fn is_too_far(&self, site: &Site, path: &str, holder: &NodeId) -> bool {
+        let distance_ms = || self.health().with_distances(|distance| distance(holder));
+        site.shield() == Shield::Auto
+            && distance_ms().is_some_and(|ms| {
+                let origin_ms = || self.compare(site, path).origin_ms;
+                ms > TOLERANCE_MS
+                    && origin_ms()
+                        .is_some_and(|origin| ms > origin * ORIGIN_ROUND_TRIPS + TOLERANCE_MS)
+            })
     }
 
     /// Records the timing of a fetch for `path`.

@@ -77,7 +77,7 @@ impl Peers {
     }
 
     /// Returns the address of `peer`, if the view has one.
-    fn address_of(&self, peer: &NodeId) -> Option<String> {
+    pub(super) fn address_of(&self, peer: &NodeId) -> Option<String> {
         let view = self.view();
         let address = self.address(view.node(peer)?);
         (!address.is_empty()).then(|| address.to_owned())
@@ -147,6 +147,15 @@ impl Peers {
         }
         self.eject_unresponsive(peer);
         Err(PeerError::Timeout)
+    }
+
+    /// Probes `peer` for as long as it is awaited, and returns once the peer is suspected of hanging.
+    pub(crate) async fn until_suspected(&self, peer: &NodeId) -> PeerError {
+        while !self.is_hung(peer) {
+            sleep(QUIET_PERIOD).await;
+            self.start_probe(peer, QUIET_PERIOD);
+        }
+        PeerError::Stalled
     }
 
     /// Waits for the next `part` of a response that `peer` has begun. Meanwhile, probes check that the peer is alive: a

@@ -39,6 +39,11 @@ const ROUND_TRIP_ALPHA: f64 = 0.2;
 /// One round trip counts for at most this many times the average. So a single stall changes little, and a route that
 /// has become longer counts in full after a few more.
 const ROUND_TRIP_JUMP_MAX: f64 = 2.0;
+/// The network's round trip is the shortest one measured in the current and the previous period of this length. Longer
+/// ones include queueing and the peer's load, which must not change routes.
+const DISTANCE_PERIOD: Duration = Duration::from_secs(120);
+/// Number of round trips needed before the distance counts as known, because the first ones may be slow.
+pub(super) const DISTANCE_SAMPLES_MIN: u32 = 3;
 /// Weight of the newest transfer in the average rate.
 const RATE_ALPHA: f64 = 0.3;
 
@@ -113,6 +118,7 @@ pub struct PeerHealth {
     /// When response data was last received from the peer, not counting probes.
     delivered_at: Option<Instant>,
     round_trip: Option<(f64, Instant)>,
+    distance: Option<Distance>,
     /// Recent response times, in milliseconds.
     response_times: RecentSamples,
     bytes_per_s: Option<f64>,
@@ -124,6 +130,15 @@ pub struct PeerHealth {
     /// Whether the peer's digest changes too much to pull every version.
     pub(super) is_digest_throttled: bool,
     last_failure: Option<&'static str>,
+}
+
+/// The shortest recent round trips to a peer.
+#[derive(Clone, Copy, Debug)]
+struct Distance {
+    /// The minimum of the previous and of the current period, in milliseconds.
+    shortest_ms: [f64; 2],
+    period_start: Instant,
+    samples: u32,
 }
 
 impl PeerHealth {
@@ -287,6 +302,30 @@ impl PeerHealth {
             old + ROUND_TRIP_ALPHA * (ms.min(ROUND_TRIP_JUMP_MAX * old) - old)
         });
         self.round_trip = Some((average, now));
+        let distance = self.distance.get_or_insert(Distance {
+            shortest_ms: [ms; 2],
+            period_start: now,
+            samples: 0,
+        });
+        let [previous, current] = distance.shortest_ms;
+        distance.samples = distance.samples.saturating_add(1);
+        distance.shortest_ms = [previous, current.min(ms)];
+        if now - distance.period_start >= DISTANCE_PERIOD {
+            (distance.shortest_ms, distance.period_start) = ([current, ms], now);
+        }
+    }
+
+    /// Returns the network's round-trip time in milliseconds, once it is known.
+    pub(crate) fn distance_ms(&self) -> Option<f64> {
+        let distance = self
+            .distance
+            .filter(|one| one.samples >= DISTANCE_SAMPLES_MIN)?;
+        Some(distance.shortest_ms[0].min(distance.shortest_ms[1]))
+    }
+
+    /// Checks whether the peer has neither failed recently nor is suspected of hanging.
+    pub(crate) fn is_reliable(&self, now: Instant) -> bool {
+        !self.is_suspected() && matches!(self.state(now), PeerState::Good | PeerState::Busy)
     }
 
     /// Records the transfer rate of a large object, or of part of one.
@@ -385,6 +424,15 @@ impl Health {
     /// Returns the average round-trip time of `peer` in milliseconds, once measured.
     pub(crate) fn round_trip_ms(&self, peer: &NodeId) -> Option<f64> {
         lock(&self.peers).get(peer)?.round_trip_ms()
+    }
+
+    /// Calls `read` with a lookup of each peer's [distance](PeerHealth::distance_ms).
+    pub(crate) fn with_distances<T>(
+        &self,
+        read: impl FnOnce(&dyn Fn(&NodeId) -> Option<f64>) -> T,
+    ) -> T {
+        let peers = lock(&self.peers);
+        read(&|peer| peers.get(peer)?.distance_ms())
     }
 
     /// Returns how long `peer` has sent nothing during the current probe; zero without a probe.

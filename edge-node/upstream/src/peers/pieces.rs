@@ -175,6 +175,8 @@ pub(crate) struct BodyReader {
     partial: BytesMut,
     /// The request that this body belongs to; it ends with the body.
     pub(crate) request: Option<PeerRequest>,
+    /// The timeout between two reads.
+    pub(crate) idle_timeout: Duration,
 }
 
 impl BodyReader {
@@ -183,8 +185,19 @@ impl BodyReader {
             incoming,
             frame: Bytes::new(),
             partial: BytesMut::new(),
+            idle_timeout: BETWEEN_BYTES_TIMEOUT,
             request: None,
         }
+    }
+
+    /// Describes the rest of the body, as [`IncomingBody::expect`] does.
+    pub(crate) fn expect(&mut self, length: Option<u64>, is_endless: bool) {
+        self.incoming.expect(length, is_endless);
+    }
+
+    /// Returns the bytes that were received but not taken, and the rest of the body.
+    pub(crate) fn into_rest(self) -> (Bytes, IncomingBody) {
+        (self.frame, self.incoming)
     }
 
     /// Reads the next `length` bytes, without copying if one frame holds them.
@@ -202,7 +215,7 @@ impl BodyReader {
             if self.partial.len() == length {
                 return Ok(self.partial.split().freeze());
             }
-            let frame = timeout_excluding_stalls(BETWEEN_BYTES_TIMEOUT, self.incoming.frame());
+            let frame = timeout_excluding_stalls(self.idle_timeout, self.incoming.frame());
             let frame = async { frame.await.ok_or(PeerError::Stalled) };
             let frame = match &mut self.request {
                 Some(request) => request.await_part(frame).await,

@@ -41,18 +41,15 @@ pub(super) async fn probe(peers: Peers, client: PeerClient) {
         };
         probed.retain(|id, _| candidates.iter().any(|p| p.node.id == *id));
         probed.insert(peer.node.id.clone(), turn);
-        let Some(round_trip) = ping(&peers, &client, &peer).await else {
+        let pinged = ping(&peers, &client, &peer.node.id, peers.address(&peer.node));
+        let Some(smoothed) = pinged.await else {
             continue;
         };
-        let smoothed = health.with(&peer.node.id, |health| {
-            health.measured(round_trip.as_secs_f64() * 1e3, Instant::now());
-            health.round_trip_ms()
-        });
         let location = peers.view().node(peers.me()).and_then(|me| me.location);
         let coordinate = own_coordinate.get_or_insert_with(|| Coordinate::at(location));
         let theirs = peer.node.coordinate;
         let theirs = theirs.unwrap_or_else(|| Coordinate::at(peer.node.location));
-        coordinate.observe(&theirs, smoothed.unwrap_or_default(), &mut rand::rng());
+        coordinate.observe(&theirs, smoothed, &mut rand::rng());
         *lock(&peers.0.coordinate) = Some(*coordinate);
     }
 }
@@ -79,12 +76,20 @@ fn next_peer(
         .cloned()
 }
 
-/// Pings a peer and returns the round-trip time; `None` without a valid response.
-async fn ping(peers: &Peers, client: &PeerClient, peer: &PeerDistance) -> Option<Duration> {
-    let (id, addr) = (&peer.node.id, peers.address(&peer.node));
+/// Pings a peer and records the round trip. Returns the new average in milliseconds; `None` without a valid response.
+pub(super) async fn ping(
+    peers: &Peers,
+    client: &PeerClient,
+    id: &NodeId,
+    addr: &str,
+) -> Option<f64> {
     match client.send(id, addr, wire::PING, &HeaderMap::new()).await {
         Ok(response) if response.response.status() == StatusCode::NO_CONTENT => {
-            response.round_trip.filter(|took| !took.is_zero())
+            let took = response.round_trip.filter(|took| !took.is_zero())?;
+            peers.health().with(id, |health| {
+                health.measured(took.as_secs_f64() * 1e3, Instant::now());
+                health.round_trip_ms()
+            })
         }
         // The peer's version does not support pings. Its other responses provide the round-trip time.
         Ok(_) => None,

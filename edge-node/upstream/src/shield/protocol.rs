@@ -39,12 +39,15 @@ use bytes::Bytes;
 use cluster::{object::manifest::author::Author, wire};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-pub(super) use self::request::can_forward;
-use self::{frame::next_frame, request::set_next_header};
+use self::request::set_next_header;
+pub(super) use self::{
+    frame::next_frame,
+    request::{REQUEST_HEADER, can_forward, pack_headers, split, unpack_headers},
+};
 pub use self::{
     frame::{
-        BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, OriginFault, PieceAt,
-        Refusal, RelayHead,
+        BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, OriginFault,
+        PADDED_WAIT_FRAME, PieceAt, Refusal, RelayHead,
     },
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{

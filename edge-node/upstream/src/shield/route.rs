@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use cluster::{
     membership::{
-        node::{NodeId, NodeInfo, UNREACHABLE_MS},
+        node::{NodeId, NodeInfo},
         view::ClusterView,
     },
     object::key::Key,
-    placement::{self, SHIELDS_TRIED_MAX},
+    placement::{self, SHIELDS_TRIED_MAX, routes::Routes},
     site::{Site, rules::Shield},
 };
 use serde::Serialize;
@@ -169,7 +169,7 @@ pub fn steps(
     spilling: SpillFlags,
 ) -> Vec<Step> {
     let regional = shield != Shield::None && level > Level::RegionNext;
-    let global = shield == Shield::Cluster && level > Level::ClusterNext;
+    let global = matches!(shield, Shield::Cluster | Shield::Auto) && level > Level::ClusterNext;
     let is_end = global && cluster.first() == Some(me);
     let mut route: Vec<Step> = Vec::new();
     // One shield for each level: [`SHIELDS_TRIED_MAX`].
@@ -269,22 +269,34 @@ impl Shields {
             || !peers.is_listed(key) && self.route(site, key, Level::Client).is_empty()
     }
 
-    /// Returns the shields of `key` with reasons, for operators.
-    pub fn report(&self, site: &Site, key: Key) -> ShieldsReport {
-        let (me, view) = (self.peers.me(), self.peers.view());
-        let [region, cluster] = self.shields_of(&view, site, key);
-        let report = |shields: &[&NodeInfo]| -> Vec<ShieldReport> {
-            let limit = placement::spill_limit(shields);
-            let most = shields.iter().take(SHIELDS_REPORTED_MAX);
-            most.map(|node| ShieldReport::of(node, &site.name, limit, node.id == *me))
-                .collect()
+    /// Returns the measured routes to the origin of `site`, if it has `shield = "auto"`.
+    pub(super) fn routes<'a>(&self, view: &'a ClusterView, site: &Site) -> Option<Routes<'a>> {
+        let is_routed = self.is_enabled && site.shield() == Shield::Auto;
+        let me = view.node(self.peers.me()).filter(|_| is_routed)?;
+        let (nodes, label) = (
+            view.nodes().map(|node| &**node),
+            placement::origin_label(site)?,
+        );
+        let routes = |distance: &dyn Fn(&NodeId) -> _| Routes::new(me, nodes, &label, distance);
+        Some(self.peers.health().with_distances(routes))
+    }
+
+    /// Returns the edges that make the last hop from this node to the origin of `site`, which may include this node.
+    pub fn last_hops(&self, site: &Site) -> Vec<NodeId> {
+        let view = self.peers.view();
+        let nodes = match self.routes(&view, site) {
+            Some(routes) => routes.last_hops().iter().map(|hop| hop.node).collect(),
+            None => placement::near_origin(&site.name, view.nodes().map(|node| &**node)),
         };
-        ShieldsReport {
-            shield: site.shield(),
-            region: report(&region),
-            cluster: report(&cluster),
-            asked: self.route(site, key, Level::Client),
-        }
+        nodes.into_iter().map(|node| node.id.clone()).collect()
+    }
+
+    /// Checks whether this node should send an uncacheable request of the edge `requester` to the origin, because it is
+    /// clearly nearer.
+    pub fn relays_for(&self, site: &Site, requester: &NodeId) -> bool {
+        let view = self.peers.view();
+        self.routes(&view, site)
+            .is_some_and(|routes| routes.is_relay_for(requester))
     }
 
     /// Returns for which keys this node now redirects, given the load of one key's shields.
@@ -307,6 +319,10 @@ impl Shields {
         let nodes = || view.nodes().map(|node| &**node);
         let region = view.node(self.peers.me()).map_or("", |me| &me.region);
         match site.shield() {
+            Shield::Auto => self
+                .routes(view, site)
+                .map(|routes| routes.shields(key))
+                .unwrap_or_default(),
             Shield::None => [vec![], vec![]],
             Shield::Region => [placement::region_shields(key, region, nodes()), vec![]],
             Shield::Cluster => [
@@ -314,53 +330,6 @@ impl Shields {
                 placement::cluster_shields(key, &site.name, nodes()),
             ],
         }
-    }
-}
-
-/// Maximum number of shields in a report: enough to see which would take over.
-const SHIELDS_REPORTED_MAX: usize = 5;
-
-/// The shields of a key, as one node sees them.
-#[derive(Clone, Debug, Serialize)]
-pub struct ShieldsReport {
-    /// The site's setting.
-    pub shield: Shield,
-    /// The shields of this node's region, in order of rank.
-    pub region: Vec<ShieldReport>,
-    /// The shields of the cluster.
-    pub cluster: Vec<ShieldReport>,
-    /// The shields that this node would try for a visitor, before the origin.
-    pub asked: ShieldRoute,
-}
-
-/// A shield, and the reason for its rank.
-#[derive(Clone, Debug, Serialize)]
-pub struct ShieldReport {
-    /// The shield's node ID.
-    pub id: NodeId,
-    /// The reason for the rank.
-    pub why: String,
-}
-
-impl ShieldReport {
-    fn of(node: &NodeInfo, site: &str, limit: f64, is_me: bool) -> Self {
-        let load = placement::load(node);
-        let mut why = match load > limit {
-            true => {
-                format!("by its hash, but redirects new objects: load {load:.2} over {limit:.2}")
-            }
-            false => format!("by its hash; load {load:.2} of {limit:.2}"),
-        };
-        match node.origins_ms.get(site) {
-            Some(ms) if *ms >= UNREACHABLE_MS => why.push_str(", cannot reach the origin"),
-            Some(ms) => why.push_str(&format!(", {ms:.1} ms from the origin")),
-            None => {}
-        }
-        if is_me {
-            why.push_str("; this node");
-        }
-        let id = node.id.clone();
-        Self { id, why }
     }
 }
 

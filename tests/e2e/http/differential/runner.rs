@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use harness::{
     doubles::origin::{Origin, ReceivedRequest, Script},
-    links::region::REGIONS,
-    nodes::cluster::{Cluster, Plan},
+    links::{proxy::Proxy, region::REGIONS},
+    nodes::cluster::{Cluster, EdgeLinks, Plan},
 };
 use runtime::clock::Clock;
 use toml::{Table, Value};
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{peers::shield, started};
 
-const SHIELD_MODES: [&str; 3] = ["region", "cluster", "none"];
+const SHIELD_MODES: [&str; 4] = ["auto", "region", "cluster", "none"];
 /// The origin's delay before the headers and before the body while requests are concurrent, so that edges coalesce
 /// them. No check depends on it.
 const OVERLAP_DELAY: Duration = Duration::from_millis(20);
@@ -55,6 +55,11 @@ impl Route {
         let routes = [(Setup::Direct, Protocol::Http1)].into_iter().chain(edges);
         routes.map(|(setup, protocol)| Self { setup, protocol })
     }
+
+    /// Checks whether requests go through a cluster that chooses its routes by measurement.
+    pub(super) fn is_measured(self) -> bool {
+        matches!(self.setup, Setup::Cluster { shield: "auto" })
+    }
 }
 
 impl fmt::Display for Route {
@@ -80,7 +85,9 @@ pub(super) struct Testbed {
 type Runs = Arc<Mutex<HashMap<String, Arc<Mutex<Run>>>>>;
 
 impl Testbed {
-    pub(super) async fn start() -> Self {
+    /// Starts the servers. If the cluster `is_distant`, two of its edges are in Frankfurt, and the others and the origin
+    /// in Virginia.
+    pub(super) async fn start(is_distant: bool) -> Self {
         let runs = Runs::default();
         let routes = runs.clone();
         let respond = move |seen: &ReceivedRequest| {
@@ -96,12 +103,26 @@ impl Testbed {
         let origin = origin.await.unwrap();
 
         let mut alone = Plan::standalone(&origin.url());
-        (alone.edge_settings).insert("site".into(), sites(&origin, &SHIELD_MODES[..1]));
+        (alone.edge_settings).insert("site".into(), sites(&origin.url(), &SHIELD_MODES[..1]));
         // With two regions of two edges, a request can pass through both levels of shields.
         let mut cluster = Plan::new(4, &origin.url()).edge_setting("peer", "audits", "10%");
         cluster.regions = [0, 0, 1, 1].map(|region| REGIONS[region]).to_vec();
-        (cluster.control_settings).insert("site".into(), sites(&origin, &SHIELD_MODES));
-        let (alone, cluster) = tokio::join!(started(alone), shield::settled(cluster));
+        if is_distant {
+            cluster.links = EdgeLinks::Delayed { origin: REGIONS[1] };
+        }
+        let mut cluster = cluster.prepare().await.unwrap();
+        let address = cluster
+            .origin_link()
+            .map_or_else(|| origin.address(), Proxy::address);
+        let mut config = cluster.control().read_config().unwrap();
+        config.insert(
+            "site".into(),
+            sites(&format!("http://{address}"), &SHIELD_MODES),
+        );
+        cluster.control().write_config(&config).unwrap();
+        let (alone, result) = tokio::join!(started(alone), cluster.start());
+        result.unwrap();
+        shield::settle(&cluster).await;
         Self {
             origin,
             alone,
@@ -181,8 +202,7 @@ impl Testbed {
 }
 
 /// Returns the configuration of all sites, for each of `shields`.
-fn sites(origin: &Origin, shields: &[&str]) -> Value {
-    let origin = origin.url();
+fn sites(origin: &str, shields: &[&str]) -> Value {
     let mut sites = Vec::new();
     for shield in shields {
         for site in Site::ALL {

@@ -40,6 +40,13 @@ impl Fetcher {
         let (invalidation, informed_node) = (&self.invalidation, request.requester.node.as_ref());
         (invalidation.withdraw(request, status, moment, Some(&mut filler), informed_node)).await;
         let decision = self.store_decision(request, &response, moment);
+        let is_relayed = response.extensions().get::<FetchingShield>().is_some();
+        if is_relayed && decision.storable.is_ok() {
+            // The next request goes to the origin directly, and its response is stored.
+            self.services.cache.mark_cacheable(request.object_key());
+            let _ = leader.send(response);
+            return filler.retry_lookups();
+        }
         if decision.storable.is_err() || !decision.fits {
             // The future is boxed because the call is recursive: it may fetch again.
             return Box::pin(
@@ -95,9 +102,6 @@ impl Fetcher {
         let (headers, withheld) = self.split_headers(request, parts.status, &parts.headers);
         request.progress.set_own_headers(withheld);
         let mut head = self.head(request, status, headers, storable.ok(), moment);
-        if let Some(FetchingShield(shield)) = parts.extensions.get() {
-            head.fetched_by = shield.clone();
-        }
         let expected = match &extent {
             Extent::Whole(declared) => *declared,
             Extent::Part(part) => Some(part.length()),

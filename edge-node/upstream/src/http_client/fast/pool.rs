@@ -1,6 +1,7 @@
 //! The connection pool for plain exchanges: simple GETs that bypass hyper. It also tracks which origins are left to the
 //! regular HTTP client.
 
+use futures_util::FutureExt as _;
 use std::{
     collections::HashMap,
     future::poll_fn,
@@ -12,17 +13,14 @@ use std::{
 };
 
 use cluster::object::key::KeyHashes;
-use runtime::{
-    net::{BoxStream, Net},
-    timer::Alarm,
-};
+use runtime::{net::BoxStream, timer::Alarm};
 use tokio::{
     io::{AsyncRead as _, ReadBuf},
-    time::{Instant, timeout_at},
+    time::Instant,
 };
 
 use super::{Exchange, PlainOutcome, ResponseConsumer};
-use crate::http_client::{Fault, IDLE_PER_HOST_MAX, KeepAliveLimits, idle::Sweeper};
+use crate::http_client::{IDLE_PER_HOST_MAX, KeepAliveLimits, sweeper::Sweeper};
 
 /// Number of requests to an origin that skip the fast path after it had to hand a response to the regular HTTP client.
 /// Each handoff costs a connection, and the next responses are likely to be similar.
@@ -32,7 +30,6 @@ const ORIGINS_MAX: usize = 4096;
 
 /// Idle origin connections for simple GETs that bypass hyper.
 pub(crate) struct PlainPool {
-    net: Arc<dyn Net>,
     limits: KeepAliveLimits,
     origins: Mutex<ByAuthority>,
     sweeper: Sweeper,
@@ -55,16 +52,22 @@ pub(crate) struct IdleConnection {
     pub(crate) out: Vec<u8>,
     /// The timer for the next response's timeout.
     pub(super) timer: Alarm,
-    pub(super) opened: Instant,
+    /// When the connection stops taking requests, because the origin's name may resolve to another address by then.
+    pub(super) expires: Instant,
     pub(super) since: Instant,
     /// How long the connection may stay idle before it is closed.
     pub(super) idle_max: Duration,
 }
 
+impl IdleConnection {
+    fn is_usable(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.since) < self.idle_max && now < self.expires
+    }
+}
+
 impl PlainPool {
-    pub(crate) fn new(net: Arc<dyn Net>, limits: KeepAliveLimits) -> Self {
+    pub(crate) fn new(limits: KeepAliveLimits) -> Self {
         Self {
-            net,
             limits,
             origins: Mutex::default(),
             sweeper: Sweeper::default(),
@@ -92,19 +95,14 @@ impl PlainPool {
         }
     }
 
-    /// Returns a connection to `authority`: an idle one if `allow_reuse` allows that and one is available, or else a
-    /// new one.
-    pub(crate) async fn open<'a>(
-        self: &'a Arc<Self>,
-        authority: &'a str,
-        deadline: Instant,
-        allow_reuse: bool,
-    ) -> Result<Exchange<'a>, (Fault, String)> {
-        while let Some(mut connection) = allow_reuse.then(|| self.last_used(authority)).flatten() {
-            if connection.since.elapsed() < connection.idle_max
+    /// Returns an exchange on an idle connection to `authority`, if there is one.
+    pub(crate) async fn reuse<'a>(self: &'a Arc<Self>, authority: &'a str) -> Option<Exchange<'a>> {
+        loop {
+            let mut connection = self.last_used(authority)?;
+            if connection.is_usable(Instant::now())
                 && is_open_and_idle(&mut connection.stream).await
             {
-                return Ok(Exchange {
+                return Some(Exchange {
                     plain_pool: self,
                     authority,
                     connection,
@@ -112,34 +110,29 @@ impl PlainPool {
                 });
             }
         }
-        let with_port;
-        let address = match authority.rsplit_once(':') {
-            Some((_, port)) if port.bytes().all(|b| b.is_ascii_digit()) => authority,
-            _ => {
-                with_port = format!("{authority}:80");
-                &with_port
-            }
+    }
+
+    /// Returns an exchange on a new connection to `authority`, whose `host:port` is `address`.
+    pub(crate) fn adopt<'a>(
+        self: &'a Arc<Self>,
+        authority: &'a str,
+        address: &str,
+        stream: BoxStream,
+    ) -> Exchange<'a> {
+        let now = Instant::now();
+        let connection = IdleConnection {
+            stream,
+            out: Vec::new(),
+            timer: Alarm::default(),
+            expires: now + self.limits.lifetime(address),
+            since: now,
+            idle_max: self.limits.idle_max,
         };
-        match timeout_at(deadline, self.net.connect(address)).await {
-            Ok(Ok(stream)) => {
-                let now = Instant::now();
-                let connection = IdleConnection {
-                    stream,
-                    out: Vec::new(),
-                    timer: Alarm::default(),
-                    opened: now,
-                    since: now,
-                    idle_max: self.limits.idle_max,
-                };
-                Ok(Exchange {
-                    plain_pool: self,
-                    authority,
-                    connection,
-                    is_reused: false,
-                })
-            }
-            Ok(Err(error)) => Err((Fault::from_connect_error(&error), error.to_string())),
-            Err(_) => Err((Fault::ConnectTimeout, "timed out connecting".to_owned())),
+        Exchange {
+            plain_pool: self,
+            authority,
+            connection,
+            is_reused: false,
         }
     }
 
@@ -166,8 +159,7 @@ impl PlainPool {
         sent: impl FnOnce(),
         consume: ResponseConsumer<'_>,
     ) -> Option<PlainOutcome> {
-        let is_old = now.saturating_duration_since(idle.since) >= idle.idle_max;
-        if is_old || !is_open_and_idle(&mut idle.stream).await {
+        if !idle.is_usable(now) || !is_open_and_idle(&mut idle.stream).await {
             return Some(PlainOutcome::Closed);
         }
         sent();
@@ -190,10 +182,6 @@ impl PlainPool {
     }
 
     pub(super) fn put_back(self: &Arc<Self>, authority: &str, idle: IdleConnection) {
-        // Close an old connection, because the origin's host name may resolve to another address by now.
-        if idle.since.duration_since(idle.opened) >= self.limits.age_max {
-            return;
-        }
         self.update_origin(authority, |origin| {
             if origin.idle.len() < IDLE_PER_HOST_MAX {
                 origin.idle.push(idle);
@@ -210,12 +198,14 @@ impl PlainPool {
     fn sweep(&self, now: Instant) -> bool {
         let mut origins = self.origins();
         origins.retain(|_, origin| {
-            let is_good =
-                |idle: &IdleConnection| now.saturating_duration_since(idle.since) < idle.idle_max;
-            origin.idle.retain(is_good);
-            // Halve the number of requests that skip the fast path, because the origin may have changed or been
-            // removed.
-            origin.skips /= 2;
+            // Polling a connection that the origin has closed returns at once.
+            origin.idle.retain_mut(|idle| {
+                idle.is_usable(now)
+                    && is_open_and_idle(&mut idle.stream).now_or_never() == Some(true)
+            });
+            self.limits.trim(&mut origin.idle, |idle| now - idle.since);
+            // Let the skips expire, because the origin may have changed or been removed.
+            origin.skips = origin.skips.saturating_sub(1);
             !origin.idle.is_empty() || origin.skips > 0
         });
         self.sweeper.set_running(!origins.is_empty())
@@ -235,7 +225,7 @@ async fn is_open_and_idle(stream: &mut BoxStream) -> bool {
 #[cfg(test)]
 mod tests {
     use http::HeaderMap;
-    use runtime::net::SystemNet;
+    use runtime::net::{Net as _, SystemNet};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
@@ -260,16 +250,12 @@ mod tests {
         })
         .await;
         let (plain_pool, authority) = (
-            Arc::new(PlainPool::new(
-                Arc::new(SystemNet),
-                KeepAliveLimits::ORIGINS,
-            )),
+            Arc::new(PlainPool::new(KeepAliveLimits::ORIGINS)),
             origin.address(),
         );
         let deadline = Instant::now() + Duration::from_secs(20);
-        let Ok(exchange) = plain_pool.open(&authority, deadline, true).await else {
-            panic!("cannot connect to the test origin")
-        };
+        let stream = SystemNet.connect(&authority).await.unwrap();
+        let exchange = plain_pool.adopt(&authority, &authority, stream);
         let (headers, spelling) = (HeaderMap::new(), HeaderCase::default());
         let response = exchange.get("/", &headers, &spelling, deadline).await;
         assert!(matches!(response, PlainOutcome::Whole(_)));

@@ -14,7 +14,10 @@ use super::{
     invalid_response,
     private::{ResponseHead, WireHeaders},
 };
-use crate::peers::{BodyReader, PeerError, read_timeout, timeout_excluding_stalls};
+use crate::{
+    origin::OriginError,
+    peers::{BodyReader, PeerError, read_timeout, timeout_excluding_stalls},
+};
 
 /// Size of the body blocks that are verified and forwarded: less than a piece, so that the first byte does not wait for
 /// a whole piece.
@@ -27,6 +30,14 @@ const FRAME_HEAD_BYTES: usize = 5;
 /// Maximum size of a control frame, such as a heartbeat or the end of a response. Frames up to this size bypass the
 /// upload limit.
 pub const CONTROL_FRAME_BYTES_MAX: usize = 64;
+
+/// An encoded [`Frame::Wait`] that is larger than a packet. Its content is ignored.
+pub const PADDED_WAIT_FRAME: [u8; 1_500] = {
+    let mut frame = [0; 1_500];
+    frame[0] = WAIT;
+    [frame[1], frame[2]] = ((frame.len() - FRAME_HEAD_BYTES) as u16).to_le_bytes();
+    frame
+};
 
 /// An object's metadata without its body, as a shield sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,6 +175,8 @@ pub enum Frame {
     Private(Box<ResponseHead>),
     /// The trailers of the body.
     Trailers(HeaderMap),
+    /// The origin's failure, in response to a request that [passes](crate::shield::pass) through this node.
+    OriginError(Box<OriginError>),
 }
 
 const WAIT: u8 = 0;
@@ -179,6 +192,7 @@ const INTERIM: u8 = 9;
 const OWN_HEADERS: u8 = 10;
 const PRIVATE: u8 = 11;
 const TRAILERS: u8 = 12;
+const ORIGIN_ERROR: u8 = 13;
 
 impl Frame {
     /// Appends the encoded frame to `out`.
@@ -210,6 +224,7 @@ impl Frame {
             Self::OwnHeaders(own) => (OWN_HEADERS, headers(own)?),
             Self::Private(head) => (PRIVATE, encoded(postcard::to_stdvec(head))?),
             Self::Trailers(trailers) => (TRAILERS, headers(trailers)?),
+            Self::OriginError(error) => (ORIGIN_ERROR, encoded(postcard::to_stdvec(error))?),
         };
         put_head(out, kind, payload.len())?;
         out.put(&payload[..]);
@@ -250,6 +265,7 @@ impl Frame {
             OWN_HEADERS => Self::OwnHeaders(headers(&payload)?),
             PRIVATE => Self::Private(postcard::from_bytes(&payload).map_err(invalid)?),
             TRAILERS => Self::Trailers(headers(&payload)?),
+            ORIGIN_ERROR => Self::OriginError(postcard::from_bytes(&payload).map_err(invalid)?),
             _ => return Err(invalid_response(format!("invalid frame of type {kind}"))),
         })
     }
@@ -268,7 +284,10 @@ fn put_head(out: &mut BytesMut, kind: u8, length: usize) -> Result<(), PeerError
 }
 
 /// Receives the next frame; `block` is as for [`Frame::read`].
-pub(super) async fn next_frame(frames: &mut BodyReader, block: u32) -> Result<Frame, PeerError> {
+pub(in crate::shield) async fn next_frame(
+    frames: &mut BodyReader,
+    block: u32,
+) -> Result<Frame, PeerError> {
     let mut head = frames.take(FRAME_HEAD_BYTES).await?;
     let (kind, length) = (head.get_u8(), head.get_u32_le() as usize);
     if length > FRAME_BYTES_MAX {

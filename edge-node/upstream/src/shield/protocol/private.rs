@@ -1,5 +1,6 @@
 //! An origin's response that a shield does not store, on its way to the one edge that requested it.
 
+use crate::origin::is_event_stream;
 use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -55,11 +56,29 @@ impl ResponseHead {
         }
     }
 
+    /// Returns the length of the body, if it is known.
+    pub(in crate::shield) fn length(&self) -> Option<u64> {
+        self.length
+    }
+
     /// Returns the response without a body, if it is valid and of the expected kind.
-    pub(super) fn into_response(self, is_interim: bool) -> Result<Response<()>, PeerError> {
-        let status = StatusCode::from_u16(self.status).ok().filter(|status| {
-            status.is_informational() == is_interim && *status != StatusCode::SWITCHING_PROTOCOLS
-        });
+    pub(in crate::shield) fn into_response(
+        self,
+        is_interim: bool,
+    ) -> Result<Response<()>, PeerError> {
+        self.into_response_if(|status| {
+            status.is_informational() == is_interim && status != StatusCode::SWITCHING_PROTOCOLS
+        })
+    }
+
+    /// Returns the response without a body, if it is valid and its status `is_expected`.
+    pub(in crate::shield) fn into_response_if(
+        self,
+        is_expected: impl Fn(StatusCode) -> bool,
+    ) -> Result<Response<()>, PeerError> {
+        let status = StatusCode::from_u16(self.status)
+            .ok()
+            .filter(|status| is_expected(*status));
         let mut response = Response::new(());
         *response.status_mut() = status.ok_or_else(|| invalid_response("invalid status".into()))?;
         *response.headers_mut() = self.headers.into_map()?;
@@ -106,7 +125,9 @@ pub struct PrivateResponse {
 impl PrivateResponse {
     pub(super) fn new(head: ResponseHead, frames: BodyReader) -> Result<Self, PeerError> {
         let length = head.length;
-        let body = RelayedBody::new(head.into_response(false)?, frames);
+        let mut body = RelayedBody::new(head.into_response(false)?, frames);
+        body.frames
+            .expect(length, is_event_stream(body.head.headers()));
         Ok(Self { body, length })
     }
 

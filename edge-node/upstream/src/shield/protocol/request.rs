@@ -41,7 +41,7 @@ const VISITOR_HEADER: &str = "cdn-visitor";
 /// Request: the nodes that the request has been through (RFC 8586).
 const LOOP_HEADER: HeaderName = HeaderName::from_static("cdn-loop");
 /// Request: the HTTP version and the target of a forwarded request, `VERSION TARGET`.
-const REQUEST_HEADER: &str = "cdn-request";
+pub(in crate::shield) const REQUEST_HEADER: &str = "cdn-request";
 /// Request: one header of a forwarded request, `NAME:VALUE`.
 const FORWARDED_HEADER: &str = "cdn-header";
 const VERSIONS: [(Version, &str); 4] = [
@@ -118,18 +118,47 @@ impl VisitorRequest {
         let (version, target) = split(header_list.get(REQUEST_HEADER)?, b' ')?;
         let mut versions = VERSIONS.into_iter();
         let (version, _) = versions.find(|(_, text)| text.as_bytes() == version)?;
-        let mut headers = HeaderMap::new();
-        for header in header_list.get_all(FORWARDED_HEADER) {
-            let (name, value) = split(header, b':')?;
-            headers.append(HeaderName::from_bytes(name).ok()?, value);
-        }
+        let headers = unpack_headers(header_list)?;
         header_list.insert(TARGET_HEADER, target);
         Some(Self { version, headers })
     }
 }
 
+/// Adds each of a visitor's `headers` to `packed`, as a `cdn-header`.
+pub(in crate::shield) fn pack_headers(
+    headers: &HeaderMap,
+    packed: &mut HeaderMap,
+) -> Result<(), PeerError> {
+    for (name, value) in headers {
+        let header = HeaderValue::from_bytes(
+            &[
+                name.as_str().as_bytes(),
+                b":",
+                value.as_bytes().trim_ascii(),
+            ]
+            .concat(),
+        );
+        let mut header = header.map_err(|e| invalid_response(e.to_string()))?;
+        // Requests of different visitors share a connection, whose header compression must not reveal one visitor's
+        // cookies to another.
+        header.set_sensitive(!may_reach_peers(name));
+        packed.append(FORWARDED_HEADER, header);
+    }
+    Ok(())
+}
+
+/// Returns the visitor's headers that [`pack_headers`] has packed; `None` if one is malformed.
+pub(in crate::shield) fn unpack_headers(packed: &HeaderMap) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for header in packed.get_all(FORWARDED_HEADER) {
+        let (name, value) = split(header, b':')?;
+        headers.append(HeaderName::from_bytes(name).ok()?, value);
+    }
+    Some(headers)
+}
+
 /// Splits a value at the first `separator`.
-fn split(value: &HeaderValue, separator: u8) -> Option<(&[u8], HeaderValue)> {
+pub(in crate::shield) fn split(value: &HeaderValue, separator: u8) -> Option<(&[u8], HeaderValue)> {
     let mut parts = value.as_bytes().splitn(2, |byte| *byte == separator);
     Some((parts.next()?, HeaderValue::from_bytes(parts.next()?).ok()?))
 }
@@ -200,13 +229,7 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
         let version = versions.find(|(version, _)| *version == forwarded.version);
         let (_, version) = version.unwrap_or(VERSIONS[0]);
         headers.insert(REQUEST_HEADER, joined(&[version.as_bytes(), b" ", target])?);
-        for (name, value) in wanted.headers {
-            let mut header = joined(&[name.as_ref(), b":", value.as_bytes().trim_ascii()])?;
-            // Requests of different visitors share a connection, whose header compression must not reveal one visitor's
-            // cookies to another.
-            header.set_sensitive(!may_reach_peers(name));
-            headers.append(FORWARDED_HEADER, header);
-        }
+        pack_headers(wanted.headers, &mut headers)?;
     } else {
         headers = anonymous_headers(wanted.headers);
         headers.insert(TARGET_HEADER, joined(&[target])?);

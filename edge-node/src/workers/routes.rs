@@ -1,0 +1,42 @@
+//! Keeps routes ready: measures the latency to origins, and keeps links to the peers on the routes warm.
+
+use cluster::{placement::origin_label, site::Site};
+use std::collections::BTreeSet;
+use std::{sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use tokio::time::{MissedTickBehavior, interval};
+use upstream::{Upstream, peers::warm_links::WarmLinks};
+
+use crate::sites::Sites;
+
+/// Interval between checks for new sites and changed routes.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the future is dropped.
+pub(crate) async fn run(upstream: Upstream, sites: Arc<ArcSwap<Sites>>) {
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut links = WarmLinks::default();
+    loop {
+        ticks.tick().await;
+        let sites = sites.load_full();
+        let mut last_hops = BTreeSet::new();
+        for site in measured_sites(&upstream, &sites) {
+            last_hops.extend(upstream.shields.last_hops(site));
+            if last_hops.remove(upstream.peers.me()) {
+                upstream.origins.expect_requests(site);
+            }
+        }
+        links.update(&upstream.peers, last_hops);
+        upstream.measure_origins(sites.all()).await;
+    }
+}
+
+/// Returns one site for each origin whose latency is measured.
+fn measured_sites<'a>(upstream: &Upstream, sites: &'a Sites) -> Vec<&'a Site> {
+    let mut labels = upstream.origins.times();
+    let is_first =
+        |site: &&Site| origin_label(site).is_some_and(|label| labels.remove(&*label).is_some());
+    sites.all().filter(is_first).collect()
+}

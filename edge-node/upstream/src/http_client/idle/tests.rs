@@ -1,0 +1,184 @@
+//! Tests of the pool of origin connections, on a network in memory and in paused time.
+
+use std::{
+    io,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use async_trait::async_trait;
+use http::Method;
+use http_body_util::BodyExt as _;
+use runtime::net::{BoxStream, Datagrams, Listener, Net};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    time::sleep,
+};
+
+use super::*;
+use crate::http_client::{Pool, RequestTimeouts, Reuse, SendError, dial::Dialer, get};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// An origin that responds with its address and the number of the connection.
+struct FakeOrigin {
+    round_trip: Duration,
+    idle_timeout: Duration,
+    /// Whether it responds with 408 to a late request instead of closing an idle connection, as if the two had crossed.
+    is_racing: bool,
+    address: Mutex<&'static str>,
+    connections: AtomicUsize,
+}
+
+impl FakeOrigin {
+    fn start(round_trip_ms: u64, idle_timeout_s: u32, is_racing: bool) -> (Arc<Self>, Pool) {
+        let origin = Arc::new(Self {
+            round_trip: Duration::from_millis(round_trip_ms),
+            idle_timeout: idle_timeout_s * SECOND,
+            is_racing,
+            address: Mutex::new("192.0.2.1:80"),
+            connections: AtomicUsize::new(0),
+        });
+        let pool = Pool::new(
+            Arc::new(Dialer::new(origin.clone())),
+            KeepAliveLimits::ORIGINS,
+        );
+        (origin, pool)
+    }
+}
+
+async fn serve(
+    mut stream: DuplexStream,
+    name: String,
+    idle_timeout: Duration,
+    is_racing: bool,
+) -> io::Result<()> {
+    loop {
+        let (since, wait) = (
+            Instant::now(),
+            if is_racing { AGE_MAX } else { idle_timeout },
+        );
+        if timeout(wait, stream.read(&mut [0; 1024])).await?? == 0 {
+            return Ok(());
+        }
+        if since.elapsed() > idle_timeout {
+            return stream
+                .write_all(b"HTTP/1.1 408 Request Timeout\r\n\r\n")
+                .await;
+        }
+        let response = format!(
+            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{name}",
+            name.len()
+        );
+        stream.write_all(response.as_bytes()).await?;
+    }
+}
+
+#[async_trait]
+impl Net for FakeOrigin {
+    async fn listen(&self, _: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn connect(&self, to: &str) -> io::Result<BoxStream> {
+        let name = format!("{to} #{}", self.connections.fetch_add(1, Relaxed));
+        sleep(self.round_trip).await;
+        let (client, server) = tokio::io::duplex(4096);
+        tokio::spawn(serve(server, name, self.idle_timeout, self.is_racing));
+        Ok(Box::new(client))
+    }
+
+    async fn datagrams(&self, _: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn resolve(&self, _: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(vec![lock(&self.address).parse().unwrap()])
+    }
+}
+
+/// Sends a request as the origin client does, and returns the response body.
+async fn send(pool: &Pool, method: Method) -> String {
+    let timeouts = RequestTimeouts {
+        connect: SECOND,
+        head: SECOND,
+    };
+    let request = || {
+        let mut request = get("http://origin.test/", HeaderMap::new()).unwrap();
+        *request.method_mut() = method.clone();
+        Ok::<_, SendError>(request)
+    };
+    let sent = match method.is_safe() {
+        true => pool.send_with_retry(request, timeouts).await,
+        false => pool.send(request().unwrap(), timeouts, Reuse::Fresh).await,
+    };
+    let response = sent.unwrap().response;
+    assert_eq!(response.status(), 200);
+    let body = response.into_body().collect().await.unwrap().to_bytes();
+    String::from_utf8(body.into()).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_lives_as_long_as_the_origin_allows_and_its_name_stays() {
+    let (origin, pool) = FakeOrigin::start(0, 75, false);
+    for _ in 0..4 {
+        assert_eq!(send(&pool, Method::GET).await, "192.0.2.1:80 #0");
+        sleep(60 * SECOND).await;
+    }
+    assert_eq!(send(&pool, Method::GET).await, "192.0.2.1:80 #0");
+    *lock(&origin.address) = "192.0.2.2:80";
+    sleep(30 * SECOND).await;
+    assert_eq!(send(&pool, Method::GET).await, "192.0.2.2:80 #1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_post_reuses_a_connection_only_within_the_observed_timeout() {
+    let (_origin, pool) = FakeOrigin::start(0, 20, false);
+    // The pause before each POST, and the connection that it gets.
+    for (pause_s, connection) in [(0, "#0"), (10, "#1"), (25, "#2"), (10, "#2"), (17, "#3")] {
+        sleep(pause_s * SECOND).await;
+        let used = send(&pool, Method::POST).await;
+        assert!(used.ends_with(connection), "{used} after {pause_s} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_origin_has_spares_while_it_is_in_use() {
+    let (origin, pool) = FakeOrigin::start(50, 15, false);
+    send(&pool, Method::GET).await;
+    sleep(40 * SECOND).await;
+    let started = Instant::now();
+    send(&pool, Method::GET).await;
+    assert_eq!(
+        started.elapsed(),
+        Duration::ZERO,
+        "no connection was opened for the request"
+    );
+    sleep(ACTIVE_FOR + SECOND).await;
+    let opened = origin.connections.load(Relaxed);
+    sleep(ACTIVE_FOR).await;
+    assert_eq!(origin.connections.load(Relaxed), opened);
+    assert!(opened < 60, "{opened}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_repeated_if_its_spare_times_out() {
+    let (_origin, pool) = FakeOrigin::start(50, 5, true);
+    send(&pool, Method::GET).await;
+    // Keep the first connection in use, so that the second of two requests gets the spare.
+    for _ in 0..3 {
+        sleep(3 * SECOND).await;
+        assert!(send(&pool, Method::GET).await.ends_with("#0"));
+    }
+    sleep(SECOND).await;
+    let (_, second) = tokio::join!(send(&pool, Method::GET), send(&pool, Method::GET));
+    assert!(!second.ends_with("#1"), "{second}");
+    let spare = lock(&pool.idle.servers)
+        .values()
+        .next()
+        .map(|server| server.timeouts[0]);
+    assert_eq!(
+        spare.unwrap().closed,
+        Some(Duration::ZERO),
+        "the spare was lost"
+    );
+}

@@ -1,0 +1,180 @@
+//! Opens connections: TCP, then TLS or a link, then HTTP/1.1.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use cluster::{link::Links, tls::client::Connector};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use runtime::net::{BoxStream, Net};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+
+use super::{
+    HEAD_READ_MAX, HEADER_COUNT_MAX,
+    connect::{CountingStream, Destination, ReadCounter},
+    early_response::EarlyResponseStream,
+    error::{Fault, SendError, error_chain, fault_of},
+    keep_alive::KeepAliveLimits,
+    upload::Upload,
+};
+
+/// The settings for opening connections.
+#[derive(Clone)]
+pub(super) struct Opener {
+    pub(super) net: Arc<dyn Net>,
+    /// TLS links to cluster nodes.
+    pub(super) links: Option<Links>,
+    pub(super) tls: Tls,
+    /// The name that the server's certificate must match, if it differs from the URL's host.
+    pub(super) name: Option<Arc<str>>,
+    pub(super) limits: KeepAliveLimits,
+}
+
+/// The trusted CAs and the client certificate.
+#[derive(Clone)]
+pub(super) enum Tls {
+    /// The public CAs, and no client certificate.
+    Default(Connector),
+    /// A site's own CAs or client certificate.
+    Custom(Arc<dyn TlsSettings>),
+}
+
+/// TLS settings that may change during a pool's lifetime, for example because they are read from files.
+#[async_trait]
+pub(crate) trait TlsSettings: Send + Sync {
+    /// Returns the configuration for the next connection.
+    ///
+    /// # Errors
+    ///
+    /// A file or certificate is missing or unusable; the message says why and how to fix it.
+    async fn current(&self) -> Result<Connector, String>;
+}
+
+/// A connection for one request at a time.
+pub(super) struct Link {
+    pub(super) sender: SendRequest<Upload>,
+    pub(super) counter: Arc<ReadCounter>,
+    /// The remote address, if it is known.
+    pub(super) address: Option<SocketAddr>,
+    pub(super) opened: Instant,
+    /// How long it took to open the connection.
+    pub(super) opening: Duration,
+    /// When the connection stops taking requests.
+    pub(super) expires: Instant,
+    pub(super) idle_max: Duration,
+    /// How long the connection was idle before its current request, and whether it had carried a response by then.
+    /// `None` if it was opened for this request.
+    pub(super) idled: Option<(Duration, bool)>,
+    /// The permit that counts this connection towards the limit of connections to a node that are not
+    /// [shared](super::shared).
+    pub(super) slot: Option<OwnedSemaphorePermit>,
+}
+
+impl Link {
+    /// Checks whether the current request is the first on a connection that was opened earlier.
+    pub(super) fn was_spare(&self) -> bool {
+        matches!(self.idled, Some((_, false)))
+    }
+
+    pub(super) fn has_responded(&self) -> bool {
+        self.counter.bytes_read() > 0
+    }
+}
+
+/// A transport stream and its remote address.
+pub(super) type Connected = (BoxStream, Option<SocketAddr>);
+
+impl Opener {
+    /// Opens the transport stream, as a TLS link if the destination is a node that supports links. The caller sets the
+    /// deadline.
+    pub(super) async fn connect(&self, to: &Destination) -> Result<Connected, SendError> {
+        let connected = match &self.links {
+            Some(links) if !to.is_tls => {
+                let opened = links.open(&*self.net, &to.address).await;
+                opened.map(|stream| (stream, None))
+            }
+            _ => self.net.dial(&to.address).await,
+        };
+        connected.map_err(|e| SendError::new(Fault::from_connect_error(&e), e.to_string()))
+    }
+
+    /// Opens a connection for one request at a time. The caller sets the deadline.
+    pub(super) async fn open(
+        &self,
+        to: &Destination,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Result<Link, SendError> {
+        let tls = match (&self.tls, to.is_tls) {
+            (_, false) => None,
+            (Tls::Default(tls), true) => Some(tls.clone()),
+            (Tls::Custom(own), true) => {
+                let tls = own.current().await;
+                Some(tls.map_err(|reason| SendError::new(Fault::Credentials, reason))?)
+            }
+        };
+        let opened = Instant::now();
+        let link = self
+            .establish(to, self.connect(to).await?, tls, opened)
+            .await?;
+        Ok(Link { slot, ..link })
+    }
+
+    /// Starts TLS, if any, and HTTP/1.1 on a stream whose connection attempt began at `opened`.
+    pub(super) async fn establish(
+        &self,
+        to: &Destination,
+        (stream, address): Connected,
+        tls: Option<Connector>,
+        opened: Instant,
+    ) -> Result<Link, SendError> {
+        let mut stream: BoxStream = Box::new(EarlyResponseStream::new(stream));
+        if let Some(tls) = tls {
+            let name = self.name.as_deref().unwrap_or(&to.host);
+            stream = tls.connect(stream, name).await.map_err(|error| {
+                let fault = Fault::from_tls_error(&error).unwrap_or(Fault::Tls);
+                SendError::new(fault, error_chain(&error))
+            })?;
+        }
+        let (stream, counter) = CountingStream::new(stream);
+        let builder = match self.links {
+            Some(_) if !to.is_tls => node_http1_builder(),
+            _ => http1_builder(),
+        };
+        let handshake = builder.handshake(TokioIo::new(stream)).await;
+        let (sender, connection) =
+            handshake.map_err(|error| SendError::new(fault_of(&error), error_chain(&error)))?;
+        tokio::spawn(connection.with_upgrades());
+        Ok(Link {
+            sender,
+            counter,
+            address,
+            opened,
+            opening: opened.elapsed(),
+            expires: opened + self.limits.lifetime(&to.address),
+            idle_max: self.limits.idle_max,
+            idled: None,
+            slot: None,
+        })
+    }
+}
+
+/// Configures HTTP/1.1 with our limits, preserving the case of header names.
+pub(super) fn http1_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .max_buf_size(HEAD_READ_MAX)
+        .max_headers(HEADER_COUNT_MAX)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .preserve_header_case(true);
+    builder
+}
+
+/// Configures HTTP/1.1 for nodes. Their responses have few headers, because an object's headers are in the body. A
+/// higher header limit would cost an allocation for each response.
+fn node_http1_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(HEAD_READ_MAX);
+    builder
+}

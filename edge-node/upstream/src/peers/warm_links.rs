@@ -1,0 +1,116 @@
+//! Keeps links to the peers that matter warm: their distance is measured, and a distant one has an open connection with
+//! a large congestion window.
+
+use std::{collections::HashMap, time::Duration};
+
+use bytes::Bytes;
+use cluster::{membership::node::NodeId, wire};
+use http::{HeaderMap, Method};
+use http_body_util::{BodyExt as _, Full};
+use tokio::{
+    task::{AbortHandle, JoinSet},
+    time::{Instant, sleep},
+};
+use tracing::debug;
+
+use super::{PeerClient, PeerError, Peers, health::DISTANCE_SAMPLES_MIN, probe::ping};
+
+/// Maximum number of warm links to the last hops of routes.
+const LAST_HOPS_MAX: usize = 8;
+/// Number of nearest peers that get a warm link.
+const NEAREST_MAX: usize = 12;
+/// A nearer peer needs no warm link: a new connection to it costs little, and HTTP/1.1 takes less CPU time.
+const DISTANT_MS: f64 = 5.0;
+/// The padding is as much as 100 Mbit/s carry in one round trip, so later responses start at about that rate.
+const PADDING_BYTES_PER_MS: f64 = 12_500.0;
+/// Uploads are rarer and smaller than responses, so their direction gets a fraction of the padding.
+const UPLOAD_PADDING_DIVISOR: usize = 4;
+/// Interval at which each link is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest pause before a link is opened again. The pause doubles with each link that does not last this long.
+const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// The tasks that keep links warm, one per peer. Dropping this ends them.
+#[derive(Default)]
+pub struct WarmLinks {
+    tasks: JoinSet<()>,
+    by_peer: HashMap<NodeId, AbortHandle>,
+}
+
+impl WarmLinks {
+    /// Keeps links warm to these `last_hops` of routes and to the nearest peers, and lets the others expire.
+    pub fn update(&mut self, peers: &Peers, last_hops: impl IntoIterator<Item = NodeId>) {
+        let Some(client) = &peers.0.client else {
+            return;
+        };
+        let mut wanted: Vec<NodeId> = last_hops.into_iter().take(LAST_HOPS_MAX).collect();
+        wanted.extend(peers.nearest().into_iter().take(NEAREST_MAX));
+        for (_, task) in self.by_peer.extract_if(|peer, _| !wanted.contains(peer)) {
+            task.abort();
+        }
+        while self.tasks.try_join_next().is_some() {}
+        for peer in wanted {
+            self.by_peer.entry(peer).or_insert_with_key(|peer| {
+                self.tasks
+                    .spawn(keep_warm(peers.clone(), client.clone(), peer.clone()))
+            });
+        }
+    }
+}
+
+/// Keeps the link to `peer` warm until the task is aborted.
+async fn keep_warm(peers: Peers, client: PeerClient, peer: NodeId) {
+    let (mut pause, mut next_attempt) = (CHECK_INTERVAL, Instant::now());
+    loop {
+        let address = peers.address_of(&peer);
+        if let Some(address) = address.filter(|address| !client.pool.keep_warm(address))
+            && Instant::now() >= next_attempt
+            && let Some(result) = warm_up(&peers, &client, &peer, &address).await.transpose()
+        {
+            debug!(%peer, ?result, "link warm-up ended");
+            pause = match next_attempt.elapsed() > REOPEN_PAUSE_MAX {
+                true => CHECK_INTERVAL,
+                false => REOPEN_PAUSE_MAX.min(2 * pause),
+            };
+            next_attempt = Instant::now() + pause;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Measures the distance to `peer` if it is unknown, and opens a warm connection. Returns the size of the padding, or
+/// `None` if the peer is near or has just failed.
+async fn warm_up(
+    peers: &Peers,
+    client: &PeerClient,
+    peer: &NodeId,
+    address: &str,
+) -> Result<Option<usize>, PeerError> {
+    if !peers
+        .health()
+        .with(peer, |health| health.is_reliable(Instant::now()))
+    {
+        return Ok(None);
+    }
+    let distance_ms = || peers.health().with_distances(|distance| distance(peer));
+    for _ in 0..DISTANCE_SAMPLES_MIN {
+        if distance_ms().is_none() {
+            ping(peers, client, peer, address)
+                .await
+                .ok_or(PeerError::Timeout)?;
+        }
+    }
+    let ms = distance_ms().unwrap_or_default();
+    if ms < DISTANT_MS {
+        return Ok(None);
+    }
+    let bytes = wire::PADDING_BYTES_MAX.min((ms * PADDING_BYTES_PER_MS) as usize);
+    let path = format!("{}?bytes={bytes}", wire::PADDING);
+    let download = client.request(peer, address, &path, HeaderMap::new())?;
+    let upload =
+        client.request_with(Method::POST, peer, address, wire::PADDING, HeaderMap::new())?;
+    let zeros = Full::new(Bytes::from(vec![0; bytes / UPLOAD_PADDING_DIVISOR]));
+    let upload = upload.map(|_| zeros.map_err(Into::into).boxed_unsync());
+    client.pool.warm_up([download, upload]).await?;
+    Ok(Some(bytes))
+}
