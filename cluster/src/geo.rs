@@ -24,7 +24,7 @@ pub const MS_PER_KM: f64 = 1.5 * 2.0 / 200.0;
 pub const NEAR_MS: f64 = 5.0;
 /// Minimum RTT per kilometre that the speed of light in fibre allows. A lower measurement means that a location is
 /// wrong or simulated (many nodes on one machine).
-pub(crate) const LIGHT_MS_PER_KM: f64 = 2.0 / 200.0;
+pub const LIGHT_MS_PER_KM: f64 = 2.0 / 200.0;
 
 /// A point on Earth.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ pub mod proximity;
 mod seeds;
 mod socket;
 mod stats;
+pub mod steering;
 #[cfg(test)]
 mod tests;
 mod updater;
@@ -31,6 +32,7 @@ use std::{
 };
 
 use chitchat::ChitchatId;
+use runtime::{clock::Clock, net::Net};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -47,8 +49,6 @@ pub use self::{
     config::{MembershipConfig, MembershipError, NODES_MAX, SEEDS_MAX},
     stats::GossipStats,
 };
-use runtime::{clock::Clock, net::Net};
-
 use crate::membership::{
     node::{NodeId, NodeInfo},
     view::ClusterView,

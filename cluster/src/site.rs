@@ -34,6 +34,12 @@ use std::time::Duration;
 use http::{Uri, uri::Authority};
 use schemars::{JsonSchema, Schema, json_schema};
 use serde::{Deserialize, Serialize};
+pub use settings::host::{normal_host, parse_host_input};
+use settings::{
+    host::{host_error, matches_any},
+    network::Network,
+    quantity::{Bytes, Share, Span},
+};
 
 use self::{
     compression::Compression,
@@ -52,12 +58,6 @@ use self::{
 pub use self::{
     field_error::BadSite,
     map::{SITES_MAX, SiteMap, SiteMatch, SiteSet},
-};
-pub use settings::host::{normal_host, parse_host_input};
-use settings::{
-    host::{host_error, matches_any},
-    network::Network,
-    quantity::{Bytes, Share, Span},
 };
 
 /// Default of [`Site::origin_concurrency`]: more than most origins have workers, and enough for ten thousand requests a

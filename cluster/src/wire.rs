@@ -1,6 +1,7 @@
 //! Paths, headers and bodies of requests between nodes: the only interface between control planes and edges.
 
 mod certificates;
+mod dns;
 mod inspection;
 mod join;
 mod misbehaviour_reports;
@@ -14,40 +15,43 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use self::{
+    certificates::{
+        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES, CERTIFICATES_MAX, CertificateKind,
+        CertificatePage, CertificatePut, CertificatePutResponse, CertificateState,
+        CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES, SealedCertificate,
+    },
+    dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, challenge_name},
+    inspection::{
+        ALL_ORIGINS, EXPLAIN, EdgeHealth, ExplainResponse, HEALTH, HEALTH_PROBLEMS_MAX,
+        OriginProblem, RefusedLink, StoredObject, origin_id,
+    },
+    join::{
+        ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
+    },
+    misbehaviour_reports::{
+        AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
+        MISBEHAVIOUR_REPORTS, MisbehaviourReport,
+    },
+    registry::{
+        SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SiteVersion,
+        SitesPut, SitesPutResponse,
+    },
+    trust::{
+        ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode,
+        SECRET, TRUST, TRUST_BYTES_MAX, Trust, UNTRUSTED_MAX,
+    },
+    usage::{
+        Figures, LatencyHistogram, Machine, MissingEdge, NamedFigures, Part, Period, SHARES_MAX,
+        SUMMARIES, SUMMARIES_BYTES_MAX, SUMMARY_INTERVAL, Share, SiteSummary, Summaries,
+        SummariesAck, Summary, TOP, TRANSFERS_MAX, TopResponse, Traffic, Transfer, USAGE,
+        UsageResponse,
+    },
+};
 use crate::{
     membership::node::{Load, NodeId, Phase, Role},
     purge::{Position, Record, Scope},
     site::SiteSet,
-};
-
-pub use self::certificates::{
-    CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES, CERTIFICATES_MAX, CertificateKind, CertificatePage,
-    CertificatePut, CertificatePutResponse, CertificateState, CertificateStatus,
-    CertificatesResponse, SEALED_CERTIFICATES, SealedCertificate,
-};
-pub use self::inspection::{
-    ALL_ORIGINS, EXPLAIN, EdgeHealth, ExplainResponse, HEALTH, HEALTH_PROBLEMS_MAX, OriginProblem,
-    RefusedLink, StoredObject, origin_id,
-};
-pub use self::join::{
-    ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
-};
-pub use self::misbehaviour_reports::{
-    AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
-    MISBEHAVIOUR_REPORTS, MisbehaviourReport,
-};
-pub use self::registry::{
-    SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SiteVersion,
-    SitesPut, SitesPutResponse,
-};
-pub use self::trust::{
-    ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode, SECRET,
-    TRUST, TRUST_BYTES_MAX, Trust, UNTRUSTED_MAX,
-};
-pub use self::usage::{
-    Figures, LatencyHistogram, Machine, MissingEdge, NamedFigures, Part, Period, SHARES_MAX,
-    SUMMARIES, SUMMARIES_BYTES_MAX, SUMMARY_INTERVAL, Share, SiteSummary, Summaries, SummariesAck,
-    Summary, TOP, TRANSFERS_MAX, TopResponse, Traffic, Transfer, USAGE, UsageResponse,
 };
 
 /// Peer listener: `GET {HOLD}/{key as 32 hex digits}` requests an object from the cache only, without a fetch.

@@ -6,6 +6,7 @@ mod certificates;
 mod changes;
 mod clocks;
 pub(crate) mod connection;
+pub(crate) mod dns;
 mod drain;
 mod envelopes;
 mod error;
@@ -95,6 +96,7 @@ use crate::{
     journal::Journal,
     metrics::Metrics,
     nodes::{
+        dns::Dns,
         edge_client::EdgeClient,
         misbehaviour_reports::Accusations,
         topology::{Topology, geolocation::Geolocator},
@@ -127,6 +129,8 @@ pub(crate) struct App {
     pub warming: Warming,
     /// The client for requests to edges.
     pub edges: EdgeClient,
+    /// The tools for checking and updating DNS records.
+    pub dns: Dns,
     /// The doctor, which diagnoses problems in the cluster.
     pub doctor: Doctor,
     /// Reports that a node has signed forged objects.
@@ -159,7 +163,7 @@ pub(crate) struct RequestState {
     /// The number of steered clients, for round-robin among equally near edges.
     round_robin: AtomicU64,
     is_stopping: AtomicBool,
-    /// The limit on concurrent `/v1/explain` requests.
+    /// The limit on concurrent `/v1/explain` and `/v1/dns` requests.
     explain_slots: Semaphore,
     /// Browser sessions.
     sessions: Sessions,
@@ -194,13 +198,21 @@ impl App {
 
     /// Returns a function that lists operator warnings about a site and the certificates that it needs.
     fn site_warnings(&self) -> impl Fn(&Site) -> Vec<String> + use<> {
-        let environment = certificate_context(&self.topology(), &self.config.acme);
+        let environment = self.certificate_context(&self.topology());
         let certificates = self.certificates.snapshot();
         move |site: &Site| {
             let mut warnings = site.warnings();
             warnings.extend(needs::warnings(site, &environment, &certificates));
             warnings
         }
+    }
+
+    fn certificate_context(&self, topology: &Topology) -> needs::CertificateContext {
+        certificate_context(
+            topology,
+            &self.config.acme,
+            self.certificates.has_dns_challenges(&self.dns),
+        )
     }
 
     fn topology(&self) -> Arc<Topology> {
@@ -276,6 +288,8 @@ fn resources() -> Router<Arc<App>> {
     Router::new()
         .route(PEERS, get(rankings::peers))
         .route(EDGES, get(rankings::edges))
+        .route(dns::DNS, get(dns::status))
+        .route(dns::DNS_EXPLAIN, get(dns::explain))
         .route(NODES, get(nodes::list))
         .route(JOIN, post(nodes::join))
         .route(MISBEHAVIOUR_REPORTS, post(misbehaviour_reports::receive))
@@ -329,6 +343,7 @@ async fn count_responses(State(app): State<Arc<App>>, request: Request, next: Ne
     let resource = match request.uri().path() {
         PEERS => "peers",
         EDGES => "edges",
+        dns::DNS | dns::DNS_EXPLAIN => "dns",
         JOIN => "nodes",
         path if path.starts_with(NODES) => "nodes",
         path if path.starts_with(SITES) => "sites",

@@ -12,11 +12,13 @@
 //! - [`status`] (pure): the status of each certificate, with advice for the operator;
 //! - [`upload`] (pure): validation of uploaded certificates;
 //! - [`lease`]: elects the control plane that orders; [`issuer`]: orders certificates;
+//! - [`challenges`]: the DNS zone, and the challenges in it;
 //! - [`sealing`]: re-encrypts keys after the cluster secret has changed;
 //! - [`identities`]: the certificates that this control plane uses for its own TLS listener.
 //!
 //! **Invariant:** private keys leave the store only encrypted, and the API has no way to read one.
 
+mod challenges;
 pub(crate) mod identities;
 pub(crate) mod issuer;
 mod lease;
@@ -247,8 +249,7 @@ impl Certificates {
             }
         }
         if replacements.is_empty() {
-            // Only the account key or other records changed. Edges need a new version to fetch the account's
-            // thumbprint.
+            // Only the account key or the zone changed. Edges need a new version to fetch those.
             version = next_version(version, at_ms);
         }
         changes.push(Change::put(SET_KEY, json(&SetVersion { version })));

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod client;
+mod dns;
 mod doctor;
 mod hash;
 mod invitations;
@@ -83,6 +84,8 @@ enum Command {
         #[command(subcommand)]
         command: secret::Secret,
     },
+    /// List the DNS records to create, and whether they are in place; or show where a visitor is sent.
+    Dns(dns::DnsArgs),
     /// List the peers of a node, best first.
     Peers {
         /// Name of the node.
@@ -94,7 +97,7 @@ enum Command {
         #[command(flatten)]
         api: Api,
     },
-    /// List the edges for a visitor, best first.
+    /// List the edges that a visitor would be redirected to, best first.
     Edges {
         /// IP address of the visitor.
         #[arg(long)]
@@ -287,6 +290,7 @@ pub fn run(arguments: Arguments, env: impl Iterator<Item = (OsString, OsString)>
         Command::Check(arguments) => check(&arguments, env),
         Command::Nodes(nodes) => nodes.run(),
         Command::Secret { command } => command.run(),
+        Command::Dns(dns) => dns.run(),
         Command::Peers { node, limit, api } => api.show(
             &format!("{PEERS}?node={node}{}", limit_parameter(limit)),
             |answer| peers_table(&answer),

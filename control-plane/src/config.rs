@@ -1,5 +1,6 @@
 //! The configuration as written ([`ConfigFile`]), and after validation at startup ([`Config`]).
 
+mod dns;
 mod store;
 
 use std::{
@@ -26,7 +27,10 @@ use settings::{
     quantity::Span, require,
 };
 
-pub use self::store::{EtcdSection, StoreAddress};
+pub use self::{
+    dns::{DnsConfig, DnsSection},
+    store::{EtcdSection, StoreAddress},
+};
 use crate::nodes::topology::geolocation::{NETWORKS_MAX, NetworkPlace};
 
 /// Prefix of the environment variables of this process.
@@ -70,7 +74,9 @@ pub struct ConfigFile {
     pub api: ApiSection,
     /// Geolocation of addresses.
     pub geo: GeoSection,
-    /// Steering of clients to edges.
+    /// Steering by DNS.
+    pub dns: DnsSection,
+    /// Steering by redirect.
     pub steer: SteerSection,
     /// The ACME CAs that issue certificates for sites with `tls = "auto"`.
     pub acme: AcmeSection,
@@ -278,6 +284,8 @@ pub struct Config {
     pub database: Database,
     /// Networks whose configured locations override the database.
     pub networks: Vec<NetworkPlace>,
+    /// Steering by DNS.
+    pub dns: DnsConfig,
     /// Proxies whose `X-Forwarded-For` is trusted.
     pub trust_forwarded: Vec<Network>,
     /// The ACME CAs that issue certificates.
@@ -332,6 +340,7 @@ impl ConfigFile {
             plain_links: self.cluster.plain_links,
             api: self.api,
             database: Database::from_config(self.geo.database.as_deref()),
+            dns: self.dns.check(&self.geo.network)?,
             networks: self.geo.network,
             trust_forwarded: self.steer.trust_forwarded,
             acme,

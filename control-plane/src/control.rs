@@ -196,6 +196,7 @@ fn issuer(app: &App, edges: &EdgeClient) -> Issuer {
     Issuer {
         certificates: app.certificates.clone(),
         acme: app.config.acme.clone(),
+        dns: app.dns.clone(),
         me: app.config.id.clone(),
         net: edges.net.clone(),
         clock: app.clock.clone(),
@@ -255,6 +256,10 @@ fn start_background(
     ));
 
     announce_versions(app, membership, &mut tasks);
+    if let Some(command) = app.dns.command.clone() {
+        let (me, net) = (app.config.id.clone(), edges.net.clone());
+        tasks.spawn(command.follow_addresses(me, membership.clone(), app.trust.subscribe(), net));
+    }
     let places = app.places.clone();
     tasks.spawn(geo::reload_periodically(move || places.reload()));
     tasks.spawn(edges.links.clone().watch_plain());

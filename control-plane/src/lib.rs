@@ -8,12 +8,12 @@
 //! - [`certificates`], [`purge_log`], [`sites`], and [`access`] (tokens and their permissions);
 //! - [`journal`]: who changed what; [`doctor`]: problems and how to fix them;
 //! - [`config`], [`warm`], [`usage`], [`metrics`];
-//! - [`nodes`]: all nodes and their locations, and requests to edges;
+//! - [`nodes`]: all nodes and their locations, their DNS records, and requests to edges;
 //! - [`store`]: the transactional map that holds the state.
 //!
 //! **Invariants:** read requests are served from snapshots and never wait for the network, a disk or a lock. There are
 //! two exceptions: reports of past traffic, site histories and invitations are read from disk on separate threads, and
-//! the doctor and the explain API query edges with a deadline. A change is on disk before it is acknowledged. The
+//! the doctor and the APIs for DNS and explanations query others with a deadline. A change is on disk before it is acknowledged. The
 //! control plane knows edges only through gossip and [`cluster::wire`].
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]

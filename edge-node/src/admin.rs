@@ -33,6 +33,7 @@ use upstream::Upstream;
 
 use crate::{
     certificates::Certificates,
+    dns::Dns,
     proxy::Forgeries,
     purges::Purges,
     sites::{Sites, public_endpoints::PublicEndpoints},
@@ -62,6 +63,8 @@ pub(crate) struct Admin {
     pub upstream: Upstream,
     /// The certificates.
     pub certificates: Certificates,
+    /// The steering state.
+    pub dns: Dns,
     /// Gossip membership; `None` on a standalone node.
     pub membership: Option<Arc<Membership>>,
     /// The TLS links to other nodes; `None` on a standalone node.

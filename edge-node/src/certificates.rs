@@ -29,8 +29,9 @@ use cluster::{
     },
     site::Site,
     tls::Identity,
+    wire::Zone,
 };
-use runtime::{clock::Clock, net::Net};
+use runtime::{clock::Clock, log_limit::LogLimit, net::Net};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
@@ -47,8 +48,6 @@ use self::{
     on_demand::OnDemandLimit,
 };
 pub use self::{internal_ca::authority, plan::in_comments};
-use runtime::log_limit::LogLimit;
-
 use crate::{config::CertificateSection, sites::Sites, telemetry::metrics::Metrics};
 
 /// Interval between checks of certificate files and sites.
@@ -97,11 +96,13 @@ struct Sources {
     ordering: Option<(Acme, AbortOnDrop)>,
 }
 
-/// The version and ACME account thumbprint last received with a control plane's certificates.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The version and ACME account thumbprint last received with a control plane's certificates, and the zone.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct DistributionState {
     version: u64,
     thumbprint: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    zone: Option<Arc<Zone>>,
 }
 
 /// Arguments of [`Certificates::open`].
@@ -242,6 +243,7 @@ impl Certificates {
         sources.distribution = DistributionState {
             version: new.version,
             thumbprint: new.thumbprint,
+            zone: new.zone.map(Arc::new),
         };
         drop(sources);
         self.0.rebuild_table();
@@ -321,6 +323,12 @@ impl Certificates {
     /// Returns the version of the control plane's certificates that this node has.
     pub(crate) fn distributed_version(&self) -> u64 {
         self.0.sources().distribution.version
+    }
+
+    /// Returns the version of the control plane's certificates that this node has, and the zone that came with them.
+    pub(crate) fn zone(&self) -> (u64, Option<Arc<Zone>>) {
+        let distribution = &self.0.sources().distribution;
+        (distribution.version, distribution.zone.clone())
     }
 
     /// Checks whether this node serves HTTPS.

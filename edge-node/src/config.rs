@@ -1,16 +1,16 @@
 //! The configuration file ([`ConfigFile`]), and the validated configuration ([`Config`]) that all other parts use.
 
 mod advertise;
+mod dns;
 mod log;
 pub(crate) mod sites;
 
-use serve::GuardConfig;
-use settings::require_range;
 use std::{
     collections::{BTreeMap, HashMap},
     net::SocketAddr,
     ops::RangeInclusive,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,20 +21,21 @@ use cluster::{
     link::PlainLinks,
     membership::node::{NodeId, node_id},
     site::{Site, SiteSet},
+    wire::Zone,
 };
 use runtime::process::directory::to_absolute;
 use serde::{Deserialize, Serialize};
+use serve::{GuardConfig, config::LimitsSection};
 use settings::{
     BadConfig, bad, check_gossip, check_size_unit, directory, host_and_port, listen,
     network::Network,
     quantity::{Bytes, Share, Span},
-    require,
+    require, require_range,
 };
-
-use serve::config::LimitsSection;
 
 pub use self::{
     advertise::AdvertiseSection,
+    dns::{DnsSection, TrafficSection},
     log::{AccessLogSection, LogSection},
 };
 use crate::telemetry::records::log::AccessLogConfig;
@@ -67,6 +68,12 @@ pub struct ConfigFile {
     /// The geo database.
     #[serde(skip_serializing_if = "is_default")]
     pub geo: GeoSection,
+    /// The zone, in a cluster without a control plane.
+    #[serde(skip_serializing_if = "is_default")]
+    pub dns: DnsSection,
+    /// The limits of this machine's network connection.
+    #[serde(skip_serializing_if = "is_default")]
+    pub traffic: TrafficSection,
     /// The access log.
     #[serde(skip_serializing_if = "is_default")]
     pub log: LogSection,
@@ -133,6 +140,12 @@ pub struct ListenSection {
     /// Proxies that start their connections with a PROXY header, version 1 or 2. It is rejected from all other clients.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol: Vec<Network>,
+    /// Addresses for DNS queries, over UDP and TCP. `":53"` means the machine's outward addresses.
+    #[serde(
+        deserialize_with = "listen::several",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub dns: Vec<SocketAddr>,
     /// Address for peers.
     #[serde(deserialize_with = "listen::address")]
     pub peer: SocketAddr,
@@ -156,6 +169,7 @@ impl ListenSection {
             ("listen.http", Some(self.http)),
             ("listen.https", self.https),
             ("listen.admin", Some(self.admin)),
+            ("listen.dns", self.dns.first().copied()),
             ("listen.peer", has_peers.then_some(self.peer)),
         ])
     }
@@ -169,6 +183,7 @@ impl Default for ListenSection {
             http3: false,
             trusted_proxies: Vec::new(),
             proxy_protocol: Vec::new(),
+            dns: Vec::new(),
             peer: ([0, 0, 0, 0], 7947).into(),
             gossip: ([0, 0, 0, 0], 7946).into(),
             admin: ([127, 0, 0, 1], 9090).into(),
@@ -345,6 +360,10 @@ pub struct Config {
     pub database: Database,
     /// Whether the geo database is used even if no site refers to countries.
     pub counts_countries: bool,
+    /// The zone in the configuration file.
+    pub zone: Option<Arc<Zone>>,
+    /// The limits of this machine's network connection.
+    pub traffic: TrafficSection,
     /// The access log, if there is one.
     pub access_log: Option<AccessLogConfig>,
 }
@@ -401,6 +420,7 @@ impl ConfigFile {
         self.advertise.check()?;
         self.limits.check()?;
         self.peer.check()?;
+        let zone = dns::check(&self)?.map(Arc::new);
         let sites = SiteSet {
             version: 0,
             sites: self.site,
@@ -435,6 +455,8 @@ impl ConfigFile {
             database: Database::from_config(self.geo.database.as_deref()),
             counts_countries: self.geo.database.is_some()
                 || access_log.as_ref().is_some_and(logs_countries),
+            zone,
+            traffic: self.traffic,
             access_log,
         })
     }

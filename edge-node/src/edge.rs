@@ -21,6 +21,7 @@ use runtime::{
     process::handover::{Predecessor, Step},
 };
 use serve::{ConnectionLimits, Guard, floods::Floods, handover::Handover};
+use steering::load::meter::Meter;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinError,
@@ -39,6 +40,7 @@ use crate::{
         Config,
         sites::{self, SitesError},
     },
+    dns::{Dns, DnsParts, NameServerSetup},
     edge::reload::{ReloadHandle, apply_secret},
     peer_api::PeerApi,
     proxy::{Auditor, Forgeries, Proxy},
@@ -150,6 +152,7 @@ pub struct Edge {
     public: PublicListeners,
     peer: Option<(Box<dyn Listener>, PeerApi)>,
     admin: Box<dyn Listener>,
+    name_server: Option<NameServerSetup>,
     addresses: Addresses,
     /// The process being replaced, held until it has been notified that this one is serving.
     predecessor: Option<Predecessor>,
@@ -186,12 +189,17 @@ impl Edge {
     /// See [`Edge::build`]. The old process then resumes serving.
     pub async fn build_successor(
         config: Config,
-        environment: Environment,
+        mut environment: Environment,
         mut predecessor: Option<Predecessor>,
     ) -> Result<Self, StartError> {
+        let meter = Meter::default();
+        if config.traffic.has_limit() {
+            environment.net = meter.wrap(environment.net);
+        }
         let Environment { net, clock } = &environment;
         let (metrics, boot_ms) = (Metrics::new(), clock.unix_ms());
         let sockets = Sockets::bind(&**net, &config).await?;
+        let name_server = listeners::name_server(&**net, &config).await?;
         let mut addresses = sockets.addresses();
 
         let (state, checks) =
@@ -203,7 +211,7 @@ impl Edge {
 
         let is_successor = predecessor.is_some();
         let parts = state
-            .into_parts(config, &environment, &mut addresses, is_successor)
+            .into_parts(config, &environment, &mut addresses, meter, is_successor)
             .await?;
         let proxy = parts.proxy(public.http3.as_ref().and(addresses.https));
         Ok(Self {
@@ -213,6 +221,7 @@ impl Edge {
             checks,
             public,
             admin: sockets.admin,
+            name_server,
             addresses,
             predecessor,
         })
@@ -275,6 +284,7 @@ impl Edge {
             on_idle_closed: Some(Arc::new(move || metrics.shed(Shed::IdleConnection))),
             guard: Some(parts.guard.clone()),
             unserved: Some(Arc::new(self.proxy.clone())),
+            observer: Some(Arc::new(parts.dns.clone())),
             handover: Some(handover.clone()),
             ..ConnectionLimits::public(&config.limits)
         };
@@ -294,6 +304,9 @@ impl Edge {
         admin.serve_admin(self.admin, parts.admin(readiness.subscribe()));
         let upstream = parts.upstream.spawn();
         let mut workers = parts.spawn_workers(self.checks, &readiness);
+        if let Some(membership) = &parts.membership {
+            parts.dns.spawn(membership, self.name_server, &mut workers);
+        }
         if parts.upstream.peers.is_enabled() {
             let auditor = Auditor::new(self.proxy.fetcher().clone());
             workers.spawn(auditor.run(parts.mismatches.clone()));
@@ -376,11 +389,16 @@ impl LocalState {
     }
 
     /// Joins the cluster and builds the remaining parts. Sets the gossip address in `addresses`.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "it lists the parts, with one statement for each"
+    )]
     async fn into_parts(
         self,
         config: Config,
         environment: &Environment,
         addresses: &mut Addresses,
+        meter: Meter,
         is_successor: bool,
     ) -> Result<Parts, StartError> {
         let Self {
@@ -408,9 +426,23 @@ impl LocalState {
         sites::warn_of_http_conflicts(&sites.load(), &front);
         let counters = metrics.clone();
         let floods = Floods::new(move |limit| counters.count_flood(limit));
+        let guard = Guard::new(config.guard(), floods.clone(), scarce_memory);
+        let config = Arc::new(ArcSwap::from_pointee(config));
+        let dns = Dns::open(DnsParts {
+            config: config.clone(),
+            sites: sites.clone(),
+            certificates: certificates.clone(),
+            trust: trust.clone(),
+            upstream: upstream.clone(),
+            meter,
+            metrics: metrics.clone(),
+            net: environment.net.clone(),
+            clock: environment.clock.clone(),
+        });
         let mut parts = Parts {
-            guard: Guard::new(config.guard(), floods.clone(), scarce_memory),
-            config: Arc::new(ArcSwap::from_pointee(config)),
+            guard,
+            config,
+            dns: dns.await,
             clock: environment.clock.clone(),
             floods,
             metrics,

@@ -7,6 +7,7 @@
 //! - [`edge`]: builds, runs, reloads and upgrades the node;
 //! - [`workers`]: background jobs; [`peer_api`]: serves other edges;
 //! - [`admin`]: serves the operator;
+//! - [`dns`]: the name server, and this edge's load and measurements for steering;
 //! - [`proxy`]: serves visitors and fills the cache;
 //! - [`popularity`]: offers popular objects to other edges;
 //! - [`certificates`]; [`config`];
@@ -21,6 +22,7 @@
 mod admin;
 mod certificates;
 pub mod config;
+mod dns;
 pub mod edge;
 mod peer_api;
 mod popularity;
@@ -31,14 +33,13 @@ mod telemetry;
 mod trust;
 mod workers;
 
-pub use self::{
-    certificates::{authority, in_comments as certificates_in_comments},
-    config::sites::check_credentials,
-};
-
 /// The purge journal and the list of recent purges, exported for the simulations.
 #[doc(hidden)]
 pub use self::purges::{
     journal::{Frame, Journal},
     recent::RecentRecords,
+};
+pub use self::{
+    certificates::{authority, in_comments as certificates_in_comments},
+    config::sites::check_credentials,
 };

@@ -279,8 +279,8 @@ const WITHOUT_PURGES: &str = "\
 
 /// The note that `check` prints for a node whose advertised URL is the same for all sites.
 const WITHOUT_HOST: &str = "\
-    \n# advertise has a URL without {host}: as soon as there are several sites, the control plane sends no visitors here,\n\
-    # because this node could not tell which site they want. Write a URL such as http://{host}.fra.cdn.example.com\n";
+    \n# advertise has a URL without {host}: as soon as there are several sites, the control plane redirects no visitors\n\
+    # here. Steering by DNS is not affected. For redirects, write a URL such as http://{host}.fra.example.net\n";
 
 fn check(args: &ServeArgs) -> anyhow::Result<()> {
     let LoadedConfig { mut file, config } = load(args)?;

@@ -10,6 +10,7 @@
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
 //!   [popular](crate::popularity::announce) objects, each at most once a minute. This node fetches them as
 //!   for a client. That may cause requests to other nodes, but never another prefetch.
+//! - Name servers and control planes read the state of [steering](dns), from memory only.
 //! - A control plane drains this node, or returns it to service, for the operator.
 //! - A control plane requests this node's [health](inspection), an explanation of how it would handle a request, or an
 //!   origin's [response](audit) to it.
@@ -19,6 +20,7 @@
 
 mod audit;
 mod body;
+mod dns;
 mod drain;
 mod holder;
 mod inspection;
@@ -236,6 +238,8 @@ impl PeerApi {
             wire::TRUST => return self.handle_trust_announcement(query),
             wire::HEALTH => return Box::pin(self.health(query)).await,
             wire::EXPLAIN => return Box::pin(self.explain(request.uri())).await,
+            wire::STEERING => return Box::pin(self.steering(query)).await,
+            wire::ROUND_TRIPS => return Box::pin(self.round_trips(query)).await,
             wire::PADDING => return padding::send(query, &self.uploads),
             wire::PING => {
                 self.metrics.count_peer_response("ping");

@@ -32,21 +32,6 @@ pub(crate) mod respond;
 mod server_timing;
 mod services;
 
-pub(crate) use self::{
-    audit::{Auditor, Forgeries},
-    fast::{FastProxy, multiplexed::LastSite},
-    fill::{Fetcher, slice::wanted_slices},
-    for_peers::{
-        shield::{Relay, RelayRequest},
-        swarm::SwarmBody,
-    },
-    pass::upload::UploadLimits,
-    prefetch::{PrefetchError, Prefetcher, RetryAdvice},
-    receive::purge_methods::is_purge,
-    request::validity::SiteUrl,
-    services::Services,
-};
-
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -61,6 +46,20 @@ use serve::{Connection, body::RequestBody, floods::Floods, visitor::TrustedProxi
 use tokio::sync::watch;
 use upstream::origin::wants_event_stream;
 
+pub(crate) use self::{
+    audit::{Auditor, Forgeries},
+    fast::{FastProxy, multiplexed::LastSite},
+    fill::{Fetcher, slice::wanted_slices},
+    for_peers::{
+        shield::{Relay, RelayRequest},
+        swarm::SwarmBody,
+    },
+    pass::upload::UploadLimits,
+    prefetch::{PrefetchError, Prefetcher, RetryAdvice},
+    receive::purge_methods::is_purge,
+    request::validity::SiteUrl,
+    services::Services,
+};
 use self::{
     request::SiteRequest,
     respond::{

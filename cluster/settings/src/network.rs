@@ -59,6 +59,11 @@ impl Network {
         address.is_ipv4() == self.first.is_ipv4() && masked(address, self.prefix) == self.first
     }
 
+    /// Returns the first address of the block.
+    pub fn first(&self) -> IpAddr {
+        self.first
+    }
+
     /// Returns the prefix length in bits.
     pub fn prefix(&self) -> u8 {
         self.prefix

@@ -1,6 +1,7 @@
 //! ACME client, built on instant-acme: orders certificates (RFC 8555) and fetches renewal information (RFC 9773).
 //!
-//! Only HTTP challenges are used. Any node of the cluster can respond to them ([`challenge_response`]).
+//! Any node of the cluster can respond to HTTP challenges ([`challenge_response`]). DNS challenges are published through
+//! [`DnsChallenges`].
 
 mod account;
 mod failure;
@@ -16,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
@@ -23,6 +25,7 @@ use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeType,
     Error, HttpClient, Identifier, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
 };
+use runtime::{clock::Clock, net::Net};
 use serde::Deserialize;
 use tokio::time::timeout;
 
@@ -32,8 +35,6 @@ pub use self::{
     failure::{Failure, Fault},
     section::{Acme, AcmeSection, BadAcme, Directory, DirectorySection, LETS_ENCRYPT},
 };
-use runtime::{clock::Clock, net::Net};
-
 use super::{Certificate, renewal::Window};
 use crate::tls::client::Connector;
 
@@ -45,6 +46,23 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(80);
 const TRIES_MAX: u32 = 4;
 /// Maximum number of attempts at an account registration that fails with `badNonce`.
 const NONCES_MAX: usize = 6;
+
+/// A way to publish the TXT records of DNS-01 challenges. `name` is the host or wildcard of the order.
+#[async_trait]
+pub trait DnsChallenges: Send + Sync {
+    /// Checks whether a CA that looks up the challenge of `name` would find a published value.
+    async fn is_delegated(&self, name: &str) -> bool;
+
+    /// Publishes the value, and waits until all name servers have it.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the value is not published.
+    async fn publish(&self, name: &str, value: String) -> Result<(), String>;
+
+    /// Removes the value of `name`, if there is one.
+    async fn withdraw(&self, name: &str);
+}
 
 /// An ACME client that orders certificates. Clones share their state.
 #[derive(Clone)]
@@ -90,8 +108,8 @@ impl Client {
         &self.0.key
     }
 
-    /// Orders a certificate for `names` (host names without wildcards). During the order, the challenges for all names
-    /// must be served on port 80. For a renewal, `replaces` is the old certificate.
+    /// Orders a certificate for `name`. Its challenge is published through `dns`, or else must be served on port 80. For a
+    /// renewal, `replaces` is the old certificate.
     ///
     /// The future is safe to drop: an unfinished order expires at the CA.
     ///
@@ -101,13 +119,14 @@ impl Client {
     pub async fn order(
         &self,
         directory: &Directory,
-        names: &[String],
+        name: &str,
         replaces: Option<&Certificate>,
+        dns: Option<&dyn DnsChallenges>,
     ) -> Result<Certificate, Failure> {
         let ordering = async {
             let mut tries = 1;
             loop {
-                let ordered = self.order_once(directory, names, replaces);
+                let ordered = self.order_once(directory, name, replaces, dns);
                 match Box::pin(ordered).await {
                     // A busy CA forgets nonces, and instant-acme gives up after three attempts.
                     Err(failure) if failure.kind == "badNonce" && tries < TRIES_MAX => tries += 1,
@@ -115,30 +134,34 @@ impl Client {
                 }
             }
         };
-        timeout(ORDER_TIMEOUT, ordering).await.unwrap_or_else(|_| {
+        let ordered = timeout(ORDER_TIMEOUT, ordering).await.unwrap_or_else(|_| {
             let reason = format!("{}: no certificate within {ORDER_TIMEOUT:?}", directory.url);
             Err(Failure::directory(reason))
-        })
+        });
+        let Some(dns) = dns else {
+            return ordered;
+        };
+        dns.withdraw(name).await;
+        ordered.map_err(Failure::over_dns)
     }
 
     async fn order_once(
         &self,
         directory: &Directory,
-        names: &[String],
+        name: &str,
         replaces: Option<&Certificate>,
+        dns: Option<&dyn DnsChallenges>,
     ) -> Result<Certificate, Failure> {
         let transport = self.transport_for(directory).await?;
         let failed = |error| failure(error, &transport);
-        let identifiers = names.iter().map(|name| match name.parse() {
-            Ok(address) => Identifier::Ip(address),
-            Err(_) => Identifier::Dns(name.clone()),
-        });
-        let identifiers: Vec<_> = identifiers.collect();
+        let identifiers = [name
+            .parse()
+            .map_or_else(|_| Identifier::Dns(name.to_owned()), Identifier::Ip)];
         let created = self.create_replacement_order(directory, &transport, &identifiers, replaces);
         let mut order = created.await.map_err(failed)?;
 
         if order.state().status == OrderStatus::Pending {
-            start_challenges(&mut order).await.map_err(failed)?;
+            start_challenges(&mut order, name, dns, &transport).await?;
             let policy = RetryPolicy::new().backoff(1.5).timeout(POLL_TIMEOUT);
             match order.poll_ready(&policy).await {
                 Ok(OrderStatus::Ready) => {}
@@ -336,18 +359,36 @@ impl fmt::Debug for Client {
 const USER_AGENT: &str = concat!("geo-cdn/", env!("CARGO_PKG_VERSION"));
 
 /// Tells the CA to validate each pending challenge.
-async fn start_challenges(order: &mut Order) -> Result<(), Error> {
+async fn start_challenges(
+    order: &mut Order,
+    name: &str,
+    dns: Option<&dyn DnsChallenges>,
+    transport: &Transport,
+) -> Result<(), Failure> {
+    let failed = |error| failure(error, transport);
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization?;
+        let mut authorization = authorization.map_err(failed)?;
         match authorization.status {
             AuthorizationStatus::Valid => continue,
             AuthorizationStatus::Pending => {}
-            _ => return Err(Error::Str("a pending authorization")),
+            _ => return Err(failed(Error::Str("a pending authorization"))),
         }
-        let challenge = authorization.challenge(ChallengeType::Http01);
-        let mut challenge = challenge.ok_or(Error::Unsupported("challenges over HTTP"))?;
-        challenge.set_ready().await?;
+        let kind = if dns.is_some() {
+            ChallengeType::Dns01
+        } else {
+            ChallengeType::Http01
+        };
+        let unsupported =
+            || Failure::of_name("the CA does not offer this kind of challenge for the name");
+        let mut challenge = authorization.challenge(kind).ok_or_else(unsupported)?;
+        if let Some(dns) = dns {
+            let published = dns
+                .publish(name, challenge.key_authorization().dns_value())
+                .await;
+            published.map_err(Failure::of_name)?;
+        }
+        challenge.set_ready().await.map_err(failed)?;
     }
     Ok(())
 }

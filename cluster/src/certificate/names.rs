@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use settings::host::host_error;
 pub use settings::host::strip_brackets;
 
-pub use crate::site::https::{AUTO, INTERNAL};
-use settings::host::host_error;
-
 use crate::site::Site;
+pub use crate::site::https::{AUTO, INTERNAL};
 
 /// Top-level domains without public names (RFC 2606, RFC 6761, RFC 6762, RFC 7686, RFC 8375, RFC 9476, and common
 /// defaults of home routers).
@@ -29,9 +28,8 @@ const PRIVATE: [&str; 16] = [
     "test",
     "workgroup",
 ];
-/// Maximum number of labels in a name for which a visitor's request triggers an order. Real sites have no more, but
-/// made-up names may.
-const LABELS_MAX: usize = 6;
+/// Maximum number of labels in a name, as at Let's Encrypt.
+const LABELS_MAX: usize = 10;
 
 /// Returns the names of a site with `tls = "auto"` that each need a certificate, and the wildcard hosts, for which none
 /// can be ordered in advance.
@@ -84,7 +82,8 @@ mod tests {
             ("a_b.example.com", false),
             ("-a.example.com", false),
             ("a..example.com", false),
-            ("a.b.c.d.e.example.com", false),
+            ("www.example.com.fra.cdn.example.com", true),
+            ("a.b.c.d.e.f.g.h.i.example.com", false),
             ("example.c", false),
             ("example.123", false),
             ("*.example.com", false),

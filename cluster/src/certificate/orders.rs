@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::{
     Certificate,
-    acme::{Client, Directory, Failure, Fault},
+    acme::{Client, Directory, DnsChallenges, Failure, Fault},
     renewal::{Validity, Window, retries_at},
 };
 
@@ -28,6 +28,8 @@ use super::{
 const ORDERS_MAX: usize = 8;
 /// Maximum sleep, so that a clock change or a suspended machine is noticed.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
+/// Interval between checks whether the DNS challenge of a failing name has been delegated.
+const DELEGATION_CHECK_S: u64 = 15;
 /// Retry delay after a storage error.
 const STORAGE_RETRY_S: u64 = 30;
 
@@ -76,6 +78,16 @@ pub struct FailedOrders {
     /// Advice for the operator.
     #[serde(rename = "mend")]
     pub hint: String,
+    /// Whether the name's DNS challenge was delegated at the time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_delegated: bool,
+}
+
+impl FailedOrders {
+    /// Checks whether a delegation of the DNS challenge would remove the cause.
+    fn awaits_delegation(&self) -> bool {
+        self.fault == Fault::Name && !self.was_delegated
+    }
 }
 
 impl Record {
@@ -114,7 +126,13 @@ impl Record {
         }
     }
 
-    fn record_failure(&mut self, directory: &Directory, failure: Failure, now_s: u64) {
+    fn record_failure(
+        &mut self,
+        directory: &Directory,
+        failure: Failure,
+        was_delegated: bool,
+        now_s: u64,
+    ) {
         let before = self
             .failures
             .iter()
@@ -130,6 +148,7 @@ impl Record {
             fault: failure.fault,
             reason: failure.reason,
             hint: failure.hint,
+            was_delegated,
         });
     }
 }
@@ -159,6 +178,7 @@ pub struct Orders(Arc<Inner>);
 struct Inner {
     client: Client,
     storage: Arc<dyn Storage>,
+    dns: Option<Arc<dyn DnsChallenges>>,
     clock: Clock,
     /// ACME directories that are failing for all names: the number of failures, and the end of the backoff.
     backoffs: Mutex<HashMap<String, (u32, u64)>>,
@@ -169,11 +189,18 @@ struct Inner {
 }
 
 impl Orders {
-    /// Creates a manager that orders through `client` and keeps its records in `storage`.
-    pub fn new(client: Client, storage: Arc<dyn Storage>, clock: Clock) -> Self {
+    /// Creates a manager that orders through `client` and keeps its records in `storage`. Without `dns`, it uses
+    /// only HTTP challenges.
+    pub fn new(
+        client: Client,
+        storage: Arc<dyn Storage>,
+        dns: Option<Arc<dyn DnsChallenges>>,
+        clock: Clock,
+    ) -> Self {
         Self(Arc::new(Inner {
             client,
             storage,
+            dns,
             clock,
             backoffs: Mutex::default(),
             urgent: Mutex::default(),
@@ -319,7 +346,10 @@ impl Orders {
             }
             OrderOutcome::Failed | OrderOutcome::Skipped => {
                 let retries = self.directories_at(record).map(|(_, at)| at);
-                retries.min().unwrap_or(0)
+                let awaits_delegation = self.0.dns.is_some()
+                    && record.failures.iter().any(FailedOrders::awaits_delegation);
+                let check_s = awaits_delegation.then(|| self.now_s() + DELEGATION_CHECK_S);
+                retries.chain(check_s).min().unwrap_or(0)
             }
         };
         let changed = changed || !matches!(outcome, OrderOutcome::Skipped);
@@ -332,6 +362,13 @@ impl Orders {
     /// Orders from the first directory that is not in backoff. Falls back to the next unless the name caused the
     /// failure.
     async fn order(&self, name: &str, record: &mut Record) -> OrderOutcome {
+        let is_delegated = match &self.0.dns {
+            Some(dns) => dns.is_delegated(name).await,
+            None => false,
+        };
+        record
+            .failures
+            .retain(|failed| !(is_delegated && failed.awaits_delegation()));
         let now_s = self.now_s();
         let open = self.directories_at(record).filter(|(_, at)| *at <= now_s);
         let open: Vec<_> = open.map(|(directory, _)| directory.clone()).collect();
@@ -339,9 +376,10 @@ impl Orders {
         for directory in open {
             let replaces = record.certificate.as_ref();
             let replaces = replaces.filter(|_| record.directory == directory.url);
-            let names = [name.to_owned()];
-            let ordered = self.0.client.order(&directory, &names, replaces).await;
-            match ordered {
+            match self
+                .order_from(&directory, name, replaces, is_delegated)
+                .await
+            {
                 Ok(certificate) => {
                     self.backoffs().remove(&directory.url);
                     info!(
@@ -370,7 +408,7 @@ impl Orders {
                         let until_s = record.validity().map(|validity| validity.until_s);
                         self.back_off(&directory, until_s, retry_after_s);
                     }
-                    record.record_failure(&directory, failure, self.now_s());
+                    record.record_failure(&directory, failure, is_delegated, self.now_s());
                     outcome = OrderOutcome::Failed;
                     if fault == Fault::Name {
                         break;
@@ -379,6 +417,31 @@ impl Orders {
             }
         }
         outcome
+    }
+
+    /// Orders with a DNS challenge if it is delegated or the name is a wildcard. Otherwise, or if that fails, uses HTTP.
+    async fn order_from(
+        &self,
+        directory: &Directory,
+        name: &str,
+        replaces: Option<&Certificate>,
+        is_delegated: bool,
+    ) -> Result<Certificate, Failure> {
+        let is_wildcard = name.starts_with('*');
+        let dns = self
+            .0
+            .dns
+            .as_deref()
+            .filter(|_| is_delegated || is_wildcard);
+        match self.0.client.order(directory, name, replaces, dns).await {
+            Err(failure) if failure.fault == Fault::Name && dns.is_some() && !is_wildcard => self
+                .0
+                .client
+                .order(directory, name, replaces, None)
+                .await
+                .or(Err(failure)),
+            ordered => ordered,
+        }
     }
 
     /// Returns the ACME directories in order, each with the end of its backoff for this name.

@@ -12,7 +12,6 @@ mod file;
 pub mod local;
 mod stored;
 
-use serde::{Deserialize, Serialize};
 use std::{
     fs, io,
     os::unix::fs::PermissionsExt,
@@ -22,10 +21,11 @@ use std::{
 
 use arc_swap::ArcSwap;
 use base64::{Engine, engine::general_purpose::STANDARD};
+use runtime::debug_by_name;
+use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 pub use self::stored::{ApplySecretError, SecretFiles, load_or_generate};
-use runtime::debug_by_name;
 
 /// Minimum length of a secret in bytes: 128 bits, if they are random.
 const SECRET_BYTES_MIN: usize = 16;
@@ -129,6 +129,12 @@ impl ClusterSecret {
     /// Returns the public identifiers of the secrets, for comparisons.
     pub fn key_ids(&self) -> Vec<[u8; 8]> {
         self.accepted().iter().map(|keys| keys.gossip_id).collect()
+    }
+
+    /// Returns a number that only members of the cluster know, for choices on which all name servers must agree.
+    pub fn steering_seed(&self) -> u64 {
+        let key = blake3::derive_key("cdn steering seed", &self.sending().request);
+        u64::from_le_bytes(*key.first_chunk().expect("a key has 32 bytes"))
     }
 
     /// Returns the keys for sending.

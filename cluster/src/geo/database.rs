@@ -267,6 +267,21 @@ impl GeoDb {
         record.iso_code()
     }
 
+    /// Returns all networks in ascending order, IPv4 first: each with its first address, its prefix length, and a number
+    /// that networks with the same record share.
+    #[inline]
+    pub fn networks(&self) -> impl Iterator<Item = (IpAddr, u8, usize)> {
+        let all = self
+            .reader
+            .networks(WithinOptions::default())
+            .into_iter()
+            .flatten();
+        all.map_while(Result::ok).filter_map(|found| {
+            let network = found.network().ok()?;
+            Some((network.ip(), network.prefix(), found.offset()?))
+        })
+    }
+
     /// Describes the database's type and date: `GeoLite2-City, city, built 2024-05-01`.
     pub fn describe(&self) -> String {
         let meta = self.reader.metadata();

@@ -4,12 +4,13 @@
 //! because chitchat sends keys one after another, and a long value would delay the rest. For large data, gossip carries
 //! only the version; the data itself is sent over HTTP.
 
-use settings::{BadConfig, bad};
 use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use settings::{BadConfig, bad};
 
+use super::steering::SteeringInfo;
 use crate::{
     crypto::identity::PublicKey,
     geo::{GeoPoint, coordinates::Coordinate},
@@ -179,6 +180,8 @@ pub struct NodeInfo {
     pub clock_ahead_s: i64,
     /// Measured latency to origins in milliseconds, by [label](crate::placement::origin_label).
     pub origins_ms: BTreeMap<String, f64>,
+    /// The edge's state for steering by DNS.
+    pub steering: SteeringInfo,
 }
 
 impl NodeInfo {
@@ -208,6 +211,7 @@ impl NodeInfo {
             capacity_bytes: 0,
             clock_ahead_s: 0,
             origins_ms: BTreeMap::new(),
+            steering: SteeringInfo::default(),
         }
     }
 
@@ -290,6 +294,7 @@ impl NodeInfo {
             ("trust", self.trust_version.to_string()),
             ("drained", u8::from(self.drained).to_string()),
             ("key", self.key.map_or_else(String::new, String::from)),
+            ("steering", self.steering.to_text()),
         ] {
             // Omit default values; a missing key means the same.
             if !matches!(&*value, "" | "0") {
@@ -322,6 +327,9 @@ impl NodeInfo {
         node.http = get("http").unwrap_or_default().to_owned();
         node.https = get("https").unwrap_or_default().to_owned();
         node.region = get("region").unwrap_or_default().to_owned();
+        node.steering = get("steering")
+            .map(SteeringInfo::from_text)
+            .unwrap_or_default();
         if let Some(text) = get("geo") {
             let (latitude, longitude): (f64, f64) = pair("geo", text)?;
             node.location =

@@ -5,10 +5,12 @@
 //! A new key, of the site or of any table in it, needs an entry with a new generation at the end of `LATER`; a test
 //! fails without it.
 
-use super::rules::Shield;
 use serde_json::{Value, json};
 
-use super::{Site, rules::PathRule};
+use super::{
+    Site,
+    rules::{PathRule, Shield},
+};
 
 /// The newest generation of site config keys that this version knows. Nodes of the first preview release send no
 /// generation; that counts as 1.

@@ -6,13 +6,13 @@ use std::fmt;
 use http::Method;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::field_error::{FieldError, bounded, each, header_names, is_token, paths, span};
-pub use super::names::{BadPattern, Pattern};
 use settings::{
     network::Network,
     quantity::{Bytes, Span},
 };
+
+use super::field_error::{FieldError, bounded, each, header_names, is_token, paths, span};
+pub use super::names::{BadPattern, Pattern};
 
 /// Maximum number of `[[site.rule]]` and of `[[site.access]]` entries, because every request is compared with them.
 pub(super) const RULES_MAX: usize = 100;

@@ -214,7 +214,12 @@ pub(super) async fn hello(
         if read.is_empty() {
             read.reserve(HELLO_BYTES_USUAL);
             if stream.read_buf(read).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+                return Err(match is_first {
+                    true => {
+                        io::Error::new(io::ErrorKind::NotConnected, "closed before the first byte")
+                    }
+                    false => io::ErrorKind::UnexpectedEof.into(),
+                });
             }
         }
         if std::mem::take(&mut is_first) && read.first() != Some(&HANDSHAKE_RECORD) {

@@ -68,6 +68,11 @@ impl TlsStream {
         }
     }
 
+    /// Returns the server name that the client sent.
+    pub fn server_name(&self) -> Option<&str> {
+        self.tls.server_name()
+    }
+
     /// Returns the client's certificate chain, leaf first.
     pub(super) fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
         self.tls.peer_certificates()

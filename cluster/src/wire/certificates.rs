@@ -17,7 +17,7 @@ pub const CERTIFICATES_MAX: usize = crate::site::SITES_MAX;
 pub const CERTIFICATE_PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Certificates with their keys, for an edge.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CertificatePage {
     /// The version of the whole certificate set, which is also published in gossip.
     pub version: u64,
@@ -31,6 +31,9 @@ pub struct CertificatePage {
     /// The thumbprint of the ACME account key (RFC 8555 §8.1), with which any node can respond to HTTP-01 challenges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thumbprint: Option<String>,
+    /// The zone that is delegated to the edges, with its current challenges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<super::Zone>,
 }
 
 /// A certificate with its key.

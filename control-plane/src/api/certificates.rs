@@ -35,7 +35,6 @@ use crate::{
     access::rights::Caller,
     certificates::{
         CertificatesError,
-        issuer::certificate_context,
         status::View,
         upload::{check_name, validate},
     },
@@ -70,7 +69,7 @@ pub(super) async fn statuses(app: &App) -> Result<(u64, Vec<CertificateStatus>),
         app.sites.snapshot(),
     );
     let (environment, now_s) = (
-        certificate_context(&topology, &app.config.acme),
+        app.certificate_context(&topology),
         app.clock.unix_ms() / 1000,
     );
     // With thousands of sites, this would block a runtime thread for too long.

@@ -7,9 +7,10 @@ mod schemas;
 use serde_json::{Map, Value, json};
 
 /// The parts of the description. Each may have `paths`, `responses`, and `schemas` that have no Rust type.
-const PARTS: [&str; 13] = [
+const PARTS: [&str; 14] = [
     include_str!("openapi/common.json"),
     include_str!("openapi/nodes.json"),
+    include_str!("openapi/dns.json"),
     include_str!("openapi/sites.json"),
     include_str!("openapi/certificates.json"),
     include_str!("openapi/purges.json"),

@@ -28,6 +28,7 @@ use crate::{
         UncoveredHosts, public_hosts,
     },
     nodes::{
+        dns::command::Command,
         edge_client::query::{EdgeQuery, QueryError, QueryResult},
         topology::{Topology, reachable_hosts},
     },
@@ -100,7 +101,8 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         .filter_map(|problem| problem.id.strip_prefix("dns-"))
         .collect();
     let wanted = wanted_names(&sites, &app.topology());
-    let (healths, addresses) = tokio::join!(
+    let (delegation, healths, addresses) = tokio::join!(
+        Box::pin(super::dns::check_delegation(app)),
         healths(app),
         names.find(wanted, |name| suspect_names.contains(name))
     );
@@ -135,15 +137,26 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         left_behind: app.rotation.status().recently_left_behind(now_ms),
         certificates: certificates.map_or_else(|_| Vec::new(), |(_, statuses)| statuses),
         uncovered: all_uncovered(app),
-        store: StoreFacts {
-            obstacle: app.store.embedded_write_error(),
-            is_unavailable: app.store.is_unavailable(),
-            trouble: app.store.write_error(),
-            databases: app.store.databases(),
-        },
+        store: store_facts(app),
         addresses,
+        zone: app
+            .certificates
+            .snapshot()
+            .zone()
+            .map(|zone| zone.name.clone()),
+        dns_problems: delegation.problems,
+        dns_command_error: app.dns.command.as_ref().and_then(Command::error),
         lacks_names: app.metrics.lacked_names(),
         sites: sites.to_vec(),
+    }
+}
+
+fn store_facts(app: &App) -> StoreFacts {
+    StoreFacts {
+        obstacle: app.store.embedded_write_error(),
+        is_unavailable: app.store.is_unavailable(),
+        trouble: app.store.write_error(),
+        databases: app.store.databases(),
     }
 }
 

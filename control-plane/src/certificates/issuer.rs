@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use cluster::{
     certificate::{
-        acme::{AccountKey, Acme, Client, LETS_ENCRYPT},
+        acme::{AccountKey, Acme, Client, DnsChallenges, LETS_ENCRYPT},
         authority::Authority,
         orders::{Orders, Record, Storage},
         renewal::Validity,
@@ -33,6 +33,7 @@ use tracing::{info, warn};
 
 use super::{
     Certificates, CertificatesError, Replacement,
+    challenges::Challenges,
     lease::Lease,
     needs::{CertificateContext, NeededCertificates},
     read,
@@ -43,7 +44,7 @@ use super::{
     unreadable,
 };
 use crate::{
-    nodes::topology::Topology,
+    nodes::{dns::Dns, topology::Topology},
     sites::snapshot::Snapshot as Sites,
     store::{Change, CommitOutcome, Condition, StoreError, json},
 };
@@ -69,6 +70,7 @@ const BY_INTERNAL_CA: &str = "the cluster's authority";
 pub(crate) struct Issuer {
     pub certificates: Certificates,
     pub acme: Acme,
+    pub dns: Dns,
     pub me: NodeId,
     /// The network, for requests to CAs.
     pub net: Arc<dyn Net>,
@@ -78,10 +80,15 @@ pub(crate) struct Issuer {
 }
 
 /// Collects the cluster properties that determine which certificates are needed.
-pub(crate) fn certificate_context(topology: &Topology, acme: &Acme) -> CertificateContext {
+pub(crate) fn certificate_context(
+    topology: &Topology,
+    acme: &Acme,
+    has_dns_challenges: bool,
+) -> CertificateContext {
     let mut directories = acme.directories().iter();
     CertificateContext {
         advertised: topology.https_urls(),
+        has_dns_challenges,
         certifies_private: directories.any(|directory| directory.url != LETS_ENCRYPT),
     }
 }
@@ -110,8 +117,16 @@ impl Issuer {
         }
     }
 
+    fn context(&self, topology: &Topology) -> CertificateContext {
+        certificate_context(
+            topology,
+            &self.acme,
+            self.certificates.has_dns_challenges(&self.dns),
+        )
+    }
+
     fn wanted(&self) -> NeededCertificates {
-        let context = certificate_context(&self.topology.borrow(), &self.acme);
+        let context = self.context(&self.topology.borrow());
         let sites = self.sites.borrow().clone();
         NeededCertificates::of(sites.map().sites().iter().map(AsRef::as_ref), &context)
     }
@@ -160,7 +175,7 @@ impl Issuer {
         let (mut sites, mut topology) = (self.sites.clone(), self.topology.clone());
         loop {
             sites.borrow_and_update();
-            let context = certificate_context(&topology.borrow_and_update(), &self.acme);
+            let context = self.context(&topology.borrow_and_update());
             let new = self.wanted();
             let hosts = match context.advertised.is_empty() {
                 true => BTreeSet::new(),
@@ -183,7 +198,7 @@ impl Issuer {
             publish(orders, Arc::new(hosts));
             let moved = async {
                 while topology.changed().await.is_ok() {
-                    if certificate_context(&topology.borrow_and_update(), &self.acme) != context {
+                    if self.context(&topology.borrow_and_update()) != context {
                         return;
                     }
                 }
@@ -256,8 +271,24 @@ impl Issuer {
             certificates: self.certificates.clone(),
             term: term.clone(),
         });
+        let challenges =
+            self.certificates
+                .has_dns_challenges(&self.dns)
+                .then(|| -> Arc<dyn DnsChallenges> {
+                    Arc::new(Challenges::new(
+                        self.certificates.clone(),
+                        term.clone(),
+                        self.dns.clone(),
+                        self.topology.clone(),
+                    ))
+                });
         loop {
-            let orders = Orders::new(client.clone(), storage.clone(), self.clock.clone());
+            let orders = Orders::new(
+                client.clone(),
+                storage.clone(),
+                challenges.clone(),
+                self.clock.clone(),
+            );
             tokio::select! {
                 () = orders.run(hosts.clone()) => return,
                 // An operator has deleted a certificate to get a new one: start again with all hosts.

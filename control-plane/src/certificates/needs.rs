@@ -18,6 +18,8 @@ pub(crate) struct CertificateContext {
     pub advertised: BTreeSet<String>,
     /// Whether a CA other than the default is configured, which may issue certificates for private names.
     pub certifies_private: bool,
+    /// Whether DNS challenges can be published, which wildcards need.
+    pub has_dns_challenges: bool,
 }
 
 /// The certificates that sites need, other than uploaded ones.
@@ -45,10 +47,9 @@ impl UnissuableReason {
     pub(crate) fn describe(self) -> (&'static str, &'static str) {
         match self {
             Self::Wildcard => (
-                "a wildcard certificate needs a DNS challenge, which control planes do not support (HTTP-01 validates \
-                 single hosts only)",
-                "list the hosts one by one, or get it with another ACME client, upload it with `control-plane \
-                 certificates put NAME`, and set `tls = \"NAME\"`",
+                "a wildcard certificate needs a DNS challenge",
+                "delegate a zone to the edges (`control-plane dns`), or set `dns.command`; or upload a certificate with \
+                 `control-plane certificates put NAME`, and set `tls = \"NAME\"`",
             ),
             Self::EveryHost => (
                 "no certificate can cover the host `*`",
@@ -121,10 +122,10 @@ impl NeededCertificates {
         if !is_auto {
             return None;
         }
-        if host.starts_with('*') {
+        if host.starts_with('*') && !context.has_dns_challenges {
             return Some(UnissuableReason::Wildcard);
         }
-        let is_private = !context.certifies_private && !is_public(host);
+        let is_private = !context.certifies_private && !is_public(host.trim_start_matches("*."));
         is_private.then_some(UnissuableReason::PrivateName)
     }
 
@@ -277,6 +278,7 @@ mod tests {
         CertificateContext {
             advertised: advertised.iter().map(|&url| url.to_owned()).collect(),
             certifies_private,
+            has_dns_challenges: false,
         }
     }
 

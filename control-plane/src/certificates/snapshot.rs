@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use cluster::{
     certificate::{Certificate, orders::Record},
-    wire::{CERTIFICATE_PAGE_BYTES_MAX, CertificatePage, SealedCertificate},
+    wire::{CERTIFICATE_PAGE_BYTES_MAX, CertificatePage, SealedCertificate, Zone},
 };
 use runtime::debug_by_name;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -18,6 +18,10 @@ pub(super) const SET_KEY: &str = "certificates/set";
 pub(super) const ACCOUNT_KEY: &str = "certificates/account";
 /// Store key of the internal CA.
 pub(super) const CA_KEY: &str = "certificates/authority";
+/// Store key of the zone that is delegated to the edges.
+pub(super) const ZONE_KEY: &str = "certificates/zone";
+/// Store key of the current DNS challenges.
+pub(super) const CHALLENGES_KEY: &str = "certificates/challenges";
 const CERTIFICATE_PREFIX: &str = "certificates/now/";
 const ORDER_PREFIX: &str = "certificates/orders/";
 const RENEWAL_PREFIX: &str = "certificates/wishes/";
@@ -140,6 +144,8 @@ pub(crate) struct Snapshot {
     renewals: BTreeMap<String, RenewalRequest>,
     account: Option<Arc<Account>>,
     internal_ca: Option<Arc<InternalCa>>,
+    zone: Option<Arc<Zone>>,
+    challenges: BTreeMap<String, String>,
 }
 
 impl Snapshot {
@@ -205,6 +211,11 @@ impl Snapshot {
         self.internal_ca.as_ref()
     }
 
+    /// Returns the zone that is delegated to the edges, without its challenges.
+    pub(crate) fn zone(&self) -> Option<&Arc<Zone>> {
+        self.zone.as_ref()
+    }
+
     /// Returns the certificates newer than the version `since`, as many as fit into a page.
     pub(crate) fn page(&self, since: u64) -> CertificatePage {
         let newer = self
@@ -245,6 +256,10 @@ impl Snapshot {
                 false => Vec::new(),
             },
             thumbprint: self.account.as_ref().map(|one| one.thumbprint.clone()),
+            zone: self.zone.as_deref().map(|zone| Zone {
+                challenges: self.challenges.clone(),
+                ..zone.clone()
+            }),
         }
     }
 
@@ -263,6 +278,10 @@ impl Snapshot {
             (self.version, self.revision) = (head.version, revision);
         } else if key == ACCOUNT_KEY {
             self.account = Some(Arc::new(read(key, value)?));
+        } else if key == ZONE_KEY {
+            self.zone = Some(Arc::new(read(key, value)?));
+        } else if key == CHALLENGES_KEY {
+            self.challenges = read(key, value)?;
         } else if key == CA_KEY {
             self.internal_ca = Some(Arc::new(read(key, value)?));
         } else if let Some(id) = key.strip_prefix(CERTIFICATE_PREFIX) {
@@ -301,6 +320,9 @@ impl Snapshot {
     }
 
     fn delete(&mut self, key: &str) -> bool {
+        if key == ZONE_KEY {
+            return self.zone.take().is_some();
+        }
         if let Some(id) = key.strip_prefix(CERTIFICATE_PREFIX) {
             return self.certificates.remove(id).is_some();
         }

@@ -253,6 +253,7 @@ mod tests {
     fn failed(snapshot: &mut Snapshot, host: &str) {
         let record = Record {
             failures: vec![FailedOrders {
+                was_delegated: false,
                 directory: "https://d".into(),
                 count: 1,
                 at_s: NOW - 10,
@@ -295,6 +296,7 @@ mod tests {
         let context = CertificateContext {
             advertised: ["https://{host}.x.example.com".to_owned()].into(),
             certifies_private: false,
+            has_dns_challenges: false,
         };
         let edges = [("e1".parse().unwrap(), 9), ("e2".parse().unwrap(), 3)];
         let view = View {

@@ -1,18 +1,24 @@
 //! `control-plane nodes`: lists nodes, invites new ones, drains and resumes edges, and revokes and readmits nodes.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::{
+    io::{self, IsTerminal as _, Write as _},
+    time::Duration,
+};
 
 use anyhow::bail;
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use cluster::{
-    membership::node::NodeId,
-    wire::{DrainResponse, NODES},
+    membership::node::{Load, NodeId},
+    wire::{DrainResponse, NODES, NodesResponse},
 };
 
-use super::{Api, client::parsed, invitations, secret, tables::nodes_table, watch::Watch};
+use super::{Api, client::parsed, invitations, pause, secret, tables::nodes_table, watch::Watch};
 use crate::api::trust::TrustOutcome;
+
+/// Maximum time that `drain --wait` waits, in seconds.
+const DRAIN_WAIT_S: u32 = 900;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -43,6 +49,9 @@ enum Change {
     Drain {
         /// Name of the edge.
         id: NodeId,
+        /// Wait until the edge's visitors have left, for up to 15 minutes. Browsers keep addresses longer than their TTL.
+        #[arg(long)]
+        wait: bool,
         #[command(flatten)]
         api: Api,
     },
@@ -75,7 +84,7 @@ enum Change {
 
 impl Nodes {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let (method, id, api) = match self.command {
+        let (method, id, wait, api) = match self.command {
             None => {
                 return self
                     .watch
@@ -84,8 +93,8 @@ impl Nodes {
             Some(Change::Invite(invite)) => return invite.run(),
             Some(Change::Invitations(api)) => return invitations::list(&api),
             Some(Change::Withdraw { id, api }) => return invitations::withdraw(&id, &api),
-            Some(Change::Drain { id, api }) => (Method::POST, id, api),
-            Some(Change::Resume { id, api }) => (Method::DELETE, id, api),
+            Some(Change::Drain { id, wait, api }) => (Method::POST, id, wait, api),
+            Some(Change::Resume { id, api }) => (Method::DELETE, id, false, api),
             Some(Change::Revoke { id, yes, api }) => return revoke(&id, yes, &api),
             Some(Change::Readmit { id, api }) => {
                 let path = format!("{NODES}/{id}/readmit");
@@ -94,8 +103,32 @@ impl Nodes {
             }
         };
         let response = api.send(method, &format!("{NODES}/{id}/drain"), Bytes::new())?;
-        api.print(&response, drain_text)
+        api.print(&response, drain_text)?;
+        if wait {
+            wait_until_idle(&id, &api)?;
+        }
+        Ok(())
     }
+}
+
+/// Waits until an edge has served nothing for a whole TTL.
+fn wait_until_idle(id: &NodeId, api: &Api) -> anyhow::Result<()> {
+    let mut idle_s = 0;
+    for _ in 0..DRAIN_WAIT_S {
+        pause(Duration::from_secs(1));
+        let all: NodesResponse = parsed(&api.get(NODES)?)?;
+        let is_busy = all
+            .nodes
+            .iter()
+            .any(|node| node.id == *id && node.alive && node.load != Load::default());
+        idle_s = if is_busy { 0 } else { idle_s + 1 };
+        if idle_s >= steering::TTL.as_secs() {
+            return Ok(());
+        }
+    }
+    bail!(
+        "{id} still gets requests after 15 minutes; it stays drained, and its access log shows the clients"
+    )
 }
 
 fn revoke(id: &NodeId, yes: bool, api: &Api) -> anyhow::Result<()> {

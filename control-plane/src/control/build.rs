@@ -31,6 +31,7 @@ use crate::{
     journal::Journal,
     metrics::Metrics,
     nodes::{
+        dns::Dns,
         edge_client::EdgeClient,
         misbehaviour_reports::Accusations,
         topology::{Topology, geolocation::Geolocator},
@@ -100,6 +101,7 @@ impl Control {
             receipts,
             warming: files.warming,
             edges: edges.clone(),
+            dns: files.dns,
             doctor: Doctor::new(clock.clone()),
             accusations: Accusations::default(),
             live: Live::default(),
@@ -125,6 +127,7 @@ struct Files {
     /// The version in [`LEGACY_SITES_FILE`]; 0 if there is no such file.
     sites_version: u64,
     places: Geolocator,
+    dns: Dns,
     warming: Warming,
     usage: Usage,
     /// The key that identifies this node to others.
@@ -167,6 +170,7 @@ impl Files {
                 key,
                 data_dir,
                 sites_version,
+                dns: Dns::new(config.dns.resolver, &config.dns.command),
                 places: Geolocator::new(config.networks, database),
                 warming,
                 usage,
@@ -230,6 +234,7 @@ impl Registries {
         let keyring = open_keyring(store, &files.data_dir, clock).await?;
         let certificates =
             Certificates::open(store.clone(), config.secret.clone(), clock.clone()).await?;
+        certificates.set_zone(config.dns.zone.as_ref()).await?;
         let sites = open_sites(config, store, files.sites_version, clock).await?;
         Ok(Self {
             trust,

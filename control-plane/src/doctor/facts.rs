@@ -15,7 +15,10 @@ use cluster::{
 };
 
 use super::format::count;
-use crate::{nodes::misbehaviour_reports::Reports, store::Database};
+use crate::{
+    nodes::{dns::delegation::DnsProblem, misbehaviour_reports::Reports},
+    store::Database,
+};
 
 /// The state of the cluster at one check.
 #[derive(Clone, Debug, Default)]
@@ -46,6 +49,12 @@ pub(crate) struct Facts {
     pub store: StoreFacts,
     /// The addresses of host names; an empty set if a name does not resolve. Names that are missing here are unknown.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The zone that is delegated to the edges.
+    pub zone: Option<String>,
+    /// The problems with steering by DNS.
+    pub dns_problems: Vec<DnsProblem>,
+    /// The reason why the last call of `dns.command` failed.
+    pub dns_command_error: Option<String>,
     /// Whether a visitor could not be redirected because no edge had a host name for the requested site.
     pub lacks_names: bool,
 }
@@ -178,6 +187,11 @@ impl Facts {
         if !self.certificates.is_empty() {
             all.push(count(self.certificates.len(), "certificate"));
         }
+        all.extend(
+            self.zone
+                .iter()
+                .map(|zone| format!("the delegation of {zone}")),
+        );
         let named = self.sites.iter().flat_map(|site| &site.hosts);
         let resolved = named.filter(|host| self.addresses.contains_key(*host));
         match resolved.count() {

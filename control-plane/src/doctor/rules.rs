@@ -72,7 +72,7 @@ impl Finding {
 /// A rule: a function that finds one kind of problem in the facts.
 type Rule = fn(&Facts) -> Vec<Finding>;
 
-const RULES: [Rule; 23] = [
+const RULES: [Rule; 24] = [
     nodes::clocks,
     nodes::same_ids,
     nodes::unresponsive,
@@ -95,6 +95,7 @@ const RULES: [Rule; 23] = [
     sites::origins,
     sites::certificates,
     names::dns,
+    names::zone,
     names::steering,
 ];
 

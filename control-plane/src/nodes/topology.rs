@@ -91,6 +91,20 @@ impl Topology {
         self.live.values().map(LocatedNode::placed)
     }
 
+    /// Returns the live edges.
+    pub(crate) fn live_edges(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.live
+            .values()
+            .map(|located| &*located.node)
+            .filter(|node| node.role == Role::Edge)
+    }
+
+    /// Returns the live edges that are name servers.
+    pub(crate) fn name_servers(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.live_edges()
+            .filter(|edge| edge.steering.is_name_server())
+    }
+
     /// Returns all live and recently departed nodes, each with whether it is alive.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (&NodeInfo, bool)> {
         let alive = self.live.values().map(|located| (&*located.node, true));
@@ -118,8 +132,7 @@ impl Topology {
 
     /// Returns the live edges that serve HTTPS, each with its version of the certificate set.
     pub(crate) fn https_edges(&self) -> Vec<(NodeId, u64)> {
-        let nodes = self.live.values().map(|l| &l.node);
-        let edges = nodes.filter(|node| node.role == Role::Edge && !node.https.is_empty());
+        let edges = self.live_edges().filter(|node| !node.https.is_empty());
         edges
             .map(|node| (node.id.clone(), node.certificates_version))
             .collect()
@@ -238,7 +251,8 @@ pub(crate) fn reachable_hosts(node: &NodeInfo, host: &str) -> BTreeSet<String> {
     ];
     let hosts = authorities.iter().map(|authority| host_of(authority));
     let hosts = hosts.filter(|host| !host.is_empty() && !host.starts_with('.'));
-    hosts.map(str::to_owned).collect()
+    let addresses = node.steering.addresses.iter().map(IpAddr::to_string);
+    hosts.map(str::to_owned).chain(addresses).collect()
 }
 
 /// Extracts the host from `host`, `host:port`, `[v6]:port` or a bare IPv6 address, without brackets.

@@ -1,6 +1,5 @@
 //! `[limits]`: limits on clients.
 
-use settings::require_range;
 use std::{net::IpAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +7,7 @@ use settings::{
     BadConfig, check_size_unit,
     network::Network,
     quantity::{Bytes, Span},
-    require,
+    require, require_range,
 };
 use upstream::http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
@@ -24,6 +23,8 @@ const CONNECTIONS_PER_ADDRESS: usize = 12_288;
 /// Default limit on TLS handshakes per address and second. All phones behind one address may react to a push message
 /// within seconds. This many handshakes take a few percent of a CPU core.
 const HANDSHAKES_PER_ADDRESS: u32 = 300;
+/// Default of `limits.dns_responses`. A public resolver sends one query per client subnet and TTL, from few networks.
+const DNS_RESPONSES: u32 = 500;
 
 /// The `[limits]` section of the configuration: limits on clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,6 +37,8 @@ pub struct LimitsSection {
     pub connections_per_address: usize,
     /// TLS handshakes that one address may begin in a second, on average over some seconds; 0: no limit.
     pub handshakes_per_address: u32,
+    /// DNS responses per second over UDP to one /24 or /56 network; 0 means no limit.
+    pub dns_responses: u32,
     /// Addresses exempt from the two per-address limits because many visitors share them, in addition to trusted
     /// proxies. If unset, loopback addresses are exempt from each limit that has its default value.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,6 +83,7 @@ impl Default for LimitsSection {
             connections: 16_384,
             connections_per_address: CONNECTIONS_PER_ADDRESS,
             handshakes_per_address: HANDSHAKES_PER_ADDRESS,
+            dns_responses: DNS_RESPONSES,
             exempt: None,
             // This exceeds the origin requests that one site can have running and queued, so that no single site takes
             // all fill slots.
@@ -145,6 +149,12 @@ impl LimitsSection {
         let max = self.handshakes_per_address;
         let is_default = max == HANDSHAKES_PER_ADDRESS;
         (max > 0 && !self.is_exempt(from, is_default)).then_some(max)
+    }
+
+    /// Returns the maximum number of DNS responses per second to the network of `from`; `None` if there is no limit.
+    pub fn dns_responses_max(&self, from: IpAddr) -> Option<u32> {
+        let max = self.dns_responses;
+        (max > 0 && !self.is_exempt(from, max == DNS_RESPONSES)).then_some(max)
     }
 
     fn is_exempt(&self, from: IpAddr, is_default: bool) -> bool {

@@ -3,12 +3,11 @@
 pub mod country;
 pub mod framing;
 pub mod interim_responses;
+pub(crate) mod observer;
 pub(crate) mod priority;
 pub mod protocol;
 pub(crate) mod responses;
 
-use self::priority::scheduler::Scheduler;
-use std::task::Waker;
 use std::{
     any::Any,
     convert::Infallible,
@@ -17,6 +16,7 @@ use std::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    task::Waker,
 };
 
 use bytes::BytesMut;
@@ -30,6 +30,7 @@ use upstream::http_client::login::Login;
 use self::{
     framing::Flaw,
     interim_responses::{InterimQueue, InterimSender},
+    priority::scheduler::Scheduler,
     responses::{ResponseCounts, ResponseGuard},
 };
 use super::body::{

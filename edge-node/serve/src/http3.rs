@@ -10,8 +10,6 @@ mod resets;
 mod transport;
 mod upload;
 
-pub use self::endpoint::Endpoint;
-
 use std::{convert::Infallible, fmt, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -24,6 +22,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
+pub use self::endpoint::Endpoint;
 use self::{
     endpoint::{Handshake, Peer},
     exchange::{Exchange, Resolver},
@@ -38,8 +37,10 @@ use super::{
     listener::stopped,
     server::HttpService,
 };
-use crate::floods::Flood;
+use crate::{ConnectionObserver, floods::Flood};
 
+/// Interval between reports of a connection's traffic.
+const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for the handshake and the first streams.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent handshakes from unvalidated addresses. Beyond that, clients must first validate their
@@ -152,7 +153,11 @@ impl<F> Server<F> {
                     Ok((peer, connection)) => {
                         drop(unvalidated);
                         match server.limits.admit(from.ip(), false) {
-                            Some(_connected) => server.serve(peer, connection, stop).await,
+                            Some(_connected) => tokio::select! {
+                            biased;
+                            () = server.observe(&peer) => {}
+                            () = server.clone().serve(peer.clone(), connection, stop) => {}
+                            },
                             None => peer.close(),
                         }
                     }
@@ -160,6 +165,27 @@ impl<F> Server<F> {
                 }
                 drop((slot, running));
             });
+        }
+    }
+
+    /// Reports a connection and its traffic to the observer, until the future is dropped.
+    async fn observe(&self, peer: &Peer) {
+        let Some(observer) = &self.limits.observer else {
+            return std::future::pending().await;
+        };
+        observer.established(
+            &self.arrival(peer),
+            peer.server_name().as_deref(),
+            Some(peer.round_trip()),
+        );
+        let mut traffic = TrafficReport {
+            peer,
+            observer: &**observer,
+            reported: [0; 2],
+        };
+        loop {
+            sleep(TRAFFIC_INTERVAL).await;
+            traffic.send();
         }
     }
 
@@ -266,6 +292,27 @@ impl<F> Server<F> {
             tls: Some(TlsVersion::V13),
             proxy: None,
         }
+    }
+}
+
+/// The traffic of a connection that its observer has been told of. Dropping it reports the rest.
+struct TrafficReport<'a> {
+    peer: &'a Peer,
+    observer: &'a dyn ConnectionObserver,
+    reported: [u64; 2],
+}
+
+impl TrafficReport<'_> {
+    fn send(&mut self) {
+        let [sent, received] = std::mem::replace(&mut self.reported, self.peer.traffic());
+        self.observer
+            .count_quic_traffic(self.reported[0] - sent, self.reported[1] - received);
+    }
+}
+
+impl Drop for TrafficReport<'_> {
+    fn drop(&mut self) {
+        self.send();
     }
 }
 

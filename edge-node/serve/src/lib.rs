@@ -38,10 +38,13 @@ mod stream;
 mod unserved;
 pub mod visitor;
 
-pub use self::{connection::Connection, limits::ConnectionLimits};
 pub use self::{
-    connection::{ConnectionInfo, NotAdmitted, TlsVersion, responses::ResponseGuard},
+    connection::{
+        Connection, ConnectionInfo, NotAdmitted, TlsVersion, observer::ConnectionObserver,
+        responses::ResponseGuard,
+    },
     guard::{Guard, GuardConfig},
+    limits::ConnectionLimits,
     listener::{ListenerParts, listen},
     unserved::UnservedRecorder,
 };

@@ -6,7 +6,7 @@ use runtime::clients::ConnectionGuard;
 use upstream::http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 use super::{guard::Guard, handover::Handover, unserved::UnservedRecorder};
-use crate::{config::LimitsSection, floods::Flood};
+use crate::{ConnectionObserver, config::LimitsSection, floods::Flood};
 
 /// Receive window of a stream over HTTP/2 and HTTP/3: more than Linux lets a TCP connection have in flight by default,
 /// and enough for uploads of 300 Mbit/s at 200 ms.
@@ -59,6 +59,8 @@ pub struct ConnectionLimits {
     pub guard: Option<Guard>,
     /// The recorder of requests that end before they reach the service.
     pub unserved: Option<Arc<dyn UnservedRecorder>>,
+    /// The observer of visitors' connections.
+    pub observer: Option<Arc<dyn ConnectionObserver>>,
     /// The relay of connections to a process that takes over.
     pub handover: Option<Handover>,
 }

@@ -6,9 +6,6 @@ mod proxy_protocol;
 mod tls;
 mod without_tls;
 
-pub use self::tls::{Handshake, HandshakeObserver};
-pub(super) use self::{proxy_header::begins as has_proxy_header, tls::UNEXPECTED_PROXY_HEADER};
-
 use std::{sync::Arc, time::Duration};
 
 use cluster::{
@@ -19,6 +16,8 @@ use runtime::net::BoxStream;
 use settings::network::Network;
 use tracing::debug;
 
+pub use self::tls::{Handshake, HandshakeObserver};
+pub(super) use self::{proxy_header::begins as has_proxy_header, tls::UNEXPECTED_PROXY_HEADER};
 use self::{proxy_protocol::ProxyProtocol, tls::Tls};
 use super::{
     connection::{ConnectionInfo, OpenedConnection},
@@ -103,7 +102,7 @@ impl Preamble {
         }
         let connected = limits.admit(opened.arrival.from.ip(), self.tls.is_some())?;
         let opened = match (&self.tls, &self.links) {
-            (Some(tls), _) => tls.accept(opened).await?,
+            (Some(tls), _) => tls.accept(opened, limits.observer.as_deref()).await?,
             (None, Some(links)) => linked(links, opened).await?,
             (None, None) => opened,
         };

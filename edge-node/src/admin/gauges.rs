@@ -13,6 +13,7 @@ impl Admin {
         self.refresh_cache();
         self.refresh_purges();
         self.refresh_cluster();
+        self.dns.refresh_metrics();
         let (metrics, sites) = (&self.metrics, self.sites.load());
         let version = &metrics.cluster.sites_version;
         version.set(as_i64(sites.version()));

@@ -104,7 +104,7 @@ impl Shared {
         let (net, clock) = (self.parts.net.clone(), self.parts.clock.clone());
         let client = Client::new(acme.clone(), key.clone(), net, clock.clone());
         let storage = Arc::new(OrderStorage(Arc::downgrade(self)));
-        let orders = Orders::new(client, storage, clock);
+        let orders = Orders::new(client, storage, None, clock);
         let wanted = self.wanted.subscribe();
         let task = tokio::spawn(async move { orders.run(wanted).await });
         let mut sources = self.sources();

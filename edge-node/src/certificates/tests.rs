@@ -68,6 +68,7 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
     let authority = Authority::generate("Test", now());
     let issue = |name: &str| authority.issue(&[name.to_owned()], now()).unwrap();
     let page = |version, changed: &[&str], all: &[&str]| CertificateUpdate {
+        zone: None,
         version,
         thumbprint: Some("thumb".to_owned()),
         changed: changed

@@ -70,6 +70,9 @@ pub(crate) struct JoinArgs {
     /// Address for visitors over HTTPS. Default: ":443"; none if you are not root, or give --http.
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     https: Option<SocketAddr>,
+    /// Address for DNS queries, such as ":53". It makes this edge a name server. Default: none.
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
+    dns: Option<SocketAddr>,
     /// Address for other edges. Default: port 7947.
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     peer: Option<SocketAddr>,
@@ -203,7 +206,14 @@ fn enrol(
 impl JoinArgs {
     /// Checks whether any flags for a new configuration were given.
     fn has_node_flags(&self) -> bool {
-        let listeners = [self.http, self.https, self.peer, self.gossip, self.admin];
+        let listeners = [
+            self.http,
+            self.https,
+            self.dns,
+            self.peer,
+            self.gossip,
+            self.admin,
+        ];
         self.id.is_some() || self.data_dir.is_some() || listeners.iter().any(Option::is_some)
     }
 

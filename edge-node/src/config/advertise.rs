@@ -1,6 +1,6 @@
 //! `[advertise]`: the addresses at which others reach this node.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, bad, hosts_and_ports};
@@ -15,6 +15,9 @@ pub struct AdvertiseSection {
     /// `host:port` or base URL for HTTPS clients. Defaults to the name in `http` with the port of `listen.https`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub https: Option<String>,
+    /// The IP addresses that DNS gives to visitors. Defaults to those of `http`, or else of this machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
     /// `host:port` of the peer listener.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,

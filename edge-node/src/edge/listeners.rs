@@ -29,16 +29,18 @@ use serve::{
     Connection, ConnectionLimits, ListenerParts, body::RequestBody, handover::Handover, http3,
     preamble::Preamble,
 };
+use steering::dns::server::DnsSockets;
 use tokio::{
     sync::watch,
-    task::{JoinError, JoinHandle, JoinSet},
+    task::{JoinError, JoinHandle, JoinSet, spawn_blocking},
 };
 
 use super::{Addresses, Parts, StartError};
 use crate::{
     admin::{self, Admin},
     certificates::Certificates,
-    config::Config,
+    config::{Config, sites::SitesError},
+    dns::{NameServerSetup, listen_addresses},
     peer_api::PeerApi,
     proxy::{FastProxy, LastSite, Proxy, is_purge, respond::body::Payload},
 };
@@ -97,6 +99,36 @@ impl Sockets {
             gossip: None,
         }
     }
+}
+
+/// Binds the sockets of the name server and reads its geo database; `None` if this node is no name server.
+pub(super) async fn name_server(
+    net: &dyn Net,
+    config: &Config,
+) -> Result<Option<NameServerSetup>, StartError> {
+    let failed = |address| {
+        move |error| StartError::Bind {
+            listener: "dns",
+            address,
+            error,
+        }
+    };
+    let mut sockets = Vec::new();
+    for &configured in &config.listen.dns {
+        for address in listen_addresses(configured).map_err(failed(configured))? {
+            sockets.push(
+                DnsSockets::bind(net, address)
+                    .await
+                    .map_err(failed(address))?,
+            );
+        }
+    }
+    if sockets.is_empty() {
+        return Ok(None);
+    }
+    let database = config.database.clone();
+    let setup = spawn_blocking(move || NameServerSetup::new(sockets, &database)).await?;
+    Ok(Some(setup.map_err(SitesError::Geo)?))
 }
 
 pub(super) fn acceptor(config: &Config, certificates: &Certificates, clock: &Clock) -> Acceptor {

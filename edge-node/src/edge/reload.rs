@@ -1,6 +1,5 @@
 //! Configuration reload: the keys that a running node applies without a restart.
 
-use serve::Guard;
 use std::{
     path::Path,
     sync::{Arc, Weak},
@@ -9,7 +8,7 @@ use std::{
 use arc_swap::ArcSwap;
 use cluster::{crypto::secret::ClusterSecret, membership::Membership};
 use runtime::process::reload::Changes;
-use serve::visitor::TrustedProxies;
+use serve::{Guard, visitor::TrustedProxies};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -39,6 +38,7 @@ const APPLIED: &[&str] = &[
     "limits.body_timeout",
     "limits.connections_per_address",
     "limits.handshakes_per_address",
+    "limits.dns_responses",
     "limits.exempt",
     "limits.rate_min",
     "limits.h2_resets",

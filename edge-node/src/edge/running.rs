@@ -57,6 +57,7 @@ impl RunningEdge {
             match step {
                 Step::Release(done) => {
                     self.released_ms = Some(self.parts.clock.unix_ms());
+                    self.parts.dns.save().await;
                     self.parts.purges.release().await;
                     self.parts.cache.store().close().await;
                     // The task that waits for the result may have ended.
@@ -82,6 +83,7 @@ impl RunningEdge {
         self.proxy.drain().await;
         self.parts.records.flush().await;
         self.workers.shutdown().await;
+        self.parts.dns.save().await;
         if let Some(reports) = &self.parts.reports {
             reports.end().await;
         }

@@ -94,6 +94,7 @@ fn inherited(activated: Vec<ActivatedSocket>, listen: &ListenSection) -> anyhow:
     let listeners = [
         ("http", Some(listen.http)),
         ("https", listen.https),
+        ("dns", listen.dns.first().copied()),
         ("peer", Some(listen.peer)),
         ("gossip", Some(listen.gossip)),
         ("admin", Some(listen.admin)),

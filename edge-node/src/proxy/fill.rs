@@ -25,7 +25,6 @@ pub(super) mod source_order;
 mod verification;
 pub(super) mod version;
 
-use crate::popularity::announce::Announcer;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -35,7 +34,7 @@ use tokio::sync::Semaphore;
 
 use self::{admission::Admission, audit_queue::AuditQueue, outage::Outages};
 use super::{invalidation::Invalidation, request::takedown::TakedownCheck, services::Services};
-use crate::config::Config;
+use crate::{config::Config, popularity::announce::Announcer};
 
 /// The component that looks objects up and fetches missing ones from other nodes or the origin.
 pub(crate) struct Fetcher {

@@ -4,7 +4,6 @@
 pub(super) mod tunnel;
 pub(super) mod upload;
 
-use super::fill::origin::FetchingShield;
 use std::sync::Arc;
 
 use cache::{
@@ -21,7 +20,7 @@ use upstream::{http_client, origin::OriginBody};
 use self::upload::Contention;
 use super::{
     Proxy,
-    fill::origin_request::origin_error,
+    fill::{origin::FetchingShield, origin_request::origin_error},
     invalidation::targets,
     lookup::DeliveryInfo,
     request::{SiteRequest, validity::Moment},

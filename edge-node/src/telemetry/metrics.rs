@@ -13,14 +13,8 @@ use std::{
     },
     time::Duration,
 };
-use {
-    cache::{Source, TierUsage},
-    serve::{
-        connection::{country::Country, protocol::ProtocolVersions},
-        floods::Flood,
-    },
-};
 
+use cache::{Source, TierUsage};
 use cluster::{
     membership::{NODES_MAX, node::NodeId},
     site::compression::Coding,
@@ -32,11 +26,14 @@ use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry, TextEncoder, core::Collector,
 };
+use serve::{
+    connection::{country::Country, protocol::ProtocolVersions},
+    floods::Flood,
+    preamble::Handshake,
+};
 use upstream::{Events, origin::queue::Traffic};
 
 pub(crate) use self::labels::{Outcome, Shed};
-use serve::preamble::Handshake;
-
 use self::{responses::ResponseCounters, traffic::FirstByteCounts};
 
 /// All metrics of the process.
@@ -62,6 +59,7 @@ pub(crate) struct Metrics {
     peers: PeerMetrics,
     pub purges: PurgeMetrics,
     pub cluster: ClusterMetrics,
+    pub dns: DnsMetrics,
     tls: TlsMetrics,
 }
 
@@ -241,6 +239,22 @@ metrics! {
 }
 
 metrics! {
+    /// Metrics of steering by DNS.
+    DnsMetrics {
+        queries: IntCounterVec("edge_dns_queries_total",
+            "DNS queries, by result", ["result"]),
+        address_up: IntGaugeVec("edge_dns_address_up",
+            "Whether this name server considers an address of an edge healthy", ["edge", "address"]),
+        shed: IntGauge("edge_dns_shed_percent",
+            "Percentage of this edge's visitors that DNS sends to other edges"),
+        used: IntGauge("edge_traffic_used_bytes",
+            "Bytes sent and received in this billing month; 0 without an allowance"),
+        allowance: IntGauge("edge_traffic_allowance_bytes",
+            "The monthly traffic allowance; 0 if there is none"),
+    }
+}
+
+metrics! {
     /// Metrics of this node and the cluster.
     ClusterMetrics {
         build: IntGaugeVec("edge_build_info",
@@ -354,6 +368,7 @@ impl Metrics {
             peers: PeerMetrics::new(&registry),
             purges: PurgeMetrics::new(&registry),
             cluster,
+            dns: DnsMetrics::new(&registry),
             tls: TlsMetrics::new(&registry),
             registry,
         })
@@ -622,9 +637,7 @@ impl Events for Metrics {
 
 #[cfg(test)]
 mod tests {
-    use serve::TlsVersion;
-
-    use serve::connection::protocol::Protocol;
+    use serve::{TlsVersion, connection::protocol::Protocol};
 
     use super::*;
 

@@ -1,10 +1,9 @@
 //! Keeps routes ready: measures the latency to origins, and keeps links to the peers on the routes warm.
 
-use cluster::{placement::origin_label, site::Site};
-use std::collections::BTreeSet;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use cluster::{placement::origin_label, site::Site};
 use tokio::time::{MissedTickBehavior, interval};
 use upstream::{Upstream, peers::warm_links::WarmLinks};
 

@@ -25,7 +25,6 @@ pub mod shield;
 mod tests;
 pub mod transfer;
 
-use cluster::{membership::node::Role, site::Site};
 use std::{
     collections::HashMap,
     path::PathBuf,
@@ -35,7 +34,11 @@ use std::{
 use cluster::{
     crypto::secret::ClusterSecret,
     link::{Links, auth::Signer},
-    membership::{node::NodeId, view::ClusterView},
+    membership::{
+        node::{NodeId, Role},
+        view::ClusterView,
+    },
+    site::Site,
 };
 use runtime::{clock::Clock, net::Net};
 use tokio::{sync::watch, task::JoinHandle};

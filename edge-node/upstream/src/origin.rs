@@ -17,13 +17,6 @@ pub mod queue;
 mod response;
 pub mod selection;
 
-pub use self::{
-    framing::{is_event_stream, wants_event_stream},
-    own_urls::OwnUrls,
-    response::OriginBody,
-};
-
-use serde::{Deserialize, Serialize};
 use std::{
     collections::HashMap,
     net::IpAddr,
@@ -43,6 +36,7 @@ use http::{
 };
 use http_body::Body as _;
 use runtime::{clients, net::Net};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::{
@@ -54,6 +48,11 @@ use self::{
     misconfiguration::Misconfigurations,
     queue::{Limits, OriginQueue, OriginSlot, QueueError, Traffic},
     selection::{OriginReport, OriginState, OriginStates},
+};
+pub use self::{
+    framing::{is_event_stream, wants_event_stream},
+    own_urls::OwnUrls,
+    response::OriginBody,
 };
 use crate::{
     events::Events,

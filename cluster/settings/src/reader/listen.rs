@@ -24,6 +24,19 @@ pub fn optional<'d, D: Deserializer<'d>>(value: D) -> Result<Option<SocketAddr>,
     address(value).map(Some)
 }
 
+/// Deserializes the addresses of a listener that may have several.
+///
+/// # Errors
+///
+/// See [`address`].
+pub fn several<'d, D: Deserializer<'d>>(value: D) -> Result<Vec<SocketAddr>, D::Error> {
+    let texts = Vec::<String>::deserialize(value)?;
+    texts
+        .iter()
+        .map(|text| parse_listen_address(text).map_err(D::Error::custom))
+        .collect()
+}
+
 /// Deserializes the gossip address. Gossip is sent to a single address of a node, so `:7946` means all IPv4 addresses.
 ///
 /// # Errors

@@ -46,6 +46,25 @@ impl Failure {
         }
     }
 
+    /// Creates a failure to prove control of the name.
+    pub(super) fn of_name(reason: impl ToString) -> Self {
+        Self {
+            fault: Fault::Name,
+            hint: advice("", "", Fault::Name).to_owned(),
+            ..Self::directory(reason)
+        }
+    }
+
+    /// Adapts the advice to an order with a DNS challenge.
+    pub(super) fn over_dns(mut self) -> Self {
+        if self.fault == Fault::Name {
+            self.hint =
+                "the DNS challenge failed: `control-plane dns` prints the records that it needs"
+                    .to_owned();
+        }
+        self
+    }
+
     /// Creates a failure from a problem that the CA reported (RFC 8555 §6.7), classified by the last part of its type.
     pub(super) fn problem(kind: &str, detail: &str, retry_at_s: Option<u64>) -> Self {
         let kind = kind.rsplit(':').next().unwrap_or_default();

@@ -135,7 +135,9 @@ async fn an_invalid_directory_is_a_directory_fault() {
     for (ca, reason) in [(&ca, "not ACME"), (&of_another, "certificate")] {
         let client = client(&origin, ca);
         let names = ["a.test".to_owned()];
-        let failure = client.order(&client.directories()[0], &names, None).await;
+        let failure = client
+            .order(&client.directories()[0], &names[0], None, None)
+            .await;
         let failure = failure.unwrap_err();
         assert_eq!(failure.fault, Fault::Directory);
         assert!(failure.reason.contains(reason), "{failure}");

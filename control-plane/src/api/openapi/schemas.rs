@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     access::tokens,
-    api::{explain, invitations, nodes, origins, session, sites::brief, trust::TrustOutcome},
+    api::{dns, explain, invitations, nodes, origins, session, sites::brief, trust::TrustOutcome},
     doctor, journal,
     trust::{change::RotationStatus, invitations::InvitationRequest},
 };
@@ -48,7 +48,9 @@ fn responses() -> SchemaGenerator {
     types.subschema_for::<SiteSet>();
     types.subschema_for::<TrustOutcome>();
     types.subschema_for::<brief::BriefList<'_>>();
+    types.subschema_for::<dns::DnsStatus>();
     types.subschema_for::<doctor::Report>();
+    types.subschema_for::<steering::table::report::SteeringExplanation>();
     types.subschema_for::<explain::Explanation>();
     types.subschema_for::<invitations::InvitationList>();
     types.subschema_for::<invitations::NewInvitation>();

@@ -43,23 +43,23 @@ pub(super) fn dns(facts: &Facts) -> Vec<Finding> {
     let resolves = hosts.iter().any(|(.., addresses)| !addresses.is_empty());
     let found = hosts.iter().filter_map(|(site, host, addresses)| {
         let foreign: Vec<_> = addresses.iter().filter(is_foreign).collect();
-        let here: Vec<_> = ours.iter().filter(|address| is_public(address)).collect();
-        let here = match here.is_empty() {
-            true => "the edges".to_owned(),
-            false => list(here, SHOWN_MAX),
+        let here: Vec<_> = edges.iter().filter(|address| is_public(address)).collect();
+        let fix = match (&facts.zone, here.is_empty()) {
+            (Some(_), _) => format!("Add the records that `control-plane dns --site {}` prints", site.name),
+            (None, true) => "Point its A and AAAA records to the edges".to_owned(),
+            (None, false) => format!("Point its A and AAAA records to {}", list(here, SHOWN_MAX)),
         };
         let (summary, hint) = match foreign.is_empty() {
             // If nothing resolves, the resolver of this machine is to blame.
             true if addresses.is_empty() && resolves => (
                 format!("{host} has no address"),
-                format!("Add an A or AAAA record that points to {here}, or remove the host from the site."),
+                format!("{fix}, or remove the host from the site."),
             ),
             true => return None,
             false => (
                 format!("{host} points to {}, which is not an edge", list(foreign, SHOWN_MAX)),
                 format!(
-                    "Point its A and AAAA records to {here}. If this is a proxy or a load balancer in front of the \
-                     edges, ignore this warning."
+                    "{fix}. If this is a proxy or a load balancer in front of the edges, ignore this warning."
                 ),
             ),
         };
@@ -67,6 +67,27 @@ pub(super) fn dns(facts: &Facts) -> Vec<Finding> {
         Some(finding.of_site(&site.name))
     });
     found.collect()
+}
+
+/// Reports the problems with the delegated zone, and with the owner's command.
+pub(super) fn zone(facts: &Facts) -> Vec<Finding> {
+    let of_zone = facts.dns_problems.iter().map(|problem| {
+        let kind = if problem.is_fatal {
+            Severity::Bad
+        } else {
+            Severity::Warn
+        };
+        Finding {
+            href: "#/dns".to_owned(),
+            ..Finding::new(&problem.id, kind, problem.summary.clone(), &problem.hint)
+        }
+    });
+    let hint = "Fix the command, or the DNS service that it updates. Until then, visitors may be sent to dead edges.";
+    let of_command = facts
+        .dns_command_error
+        .clone()
+        .map(|error| Finding::new("zone-command", Severity::Bad, error, hint));
+    of_zone.chain(of_command).collect()
 }
 
 /// Finds edges to which visitors cannot be redirected. Applies only if visitors arrive at control planes.
@@ -100,8 +121,8 @@ pub(super) fn steering(facts: &Facts) -> Vec<Finding> {
     let summary = format!(
         "no visitor can be steered to {nameless}, because the advertised URL does not identify the site"
     );
-    let hint = "Set the edge's `advertise.http` to a name with {host} in it, such as \
-        http://{host}.fra.cdn.example.com, and point *.fra.cdn.example.com to the edge.";
+    let hint = "Steer by DNS instead: see `control-plane dns`. Or set the edge's `advertise.http` to a name with {host} in \
+        it, such as http://{host}.fra.example.net, and point *.fra.example.net to the edge.";
     vec![Finding {
         href: "#/edges".to_owned(),
         ..Finding::new("steering", Severity::Bad, summary, hint)

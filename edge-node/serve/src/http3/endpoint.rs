@@ -147,6 +147,21 @@ impl Peer {
         self.0.rtt()
     }
 
+    /// Returns the server name that the client sent.
+    pub(super) fn server_name(&self) -> Option<String> {
+        let handshake = self
+            .0
+            .handshake_data()?
+            .downcast::<quinn::crypto::rustls::HandshakeData>();
+        handshake.ok()?.server_name
+    }
+
+    /// Returns the bytes sent and received.
+    pub(super) fn traffic(&self) -> [u64; 2] {
+        let stats = self.0.stats();
+        [stats.udp_tx.bytes, stats.udp_rx.bytes]
+    }
+
     /// Returns the number of ACK frames received.
     pub(super) fn acks_received(&self) -> u64 {
         self.0.stats().frame_rx.acks

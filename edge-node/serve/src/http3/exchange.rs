@@ -1,6 +1,5 @@
 //! One HTTP/3 request, from its headers to the acknowledged end of its response.
 
-use crate::connection::priority::Priority;
 use std::{
     convert::Infallible,
     fmt,
@@ -37,6 +36,7 @@ use super::{
 };
 use crate::{
     body::{RequestBody, expects_continue},
+    connection::priority::Priority,
     floods::Flood,
     limits::ConnectionLimits,
 };

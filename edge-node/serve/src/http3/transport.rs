@@ -4,7 +4,6 @@
 //! an unread body with code 0 rather than `H3_NO_ERROR`, which tells clients that their request failed; a response
 //! dropped halfway looks complete; and nothing limits how much of a frame `h3` buffers.
 
-use crate::connection::priority::{Priority, URGENCY_MAX};
 use std::{
     future::Future,
     io,
@@ -25,6 +24,7 @@ use h3::{
 use quinn::{ConnectionError, VarInt};
 
 use super::frames::{BadFrame, FrameScanner};
+use crate::connection::priority::{Priority, URGENCY_MAX};
 
 /// Number of packets passed on as one buffer: about 19 KB.
 const PACKETS_PER_READ: usize = 16;

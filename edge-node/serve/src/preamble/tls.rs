@@ -12,6 +12,7 @@ use tracing::{debug, warn};
 
 use super::{proxy_header, without_tls};
 use crate::{
+    ConnectionObserver,
     connection::{ConnectionInfo, OpenedConnection},
     unserved::{UnservedRecorder, first_line},
 };
@@ -80,7 +81,11 @@ impl Tls {
     }
 
     /// Performs the handshake. Returns `None` if it failed; any error response has then been sent.
-    pub(super) async fn accept(&self, opened: OpenedConnection) -> Option<OpenedConnection> {
+    pub(super) async fn accept(
+        &self,
+        opened: OpenedConnection,
+        observer: Option<&dyn ConnectionObserver>,
+    ) -> Option<OpenedConnection> {
         let arrival = opened.arrival;
         let (stream, to) = (opened.stream, arrival.to.ip());
         match self
@@ -96,8 +101,13 @@ impl Tls {
                     tls: Some(negotiated.into()),
                     ..arrival
                 };
+                if let Some(observer) = observer {
+                    observer.established(&arrival, stream.server_name(), None);
+                }
                 Some(OpenedConnection::new(Box::new(stream), arrival))
             }
+            // A health check that only connects is not a handshake.
+            Err(AcceptError::Failed(error)) if error.kind() == io::ErrorKind::NotConnected => None,
             Err(refusal) => {
                 let result = self.refuse(refusal, &arrival).await;
                 self.events.ended(result, None);

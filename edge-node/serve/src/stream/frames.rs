@@ -9,12 +9,11 @@
 //! - a PING frame after each of those: gRPC measures the link this way, with every message if latency is low
 //! - a reset for one in [`RESETS_SHARE`] streams: many visitors may share a proxy's connection
 
-use crate::connection::priority::Priority;
 use std::{mem, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::{floods::Flood, guard::FrameLimits};
+use crate::{connection::priority::Priority, floods::Flood, guard::FrameLimits};
 
 /// Length of a frame header.
 const HEAD_BYTES: usize = 9;

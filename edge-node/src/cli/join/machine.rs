@@ -59,6 +59,7 @@ impl Defaults {
 pub(super) struct ListenAddresses {
     pub(super) http: SocketAddr,
     pub(super) https: Option<SocketAddr>,
+    pub(super) dns: Option<SocketAddr>,
     pub(super) peer: SocketAddr,
     pub(super) gossip: SocketAddr,
     pub(super) admin: SocketAddr,
@@ -82,6 +83,7 @@ impl ListenAddresses {
         Self {
             http: args.http.unwrap_or(defaults.http),
             https: args.https.or(https),
+            dns: args.dns,
             peer: args.peer.unwrap_or(peer),
             gossip: gossip.unwrap_or_else(|| free_gossip(any)),
             admin: args.admin.unwrap_or(ADMIN),
@@ -229,6 +231,7 @@ mod tests {
     fn args() -> JoinArgs {
         let free = Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0));
         JoinArgs {
+            dns: None,
             token: Vec::new(),
             id: None,
             config: None,

@@ -3,13 +3,13 @@
 use std::{net::SocketAddr, path::Path};
 
 use cluster::{crypto::invitation::Token, geo::GeoPoint, wire::JoinSettings};
+use edge_node::config::CacheSection;
 use toml::Value;
 
 use super::{
     Node,
     machine::{ExternalAddresses, ListenAddresses},
 };
-use edge_node::config::CacheSection;
 
 /// The values that go into the generated file.
 pub(super) struct ConfigTemplate<'a> {
@@ -84,16 +84,23 @@ impl ConfigTemplate<'_> {
         let ListenAddresses {
             http,
             https,
+            dns,
             peer,
             gossip,
             admin,
         } = self.listen;
         let https = https.map_or_else(String::new, |at| format!("https = {}\n", address(at)));
+        let dns = dns.map_or_else(
+            || "# dns = \":53\"".to_owned(),
+            |at| format!("dns = [{}]", address(at)),
+        );
         format!(
             "[listen]\n\
              # Visitors.\n\
              http = {}\n\
              {https}\
+             # DNS queries, if this edge is one of the name servers.\n\
+             {dns}\n\
              # Other edges, and gossip (UDP): open both ports for all nodes.\n\
              peer = {}\n\
              gossip = {}\n\
@@ -123,8 +130,7 @@ impl ConfigTemplate<'_> {
         });
         format!(
             "[advertise]\n\
-             # Addresses at which others reach this node. For several sites and steering, `http` needs a name such as\n\
-             # \"http://{{host}}.fra.cdn.example.com\".\n\
+             # Addresses at which others reach this node. DNS gives visitors the address in `http`.\n\
              {}",
             lines.concat()
         )
@@ -223,9 +229,9 @@ fn list(texts: Vec<String>) -> Value {
 #[cfg(test)]
 mod tests {
     use cluster::crypto::secret::generate;
+    use edge_node::config::ConfigFile;
 
     use super::*;
-    use edge_node::config::ConfigFile;
 
     fn admitted() -> JoinSettings {
         JoinSettings {
@@ -249,6 +255,7 @@ mod tests {
         };
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let listen = ListenAddresses {
+            dns: None,
             http: at("[::]:80"),
             https: Some(at("[::]:443")),
             peer: at("0.0.0.0:7947"),

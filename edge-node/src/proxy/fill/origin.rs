@@ -4,6 +4,8 @@ mod response;
 mod rest;
 mod unstored;
 
+use std::sync::atomic::Ordering;
+
 use cache::{
     Filler,
     entry::{Entry, Head, Provenance},
@@ -13,7 +15,6 @@ use cache::{
 use cluster::membership::node::NodeId;
 use http::{HeaderMap, Method, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
-use std::sync::atomic::Ordering;
 use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
 
 use super::Fetcher;

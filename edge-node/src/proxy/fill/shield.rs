@@ -2,7 +2,6 @@
 //! body is passed on block by block as it arrives. If the shield fails midway, the next source must prove that it sends
 //! the same version before its bytes are used.
 
-use cluster::site::rules::Shield;
 use std::{ops::ControlFlow, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
@@ -18,6 +17,7 @@ use cluster::{
         manifest::{Manifest, piece_hashes},
     },
     purge::Position,
+    site::rules::Shield,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};

@@ -1,12 +1,12 @@
 //! The order in which sources are tried for a missing object, and the measurement of their response times.
 
-use cluster::site::rules::Shield;
 use std::sync::{Arc, atomic::Ordering};
 
 use cache::{
     FillObserver, Filler, Outcome,
     entry::{Body, Entry, Provenance},
 };
+use cluster::site::rules::Shield;
 use http::{HeaderMap, Method};
 use runtime::request_error::ServeError;
 use tokio::time::Instant;

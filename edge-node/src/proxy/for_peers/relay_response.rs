@@ -1,26 +1,24 @@
 //! The response that a shield relays to another node: a shared object, the origin's response to that node's request, or
 //! a refusal with a reason. Slices for visitors are looked up in the same way.
 
-use crate::proxy::fill::origin_request::origin_error;
-use http::Method;
 use std::sync::Arc;
-use upstream::{http_client, shield::protocol::ConditionsSent};
 
 use cache::{FillRole, deliver::cache_status::Fwd, entry::Entry};
-use http::{Response, header};
+use http::{Method, Response, header};
 use http_body_util::{BodyExt as _, Limited};
 use runtime::request_error::{Kind, ServeError};
 use upstream::{
+    http_client,
     origin::OriginBody,
     shield::{
-        protocol::{OriginFault, Refusal},
+        protocol::{ConditionsSent, OriginFault, Refusal},
         route::may_join,
     },
 };
 
 use crate::{
     proxy::{
-        fill::Fetcher,
+        fill::{Fetcher, origin_request::origin_error},
         lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX},
         request::SiteRequest,
     },

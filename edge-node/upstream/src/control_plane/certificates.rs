@@ -18,6 +18,8 @@ pub struct CertificateUpdate {
     pub version: u64,
     /// The thumbprint of the cluster's ACME account, if it has one.
     pub thumbprint: Option<String>,
+    /// The zone that is delegated to the edges, if there is one.
+    pub zone: Option<cluster::wire::Zone>,
     /// New and changed certificates by ID: `auto:HOST`, `internal:HOST`, or the name in a site's `tls`.
     pub changed: Vec<(String, Certificate)>,
     /// The IDs of all current certificates; any others are dropped. `None`: drop nothing.
@@ -76,6 +78,7 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
     CertificateUpdate {
         version: page.through,
         thumbprint: page.thumbprint,
+        zone: page.zone,
         changed: page.certificates.into_iter().filter_map(open).collect(),
         all: (page.through == page.version).then(|| BTreeSet::from_iter(page.ids)),
     }
@@ -111,6 +114,7 @@ mod tests {
             key: sealed::seal(secret, context, made.key().as_bytes()),
         };
         let page = |through| CertificatePage {
+            zone: None,
             version: 7,
             through,
             certificates: vec![

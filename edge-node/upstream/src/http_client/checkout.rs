@@ -1,8 +1,9 @@
 //! Chooses the connection for a request: an idle one, a new one, or a slot on a [shared](super::shared) one.
 
+use std::time::Duration;
+
 use http::{HeaderMap, Method, Request, header};
 use http_body::Body as _;
-use std::time::Duration;
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::yield_now,

@@ -1,9 +1,9 @@
 //! Failures of exchanges, and which side is at fault.
 
-use serde::{Deserialize, Serialize};
 use std::io;
 
 use cluster::tls::client::HandshakeFailure;
+use serde::{Deserialize, Serialize};
 
 use super::{Body, connect::ReadCounter, dial::DialError};
 

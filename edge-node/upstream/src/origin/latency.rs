@@ -2,13 +2,12 @@
 //! measure it in the same way, and before the first request, so that they agree early on which nodes are near
 //! ([`cluster::placement::near_origin`]).
 
-use std::ops::Range;
 use std::{
     collections::{BTreeMap, HashMap},
+    ops::Range,
     sync::Mutex,
     time::Duration,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use cluster::{
     membership::node::{ORIGINS_MAX, UNREACHABLE_MS},
@@ -17,7 +16,10 @@ use cluster::{
 };
 use futures_util::{StreamExt as _, stream};
 use runtime::net::Net;
-use tokio::time::{Instant, timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    time::{Instant, timeout},
+};
 use tracing::debug;
 
 use super::Origins;

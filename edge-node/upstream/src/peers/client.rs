@@ -2,9 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{link::auth::Signer, membership::node::NodeId, object::key::Key, wire};
+use cluster::{
+    link::auth::Signer,
+    membership::node::{NodeId, NodeInfo},
+    object::key::Key,
+    wire,
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use runtime::clock::Clock;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use super::{
     PeerError, Peers,
@@ -13,6 +20,9 @@ use super::{
     timeouts::{CONNECT_TIMEOUT, HEAD_TIMEOUT, connect_timeout},
 };
 use crate::http_client::{self, Pool, RequestTimeouts, TimedResponse};
+
+/// Timeout for a whole document.
+const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client that sends requests to peers, signed as this node.
 #[derive(Clone)]
@@ -97,6 +107,31 @@ impl PeerClient {
 }
 
 impl Peers {
+    /// Fetches a JSON document of at most `bytes_max` from a node.
+    ///
+    /// # Errors
+    ///
+    /// The node is unreachable, or has no such document.
+    pub async fn fetch_json<T: DeserializeOwned>(
+        &self,
+        node: &NodeInfo,
+        path: &str,
+        bytes_max: usize,
+    ) -> Result<T, PeerError> {
+        let client = self.client()?;
+        let request = || client.request(&node.id, &node.peer, path, HeaderMap::new());
+        let deadline = Instant::now() + DOCUMENT_TIMEOUT;
+        let document = client
+            .pool
+            .document(request, client.timeouts(&node.id), bytes_max, deadline)
+            .await?;
+        match document.head.status {
+            StatusCode::OK => serde_json::from_slice(&document.body)
+                .map_err(|error| PeerError::InvalidResponse(error.to_string())),
+            other => Err(PeerError::InvalidResponse(format!("status {other}"))),
+        }
+    }
+
     /// Notifies a node that `key` is popular near it. `url_headers` are the headers that identify the URL. No request
     /// waits for this, so the result does not affect the peer's health.
     ///

@@ -10,10 +10,6 @@
 //! by more than a factor ([`tolerance`]), and no request goes to the origin only to measure it. If the origin comes
 //! first, peers are the fallback when it fails.
 
-use cluster::{
-    membership::node::NodeId,
-    placement::routes::{ORIGIN_ROUND_TRIPS, TOLERANCE_MS},
-};
 use std::{
     collections::HashMap,
     sync::{Mutex, MutexGuard},
@@ -21,7 +17,9 @@ use std::{
 };
 
 use cluster::{
+    membership::node::NodeId,
     object::manifest::PIECE_BYTES,
+    placement::routes::{ORIGIN_ROUND_TRIPS, TOLERANCE_MS},
     site::{Site, rules::Shield},
 };
 use serde::Serialize;

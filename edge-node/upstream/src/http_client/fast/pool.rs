@@ -1,7 +1,6 @@
 //! The connection pool for plain exchanges: simple GETs that bypass hyper. It also tracks which origins are left to the
 //! regular HTTP client.
 
-use futures_util::FutureExt as _;
 use std::{
     collections::HashMap,
     future::poll_fn,
@@ -13,6 +12,7 @@ use std::{
 };
 
 use cluster::object::key::KeyHashes;
+use futures_util::FutureExt as _;
 use runtime::{net::BoxStream, timer::Alarm};
 use tokio::{
     io::{AsyncRead as _, ReadBuf},

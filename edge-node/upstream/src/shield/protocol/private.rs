@@ -1,6 +1,5 @@
 //! An origin's response that a shield does not store, on its way to the one edge that requested it.
 
-use crate::origin::is_event_stream;
 use bytes::Bytes;
 use futures_util::stream;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BodyPart, RelayError, RelayedBody, invalid_response};
 use crate::{
-    origin::OriginBody,
+    origin::{OriginBody, is_event_stream},
     peers::{BodyReader, PeerError},
 };
 

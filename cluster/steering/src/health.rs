@@ -1,0 +1,235 @@
+//! The edges that can take visitors, judged by gossip, by this node's probes and by those of the name servers. Pure,
+//! except for [`monitor`].
+
+mod address;
+mod edge;
+pub mod monitor;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
+
+use cluster::membership::{
+    node::{NodeId, NodeInfo, Role},
+    steering::FAILING_MAX,
+    view::ClusterView,
+};
+use tokio::time::Instant;
+
+use self::address::AddressHealth;
+pub use self::edge::{Edge, EdgeState, addresses_of, usable};
+
+/// How long an edge that left gossip without notice is remembered. Its address may then belong to someone else.
+pub const MEMORY: Duration = Duration::from_secs(3600);
+/// How long an edge that left gossip stays in use if it responds to probes. When this node is cut off, its peers
+/// disappear one by one within this time.
+const ABSENCE_GRACE: Duration = Duration::from_millis(1500);
+/// How long after a start this node relies on probes, because gossip has not found the other edges yet.
+const START_GRACE: Duration = Duration::from_secs(5);
+
+/// The health of all known edges.
+#[derive(Debug)]
+pub(crate) struct Health {
+    me: NodeId,
+    started: Instant,
+    edges: BTreeMap<NodeId, TrackedEdge>,
+}
+
+#[derive(Debug)]
+struct TrackedEdge {
+    edge: Edge,
+    is_leaving: bool,
+    absent_since: Option<Instant>,
+    addresses: BTreeMap<IpAddr, AddressHealth>,
+}
+
+/// A check of one address of an edge.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Probe {
+    pub edge: NodeId,
+    pub address: IpAddr,
+    /// The ports that must accept connections, that of plain HTTP first.
+    pub ports: Vec<u16>,
+    /// Whether the edge must also respond with its name, because gossip does not confirm that it runs.
+    pub needs_response: bool,
+}
+
+impl Health {
+    /// Starts with the edges that this node knew in its last run.
+    pub(crate) fn new(me: NodeId, remembered: Vec<Edge>, now: Instant) -> Self {
+        let track = |edge: Edge| {
+            let health =
+                |address: &IpAddr| (*address, AddressHealth::new(edge.up.contains(address), now));
+            let addresses = edge.addresses.iter().map(health).collect();
+            (
+                edge.id.clone(),
+                TrackedEdge {
+                    edge,
+                    is_leaving: false,
+                    absent_since: Some(now),
+                    addresses,
+                },
+            )
+        };
+        Self {
+            me,
+            started: now,
+            edges: remembered.into_iter().map(track).collect(),
+        }
+    }
+
+    /// Applies the current view and the probes recorded so far. `untrusted` edges are forgotten.
+    pub(crate) fn update(
+        &mut self,
+        view: &ClusterView,
+        untrusted: &BTreeSet<NodeId>,
+        now: Instant,
+    ) {
+        for node in view.nodes().filter(|node| node.role == Role::Edge) {
+            self.track(node, now);
+        }
+        self.edges.retain(|id, tracked| {
+            if view.node(id).is_none() && tracked.absent_since.is_none() {
+                tracked.absent_since = Some(now);
+                tracked
+                    .addresses
+                    .values_mut()
+                    .for_each(|health| health.probe_at(now));
+            }
+            let is_gone = |since: Instant| tracked.is_leaving || now - since > MEMORY;
+            !untrusted.contains(id) && !tracked.absent_since.is_some_and(is_gone)
+        });
+        let peers = self.edges.iter().filter(|(id, _)| **id != self.me);
+        let absent = peers
+            .clone()
+            .filter(|(_, peer)| peer.absent_since.is_some())
+            .count();
+        let trusts_probes = 2 * absent > peers.count() || now - self.started < START_GRACE;
+        let others = view
+            .nodes()
+            .filter(|node| node.id != self.me && node.steering.is_name_server());
+        let name_servers: Vec<&NodeInfo> = others.map(|node| &**node).collect();
+        for (id, tracked) in &mut self.edges {
+            for (address, health) in &mut tracked.addresses {
+                let is_good = match tracked.absent_since {
+                    Some(since) => {
+                        health.responds() && (trusts_probes || now - since < ABSENCE_GRACE)
+                    }
+                    None => !most_fail(id, *address, health.vote(*id == self.me), &name_servers),
+                };
+                health.judge(is_good, now);
+            }
+            let up = tracked
+                .addresses
+                .iter()
+                .filter(|(_, health)| health.is_up());
+            tracked.edge.up = up.map(|(address, _)| *address).collect();
+        }
+    }
+
+    fn track(&mut self, node: &NodeInfo, now: Instant) {
+        let edge = Edge::of(node);
+        let mut before = self
+            .edges
+            .remove(&node.id)
+            .map(|tracked| tracked.addresses)
+            .unwrap_or_default();
+        let health = |address: &IpAddr| {
+            let known = before.remove(address);
+            (
+                *address,
+                known.unwrap_or_else(|| AddressHealth::new(false, now)),
+            )
+        };
+        let addresses = edge.addresses.iter().map(health).collect();
+        let tracked = TrackedEdge {
+            edge,
+            is_leaving: node.is_leaving(),
+            absent_since: None,
+            addresses,
+        };
+        self.edges.insert(node.id.clone(), tracked);
+    }
+
+    /// Returns up to `max` probes that are due. The result of each must be [recorded](Self::record).
+    pub(crate) fn due_probes(&mut self, max: usize, now: Instant) -> Vec<Probe> {
+        let mut due = Vec::new();
+        for (id, tracked) in &mut self.edges {
+            for (address, health) in &mut tracked.addresses {
+                if due.len() < max && health.begin_probe(now) {
+                    due.push(Probe {
+                        edge: id.clone(),
+                        address: *address,
+                        ports: tracked.edge.ports.clone(),
+                        needs_response: tracked.absent_since.is_some()
+                            && now - self.started >= START_GRACE,
+                    });
+                }
+            }
+        }
+        due
+    }
+
+    /// Records whether a probe succeeded; `None` if this machine has no route to the address.
+    pub(crate) fn record(&mut self, probe: &Probe, succeeded: Option<bool>) {
+        let tracked = self.edges.get_mut(&probe.edge);
+        if let Some(health) = tracked.and_then(|tracked| tracked.addresses.get_mut(&probe.address))
+        {
+            health.record(succeeded);
+        }
+    }
+
+    /// Returns the addresses of live edges that fail this node's probes, for gossip.
+    pub(crate) fn failing(&self) -> Vec<IpAddr> {
+        let live = self
+            .edges
+            .iter()
+            .filter(|(_, tracked)| tracked.absent_since.is_none());
+        let failing = live.flat_map(|(id, tracked)| {
+            let addresses = tracked.addresses.iter();
+            addresses.filter(|(_, health)| health.vote(*id == self.me) == Some(false))
+        });
+        failing
+            .map(|(address, _)| *address)
+            .take(FAILING_MAX)
+            .collect()
+    }
+
+    /// Returns all known edges, sorted by name.
+    pub(crate) fn edges(&self) -> Vec<Edge> {
+        self.edges
+            .values()
+            .map(|tracked| tracked.edge.clone())
+            .collect()
+    }
+}
+
+/// Checks whether most probers fail to reach an address of `edge`. `own` is this node's vote.
+fn most_fail(
+    edge: &NodeId,
+    address: IpAddr,
+    own: Option<bool>,
+    name_servers: &[&NodeInfo],
+) -> bool {
+    let vote = |server: &&NodeInfo| {
+        let info = &server.steering;
+        if info.failing.contains(&address) {
+            return Some(false);
+        }
+        let has_family = info
+            .addresses
+            .iter()
+            .any(|own| own.is_ipv6() == address.is_ipv6());
+        // A full list may omit the address.
+        (server.id != *edge && has_family && info.failing.len() < FAILING_MAX).then_some(true)
+    };
+    let votes = name_servers.iter().filter_map(vote).chain(own);
+    votes
+        .map(|is_reached| if is_reached { -1 } else { 1 })
+        .sum::<i32>()
+        > 0
+}

@@ -1,0 +1,136 @@
+//! Probes the public addresses of all edges, and keeps their [health](super) up to date.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster::membership::{node::NodeId, view::ClusterView};
+use runtime::net::{BoxStream, Net};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+use tracing::{info, warn};
+
+use super::{Edge, Health, Probe};
+
+/// The interval at which [`Monitor::update`] should be called.
+pub const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for a probe: enough for one lost packet on a long path.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum number of concurrent probes.
+const PROBES_MAX: usize = 512;
+/// Maximum size of the response to a probe that is read.
+const RESPONSE_BYTES_MAX: u64 = 2048;
+/// A request without a host, which an edge rejects without contacting an origin.
+const REQUEST: &[u8] = b"HEAD / HTTP/1.1\r\nConnection: close\r\n\r\n";
+
+/// The health monitor of one node. Dropping it cancels the running probes.
+#[derive(Debug)]
+pub struct Monitor {
+    health: Health,
+    net: Arc<dyn Net>,
+    probes: JoinSet<(Probe, Option<bool>)>,
+    edges: Vec<Edge>,
+}
+
+impl Monitor {
+    /// Creates a monitor for the node `me`, with the edges that it knew in its last run.
+    pub fn new(me: NodeId, net: Arc<dyn Net>, remembered: Vec<Edge>) -> Self {
+        let health = Health::new(me, remembered.clone(), Instant::now());
+        Self {
+            health,
+            net,
+            probes: JoinSet::new(),
+            edges: remembered,
+        }
+    }
+
+    /// Applies the view and the finished probes, and starts the probes that are due. Returns all known edges.
+    pub fn update(&mut self, view: &ClusterView, untrusted: &BTreeSet<NodeId>) -> &[Edge] {
+        while let Some(finished) = self.probes.try_join_next() {
+            let (probe, succeeded) = finished.expect("a probe neither panics nor is aborted");
+            self.health.record(&probe, succeeded);
+        }
+        let now = Instant::now();
+        self.health.update(view, untrusted, now);
+        for probe in self.health.due_probes(PROBES_MAX - self.probes.len(), now) {
+            self.probes.spawn(run(self.net.clone(), probe));
+        }
+        let edges = self.health.edges();
+        log_changes(&self.edges, &edges);
+        self.edges = edges;
+        &self.edges
+    }
+
+    /// Returns the addresses of live edges that fail this node's probes.
+    pub fn failing(&self) -> Vec<IpAddr> {
+        self.health.failing()
+    }
+}
+
+fn log_changes(before: &[Edge], now: &[Edge]) {
+    for edge in now {
+        let before = before
+            .binary_search_by(|known| known.id.cmp(&edge.id))
+            .map_or(&[][..], |at| &before[at].up);
+        for address in &edge.addresses {
+            match (before.contains(address), edge.up.contains(address)) {
+                (false, true) => info!(edge = %edge.id, %address, "edge address is up"),
+                (true, false) => {
+                    warn!(edge = %edge.id, %address, "edge address is down; removed from DNS responses")
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+async fn run(net: Arc<dyn Net>, probe: Probe) -> (Probe, Option<bool>) {
+    let connect = async |port: Option<&u16>| match port {
+        Some(port) => net
+            .connect(&SocketAddr::new(probe.address, *port).to_string())
+            .await
+            .map(Some),
+        None => Ok(None),
+    };
+    let check = async {
+        let (http, _https) =
+            tokio::try_join!(connect(probe.ports.first()), connect(probe.ports.get(1)))?;
+        match http.filter(|_| probe.needs_response) {
+            Some(stream) => responds_as(stream, &probe.edge).await,
+            None => Ok(true),
+        }
+    };
+    let succeeded = match timeout(PROBE_TIMEOUT, check).await {
+        Ok(Ok(succeeded)) => Some(succeeded),
+        Ok(Err(error)) => match error.kind() {
+            io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => None,
+            _ => Some(false),
+        },
+        Err(_) => Some(false),
+    };
+    (probe, succeeded)
+}
+
+/// Checks that the server names itself as `edge`. The kernel also accepts connections for a frozen process.
+async fn responds_as(mut stream: BoxStream, edge: &NodeId) -> io::Result<bool> {
+    stream.write_all(REQUEST).await?;
+    let mut response = Vec::new();
+    stream
+        .take(RESPONSE_BYTES_MAX)
+        .read_to_end(&mut response)
+        .await?;
+    let response = String::from_utf8_lossy(&response);
+    let mut statuses = response
+        .lines()
+        .filter_map(|line| line.strip_prefix("cache-status: "));
+    Ok(statuses.any(|status| {
+        status.split(';').next().map(|name| name.trim_matches('"')) == Some(edge.as_str())
+    }))
+}

@@ -1,0 +1,196 @@
+//! `GET /v1/dns`: the DNS records to create, whether they are in place, and where name servers send visitors.
+//! `GET /v1/dns/explain?client=IP`: where they send one visitor, and why.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+
+use axum::{Json, extract::State, http::StatusCode};
+use cluster::{
+    certificate::names::{AUTO, strip_brackets},
+    membership::node::NodeId,
+    wire::{CertificateState, CertificateStatus, STEERING},
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use steering::{
+    health::addresses_of,
+    table::report::{REPORT_BYTES_MAX, SteeringExplanation, SteeringReport},
+};
+
+use super::{ApiError, App, certificates, extract::Pairs};
+use crate::nodes::{
+    dns::{
+        delegation::{self, Delegation},
+        records::{self, DnsRecord, Host},
+    },
+    edge_client::query::EdgeQuery,
+};
+
+/// The API path of the records and the state of steering.
+pub(crate) const DNS: &str = "/v1/dns";
+/// The API path that explains the choice for one visitor.
+pub(crate) const DNS_EXPLAIN: &str = "/v1/dns/explain";
+/// Timeout for a name server's response.
+const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of name servers that are queried.
+const NAME_SERVERS_MAX: usize = 3;
+
+/// The state of steering by DNS.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct DnsStatus {
+    /// The zone that is delegated to the edges; null if none is configured.
+    pub zone: Option<String>,
+    /// The records to create, in order.
+    pub records: Vec<DnsRecord>,
+    /// The problems with the name servers and the edges, each with how to fix it.
+    pub problems: Vec<String>,
+    /// The view of a name server; null if none responds.
+    pub steering: Option<SteeringReport>,
+}
+
+pub(super) async fn status(
+    State(app): State<Arc<App>>,
+    Pairs(pairs): Pairs,
+) -> Result<Json<DnsStatus>, ApiError> {
+    let site = parameter("site", pairs)?;
+    let Some(zone) = app.certificates.snapshot().zone().cloned() else {
+        return Ok(Json(DnsStatus::default()));
+    };
+    let _slot = app.requests.explain_slots.acquire().await;
+    let (_, certificates) = certificates::statuses(&app).await?;
+    let hosts = hosts(&app, site.as_deref(), &certificates)?;
+    let topology = app.topology();
+    let mut edges: Vec<_> = topology
+        .live_edges()
+        .filter(|edge| edge.is_serving_edge())
+        .collect();
+    edges.sort_by_key(|edge| !edge.steering.is_name_server());
+    let edges: Vec<_> = edges.into_iter().map(addresses_of).collect();
+    let (delegation, mut of_hosts, steering) = tokio::join!(
+        Box::pin(check_delegation(&app)),
+        Box::pin(records::of_hosts(&app.dns.resolver, &zone, hosts, &edges)),
+        Box::pin(query_name_servers(&app, STEERING)),
+    );
+    if delegation.problems.iter().any(|problem| problem.is_fatal) {
+        records::hold_back(&mut of_hosts, &zone);
+    }
+    Ok(Json(DnsStatus {
+        zone: Some(zone.name.clone()),
+        records: [
+            records::of_zone(&zone, delegation.listed.as_ref()),
+            of_hosts,
+        ]
+        .concat(),
+        problems: delegation
+            .problems
+            .iter()
+            .map(|one| format!("{}. {}", one.summary, one.hint))
+            .collect(),
+        steering,
+    }))
+}
+
+pub(super) async fn explain(
+    State(app): State<Arc<App>>,
+    Pairs(pairs): Pairs,
+) -> Result<Json<SteeringExplanation>, ApiError> {
+    let client =
+        parameter("client", pairs)?.ok_or_else(|| ApiError::parameter("client", "missing"))?;
+    let client: IpAddr = strip_brackets(client.trim()).parse().map_err(|_| {
+        let given: String = client.chars().take(80).collect();
+        ApiError::parameter("client", format!("{given:?} is not an IP address"))
+    })?;
+    let _slot = app.requests.explain_slots.acquire().await;
+    let explanation = query_name_servers(&app, &format!("{STEERING}?client={client}")).await;
+    let reason = "no name server responds: `control-plane dns` shows how to set one up";
+    explanation
+        .map(Json)
+        .ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+}
+
+/// Returns the value of the only parameter that is allowed.
+fn parameter(name: &str, mut pairs: Vec<(String, String)>) -> Result<Option<String>, ApiError> {
+    match pairs.iter().find(|(key, _)| key != name) {
+        Some((key, _)) => Err(ApiError::unknown_parameter(key)),
+        None => Ok(pairs.pop().map(|(_, value)| value)),
+    }
+}
+
+/// Checks the delegation of the zone, if there is one.
+pub(super) async fn check_delegation(app: &App) -> Delegation {
+    let (snapshot, topology) = (app.certificates.snapshot(), app.topology());
+    let edges: Vec<_> = topology.live_edges().collect();
+    match snapshot.zone() {
+        Some(zone) => delegation::check(&app.dns, zone, &edges).await,
+        None => Delegation::default(),
+    }
+}
+
+/// Returns the host names of all sites, or of one.
+fn hosts(
+    app: &App,
+    only: Option<&str>,
+    certificates: &[CertificateStatus],
+) -> Result<Vec<Host>, ApiError> {
+    let is_ready = |one: &&CertificateStatus| {
+        matches!(
+            one.state,
+            CertificateState::Valid | CertificateState::Ending
+        ) && !one.served_by.is_empty()
+            && one.missing_at.is_empty()
+    };
+    let certified: BTreeSet<_> = certificates
+        .iter()
+        .filter(is_ready)
+        .flat_map(|one| &one.names)
+        .collect();
+    let is_certified = |host: &String| {
+        let wildcard = host
+            .split_once('.')
+            .map(|(_, parent)| format!("*.{parent}"));
+        certified.contains(host) || wildcard.is_some_and(|wildcard| certified.contains(&wildcard))
+    };
+    let snapshot = app.sites.snapshot();
+    let sites = snapshot
+        .map()
+        .sites()
+        .iter()
+        .filter(|site| only.is_none_or(|only| site.name == only));
+    if only.is_some() && sites.clone().next().is_none() {
+        return Err(ApiError::not_found("no such site"));
+    }
+    let mut hosts = Vec::new();
+    for site in sites {
+        let is_name = |host: &&String| host.contains('.') && host.parse::<IpAddr>().is_err();
+        hosts.extend(site.hosts.iter().filter(is_name).map(|host| {
+            Host {
+                name: host.clone(),
+                site: site.name.clone(),
+                is_ordered: site.tls.as_deref() == Some(AUTO),
+                obstacle: (site.tls.is_some() && !is_certified(host))
+                    .then_some("not all edges have the certificate yet"),
+            }
+        }));
+    }
+    Ok(hosts)
+}
+
+/// Returns the document at `target` from the first name server that has it.
+async fn query_name_servers<T: DeserializeOwned>(app: &App, target: &str) -> Option<T> {
+    let topology = app.topology();
+    let servers = topology.name_servers().take(NAME_SERVERS_MAX);
+    let servers: Vec<(NodeId, String)> = servers
+        .map(|node| (node.id.clone(), node.peer.clone()))
+        .collect();
+    let query = EdgeQuery {
+        target,
+        timeout: NAME_SERVER_TIMEOUT,
+        bytes_max: REPORT_BYTES_MAX,
+    };
+    let responses = app.edges.query_all(servers, query).await;
+    responses
+        .into_iter()
+        .find_map(|(_, response)| match response {
+            Ok((StatusCode::OK, body)) => serde_json::from_slice(&body).ok(),
+            _ => None,
+        })
+}

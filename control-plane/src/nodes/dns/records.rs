@@ -1,0 +1,270 @@
+//! The DNS records that an owner must create, in order, and whether they are in place.
+
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+
+use cluster::wire::{Zone, challenge_name};
+use futures_util::{StreamExt, stream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use steering::dns::client::{Resolver, Rtype, Values};
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum number of hosts that are looked up concurrently.
+const LOOKUPS_MAX: usize = 32;
+/// Timeout for the lookups of all hosts. The rest are reported as unknown.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
+/// Number of edges whose addresses an apex gets.
+const APEX_EDGES: usize = 2;
+
+/// A DNS record that the owner must create.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct DnsRecord {
+    /// The record's name, without a final dot.
+    pub name: String,
+    /// The record's type: `NS`, `CNAME`, `A` or `AAAA`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The record's value: an address, or a name without a final dot.
+    pub value: String,
+    pub state: RecordState,
+    /// The site that needs the record; null for the records of the zone.
+    pub site: Option<String>,
+    /// Advice on the record, if there is any.
+    pub note: Option<String>,
+}
+
+/// The state of a DNS record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(inline)]
+pub(crate) enum RecordState {
+    /// The record exists.
+    InPlace,
+    /// The record can be added now.
+    Missing,
+    /// The record must not be added yet, because visitors would get errors.
+    Wait,
+    /// The lookup failed.
+    Unknown,
+}
+
+/// A host of a site.
+#[derive(Clone, Debug)]
+pub(crate) struct Host {
+    pub name: String,
+    pub site: String,
+    /// Whether the host's certificate is ordered from a CA.
+    pub is_ordered: bool,
+    /// The reason why visitors must not move yet.
+    pub obstacle: Option<&'static str>,
+}
+
+/// The results of a host's lookups; `None` where one failed.
+#[derive(Debug, Default)]
+struct Lookups {
+    has_challenge: Option<bool>,
+    has_alias: Option<bool>,
+    /// The host's addresses, if it is the apex of a zone and so cannot be a CNAME.
+    apex: Option<BTreeSet<IpAddr>>,
+}
+
+/// Returns the NS records. `listed` are the name servers in the parent zone.
+pub(crate) fn of_zone(zone: &Zone, listed: Option<&Values>) -> Vec<DnsRecord> {
+    let ns = |server: &String| {
+        record(
+            &zone.name,
+            "NS",
+            server,
+            listed.map(|listed| listed.contains(server)),
+        )
+    };
+    zone.name_servers.iter().map(ns).collect()
+}
+
+/// Returns the records of the hosts outside the zone. `edges` has the addresses of each edge, the most reliable first.
+pub(crate) async fn of_hosts(
+    resolver: &Resolver,
+    zone: &Zone,
+    hosts: Vec<Host>,
+    edges: &[Vec<IpAddr>],
+) -> Vec<DnsRecord> {
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let mut checks = Vec::new();
+    for host in hosts.into_iter().filter(|host| !zone.contains(&host.name)) {
+        checks.push(async move {
+            let found = match Instant::now() < deadline {
+                true => timeout_at(deadline, Box::pin(look_up(resolver, zone, &host)))
+                    .await
+                    .ok(),
+                false => None,
+            };
+            of_host(zone, &host, &found.unwrap_or_default(), edges)
+        });
+    }
+    let mut records: Vec<DnsRecord> = stream::iter(checks).buffered(LOOKUPS_MAX).concat().await;
+    // A name and its wildcard share the record for challenges.
+    let mut seen = BTreeSet::new();
+    records.retain(|record| seen.insert((record.name.clone(), record.value.clone())));
+    records
+}
+
+/// Marks the missing aliases of the zone as unsafe, because the zone does not resolve.
+pub(crate) fn hold_back(records: &mut [DnsRecord], zone: &Zone) {
+    for record in records
+        .iter_mut()
+        .filter(|record| record.value == zone.name && record.state != RecordState::InPlace)
+    {
+        (record.state, record.note) = (
+            RecordState::Wait,
+            Some("the zone does not resolve yet".to_owned()),
+        );
+    }
+}
+
+/// Checks whether `name` is a CNAME to `target`; `None` if the lookup fails.
+pub(crate) async fn is_alias(resolver: &Resolver, name: &str, target: &str) -> Option<bool> {
+    match resolver.lookup(name, Rtype::CNAME).await {
+        Ok(found) if found.contains(target) => Some(true),
+        _ => Some(
+            resolver
+                .lookup_at_parent(name, Rtype::CNAME)
+                .await
+                .ok()?
+                .contains(target),
+        ),
+    }
+}
+
+async fn look_up(resolver: &Resolver, zone: &Zone, host: &Host) -> Lookups {
+    let (challenge, target) = (
+        challenge_name(&host.name),
+        zone.challenge_target(&host.name),
+    );
+    let apex = async {
+        let soa = resolver.lookup(&host.name, Rtype::SOA).await;
+        match soa.map_or_else(|_| host.name.split('.').count() <= 2, |soa| !soa.is_empty()) {
+            true => Some(resolver.addresses(&host.name).await.unwrap_or_default()),
+            false => None,
+        }
+    };
+    let (has_challenge, has_alias, apex) = tokio::join!(
+        is_alias(resolver, &challenge, &target),
+        is_alias(resolver, &host.name, &zone.name),
+        apex
+    );
+    Lookups {
+        has_challenge,
+        has_alias,
+        apex,
+    }
+}
+
+/// Returns the records of one host. Pure.
+fn of_host(zone: &Zone, host: &Host, found: &Lookups, edges: &[Vec<IpAddr>]) -> Vec<DnsRecord> {
+    let name = &host.name;
+    let mut records = match &found.apex {
+        None => vec![record(name, "CNAME", &zone.name, found.has_alias)],
+        Some(present) => {
+            let mut edges = edges.to_vec();
+            edges.sort_by_key(|addresses| {
+                !addresses.iter().any(|address| present.contains(address))
+            });
+            let fixed = |address: &IpAddr| DnsRecord {
+                note: Some(
+                    "an apex cannot be a CNAME, so it is not steered; redirect it to www"
+                        .to_owned(),
+                ),
+                ..record(
+                    name,
+                    if address.is_ipv4() { "A" } else { "AAAA" },
+                    &address.to_string(),
+                    Some(present.contains(address)),
+                )
+            };
+            edges.iter().take(APEX_EDGES).flatten().map(fixed).collect()
+        }
+    };
+    for record in records
+        .iter_mut()
+        .filter(|record| record.state != RecordState::InPlace)
+    {
+        if let Some(obstacle) = host.obstacle {
+            (record.state, record.note) = (RecordState::Wait, Some(obstacle.to_owned()));
+        }
+    }
+    if host.is_ordered {
+        records.insert(
+            0,
+            record(
+                &challenge_name(name),
+                "CNAME",
+                &zone.challenge_target(name),
+                found.has_challenge,
+            ),
+        );
+    }
+    records
+        .iter_mut()
+        .for_each(|record| record.site = Some(host.site.clone()));
+    records
+}
+
+fn record(name: &str, kind: &str, value: &str, exists: Option<bool>) -> DnsRecord {
+    let state = match exists {
+        Some(true) => RecordState::InPlace,
+        Some(false) => RecordState::Missing,
+        None => RecordState::Unknown,
+    };
+    DnsRecord {
+        name: name.to_owned(),
+        kind: kind.to_owned(),
+        value: value.to_owned(),
+        state,
+        site: None,
+        note: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_apex_gets_the_addresses_of_two_edges_once_it_is_safe() {
+        let zone = Zone {
+            name: "cdn.example.com".to_owned(),
+            ..Zone::default()
+        };
+        let edges = [1, 2, 3].map(|last| vec![IpAddr::from([192, 0, 2, last])]);
+        let found = Lookups {
+            has_challenge: Some(true),
+            has_alias: Some(false),
+            apex: Some([edges[2][0]].into()),
+        };
+        for (obstacle, state) in [
+            (None, RecordState::Missing),
+            (Some("no certificate"), RecordState::Wait),
+        ] {
+            let host = Host {
+                name: "example.com".to_owned(),
+                site: "www".to_owned(),
+                is_ordered: true,
+                obstacle,
+            };
+            let records = of_host(&zone, &host, &found, &edges);
+            let records: Vec<_> = records
+                .iter()
+                .map(|one| (one.value.as_str(), one.state))
+                .collect();
+            let challenge = ("example.com.acme.cdn.example.com", RecordState::InPlace);
+            assert_eq!(
+                records,
+                [
+                    challenge,
+                    ("192.0.2.3", RecordState::InPlace),
+                    ("192.0.2.1", state)
+                ]
+            );
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Runs the name server: keeps its records and its table in step with the sites, gossip, probes and measurements.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster::{
+    geo::{Database, GeoDb, GeoError},
+    membership::{
+        Membership,
+        node::{NodeId, NodeInfo},
+        outward_address,
+    },
+    wire::{self, LocatedNetwork, Zone},
+};
+use futures_util::{StreamExt, future::join_all, stream};
+use steering::{
+    dns::{records::Records, response::Authority, server::DnsSockets},
+    health::monitor::{Monitor, UPDATE_INTERVAL},
+    learning::{MEASUREMENTS_BYTES_MAX, Measurement, Measurements},
+    table::{self, Inputs, Table, atlas::Atlas},
+};
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tracing::{debug, error, info};
+
+use super::Dns;
+use crate::sites::Sites;
+
+/// Interval between fetches of the edges' new measurements, and between checks for a new geo database.
+const PULL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent fetches.
+const PULLS_MAX: usize = 8;
+/// Old measurements are dropped in one of this many rounds of fetches.
+const ROUNDS_PER_EXPIRY: u64 = 720;
+
+type MeasurementsByEdge = BTreeMap<NodeId, Arc<Measurements>>;
+
+/// The parts of a name server that are prepared while an older process still serves.
+pub(crate) struct NameServerSetup {
+    sockets: Vec<DnsSockets>,
+    pub(super) geo: Option<Arc<GeoDb>>,
+    atlas: Arc<Atlas>,
+}
+
+impl NameServerSetup {
+    /// Reads the whole geo database. Blocks for about a second.
+    pub(crate) fn new(sockets: Vec<DnsSockets>, database: &Database) -> Result<Self, GeoError> {
+        let geo = database.open()?.map(Arc::new);
+        Ok(Self {
+            sockets,
+            atlas: atlas_of(geo.as_deref()),
+            geo,
+        })
+    }
+}
+
+fn atlas_of(geo: Option<&GeoDb>) -> Arc<Atlas> {
+    Arc::new(geo.map(Atlas::of).unwrap_or_default())
+}
+
+/// Replaces a wildcard address by the machine's outward addresses. systemd-resolved has port 53 on a loopback address,
+/// which blocks the wildcard, and a wildcard socket may respond from the wrong address.
+pub(crate) fn listen_addresses(configured: SocketAddr) -> io::Result<Vec<SocketAddr>> {
+    if !configured.ip().is_unspecified() {
+        return Ok(vec![configured]);
+    }
+    let v4 = outward_address(Ipv4Addr::UNSPECIFIED.into());
+    let v6 = Some(configured.ip())
+        .filter(IpAddr::is_ipv6)
+        .and_then(|any| outward_address(any).ok());
+    let v4 = if v6.is_some() { v4.ok() } else { Some(v4?) };
+    Ok(v4
+        .into_iter()
+        .chain(v6)
+        .map(|address| SocketAddr::new(address, configured.port()))
+        .collect())
+}
+
+/// Runs until the future is dropped.
+pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServerSetup) {
+    let NameServerSetup {
+        sockets,
+        geo,
+        atlas,
+    } = setup;
+    let addresses: Vec<_> = sockets.iter().map(DnsSockets::address).collect();
+    info!(?addresses, "serving DNS");
+    membership.update(|me| me.steering.name_server = addresses);
+    let (atlases, measurements) = (watch::Sender::new(atlas), watch::Sender::default());
+    let (me, remembered) = (
+        dns.0.parts.config.load().id.clone(),
+        Vec::clone(&dns.0.edges.load()),
+    );
+    let mut updater = Updater {
+        monitor: Monitor::new(me, dns.0.parts.net.clone(), remembered),
+        atlases: atlases.subscribe(),
+        measurements: measurements.subscribe(),
+        atlas: None,
+        records: None,
+        table: None,
+    };
+    // Queries wait in the sockets until the first table is ready, so that an upgrade fails none.
+    updater.update(&dns, &membership).await;
+    let serve = async |sockets| {
+        if let Err(error) = dns.0.server.clone().serve(sockets).await {
+            error!(%error, "cannot start the name server");
+        }
+    };
+    let update = async {
+        loop {
+            sleep(UPDATE_INTERVAL).await;
+            updater.update(&dns, &membership).await;
+        }
+    };
+    tokio::join!(
+        join_all(sockets.into_iter().map(serve)),
+        update,
+        follow_geo(&dns, geo, &atlases),
+        follow_measurements(&dns, &membership, &measurements),
+    );
+}
+
+/// The data of the name server, each part with the inputs that it was built from.
+struct Updater {
+    monitor: Monitor,
+    atlases: watch::Receiver<Arc<Atlas>>,
+    measurements: watch::Receiver<MeasurementsByEdge>,
+    atlas: Option<(Vec<LocatedNetwork>, Arc<Atlas>)>,
+    records: Option<(Arc<Zone>, Arc<Sites>, Arc<Records>)>,
+    table: Option<Arc<Table>>,
+}
+
+impl Updater {
+    async fn update(&mut self, dns: &Dns, membership: &Membership) {
+        let parts = &dns.0.parts;
+        let view = membership.view().borrow().clone();
+        let trust = parts
+            .trust
+            .as_ref()
+            .map(|trust| trust.current())
+            .unwrap_or_default();
+        let edges = self
+            .monitor
+            .update(&view, &trust.untrusted().cloned().collect())
+            .to_vec();
+        dns.0.edges.store(Arc::new(edges.clone()));
+        let measurements = self.measurements.borrow().clone();
+        let config = parts.config.load_full();
+        let secret = config.cluster.as_ref().filter(|_| !measurements.is_empty());
+        let draw = secret.map_or(0, |cluster| {
+            table::draw(cluster.secret.steering_seed(), parts.clock.unix_ms())
+        });
+
+        let ((version, zone), sites) = (dns.zone(), parts.sites.load_full());
+        let has_sites = sites.version() != 0 || !sites.is_empty();
+        let authority = match zone.filter(|_| has_sites) {
+            Some(zone) => {
+                self.authority(
+                    zone,
+                    sites,
+                    Inputs {
+                        edges,
+                        measurements,
+                        draw,
+                    },
+                )
+                .await
+            }
+            None => None,
+        };
+        let version = if authority.is_some() { version } else { 0 };
+        dns.0.server.authority.store(authority.map(Arc::new));
+        let failing = self.monitor.failing();
+        membership
+            .update(|me| (me.steering.zone_version, me.steering.failing) = (version, failing));
+    }
+
+    /// Builds the parts whose inputs have changed.
+    async fn authority(
+        &mut self,
+        zone: Arc<Zone>,
+        sites: Arc<Sites>,
+        inputs: Inputs,
+    ) -> Option<Authority> {
+        let has_new_database = self.atlases.has_changed().unwrap_or(false);
+        self.atlas
+            .take_if(|(networks, _)| has_new_database || *networks != zone.networks);
+        let (_, atlas) = self.atlas.get_or_insert_with(|| {
+            (
+                zone.networks.clone(),
+                Arc::new(
+                    self.atlases
+                        .borrow_and_update()
+                        .with_networks(&zone.networks),
+                ),
+            )
+        });
+        if !self
+            .table
+            .as_ref()
+            .is_some_and(|table| table.is_current(atlas, &inputs))
+        {
+            let atlas = atlas.clone();
+            self.table = spawn_blocking(move || Arc::new(Table::new(atlas, inputs)))
+                .await
+                .ok();
+        }
+        let is_current = |(of_zone, of_sites, _): &(_, _, _)| {
+            Arc::ptr_eq(of_zone, &zone) && Arc::ptr_eq(of_sites, &sites)
+        };
+        if !self.records.as_ref().is_some_and(is_current) {
+            let build = move || {
+                let records = Records::new(
+                    &zone,
+                    sites.all().flat_map(|site| &site.hosts).map(String::as_str),
+                )?;
+                Some((zone, sites, Arc::new(records)))
+            };
+            self.records = spawn_blocking(build).await.ok().flatten();
+        }
+        Some(Authority {
+            records: self.records.as_ref()?.2.clone(),
+            table: self.table.clone()?,
+        })
+    }
+}
+
+/// Publishes a new atlas whenever the geo database is replaced.
+async fn follow_geo(dns: &Dns, mut known: Option<Arc<GeoDb>>, atlases: &watch::Sender<Arc<Atlas>>) {
+    loop {
+        sleep(PULL_INTERVAL).await;
+        let geo = dns.0.geo.load_full();
+        if geo.as_ref().map(Arc::as_ptr) == known.as_ref().map(Arc::as_ptr) {
+            continue;
+        }
+        known.clone_from(&geo);
+        if let Ok(atlas) = spawn_blocking(move || atlas_of(geo.as_deref())).await {
+            atlases.send_replace(atlas);
+        }
+    }
+}
+
+/// Fetches the new measurements of each edge that announces some.
+async fn follow_measurements(
+    dns: &Dns,
+    membership: &Membership,
+    published: &watch::Sender<MeasurementsByEdge>,
+) {
+    for round in 1_u64.. {
+        let (view, mut all) = (
+            membership.view().borrow().clone(),
+            published.borrow().clone(),
+        );
+        let mut pulls = Vec::new();
+        for node in view.nodes() {
+            let since = all.get(&node.id).map_or(0, |known| known.version());
+            if node.steering.measured > since {
+                pulls.push(pull(dns, node, since));
+            }
+        }
+        let pulled: Vec<_> = stream::iter(pulls)
+            .buffer_unordered(PULLS_MAX)
+            .collect()
+            .await;
+        for (edge, new) in pulled.into_iter().flatten() {
+            Arc::make_mut(all.entry(edge).or_default()).extend(new);
+        }
+        if round.is_multiple_of(ROUNDS_PER_EXPIRY) {
+            all.retain(|edge, _| view.node(edge).is_some());
+            all.values_mut()
+                .for_each(|known| Arc::make_mut(known).expire(dns.0.parts.clock.unix_ms()));
+        }
+        published.send_replace(all);
+        sleep(PULL_INTERVAL).await;
+    }
+}
+
+async fn pull(dns: &Dns, edge: &NodeInfo, since: u64) -> Option<(NodeId, Vec<Measurement>)> {
+    let peers = &dns.0.parts.upstream.peers;
+    if edge.id == *peers.me() {
+        return Some((edge.id.clone(), dns.measurements(since)));
+    }
+    let path = format!("{}?since={since}", wire::ROUND_TRIPS);
+    let pulled = peers.fetch_json(edge, &path, MEASUREMENTS_BYTES_MAX).await;
+    let pulled =
+        pulled.inspect_err(|error| debug!(edge = %edge.id, %error, "cannot fetch measurements"));
+    Some((edge.id.clone(), pulled.ok()?))
+}
