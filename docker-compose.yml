@@ -4,6 +4,8 @@
 #   docker-compose up -d --build      then http://localhost:8081/ (Frankfurt), 8082 (Virginia),
 #                                     8083 (Singapore), 8088 (redirects to the nearest edge),
 #                                     7900 (control room), 9099 (Prometheus)
+#   dig @127.0.0.1 -p 8053 +short +subnet=141.1.1.0/24 cdn.test      the edge for a visitor in Germany
+#   dig @127.0.0.1 -p 8053 +short +subnet=165.21.0.0/24 cdn.test     the edge for a visitor in Singapore
 #   docker-compose down -v            removes everything, including the caches and the secret
 #
 # To serve your own site instead of the demo (the demo origin still runs, but is not used):
@@ -105,6 +107,7 @@ services:
     stop_grace_period: 20s
     environment:
       ORIGIN: ${ORIGIN:-}
+      DNS_PORT: ${DNS_PORT:-8053}
       RUST_LOG: ${RUST_LOG:-info}
     volumes:
       - ./deploy/control-plane.sh:/control-plane.sh:ro
@@ -133,6 +136,8 @@ services:
       EDGE_NODE__REGION: eu-central
       EDGE_NODE__LATITUDE: "50.1109"
       EDGE_NODE__LONGITUDE: "8.6821"
+      EDGE_LISTEN__HTTP: 0.0.0.0:${FRANKFURT_PORT:-8081}
+      EDGE_LISTEN__DNS: 0.0.0.0:8053
       EDGE_ADVERTISE__HTTP: http://{host}:${FRANKFURT_PORT:-8081}
       EDGE_ADVERTISE__PEER: edge-frankfurt:7947
       EDGE_ADVERTISE__GOSSIP: edge-frankfurt:7946
@@ -140,7 +145,10 @@ services:
       - ./deploy/edge.toml:/etc/cdn/edge.toml:ro
       - secret:/run/cluster:ro
       - edge-frankfurt-data:/var/lib/cdn
-    ports: ["127.0.0.1:${FRANKFURT_PORT:-8081}:8080"]
+    ports:
+      - "127.0.0.1:${FRANKFURT_PORT:-8081}:${FRANKFURT_PORT:-8081}"
+      - "127.0.0.1:${DNS_PORT:-8053}:8053"
+      - "127.0.0.1:${DNS_PORT:-8053}:8053/udp"
 
   edge-virginia:
     <<: *edge
@@ -150,6 +158,7 @@ services:
       EDGE_NODE__REGION: us-east
       EDGE_NODE__LATITUDE: "39.0438"
       EDGE_NODE__LONGITUDE: "-77.4874"
+      EDGE_LISTEN__HTTP: 0.0.0.0:${VIRGINIA_PORT:-8082}
       EDGE_ADVERTISE__HTTP: http://{host}:${VIRGINIA_PORT:-8082}
       EDGE_ADVERTISE__PEER: edge-virginia:7947
       EDGE_ADVERTISE__GOSSIP: edge-virginia:7946
@@ -157,7 +166,7 @@ services:
       - ./deploy/edge.toml:/etc/cdn/edge.toml:ro
       - secret:/run/cluster:ro
       - edge-virginia-data:/var/lib/cdn
-    ports: ["127.0.0.1:${VIRGINIA_PORT:-8082}:8080"]
+    ports: ["127.0.0.1:${VIRGINIA_PORT:-8082}:${VIRGINIA_PORT:-8082}"]
 
   edge-singapore:
     <<: *edge
@@ -167,6 +176,7 @@ services:
       EDGE_NODE__REGION: ap-southeast
       EDGE_NODE__LATITUDE: "1.3521"
       EDGE_NODE__LONGITUDE: "103.8198"
+      EDGE_LISTEN__HTTP: 0.0.0.0:${SINGAPORE_PORT:-8083}
       EDGE_ADVERTISE__HTTP: http://{host}:${SINGAPORE_PORT:-8083}
       EDGE_ADVERTISE__PEER: edge-singapore:7947
       EDGE_ADVERTISE__GOSSIP: edge-singapore:7946
@@ -174,7 +184,7 @@ services:
       - ./deploy/edge.toml:/etc/cdn/edge.toml:ro
       - secret:/run/cluster:ro
       - edge-singapore-data:/var/lib/cdn
-    ports: ["127.0.0.1:${SINGAPORE_PORT:-8083}:8080"]
+    ports: ["127.0.0.1:${SINGAPORE_PORT:-8083}:${SINGAPORE_PORT:-8083}"]
 
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.42.0}

@@ -27,4 +27,10 @@ if [ -n "$url" ]; then
     export CONTROL_PLANE_SITE
 fi
 
+if [ "${1:-}" = serve ]; then
+    echo "Ask DNS for the nearest edge:"
+    echo "  dig @127.0.0.1 -p ${DNS_PORT:-8053} +short +subnet=141.1.1.0/24 cdn.test     # from Germany"
+    echo "  dig @127.0.0.1 -p ${DNS_PORT:-8053} +short +subnet=165.21.0.0/24 cdn.test    # from Singapore"
+fi
+
 exec control-plane "$@"

@@ -2,6 +2,8 @@
 //! most of them use.
 
 #[cfg(test)]
+mod dns;
+#[cfg(test)]
 mod docs;
 #[cfg(test)]
 mod http;

@@ -11,4 +11,6 @@ mod purges;
 #[cfg(test)]
 mod shields;
 #[cfg(test)]
+mod steering;
+#[cfg(test)]
 mod tables;

@@ -1,6 +1,8 @@
 //! The parsers of network input, as functions of arbitrary bytes that panic on a defect. The fuzz targets in `fuzz/`
 //! and the tests below call them.
 
+use std::sync::Arc;
+
 use cluster::{
     crypto::secret::ClusterSecret,
     membership::datagram::{MESSAGE_BYTES_MAX, Opener, Sealer},
@@ -9,13 +11,22 @@ use cluster::{
         key::Key,
         manifest::Manifest,
     },
+    wire::Zone,
+};
+use steering::{
+    dns::{
+        records::Records,
+        response::{Authority, Outcome, Transport, respond},
+    },
+    table::{Inputs, Table},
 };
 
 /// Takes arbitrary bytes; panics on a defect.
 pub type Target = fn(&[u8]);
 
 /// Every target, by the name of its corpus.
-pub const TARGETS: [(&str, Target); 7] = [
+pub const TARGETS: [(&str, Target); 8] = [
+    ("dns", dns),
     ("gossip", gossip),
     ("digest", digest),
     ("manifest", manifest),
@@ -29,6 +40,29 @@ pub const TARGETS: [(&str, Target); 7] = [
 ];
 
 const NOW_MS: u64 = 1_767_225_600_000;
+
+/// Fuzzes the name server: a response must have the query's ID, fit into a datagram, and get no response itself.
+pub fn dns(data: &[u8]) {
+    let zone = Zone::from_config(Some("cdn.test"), &["ns.test".to_owned()])
+        .ok()
+        .flatten();
+    let records = zone.and_then(|zone| Records::new(&zone, ["*.cdn.test"].into_iter()));
+    let authority = Authority {
+        records: Arc::new(records.expect("the names are valid")),
+        table: Arc::new(Table::new(Arc::default(), Inputs::default())),
+    };
+    let (from, mut response) = ([192, 0, 2, 1].into(), Vec::new());
+    respond(Some(&authority), data, from, Transport::Udp, &mut response);
+    assert!(response.is_empty() || (response[..2] == data[..2] && response.len() <= 1232));
+    let again = respond(
+        Some(&authority),
+        &response,
+        from,
+        Transport::Udp,
+        &mut Vec::new(),
+    );
+    assert_eq!(again, Outcome::Dropped);
+}
 
 /// Fuzzes gossip with a datagram from an unknown sender, and with a valid message, intact and with one byte changed.
 pub fn gossip(data: &[u8]) {

@@ -9,7 +9,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{Node, Plan},
-        process::eventually,
+        process::{eventually, free_port},
     },
     schema,
 };
@@ -17,10 +17,7 @@ use http::Method;
 use runtime::clock::Clock;
 use serde_json::{Value, json};
 
-use crate::{
-    security::tokens::{call, create_token},
-    started,
-};
+use crate::security::tokens::{call, create_token};
 
 /// A client that checks requests and responses against the OpenAPI document.
 struct SchemaClient<'a> {
@@ -118,7 +115,15 @@ impl SchemaClient<'_> {
 async fn responses_match_the_openapi_document() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
-    let cluster = started(Plan::new(2, &origin.url())).await;
+    let plan = Plan::new(2, &origin.url())
+        .control_setting("dns", "zone", "cdn.test")
+        .control_setting("dns", "name_servers", vec!["ns.test"])
+        .control_setting("dns", "resolver", format!("127.0.0.1:{}", free_port()));
+    let mut cluster = plan.prepare().await.unwrap();
+    cluster.edges[0]
+        .configure("listen", "dns", format!("127.0.0.1:{}", free_port()))
+        .unwrap();
+    cluster.start().await.unwrap();
     cluster.settled().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
     control.wait_for_edges(2).await.unwrap();
@@ -142,6 +147,7 @@ async fn responses_match_the_openapi_document() {
     check_usage(&mut client).await;
     check_purges(&mut client).await;
     check_diagnostics(&mut client).await;
+    check_dns(&mut client).await;
     check_drain(&mut client).await;
     check_invitations(&mut client).await;
     check_tokens(&mut client).await;
@@ -159,6 +165,19 @@ async fn responses_match_the_openapi_document() {
         unseen.is_empty(),
         "no successful response was checked for {unseen:?}"
     );
+}
+
+async fn check_dns(client: &mut SchemaClient<'_>) {
+    let has_table = async || {
+        anyhow::ensure!(client.get("/v1/dns", "/v1/dns").await["steering"].is_object());
+        Ok(())
+    };
+    eventually("the name server is ready", has_table)
+        .await
+        .unwrap();
+    client
+        .get("/v1/dns/explain", "/v1/dns/explain?client=8.8.8.8")
+        .await;
 }
 
 async fn check_health_and_session(client: &mut SchemaClient<'_>) {

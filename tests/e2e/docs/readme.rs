@@ -27,7 +27,7 @@ enum Coverage {
 }
 
 /// Every line of the README's shell blocks, without comments, and every inline command.
-const COMMANDS: [(&str, Coverage); 14] = [
+const COMMANDS: [(&str, Coverage); 16] = [
     (
         "cargo lab",
         Coverage::By("the_laboratory_answers_as_it_says"),
@@ -69,6 +69,14 @@ const COMMANDS: [(&str, Coverage); 14] = [
         Coverage::By(THREE_MACHINES),
     ),
     ("edge-node join TOKEN", Coverage::By(THREE_MACHINES)),
+    (
+        "edge-node join TOKEN --dns :53",
+        Coverage::By("a_joined_edge_can_be_a_name_server"),
+    ),
+    (
+        "control-plane dns",
+        Coverage::By("a_site_gets_its_wildcard_certificate_before_it_moves_and_no_request_fails"),
+    ),
     (
         "control-plane nodes --watch",
         Coverage::By("the_laboratory_answers_as_it_says"),
@@ -157,7 +165,8 @@ fn every_command_of_the_readme_is_tried() {
     assert_eq!(documented, tried);
     let here = concat!(
         include_str!("readme.rs"),
-        include_str!("../security/join.rs")
+        include_str!("../security/join.rs"),
+        include_str!("../dns/delegation.rs")
     );
     for (line, tried) in COMMANDS {
         if let Coverage::By(test) = tried {
@@ -287,7 +296,11 @@ async fn the_laboratory_answers_as_it_says() {
     let lines = output[begins.unwrap()..]
         .iter()
         .filter_map(|line| line.strip_prefix("  "));
-    let commands = lines.filter(|line| line.contains("curl ") || line.contains("control-plane "));
+    let commands = lines.filter(|line| {
+        ["curl ", "dig ", "control-plane "]
+            .iter()
+            .any(|program| line.contains(program))
+    });
     let claimed = commands.map(|line| LabCommand {
         command: command(line).to_owned(),
         claim: line.split_once(" # ").map(|(_, claim)| claim.to_owned()),
@@ -307,6 +320,8 @@ async fn the_laboratory_answers_as_it_says() {
             Some("a miss: from the origin, by the fastest route") => {
                 has("fwd=uri-miss") && has("detail=\"home:edge-2\"")
             }
+            Some("for a visitor in Germany") => response.trim() == "127.0.8.1",
+            Some("for a visitor in the USA") => response.trim() == "127.0.8.2",
             Some("a hit") => has("; hit;"),
             Some("a miss: from the peer edge-1") => {
                 has("fwd=uri-miss") && has("detail=\"peer:edge-1\"")

@@ -338,6 +338,10 @@ impl Fixture {
     /// Joins a machine without starting its node, in a directory of the same name. On failure, returns the error
     /// output.
     async fn join(&self, machine: &str, token: &str) -> Result<String, String> {
+        self.join_with(machine, token, "").await
+    }
+
+    async fn join_with(&self, machine: &str, token: &str, flags: &str) -> Result<String, String> {
         let dir = self.dir.path().join(machine);
         let mut args = vec!["join".to_owned(), token.to_owned()];
         args.extend(words(&format!(
@@ -347,6 +351,7 @@ impl Fixture {
         for flag in ["--http", "--peer", "--gossip", "--admin"] {
             args.extend([flag.to_owned(), format!("127.0.0.1:{}", free_port())]);
         }
+        args.extend(words(flags));
         let args: Vec<_> = args.iter().map(String::as_str).collect();
         let (name, value) = self.clock.variable();
         let (status, output) = run(&self.cluster.edges[0].binary, &args, &[(&name, &value)])
@@ -649,4 +654,14 @@ async fn a_machine_behind_nat_learns_its_public_address() {
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joined_edge_can_be_a_name_server() {
+    let scene = Fixture::new().await;
+    let token = scene.invite("").await;
+    scene.join_with("ns", &token, "--dns :53").await.unwrap();
+    let file = fs::read_to_string(scene.dir.path().join("ns/edge.toml")).unwrap();
+    let file: edge_node::config::ConfigFile = toml::from_str(&file).unwrap();
+    assert_eq!(file.listen.dns, ["[::]:53".parse().unwrap()]);
 }

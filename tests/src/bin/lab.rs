@@ -11,6 +11,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,7 +20,10 @@ use clap::Parser;
 use cluster::site::Site;
 use harness::{
     doubles::origin::{Directory, MockResponse, Origin},
-    links::region::{REGIONS, Region},
+    links::{
+        proxy::{Conditions, Proxy},
+        region::{REGIONS, Region},
+    },
     nodes::{
         cluster::{BASE_PORT, Cluster, EDGES_MAX, EdgeLinks, Node, Plan},
         process::{Binaries, Log, checkout, is_free},
@@ -33,7 +37,18 @@ const DOWNLOAD_BYTES: u64 = 48 << 20;
 /// Its checksum. The content never changes, so a cache from an earlier run stays valid.
 const DOWNLOAD_SHA256: &str = "3ba7fa261bdac1c15f771760d606abdebc6dddbb4984389337dcf803ad17b1c6";
 /// The hosts of the lab's site. Any other host gets a 421.
-const HOSTS: [&str; 4] = ["demo.localhost", "localhost", "127.0.0.1", "*.localhost"];
+const HOSTS: [&str; 5] = [
+    "demo.localhost",
+    "localhost",
+    "127.0.0.1",
+    "*.localhost",
+    ZONE,
+];
+
+/// The zone that the first edge serves.
+const ZONE: &str = "cdn.test";
+/// The distance of the name server's port below the first edge's.
+const DNS_PORT_OFFSET: u16 = 28;
 
 /// Runs the whole CDN on this machine.
 #[derive(Parser)]
@@ -113,6 +128,7 @@ async fn run(arguments: Arguments) -> Result<()> {
     let plan = build_plan(&arguments, site, origin_region)?;
     let mut cluster = plan.prepare().await?;
     check_ports(&cluster, arguments.base_port)?;
+    let _public = configure_dns(&cluster).await?;
     println!("Starting a control plane and {} edges …", arguments.edges);
     let outcome = tokio::select! {
         outcome = run_cluster(&mut cluster, &arguments, origin_region, &about) => outcome,
@@ -157,9 +173,59 @@ fn build_plan(arguments: &Arguments, site: Site, origin_region: Region) -> Resul
     let plan = plan
         .control_setting("steer", "trust_forwarded", trusted)
         .control_setting("geo", "network", networks)
+        .control_setting("dns", "zone", ZONE)
+        .control_setting("dns", "name_servers", vec!["edge-1.test"])
         // Enough for the lab, and within the file descriptor limit of most systems.
         .edge_setting("limits", "connections", 4_096);
     Ok(plan)
+}
+
+/// Makes the first edge a name server, and gives each edge a loopback address of its own for DNS to hand out. Returns the
+/// proxies on those addresses.
+async fn configure_dns(cluster: &Cluster) -> Result<Vec<Proxy>> {
+    cluster.edges[0].configure("listen", "dns", name_server(cluster).to_string())?;
+    let mut proxies = Vec::new();
+    for (number, edge) in (1..).zip(&cluster.edges) {
+        let (at, to) = (
+            (Ipv4Addr::new(127, 0, 8, number), edge.http.port()).into(),
+            edge.http.to_string(),
+        );
+        // Some systems have only one loopback address.
+        if let Ok(proxy) =
+            Proxy::start_at(at, &to, Conditions::default(), Arc::new(|_, _| None)).await
+        {
+            edge.configure("advertise", "addresses", vec![at.ip().to_string()])?;
+            proxies.push(proxy);
+        }
+    }
+    Ok(proxies)
+}
+
+fn name_server(cluster: &Cluster) -> SocketAddr {
+    (
+        Ipv4Addr::LOCALHOST,
+        cluster.edges[0].http.port() - DNS_PORT_OFFSET,
+    )
+        .into()
+}
+
+/// Lists DNS queries from two continents.
+fn write_queries(text: &mut String, cluster: &Cluster) -> fmt::Result {
+    let dig = |subnet| {
+        format!(
+            "dig @127.0.0.1 -p {} +short +subnet={subnet} {ZONE}",
+            name_server(cluster).port()
+        )
+    };
+    let queries = [
+        (dig("141.1.1.0/24"), "for a visitor in Germany"),
+        (dig("18.0.0.0/24"), "for a visitor in the USA"),
+    ];
+    write_commands(
+        text,
+        "Ask DNS for the nearest edge (edge-N is 127.0.8.N):",
+        &queries,
+    )
 }
 
 /// Starts the cluster, prints its description, and monitors it until the run time is over.
@@ -299,6 +365,7 @@ fn check_ports(cluster: &Cluster, base_port: u16) -> Result<()> {
             node.peer,
             node.gossip,
             node.steer,
+            Some(name_server(cluster)),
         ];
         if let Some(taken) = all.into_iter().flatten().find(|at| !is_free(at.port())) {
             bail!(
@@ -430,6 +497,7 @@ async fn description(
     write_edges(&mut text, cluster, arguments, origin_region)?;
     writeln!(text, "  kept in        {}", cluster.root.display())?;
     write_requests(&mut text, cluster, arguments, tour)?;
+    write_queries(&mut text, cluster)?;
 
     let (new, steering) = (&tour.uncached, format!("http://localhost:{}", steer.port()));
     let american = "-H 'X-Forwarded-For: 8.8.8.8'";
@@ -456,7 +524,7 @@ async fn description(
         format!("curl -s http://{admin}/metrics"),
         format!("{operator} nodes {api}"),
         format!("{operator} peers {api} --node {}", first.id),
-        format!("{operator} edges {api} --client 8.8.8.8"),
+        format!("{operator} dns {api} --client 8.8.8.8"),
     ];
     let inside = inside.map(|command| (command, ""));
     write_commands(&mut text, "Look inside:", &inside)?;
@@ -555,9 +623,12 @@ fn write_commands(text: &mut String, heading: &str, commands: &[(String, &str)])
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        io::Write as _,
+        process::{Command, Stdio},
+    };
+
     use super::*;
-    use std::io::Write as _;
-    use std::process::{Command, Stdio};
 
     #[test]
     fn the_checksum_matches_the_download() {

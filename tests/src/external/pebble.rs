@@ -33,6 +33,8 @@ pub struct PebbleConfig {
     pub external: Option<(String, String)>,
     /// Names that it refuses to certify.
     pub blocklist: Vec<String>,
+    /// The resolver to use instead of one that resolves every name to this machine.
+    pub resolver: Option<SocketAddr>,
 }
 
 /// The running CA. Dropping it kills it.
@@ -106,7 +108,7 @@ impl Pebble {
             management,
             binary: pebble.to_owned(),
             config,
-            resolver,
+            resolver: rules.resolver.map_or(resolver, |other| other.to_string()),
             process: None,
             _dns: dns,
             _root: root,

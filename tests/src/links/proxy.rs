@@ -97,7 +97,21 @@ impl Proxy {
     ///
     /// Fails if no socket can be bound.
     pub async fn start_by(to: &str, conditions: Conditions, by: ByClient) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        Self::start_at((Ipv4Addr::LOCALHOST, 0).into(), to, conditions, by).await
+    }
+
+    /// Like [`Self::start_by`], on the address `at`.
+    ///
+    /// # Errors
+    ///
+    /// The address cannot be bound.
+    pub async fn start_at(
+        at: SocketAddr,
+        to: &str,
+        conditions: Conditions,
+        by: ByClient,
+    ) -> io::Result<Self> {
+        let listener = TcpListener::bind(at).await?;
         let address = listener.local_addr()?;
         let (conditions, watched) = watch::channel(conditions);
         let link = Arc::<LinkState>::default();

@@ -3,7 +3,6 @@
 mod config;
 mod node;
 
-use cluster::site::rules::Shield;
 use std::{
     collections::{BTreeMap, HashMap},
     fmt::Write as _,
@@ -16,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::{Site, origin::Origin};
+use cluster::site::{Site, origin::Origin, rules::Shield};
 use tempfile::TempDir;
 use toml::{Table, Value};
 

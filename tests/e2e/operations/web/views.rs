@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The screenshot name and the route of each view.
-const VIEWS: [(&str, &str); 15] = [
+const VIEWS: [(&str, &str); 16] = [
     ("overview", "#/"),
     ("purge", "#/purge"),
     ("sites", "#/sites"),
@@ -38,6 +38,7 @@ const VIEWS: [(&str, &str); 15] = [
     ("tokens", "#/tokens"),
     ("warm", "#/warm"),
     ("certificates", "#/certificates"),
+    ("dns", "#/dns"),
     ("missing", "#/nothing"),
     // The sign-in view comes last, because it hides the rest of the UI, although it does not sign out.
     ("sign-in", "#/sign-in"),
