@@ -1,6 +1,6 @@
 //! A shield is the edge that fetches from the origin for a region or for the cluster: see [how it is chosen](route),
 //! [the client](client), and [the protocol](protocol). Headers and metrics call it `home`. Uncacheable requests
-//! [pass](pass) through the edge nearest to the origin too.
+//! [pass] through the edge nearest to the origin too.
 
 mod changed;
 mod client;
