@@ -127,3 +127,9 @@ pub struct Record {
     /// The requester: a token's name, a node, `loopback`.
     pub by: String,
 }
+
+/// Checks whether `part` of `all` edges are a majority. Edges that form one keep serving without a control plane, so
+/// a purge is not complete while such a group is silent.
+pub fn is_majority(part: usize, all: usize) -> bool {
+    part > all / 2
+}

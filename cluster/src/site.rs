@@ -69,7 +69,8 @@ pub const ORIGIN_QUEUE_DEFAULT: u32 = 4_096;
 pub const ORIGIN_QUEUE_TIMEOUT_DEFAULT: Span = Span(Duration::from_secs(5));
 /// Default of [`Site::stale_if_error`]: long enough to repair an origin that fails over night.
 pub const STALE_IF_ERROR_DEFAULT: Span = Span(Duration::from_secs(24 * 60 * 60));
-/// Default of [`Site::purge_limit`]: longer than a control plane takes to restart.
+/// How long an edge that reaches neither a control plane nor most edges serves from its cache, if the site sets no
+/// [`Site::purge_limit`]: longer than a control plane takes to restart.
 pub const PURGE_LIMIT_DEFAULT: Span = Span(Duration::from_secs(30));
 
 /// Maximum number of hosts of one site.
@@ -181,10 +182,9 @@ pub struct Site {
     /// Which nodes fetch from the origin when no node holds an object; `auto` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shield: Option<Shield>,
-    /// How long a node serves from its cache without contact with a control plane, directly or through peers. After
-    /// that it may have missed a purge, so it revalidates at the origin first.
+    /// Makes purges strict: after this long without a control plane, an edge revalidates every hit, and returns an
+    /// error if the origin fails. When absent, edges that reach most other edges keep serving from their caches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(extend("default" = PURGE_LIMIT_DEFAULT))]
     pub purge_limit: Option<Span>,
     /// Networks from which edges accept purges, by `PURGE`, `BAN` and the like; requests from elsewhere get 403. None
     /// when absent: then only the control plane accepts purges.

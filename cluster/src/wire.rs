@@ -24,7 +24,7 @@ pub use self::{
     dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, challenge_name},
     inspection::{
         ALL_ORIGINS, EXPLAIN, EdgeHealth, ExplainResponse, HEALTH, HEALTH_PROBLEMS_MAX,
-        OriginProblem, RefusedLink, StoredObject, origin_id,
+        OriginProblem, Outage, RefusedLink, StoredObject, origin_id,
     },
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
@@ -590,6 +590,9 @@ pub struct PurgePage {
     /// Whether purges wait for the requesting node's acknowledgement. Set only by control planes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counted: Option<bool>,
+    /// The number of edges that purges account for, live or silent. Set only by control planes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub edges: Option<usize>,
 }
 
 impl PurgePage {

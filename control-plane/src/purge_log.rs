@@ -217,7 +217,7 @@ impl PurgeLog {
             records,
             age_ms,
             now_ms: Some(self.0.clock.unix_ms()),
-            counted: None,
+            ..PurgePage::default()
         }
     }
 

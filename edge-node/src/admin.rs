@@ -125,6 +125,7 @@ impl Admin {
             lacks_data_dir: disk.is_absent,
             is_disk_still: disk.is_stalled,
             lacks_bbr: !runtime::net::allows_bbr(),
+            outage: self.purges.outage(),
             disk_limit_bytes: disk.limit_bytes,
             origins: self.upstream.origins.failing(),
             lacks_certificates: self.missing_certificates(),

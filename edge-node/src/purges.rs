@@ -35,7 +35,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,
-        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -44,7 +44,7 @@ use arc_swap::ArcSwap;
 use cluster::{
     membership::node::NodeId,
     purge::{Position, PurgeTable, Record},
-    site::PURGE_LIMIT_DEFAULT,
+    wire::Outage,
     wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
 };
 use runtime::{clock::Clock, process::directory::LockedDir};
@@ -116,6 +116,8 @@ struct Shared {
     is_released: AtomicBool,
     /// Whether the last write of purge records to disk failed.
     is_unwritten: AtomicBool,
+    /// The number of edges, as a control plane last reported it; 0 if none has.
+    edges: AtomicUsize,
     /// By how many milliseconds this node's clock is ahead of a control plane's.
     clock_ahead_ms: AtomicI64,
     counts: Counts,
@@ -182,9 +184,9 @@ impl Purges {
         info!(applied = ?table.applied(), scopes = table.scopes(), "purges loaded");
         let (jobs, waiting) = mpsc::channel(JOBS_MAX);
         let (checks, check_requests) = mpsc::channel(CHECKS_MAX);
-        let last_contact_ms = || Some(LastContact::read(dir, table.applied())?.head_ms);
+        let last_contact = LastContact::read(dir, table.applied());
         let watch = match watches {
-            true => SyncState::CatchingUp(last_contact_ms()),
+            true => SyncState::CatchingUp(last_contact.map(|contact| contact.head_ms)),
             false => SyncState::Off,
         };
         let purges = Self::from_parts(
@@ -195,6 +197,7 @@ impl Purges {
             dir,
             (sites, clock),
         );
+        purges.set_edges(last_contact.map_or(0, |contact| contact.edges));
         writer::start(Arc::downgrade(&purges.shared), journal, waiting)?;
         Ok((purges, check_requests))
     }
@@ -233,6 +236,7 @@ impl Purges {
             jobs,
             checks,
             gap: Notify::new(),
+            edges: AtomicUsize::new(0),
             clock_ahead_ms: AtomicI64::new(0),
             counts: Counts::default(),
         };
@@ -316,9 +320,9 @@ impl Purges {
         self.shared.watch().age_ms(self.shared.clock.unix_ms())
     }
 
-    /// Checks whether this node may serve from its cache, for a site that tolerates being cut off from purges for
-    /// `limit`. If the last check for missed purges is too old, waits for a new one; see [`watch`].
-    pub(crate) async fn is_sure(&self, limit: Duration) -> bool {
+    /// Checks whether this node may serve from its cache, for a site with this `purge_limit`. If the last check for
+    /// missed purges is too old, waits for a new one; see [`watch`].
+    pub(crate) async fn is_sure(&self, limit: Option<Duration>) -> bool {
         let now_ms = self.shared.clock.unix_ms();
         if now_ms < self.shared.sure_until_ms.load(Ordering::Relaxed) {
             return true;
@@ -340,7 +344,7 @@ impl Purges {
         let sites = self.shared.sites.load();
         let compiled_site = sites.compiled_site(site);
         let limit = compiled_site.and_then(|compiled_site| compiled_site.config.purge_limit);
-        let limit = limit.unwrap_or(PURGE_LIMIT_DEFAULT).0;
+        let limit = limit.map(|limit| limit.0);
         self.shared.watch().is_sure(self.now_ms(), limit)
     }
 
@@ -353,6 +357,26 @@ impl Purges {
     /// Records a check for missed purges that began at `started_ms` and reached only peers, no control plane.
     pub(crate) fn record_peer_check(&self, started_ms: u64) {
         self.checked(|watch, now_ms| watch.record_peer_check(started_ms, now_ms));
+    }
+
+    /// Records that the check that began at `started_ms` reached a majority of the edges.
+    pub(crate) fn record_majority(&self, started_ms: u64) {
+        self.shared.watch().record_majority(started_ms);
+    }
+
+    /// Records the number of edges that a control plane has reported.
+    pub(crate) fn set_edges(&self, edges: usize) {
+        self.shared.edges.store(edges, Ordering::Relaxed);
+    }
+
+    /// Returns the number of edges that a control plane last reported; 0 if none has.
+    pub(crate) fn edges(&self) -> usize {
+        self.shared.edges.load(Ordering::Relaxed)
+    }
+
+    /// Returns how this node serves without a control plane; `None` while it has one.
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        self.shared.watch().outage(self.now_ms())
     }
 
     /// Records a successful check for missed purges. `note` updates the sync state, and returns whether this was the

@@ -34,6 +34,9 @@ pub struct EdgeHealth {
     pub is_disk_still: bool,
     /// Whether the system does not let the edge use BBR congestion control.
     pub lacks_bbr: bool,
+    /// How the edge serves if no control plane confirms that it has all purges; absent while one does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outage: Option<Outage>,
     /// The current disk cache limit in bytes. Lower than configured if the disk is too small for that.
     pub disk_limit_bytes: u64,
     /// The origins whose last request failed; at most [`HEALTH_PROBLEMS_MAX`].
@@ -42,6 +45,16 @@ pub struct EdgeHealth {
     pub lacks_certificates: Vec<String>,
     /// The connections with other nodes that the edge refused in the last ten minutes; at most [`HEALTH_PROBLEMS_MAX`].
     pub refused_links: Vec<RefusedLink>,
+}
+
+/// How an edge serves sites without a `purge_limit` while no control plane confirms that it has all purges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outage {
+    /// It serves from its cache, and does so for as long as it reaches a majority of the edges.
+    Serving,
+    /// It revalidates every hit, and serves its copy if the origin fails.
+    Revalidating,
 }
 
 /// A connection between nodes that was refused.

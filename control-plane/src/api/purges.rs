@@ -220,6 +220,7 @@ async fn page(
             app.purge_log.report_position(&node, position);
         }
         page.counted = Some(app.receipts.record_contact(&node));
+        page.edges = Some(app.receipts.edge_count());
     }
     Ok(app.signed_response(&uri, json(&page)))
 }

@@ -72,7 +72,7 @@ impl Finding {
 /// A rule: a function that finds one kind of problem in the facts.
 type Rule = fn(&Facts) -> Vec<Finding>;
 
-const RULES: [Rule; 24] = [
+const RULES: &[Rule] = &[
     nodes::clocks,
     nodes::same_ids,
     nodes::unresponsive,
@@ -91,6 +91,7 @@ const RULES: [Rule; 24] = [
     machines::disks,
     machines::congestion_control,
     machines::purges,
+    machines::outages,
     machines::store,
     sites::origins,
     sites::certificates,

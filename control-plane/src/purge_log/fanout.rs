@@ -11,7 +11,6 @@ use bytes::Bytes;
 use cluster::{
     membership::node::{NodeId, Role},
     purge::Position,
-    site::PURGE_LIMIT_DEFAULT,
     wire::{ClockSkew, PURGE_PAGE_MAX, PURGES, PurgeApplied, PurgePage, PurgePush},
 };
 use runtime::sync::publish;
@@ -112,11 +111,11 @@ impl Fanout {
         }
     }
 
-    /// Returns how long edges may serve `site` from cache without contact with a control plane.
-    fn purge_limit(&self, site: &str) -> Duration {
+    /// Returns the `purge_limit` of `site`, if it sets one.
+    fn purge_limit(&self, site: &str) -> Option<Duration> {
         let sites = self.sites.borrow();
         let limit = sites.site(site).and_then(|site| site.purge_limit);
-        limit.unwrap_or(PURGE_LIMIT_DEFAULT).0
+        limit.map(|limit| limit.0)
     }
 
     /// Starts a worker for every new edge that is live or has joined, and stops the workers of edges that are gone.

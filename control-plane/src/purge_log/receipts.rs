@@ -2,8 +2,8 @@
 //! older purges only each edge's position in the log is known.
 //!
 //! A purge is complete when no edge serves the purged objects any more. Live edges acknowledge it. An edge that stopped
-//! responding may only be partitioned, and may serve from its cache for the site's `purge_limit`. The purge is
-//! incomplete until then, but purge requests do not wait for that.
+//! responding may only be partitioned, and may serve from its cache for the site's `purge_limit`, or without
+//! limit if most edges are silent. The purge is incomplete until then, but purge requests do not wait for that.
 
 mod discovery;
 mod edges;
@@ -142,7 +142,7 @@ impl Receipts {
         &self,
         record: Record,
         superseded: &[u64],
-        limit: Duration,
+        limit: Option<Duration>,
     ) -> Option<CompletedPurge> {
         let now_ms = self.clock.unix_ms();
         let now = Instant::now();
@@ -218,6 +218,11 @@ impl Receipts {
     /// Records a direct request from an edge, which shows that it may be serving. Returns whether purges wait for it.
     pub(crate) fn record_contact(&self, node: &NodeId) -> bool {
         self.state().edges.record_contact(node, Instant::now())
+    }
+
+    /// Returns the number of edges that purges account for, live or silent.
+    pub(crate) fn edge_count(&self) -> usize {
+        self.state().edges.count()
     }
 
     /// Returns when all live edges will be known after a start or a stall, or `None` if they already are.
@@ -316,14 +321,16 @@ impl Receipts {
         let age_ms = self.clock.unix_ms().saturating_sub(record.taken_at);
         let limit = PURGE_LIMIT_DEFAULT.0;
         let is_over = u128::from(age_ms) >= limit.as_millis();
-        let mut silent = state.edges.silent(limit, now);
+        let mut silent = state.edges.silent(limit, now).peekable();
+        let is_split = silent.peek().is_some() && state.edges.has_silent_majority(now);
         let may_serve = !state.edges.duplicate_ids().is_empty()
             || silent.any(|id| state.edges.may_serve_for(id, limit, now).is_some());
         let reason = tracked::global_incomplete_reason(&state.edges, now);
         let complete = reason.is_none()
             && !nodes.is_empty()
             && nodes.iter().all(is_acknowledged)
-            && (is_over || !may_serve);
+            && (is_over || !may_serve)
+            && !is_split;
         PurgeStatus {
             complete,
             reason: reason.map(|doubt| doubt.to_string()),

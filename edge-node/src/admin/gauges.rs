@@ -1,5 +1,6 @@
 //! Copies the state of the node's components into metrics, before each scrape.
 
+use cluster::wire::Outage;
 use std::sync::atomic::Ordering;
 
 use cache::TierUsage;
@@ -56,6 +57,11 @@ impl Admin {
         metrics.seq.set(as_i64(purges.applied().seq));
         metrics.scopes.set(as_i64(scopes as u64));
         metrics.table_bytes.set(as_i64(bytes as u64));
+        metrics.outage.set(match purges.outage() {
+            None => 0,
+            Some(Outage::Serving) => 1,
+            Some(Outage::Revalidating) => 2,
+        });
         raise_all(&metrics.applied, &purges.applied_by_kind());
         let clock_ahead = &self.metrics.cluster.clock_ahead;
         clock_ahead.set(purges.clock_ahead_ms() / 1_000);

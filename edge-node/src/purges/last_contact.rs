@@ -27,6 +27,9 @@ pub(super) struct LastContact {
     pub head_ms: u64,
     /// The log position up to which this node had every record, at that time or shortly after.
     pub place: Position,
+    /// The number of edges at that time; 0 if unknown.
+    #[serde(default)]
+    pub edges: usize,
 }
 
 impl LastContact {
@@ -68,6 +71,7 @@ impl Purges {
         let written = serde_json::to_vec(&LastContact {
             head_ms,
             place: position,
+            edges: self.edges(),
         })
         .expect("numbers always serialize");
         let file = last_contact.clone();

@@ -8,7 +8,11 @@
 //! Only a control plane's confirmation counts. A dishonest peer could claim that nothing is missing while it hides a
 //! purge. So a check that reaches only peers shows only that no other node reports newer purges. A control plane with
 //! an external store may be cut off from it, so its confirmation is dated to the store's last response.
+//!
+//! A site without a `purge_limit` prefers availability: it also accepts a check in which this node reached a
+//! [majority](cluster::purge::is_majority) of the edges and had every purge that they announced.
 
+use cluster::{site::PURGE_LIMIT_DEFAULT, wire::Outage};
 use std::time::Duration;
 
 /// Without a successful check for this long, a node counts as cut off, and runs a check before it serves from its
@@ -18,6 +22,9 @@ pub(crate) const CUT_OFF: Duration = Duration::from_secs(2);
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time for which a request waits for a check for missed purges: a round trip around the globe.
 pub(crate) const CHECK_WAIT_MAX: Duration = Duration::from_millis(300);
+
+/// Time without a control plane after which an outage is reported: longer than a control plane takes to restart.
+const OUTAGE_AFTER: Duration = Duration::from_secs(5);
 
 /// The state of the checks for missed purges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +45,8 @@ pub(super) struct LastCheck {
     head_ms: u64,
     /// When the last successful check began, whichever node responded.
     checked_ms: u64,
+    /// When the last check began that reached a majority of the edges.
+    majority_ms: u64,
 }
 
 impl SyncState {
@@ -48,6 +57,7 @@ impl SyncState {
         let fresh = LastCheck {
             head_ms: started_ms.saturating_sub(age_ms),
             checked_ms: started_ms,
+            majority_ms: 0,
         };
         match *self {
             Self::Off => false,
@@ -64,6 +74,7 @@ impl SyncState {
                 *self = Self::Checked(LastCheck {
                     head_ms: newer(before.head_ms, fresh.head_ms),
                     checked_ms: newer(before.checked_ms, fresh.checked_ms),
+                    majority_ms: newer(before.majority_ms, fresh.majority_ms),
                 });
                 false
             }
@@ -83,6 +94,13 @@ impl SyncState {
         self.record_check(started_ms, age_ms, now_ms)
     }
 
+    /// Records that the check that began at `started_ms` reached a majority of the edges.
+    pub(super) fn record_majority(&mut self, started_ms: u64) {
+        if let Self::Checked(last_check) = self {
+            last_check.majority_ms = started_ms;
+        }
+    }
+
     /// Returns the time (Unix milliseconds) until which the cache can be used for every site.
     pub(super) fn sure_until_ms(self) -> u64 {
         match self {
@@ -92,22 +110,31 @@ impl SyncState {
         }
     }
 
-    /// Checks whether the cache can be used for a site that allows the last control plane confirmation to be `limit`
-    /// old.
-    pub(super) fn is_sure(self, now_ms: u64, limit: Duration) -> bool {
-        match self {
-            Self::Off => true,
-            Self::CatchingUp(_) => false,
-            Self::Checked(last_check) => {
-                now_ms < self.sure_until_ms()
-                    || now_ms.saturating_sub(last_check.head_ms) <= millis(limit)
-            }
+    /// Checks whether the cache can be used for a site with this `purge_limit`.
+    pub(super) fn is_sure(self, now_ms: u64, limit: Option<Duration>) -> bool {
+        let Self::Checked(last) = self else {
+            return self == Self::Off;
+        };
+        let (since_ms, limit) = match limit {
+            Some(limit) => (last.head_ms, limit),
+            None => (last.head_ms.max(last.majority_ms), PURGE_LIMIT_DEFAULT.0),
+        };
+        now_ms < self.sure_until_ms() || now_ms.saturating_sub(since_ms) <= millis(limit)
+    }
+
+    /// Returns how this node serves without a control plane; `None` unless it has lacked one for [`OUTAGE_AFTER`].
+    pub(super) fn outage(self, now_ms: u64) -> Option<Outage> {
+        let is_recent = |age_ms| age_ms < millis(OUTAGE_AFTER);
+        match self.is_sure(now_ms, None) {
+            false => Some(Outage::Revalidating),
+            true if self == Self::Off || self.age_ms(now_ms).is_some_and(is_recent) => None,
+            true => Some(Outage::Serving),
         }
     }
 
     /// Returns whether a request should wait for a check. It should not right after another check, nor once `limit` has
     /// passed: regular checks continue anyway, and requests go to the origin until one succeeds.
-    pub(super) fn is_worth_a_check(self, now_ms: u64, limit: Duration) -> bool {
+    pub(super) fn is_worth_a_check(self, now_ms: u64, limit: Option<Duration>) -> bool {
         self.is_cut_off(now_ms) && self.is_sure(now_ms, limit)
     }
 
@@ -176,7 +203,7 @@ fn millis(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(30);
+    const LIMIT: Option<Duration> = Some(Duration::from_secs(30));
 
     #[test]
     fn a_node_is_up_to_date_while_checks_succeed() {
@@ -192,8 +219,8 @@ mod tests {
             (3_000, LIMIT, true, true),
             (31_000, LIMIT, true, true),
             (31_001, LIMIT, false, false),
-            (2_999, Duration::ZERO, true, false),
-            (3_000, Duration::ZERO, false, false),
+            (2_999, Some(Duration::ZERO), true, false),
+            (3_000, Some(Duration::ZERO), false, false),
         ] {
             assert_eq!(watch.is_sure(now_ms, limit), sure, "{now_ms}");
             assert_eq!(watch.is_worth_a_check(now_ms, limit), worth, "{now_ms}");
@@ -204,7 +231,7 @@ mod tests {
         assert!(!watch.record_check(900, 0, 50_000));
         assert_eq!(watch.sure_until_ms(), 3_000);
         assert!(!watch.record_check(50_000, 0, 50_100));
-        assert!(watch.is_sure(50_100, Duration::ZERO));
+        assert!(watch.is_sure(50_100, Some(Duration::ZERO)));
     }
 
     #[test]
@@ -268,9 +295,24 @@ mod tests {
     fn a_node_without_a_control_plane_is_always_up_to_date() {
         let mut watch = SyncState::Off;
         assert!(!watch.record_check(1, 0, 1));
-        assert!(watch.is_sure(u64::MAX - 1, Duration::ZERO) && watch.has_caught_up());
+        assert!(watch.is_sure(u64::MAX - 1, Some(Duration::ZERO)) && watch.has_caught_up());
         assert!(!watch.is_worth_a_check(1, LIMIT));
         assert_eq!(watch.doubt(1), None);
         assert_eq!(watch.age_ms(1), None);
+    }
+
+    #[test]
+    fn a_majority_keeps_serving_unless_the_site_sets_a_limit() {
+        let mut watch = SyncState::CatchingUp(None);
+        watch.record_check(1_000, 0, 1_000);
+        assert_eq!(watch.outage(2_000), None);
+        watch.record_peer_check(600_000, 600_000);
+        assert_eq!(watch.outage(600_000), Some(Outage::Revalidating));
+        watch.record_majority(600_000);
+        watch.record_peer_check(601_000, 601_000);
+        assert!(watch.is_sure(630_000, None) && !watch.is_sure(630_000, LIMIT));
+        assert_eq!(watch.outage(630_000), Some(Outage::Serving));
+        assert_eq!(watch.outage(630_001), Some(Outage::Revalidating));
+        assert_eq!(SyncState::Off.outage(630_001), None);
     }
 }

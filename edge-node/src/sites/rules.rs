@@ -256,6 +256,7 @@ fn compiled(site: &Site, rules: &[&PathRule], honour_client: bool) -> Rules {
         stale_while_revalidate: while_revalidating
             .map_or(defaults.stale_while_revalidate, |span| span.0),
         stale_if_error: on_error.map(|span| span.0),
+        strict_purges: site.purge_limit.is_some(),
         targets: targets.unwrap_or(defaults.targets),
         object_bytes_max: object_max.map_or(defaults.object_bytes_max, |max| max.0),
         fill_whole: miss.map_or(defaults.fill_whole, |miss| miss == RangeMiss::Whole),

@@ -231,6 +231,8 @@ metrics! {
             "Scopes in the purge table"),
         table_bytes: IntGauge("edge_purge_table_bytes",
             "Memory used by the purge table"),
+        outage: IntGauge("edge_control_plane_outage",
+            "0 if a control plane reports purges; else 1 if hits are served, 2 if they are revalidated"),
         applied: IntCounterVec("edge_purges_applied_total",
             "Purge scopes applied, by kind", ["kind"]),
         refused: IntCounterVec("edge_purge_refused_total",

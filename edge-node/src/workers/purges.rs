@@ -28,8 +28,8 @@ use cluster::{
         node::{NodeId, NodeInfo},
         view::ClusterView,
     },
-    purge::Position,
-    wire::{Join, PurgePage},
+    purge::{Position, is_majority},
+    wire::{Join, PurgePage, Outage},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::{
@@ -108,6 +108,7 @@ pub(crate) async fn follow(
     let mut on_demand = JoinSet::new();
     let mut on_demand_next = Instant::now();
     let mut clock_reported_s = 0;
+    let mut outage = None;
     loop {
         tokio::select! {
             waiting = next_check_requests(&mut checks, on_demand_next), if on_demand.len() < ON_DEMAND_MAX => {
@@ -122,6 +123,9 @@ pub(crate) async fn follow(
             }
             _ = ticks.tick() => {
                 report_clock(purges.clock_ahead_ms(), &mut clock_reported_s, &membership);
+                if *settled.borrow() {
+                    report_outage(purges.outage(), &mut outage);
+                }
                 is_wanted |= Instant::now() >= next_due || !purges.has_caught_up();
             }
             () = purges.gap() => is_wanted = true,
@@ -140,6 +144,23 @@ pub(crate) async fn follow(
             regular.spawn(checker.clone().check_regularly());
         }
         checker.settle(&settled);
+    }
+}
+
+/// Logs how this node serves without a control plane, if that differs from `reported`.
+fn report_outage(outage: Option<Outage>, reported: &mut Option<Outage>) {
+    if std::mem::replace(reported, outage) == outage {
+        return;
+    }
+    match outage {
+        None => info!("a control plane reports purges again"),
+        Some(Outage::Serving) => warn!(
+            "no control plane reports purges; serving from cache while most edges are reachable, \
+             or until a site's purge_limit has passed"
+        ),
+        Some(Outage::Revalidating) => warn!(
+            "no control plane reports purges; checking with the origin before serving from cache"
+        ),
     }
 }
 
@@ -212,6 +233,8 @@ struct CheckResult {
     /// The maximum age, in milliseconds, of the control plane's confirmation that no purge is missing; `None` if only
     /// peers responded.
     age_ms: Option<u64>,
+    /// Whether this node reaches a majority of the edges and has every purge that they announce.
+    has_majority: bool,
 }
 
 /// The state of a pull after a page.
@@ -227,17 +250,9 @@ enum PullProgress {
 impl Checker {
     /// Sets `settled` once the node has caught up with the purges, or has waited long enough for that.
     fn settle(&self, settled: &watch::Sender<bool>) {
-        let has_caught_up = self.purges.has_caught_up();
-        let is_settled = has_caught_up || self.started.elapsed() >= SETTLE_MAX;
-        if !is_settled || *settled.borrow() {
-            return;
+        if !*settled.borrow() && (self.purges.has_caught_up() || self.started.elapsed() >= SETTLE_MAX) {
+            settled.send_replace(true);
         }
-        if !has_caught_up {
-            warn!(
-                "no control plane reports purges; checking with the origin before serving from cache"
-            );
-        }
-        settled.send_replace(true);
     }
 
     async fn check_regularly(self) {
@@ -296,12 +311,15 @@ impl Checker {
     }
 
     fn record_check(&self, result: Option<CheckResult>) {
-        let Some(CheckResult { started_ms, age_ms }) = result else {
+        let Some(result) = result else {
             return;
         };
-        match age_ms {
-            Some(age_ms) => self.purges.record_check(started_ms, age_ms),
-            None => self.purges.record_peer_check(started_ms),
+        match result.age_ms {
+            Some(age_ms) => self.purges.record_check(result.started_ms, age_ms),
+            None => self.purges.record_peer_check(result.started_ms),
+        }
+        if result.has_majority {
+            self.purges.record_majority(result.started_ms);
         }
     }
 
@@ -341,24 +359,33 @@ impl Checker {
             false => Ok(None),
         };
         let by_control = by_control.ok().flatten();
-        let result = |age_ms| CheckResult { started_ms, age_ms };
         if by_control.is_some_and(is_recent) {
             self.peer_positions().clear();
-            return Some(result(by_control));
+            return Some(CheckResult { started_ms, age_ms: by_control, has_majority: false });
         }
         let is_starting = !self.purges.has_caught_up() && self.started.elapsed() < CONTROL_WAIT_MAX;
         if has_control && is_starting {
             return None;
         }
         // A control plane that is cut off from its store knows no more than a peer.
-        let by_peers = self.query_peers(reuse, peers_pace()).await;
-        let by_control = by_control.filter(|_| self.has_all_announced());
-        (by_control.is_some() || by_peers).then(|| result(by_control))
-    }
-
-    /// Checks whether this node has every record announced in gossip. That is required only before its first cache hit.
-    fn has_all_announced(&self) -> bool {
-        self.purges.has_caught_up() || newest(&self.view.borrow()) <= self.purges.as_of()
+        let queried_ms = self.purges.now_ms();
+        let furthest = self.query_peers(reuse, peers_pace()).await;
+        let view = self.view.borrow().clone();
+        let (announced, as_of) = (newest(&view), self.purges.as_of());
+        let has_all = announced <= furthest.unwrap_or_default().max(as_of);
+        // Before its first cache hit, a node needs every record that gossip announces.
+        let has_caught_up = self.purges.has_caught_up();
+        let age_ms = by_control.filter(|_| has_caught_up || announced <= as_of);
+        let by_peers = furthest.is_some() && (has_caught_up || has_all);
+        let peers = view.peers_of(self.upstream.peers.me()).count();
+        let reached = 1 + furthest.map_or(0, |_| peers);
+        let edges = self.purges.edges();
+        let has_majority = has_all && edges > 0 && is_majority(reached, edges);
+        (age_ms.is_some() || by_peers || has_majority).then_some(CheckResult {
+            started_ms: age_ms.map_or(queried_ms, |_| started_ms),
+            age_ms,
+            has_majority,
+        })
     }
 
     /// Pulls missing purges from the control planes. Once none is missing, returns the maximum age of the control
@@ -378,6 +405,9 @@ impl Checker {
             if let Some(control_ms) = page.now_ms {
                 self.purges.update_clock_offset(started_ms, control_ms);
             }
+            if let Some(edges) = page.edges {
+                self.purges.set_edges(edges);
+            }
             let is_unregistered = page.counted == Some(false);
             self.is_unregistered
                 .store(is_unregistered, Ordering::Relaxed);
@@ -396,9 +426,9 @@ impl Checker {
         None
     }
 
-    /// Queries the peers that are furthest in the log. Returns whether one responded and every purge announced in
-    /// gossip is in effect here.
-    async fn query_peers(&self, reuse: Reuse, pace: PageTimeouts) -> bool {
+    /// Queries the peers that are furthest in the log. Returns the furthest log end that one reported, up to
+    /// which its purges are in effect here.
+    async fn query_peers(&self, reuse: Reuse, pace: PageTimeouts) -> Option<Position> {
         let peers = self.furthest_peers();
         let mut queries: FuturesUnordered<_> = peers
             .iter()
@@ -412,9 +442,7 @@ impl Checker {
                 deadline = deadline.min(Instant::now() + pace.head / 2);
             }
         }
-        let announced = newest(&self.view.borrow());
-        let has_all = |furthest: Position| announced <= furthest.max(self.purges.as_of());
-        furthest.is_some_and(|furthest| self.purges.has_caught_up() || has_all(furthest))
+        furthest
     }
 
     /// Requests the missing records from a peer. Returns the log end that it reports, or `None` if it does not have

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use cluster::wire::Outage;
+
 use super::Finding;
 use crate::doctor::{
     DiskUse, Facts, Health, NodeFacts, Severity,
@@ -98,6 +100,24 @@ pub(super) fn purges(facts: &Facts) -> Vec<Finding> {
         finding.since(Some(node.missing.since))
     };
     behind.map(finding).collect()
+}
+
+/// Reports the edges that get no purges from any control plane.
+pub(super) fn outages(facts: &Facts) -> Vec<Finding> {
+    let finding = |node: &NodeFacts| {
+        let Health::Reported(health) = &node.health else {
+            return None;
+        };
+        let (kind, effect) = match health.outage? {
+            Outage::Serving => (Severity::Warn, "learns of purges only from other edges"),
+            Outage::Revalidating => (Severity::Bad, "revalidates every hit with the origin"),
+        };
+        let id = &node.status.id;
+        let summary = format!("{id} reaches no working control plane, and {effect}");
+        let hint = "Check its `cluster.control_plane`, the firewall, and the control plane's store.";
+        Some(Finding::new(format!("outage-{id}"), kind, summary, hint).at(id))
+    };
+    facts.edges().filter_map(finding).collect()
 }
 
 pub(super) fn store(facts: &Facts) -> Vec<Finding> {
@@ -276,5 +296,20 @@ mod tests {
                     .all(|finding| finding.hint.contains("tcp_allowed_congestion_control"))
             );
         }
+    }
+
+    #[test]
+    fn an_edge_without_a_control_plane_is_reported_with_the_effect() {
+        let mut facts = healthy();
+        assert!(outages(&facts).is_empty());
+        let mut nodes = facts.nodes.iter_mut();
+        let edge = nodes.find(|node| node.status.role == Role::Edge).unwrap();
+        edge.health = Health::Reported(EdgeHealth {
+            outage: Some(Outage::Revalidating),
+            ..EdgeHealth::default()
+        });
+        let (_, kind, text) = run_rule(outages, &facts).remove(0);
+        assert!(text.contains("revalidates every hit"), "{text}");
+        assert_eq!(kind, Severity::Bad);
     }
 }

@@ -1,6 +1,7 @@
 //! The edges that purges must account for: those in gossip, those that have joined but are not in gossip yet, and
 //! silent edges, which stopped responding but may still be serving. No I/O.
 
+use cluster::{purge::is_majority, site::PURGE_LIMIT_DEFAULT};
 use std::{collections::BTreeMap, time::Duration};
 
 use cluster::{
@@ -38,6 +39,8 @@ pub(super) struct Edges {
     live: BTreeMap<NodeId, Edge>,
     /// Edges that stopped responding and have not returned, with the time they went silent.
     silent: BTreeMap<NodeId, Instant>,
+    /// When the silent edges were last known to be a majority.
+    silent_majority_at: Option<Instant>,
     duplicate_ids: BTreeMap<NodeId, DuplicateId>,
     newcomers: Newcomers,
     discovery: Discovery,
@@ -48,6 +51,7 @@ impl Edges {
         Self {
             live: BTreeMap::new(),
             silent: BTreeMap::new(),
+            silent_majority_at: None,
             duplicate_ids: BTreeMap::new(),
             newcomers: Newcomers::default(),
             discovery,
@@ -56,6 +60,7 @@ impl Edges {
 
     /// Updates the edges from gossip. Returns the edges that purges wait for from now on.
     pub(super) fn update_from_gossip(&mut self, gossip: Gossip, now: Instant) -> Vec<NodeId> {
+        self.record_silent_majority(now);
         for (id, last_contact) in self.newcomers.prune(&gossip.live, now) {
             self.silent.entry(id).or_insert(last_contact);
         }
@@ -105,6 +110,7 @@ impl Edges {
         if self.live.is_empty() {
             self.discovery.first_edge_seen(now);
         }
+        self.record_silent_majority(now);
         self.silent.remove(id);
         let edge = self.live.entry(id.clone()).or_default();
         let begins = !edge.is_counted;
@@ -149,9 +155,36 @@ impl Edges {
         self.live.iter().filter(|(_, edge)| edge.is_counted)
     }
 
+    /// Returns the number of edges that purges account for, live or silent.
+    pub(super) fn count(&self) -> usize {
+        self.counted().count() + self.silent.len()
+    }
+
+    /// Checks whether silent edges may be serving from their caches however long they have been silent: they are a
+    /// majority, or were one so recently that they may not have noticed its end.
+    pub(super) fn has_silent_majority(&self, now: Instant) -> bool {
+        let is_recent = |at| now.duration_since(at) < PURGE_LIMIT_DEFAULT.0;
+        is_majority(self.silent.len(), self.count())
+            || self.silent_majority_at.is_some_and(is_recent)
+    }
+
+    fn record_silent_majority(&mut self, now: Instant) {
+        if is_majority(self.silent.len(), self.count()) {
+            self.silent_majority_at = Some(now);
+        }
+    }
+
+    /// Checks whether this edge is silent.
+    pub(super) fn is_silent(&self, id: &NodeId) -> bool {
+        self.silent.contains_key(id)
+    }
+
     /// Returns the silent edges to list in the status of a purge. `limit` is the site's `purge_limit`.
     pub(super) fn silent(&self, limit: Duration, now: Instant) -> impl Iterator<Item = &NodeId> {
-        let listed = LISTED_FOR.max(limit);
+        let listed = match self.has_silent_majority(now) {
+            true => Duration::MAX,
+            false => LISTED_FOR.max(limit),
+        };
         let silent = self.silent.iter();
         let silent = silent.filter(move |(_, since)| now.duration_since(**since) < listed);
         silent.map(|(id, _)| id)

@@ -68,7 +68,7 @@ fn receipts(edges: &[&str]) -> Receipts {
 }
 
 fn track(receipts: &Receipts, seq: u64, superseded: &[u64]) -> Option<u64> {
-    let complete = receipts.track(record(seq), superseded, LIMIT);
+    let complete = receipts.track(record(seq), superseded, Some(LIMIT));
     complete.map(|complete| complete.seq)
 }
 
@@ -476,4 +476,22 @@ async fn old_purges_get_their_status_from_edge_positions() {
     assert_eq!(old.nodes[1].state, PurgeState::Late);
     let states = receipts.states();
     assert_eq!(states[0], ("acknowledged", 2), "{states:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_majority_keeps_a_purge_incomplete_unless_the_site_is_strict() {
+    let receipts = receipts(&["a", "b", "c"]);
+    set_gossip(&receipts, &["a"], &["b", "c"]);
+    receipts.track(record(5), &[], None);
+    receipts.track(record(6), &[], Some(LIMIT));
+    receipts.acknowledged(&id("a"), &[5, 6], at(6));
+    advance(LIMIT * 10).await;
+    assert_eq!(receipts.edge_count(), 3);
+    assert!(!summary(&receipts, 5).0 && summary(&receipts, 6).0);
+    // One returns. The other needs the default limit to notice that it is alone.
+    set_gossip(&receipts, &["a", "b"], &["c"]);
+    receipts.acknowledged(&id("b"), &[5, 6], at(6));
+    assert!(!summary(&receipts, 5).0);
+    advance(PURGE_LIMIT_DEFAULT.0).await;
+    assert!(summary(&receipts, 5).0);
 }

@@ -1,5 +1,6 @@
 //! The receipts of a single purge. No I/O.
 
+use cluster::site::PURGE_LIMIT_DEFAULT;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -40,6 +41,8 @@ pub(super) struct TrackedPurge {
     since: Instant,
     /// Time after which an edge that missed the purge checks with the origin before responding.
     limit: Duration,
+    /// Whether the site sets a `purge_limit`, which also applies to a majority of the edges.
+    is_strict: bool,
     /// Whether the list of edges may be incomplete: it was empty when the purge was accepted, or discovery has been in
     /// progress since. If so, the purge also waits for edges that appear later.
     accepts_new_edges: bool,
@@ -80,7 +83,7 @@ impl TrackedPurge {
     /// Starts tracking a purge, which edges may already have applied. `limit` is the site's `purge_limit`.
     pub(super) fn new(
         record: Record,
-        limit: Duration,
+        limit: Option<Duration>,
         edges: &Edges,
         now: Instant,
         now_ms: u64,
@@ -90,6 +93,8 @@ impl TrackedPurge {
         let counting = edges.counted();
         let receipts = counting.map(|(id, edge)| (id.clone(), is_applied(edge)));
         let receipts: BTreeMap<_, _> = receipts.collect();
+        let is_strict = limit.is_some();
+        let limit = limit.unwrap_or(PURGE_LIMIT_DEFAULT.0);
         let limit = limit.max(LIMIT_MIN).saturating_add(IN_FLIGHT_MARGIN);
         Self {
             required_seq: record.at.seq,
@@ -98,6 +103,7 @@ impl TrackedPurge {
             silent: edges.silent(limit, now).cloned().collect(),
             since: now,
             limit,
+            is_strict,
             is_reported: false,
             record,
         }
@@ -188,6 +194,11 @@ impl TrackedPurge {
         Some(of_purge.min(of_edge)).filter(|left| !left.is_zero())
     }
 
+    /// Checks whether an edge may serve the purged objects without a time limit, as part of a silent majority.
+    fn may_keep_serving(&self, id: &NodeId, edges: &Edges, now: Instant) -> bool {
+        !self.is_strict && edges.is_silent(id) && edges.has_silent_majority(now)
+    }
+
     /// Returns the reason the purge is incomplete, if it is.
     pub(super) fn incomplete_reason(
         &self,
@@ -203,7 +214,10 @@ impl TrackedPurge {
         let missing = self.edges.iter().filter(|(_, ms)| ms.is_none());
         let mut missing = missing.map(|(id, _)| id).chain(&self.silent);
         let is_incomplete = self.is_awaited(edges)
-            || missing.any(|id| self.may_serve_for(id, edges, now).is_some())
+            || missing.any(|id| {
+                self.may_keep_serving(id, edges, now)
+                    || self.may_serve_for(id, edges, now).is_some()
+            })
             || (!edges.duplicate_ids().is_empty() && !self.is_over(now));
         is_incomplete.then_some(IncompleteReason::Edges)
     }
@@ -303,6 +317,11 @@ impl TrackedPurge {
                 (PurgeState::Late, Some("has not responded yet".to_owned()))
             }
             (None, Some(None)) => (PurgeState::Pending, None),
+            (None, None) if self.may_keep_serving(id, edges, now) => {
+                let reason = "stopped responding with most other edges, which may keep serving \
+                              together; if it is gone for good, run `control-plane nodes forget`";
+                (PurgeState::Unreachable, Some(reason.to_owned()))
+            }
             (None, None) => {
                 let reason = match self.may_serve_for(id, edges, now) {
                     Some(left) => {

@@ -50,8 +50,8 @@ impl Validity {
         }
     }
 
-    /// Applies [`policy::may_serve_on_error`] to a response with this validity. A response that is not `Good` is served
-    /// only if a stale one would be.
+    /// Applies [`policy::may_serve_on_error`] to a response with this validity. A soft-purged response is served only if
+    /// a stale one would be.
     pub fn may_serve_on_error(
         self,
         stored: &Freshness,
@@ -62,6 +62,7 @@ impl Validity {
         let may = policy::may_serve_on_error(stored, request, rules, now_ms);
         may && match self {
             Self::Good => true,
+            Self::Unsure if !rules.strict_purges => true,
             Self::Stale => !policy::stale_if_error(stored, request, rules).is_zero(),
             // The response may have been purged, so origin, site or client must explicitly allow stale-if-error.
             Self::Unsure => !policy::explicit_stale_if_error(stored, request, rules).is_zero(),
@@ -187,9 +188,15 @@ mod tests {
             ("no-cache, stale-if-error=10", false, false, false),
         ] {
             let stored = freshness(directives);
-            let may = |validity: Validity| {
-                validity.may_serve_on_error(&stored, &request(""), &Rules::default(), 2_000)
+            let may_with = |validity: Validity, strict_purges| {
+                let rules = Rules {
+                    strict_purges,
+                    ..Rules::default()
+                };
+                validity.may_serve_on_error(&stored, &request(""), &rules, 2_000)
             };
+            let may = |validity| may_with(validity, true);
+            assert_eq!(may_with(Validity::Unsure, false), good, "{directives}");
             assert_eq!(may(Validity::Good), good, "{directives}");
             assert_eq!(may(Validity::Stale), stale, "{directives}");
             assert_eq!(may(Validity::Unsure), unsure, "{directives}");

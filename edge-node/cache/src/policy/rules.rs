@@ -29,6 +29,8 @@ pub struct Rules {
     /// The `stale-if-error` window, if the origin sets none; `None`:
     /// [`STALE_IF_ERROR_DEFAULT`](super::reuse::STALE_IF_ERROR_DEFAULT).
     pub stale_if_error: Option<Duration>,
+    /// Whether a response that may have been purged needs an explicit `stale-if-error` to replace an error.
+    pub strict_purges: bool,
     /// Response headers whose directives replace `Cache-Control` and `Expires`, the most specific first (RFC 9213
     /// §2.2).
     pub targets: Vec<HeaderName>,
@@ -63,6 +65,7 @@ impl Default for Rules {
             heuristic: true,
             stale_while_revalidate: Duration::ZERO,
             stale_if_error: None,
+            strict_purges: false,
             targets: vec![CDN_CACHE_CONTROL, SURROGATE_CONTROL],
             object_bytes_max: u64::MAX,
             fill_whole: true,

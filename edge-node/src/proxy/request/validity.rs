@@ -7,7 +7,6 @@ use cache::{Cache, PurgeCheck, Validity, entry::Entry, key};
 use cluster::{
     object::key::Key,
     purge::Position,
-    site::{PURGE_LIMIT_DEFAULT, Site},
 };
 use http::{HeaderMap, HeaderValue, header};
 
@@ -88,7 +87,8 @@ impl SiteRequest {
     /// Determines whether this node's purge state is recent enough to serve the request from the cache. May wait
     /// briefly for an update.
     pub(in crate::proxy) async fn check_purge_state(&self) {
-        let is_up_to_date = self.validity.purges.is_sure(purge_limit(self.site())).await;
+        let limit = self.site().purge_limit.map(|limit| limit.0);
+        let is_up_to_date = self.validity.purges.is_sure(limit).await;
         self.validity
             .is_up_to_date
             .store(is_up_to_date, Ordering::Relaxed);
@@ -137,11 +137,6 @@ impl Services {
             ms: self.now(),
         }
     }
-}
-
-/// Returns how long a node may serve from its cache without an update on purges.
-pub(in crate::proxy) fn purge_limit(site: &Site) -> std::time::Duration {
-    site.purge_limit.unwrap_or(PURGE_LIMIT_DEFAULT).0
 }
 
 /// The `ETag` and `Last-Modified` values that identify a version of an object.
