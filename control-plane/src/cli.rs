@@ -370,6 +370,7 @@ fn check(
     }
     file.node.id = Some(config.id.to_string());
     // The output must not contain secrets, because operators share it.
+    file.webhook.hide();
     let headers = file.site.iter_mut();
     headers
         .filter_map(|site| site.origin_header.as_mut())

@@ -2,6 +2,7 @@
 
 mod dns;
 mod store;
+mod webhook;
 
 use std::{
     net::SocketAddr,
@@ -30,6 +31,7 @@ use settings::{
 pub use self::{
     dns::{DnsConfig, DnsSection},
     store::{EtcdSection, StoreAddress},
+    webhook::{Webhook, WebhookFormat, WebhookSection},
 };
 use crate::nodes::topology::geolocation::{NETWORKS_MAX, NetworkPlace};
 
@@ -84,6 +86,8 @@ pub struct ConfigFile {
     pub limits: LimitsSection,
     /// The origins allowed for sites that are created through the API.
     pub origins: OriginsSection,
+    /// Where the doctor's findings are sent.
+    pub webhook: WebhookSection,
     /// Sites defined in this file. They also appear in the registry, but can only be changed here.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub site: Vec<Site>,
@@ -294,6 +298,8 @@ pub struct Config {
     pub limits: LimitsSection,
     /// The private origins allowed for sites that are created through the API.
     pub private_origins: PrivateOrigins,
+    /// Where the doctor's findings are sent.
+    pub webhook: Option<Webhook>,
     /// The sites of the configuration file.
     pub sites: Vec<Site>,
 }
@@ -346,6 +352,7 @@ impl ConfigFile {
             acme,
             limits: self.limits,
             private_origins: self.origins.allow_private,
+            webhook: self.webhook.check()?,
             sites: sites.sites,
         })
     }

@@ -34,6 +34,7 @@ use crate::{
     api::{self, App},
     certificates::issuer::Issuer,
     control::serve::{Guard, Server},
+    doctor::webhook,
     nodes::{
         edge_client::EdgeClient,
         notifier,
@@ -247,6 +248,16 @@ fn start_background(
     let watching = app.journal.clone();
     tasks.spawn(watching.watch_edges(nodes(), app.trust.subscribe(), app.clock.clone()));
     tasks.spawn(api::problems::run_checks(app.clone()));
+    if let Some(webhook) = app.config.webhook.clone() {
+        let announcer = webhook::Announcer {
+            webhook,
+            me: app.config.id.clone(),
+            path: app.config.data_dir.join(webhook::FILE),
+            topology: nodes(),
+            net: edges.net.clone(),
+        };
+        tasks.spawn(announcer.run(app.doctor.follow()));
+    }
     tasks.spawn(api::live::run(app.clone()));
     tasks.spawn(directory::monitor(
         data_dir,

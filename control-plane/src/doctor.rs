@@ -7,6 +7,7 @@ mod facts;
 mod format;
 mod names;
 mod rules;
+pub(crate) mod webhook;
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::clock::Clock;
+use runtime::{clock::Clock, sync::locked};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -27,7 +28,6 @@ pub(crate) use self::{
     facts::{DiskUse, Facts, Health, MissingPurges, NodeFacts, StoreFacts, UncoveredHosts},
     names::{NameCache, public_hosts},
 };
-use runtime::sync::locked;
 
 /// Maximum number of problems in a report. The worst come first.
 const PROBLEMS_MAX: usize = 100;

@@ -11,3 +11,4 @@ pub(crate) mod reload;
 mod rolling_upgrade;
 mod usage;
 mod web;
+mod webhook;

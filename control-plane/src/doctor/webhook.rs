@@ -1,0 +1,236 @@
+//! Sends each problem to the operator's webhook: once when it begins, and once when it ends.
+//!
+//! The problems that were announced are kept in the data directory, so that a restart repeats none. A failed request is
+//! repeated after the next check. Of several control planes, the live one with the lowest ID reports on the cluster, and
+//! each reports on itself.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::{anyhow, ensure};
+use axum::http::{Request, header};
+use bytes::Bytes;
+use cluster::{
+    http_client::{Client, ClientLimits},
+    membership::node::{NodeId, Role},
+    tls::client::Connector,
+};
+use runtime::{net::Net, process::json_file};
+use serde::Serialize;
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+use tracing::warn;
+
+use super::{Problem, Report, Severity};
+use crate::{
+    config::{Webhook, WebhookFormat},
+    nodes::topology::Topology,
+};
+
+/// The file in the data directory that lists the announced problems.
+pub(crate) const FILE: &str = "webhook.json";
+/// Timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after a start in which reports are ignored, because not all nodes are known yet.
+const START_DELAY: Duration = Duration::from_secs(10);
+
+/// The announced problems, by ID.
+type Announced = BTreeMap<String, Problem>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Firing,
+    Resolved,
+}
+
+/// The beginning or the end of a problem. This is also the body of a plain JSON request.
+#[derive(Debug, Serialize)]
+struct Event {
+    status: Status,
+    #[serde(flatten)]
+    problem: Problem,
+}
+
+/// The task that sends problems to a webhook.
+pub(crate) struct Announcer {
+    pub webhook: Webhook,
+    pub me: NodeId,
+    /// The path of [`FILE`].
+    pub path: PathBuf,
+    pub topology: watch::Receiver<Arc<Topology>>,
+    pub net: Arc<dyn Net>,
+}
+
+impl Announcer {
+    /// Follows `reports` until the future is dropped.
+    pub(crate) async fn run(self, mut reports: watch::Receiver<Arc<Report>>) {
+        let path = self.path.clone();
+        let read = spawn_blocking(move || json_file::read(&path).ok()).await;
+        let mut announced: Announced = read.ok().flatten().unwrap_or_default();
+        sleep(START_DELAY).await;
+        reports.mark_unchanged();
+        while reports.changed().await.is_ok() {
+            let report = reports.borrow_and_update().clone();
+            for event in events(&announced, &report.problems) {
+                if let Err(error) = self.announce(event, &mut announced).await {
+                    warn!(%error, "cannot notify webhook.url; trying again after the next check");
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn announce(&self, event: Event, announced: &mut Announced) -> anyhow::Result<()> {
+        if self.is_responsible(&event.problem) {
+            timeout(REQUEST_TIMEOUT, self.send(&event)).await??;
+        }
+        match event.status {
+            Status::Firing => announced.insert(event.problem.id.clone(), event.problem),
+            Status::Resolved => announced.remove(&event.problem.id),
+        };
+        let (path, announced) = (self.path.clone(), announced.clone());
+        // A full disk is one of the problems, and must not hold up the others.
+        if let Err(error) = spawn_blocking(move || json_file::write(&path, &announced)).await? {
+            warn!(%error, "cannot save the announced problems; a restart may repeat them");
+        }
+        Ok(())
+    }
+
+    fn is_responsible(&self, problem: &Problem) -> bool {
+        let topology = self.topology.borrow();
+        let live = topology.live_nodes().map(|placed| placed.node);
+        let mut planes = live.filter(|node| node.role != Role::Edge);
+        problem.place.as_deref() == Some(self.me.as_str()) || planes.all(|node| node.id >= self.me)
+    }
+
+    async fn send(&self, event: &Event) -> anyhow::Result<()> {
+        let tls = match self.webhook.url.scheme_str() {
+            Some("https") => Some(spawn_blocking(|| Connector::new(None)).await??),
+            _ => None,
+        };
+        let client = Client::new(self.net.clone(), tls, ClientLimits::default());
+        let response = client.send(request(&self.webhook, event)?).await;
+        let response = response.map_err(|error| anyhow!("{}", error.root_cause()))?;
+        let status = response.status();
+        ensure!(status.is_success(), "it responded with {status}");
+        Ok(())
+    }
+}
+
+/// Returns the events that lead from the `announced` problems to the current ones. A warning that becomes bad is
+/// announced again.
+fn events(announced: &Announced, problems: &[Problem]) -> Vec<Event> {
+    let is_new = |new: &&Problem| announced.get(&new.id).is_none_or(|old| new.kind < old.kind);
+    let has_ended = |old: &&Problem| problems.iter().all(|problem| problem.id != old.id);
+    let begun = problems.iter().filter(is_new);
+    let ended = announced.values().filter(has_ended);
+    let event = |status, problem: &Problem| Event {
+        status,
+        problem: problem.clone(),
+    };
+    begun
+        .map(|problem| event(Status::Firing, problem))
+        .chain(ended.map(|problem| event(Status::Resolved, problem)))
+        .collect()
+}
+
+fn request(webhook: &Webhook, event: &Event) -> anyhow::Result<Request<Bytes>> {
+    let Problem { what, then, .. } = &event.problem;
+    let (title, priority, text) = match (event.status, event.problem.kind) {
+        (Status::Resolved, _) => ("CDN problem resolved", "default", format!("{what}.")),
+        (_, Severity::Warn) => ("CDN warning", "default", format!("{what}.\n{then}")),
+        (_, Severity::Bad) => ("CDN problem", "high", format!("{what}.\n{then}")),
+    };
+    let request = Request::post(&webhook.url);
+    let json = "application/json";
+    let (request, content_type, body) = match webhook.format {
+        WebhookFormat::Json => (request, json, serde_json::to_string(event)?),
+        WebhookFormat::Slack => {
+            // Slack would read `<!channel>` or `<url|text>` as markup.
+            let text = text
+                .replace('&', "&amp;")
+                .replace('<', "&lt;")
+                .replace('>', "&gt;");
+            let message = serde_json::json!({ "text": format!("{title}: {text}") });
+            (request, json, message.to_string())
+        }
+        WebhookFormat::Ntfy => {
+            let request = request.header("title", title).header("priority", priority);
+            (request, "text/plain; charset=utf-8", text)
+        }
+    };
+    let request = request.header(header::CONTENT_TYPE, content_type);
+    Ok(request.body(body.into())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problem(id: &str, kind: Severity) -> Problem {
+        Problem {
+            id: id.to_owned(),
+            kind,
+            place: None,
+            since: 1,
+            what: "<!channel> is down".to_owned(),
+            then: "Start it.".to_owned(),
+            href: String::new(),
+        }
+    }
+
+    #[test]
+    fn only_changes_are_events() {
+        use Severity::{Bad, Warn};
+        let old = [
+            ("same", Bad),
+            ("worse", Warn),
+            ("better", Bad),
+            ("gone", Bad),
+        ];
+        let old = old.map(|(id, kind)| (id.to_owned(), problem(id, kind)));
+        let new = [
+            ("same", Bad),
+            ("worse", Bad),
+            ("better", Warn),
+            ("new", Warn),
+        ];
+        let events = events(&old.into(), &new.map(|(id, kind)| problem(id, kind)));
+        let found = events
+            .iter()
+            .map(|event| (event.problem.id.as_str(), event.status));
+        let expected = [
+            ("worse", Status::Firing),
+            ("new", Status::Firing),
+            ("gone", Status::Resolved),
+        ];
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn each_format_keeps_text_as_text() {
+        let event = Event {
+            status: Status::Firing,
+            problem: problem("a", Severity::Bad),
+        };
+        for (format, expected) in [
+            (
+                WebhookFormat::Json,
+                r#"{"status":"firing","id":"a","kind":"bad","#,
+            ),
+            (
+                WebhookFormat::Slack,
+                r#"{"text":"CDN problem: &lt;!channel&gt; is down.\nStart it."}"#,
+            ),
+            (WebhookFormat::Ntfy, "<!channel> is down.\nStart it."),
+        ] {
+            let url = "http://example.com/".parse().unwrap();
+            let request = request(&Webhook { url, format }, &event).unwrap();
+            let body = String::from_utf8_lossy(request.body());
+            assert!(body.starts_with(expected), "{body}");
+        }
+    }
+}

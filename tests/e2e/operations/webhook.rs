@@ -1,0 +1,61 @@
+//! The doctor's findings reach a webhook.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use anyhow::ensure;
+use harness::{
+    doubles::origin::{MockResponse, Origin},
+    nodes::{
+        cluster::{Node, Plan},
+        process::eventually,
+    },
+};
+
+use super::doctor::run_doctor;
+use crate::started;
+
+/// Runs the doctor until `control` has announced all of its findings, and an unresponsive edge is among them or not.
+async fn announced(control: &Node, is_down: bool) {
+    eventually("the findings are announced", async || {
+        let (_, output) = run_doctor(control).await?;
+        let saved = std::fs::read_to_string(control.data_dir.join("webhook.json"))?;
+        let names_edge = saved.contains(r#""place": "edge-2""#);
+        ensure!(names_edge == is_down, "{output}: {saved}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_problem_and_its_end_are_sent_once_each_even_if_the_first_request_fails() {
+    let receiver = Origin::start().await.unwrap();
+    let has_failed = Arc::new(AtomicBool::new(false));
+    receiver.route_by("/hook", move |_| {
+        match has_failed.swap(true, Ordering::SeqCst) {
+            true => MockResponse::bytes("ok").into(),
+            false => MockResponse::status(503).into(),
+        }
+    });
+    let plan = Plan::new(2, &receiver.url()).edge_setting("cache", "disk", "64MiB");
+    let plan = plan.control_setting("webhook", "url", format!("{}/hook", receiver.url()));
+    let mut cluster = started(plan.control_setting("webhook", "format", "ntfy")).await;
+    cluster.settled().await.unwrap();
+    cluster.edges[1].kill9().await.unwrap();
+    announced(cluster.control(), true).await;
+    run_doctor(cluster.control()).await.unwrap();
+    // One request failed, and its repetition succeeded.
+    assert_eq!(receiver.received("/hook").len(), 2);
+    cluster.edges[1].start().await.unwrap();
+    announced(cluster.control(), false).await;
+    let requests = receiver.received("/hook");
+    assert_eq!(requests[0].body_hash, requests[1].body_hash);
+    let is_end = |title| title == Some("CDN problem resolved");
+    let ends = requests
+        .iter()
+        .filter(|request| is_end(request.header("title")));
+    assert_eq!(2 * ends.count() + 1, requests.len());
+}
