@@ -41,11 +41,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use cache::tiers::{dirty_marker::DirtyMarker, distrust::Distrust};
 use cluster::{
     membership::node::NodeId,
     purge::{Position, PurgeTable, Record},
-    wire::Outage,
-    wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
+    wire::{Outage, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
 };
 use runtime::{clock::Clock, process::directory::LockedDir};
 use tokio::{
@@ -55,8 +55,6 @@ use tokio::{
 use tracing::info;
 
 pub(crate) use self::validity::PurgeSubject;
-use cache::tiers::{dirty_marker::DirtyMarker, distrust::Distrust};
-
 use self::{
     journal::Journal,
     just_purged::JustPurged,

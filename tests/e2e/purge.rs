@@ -4,3 +4,4 @@ mod api;
 pub(crate) mod clock_skew;
 mod completeness;
 mod invalidation;
+mod outage;

@@ -25,15 +25,16 @@ use cluster::{
     site::PURGE_LIMIT_DEFAULT,
     wire::{Join, PurgeReceipt, PurgeState, PurgeStatus, PurgeWait},
 };
-use runtime::clock::{Clock, Moment};
+use runtime::{
+    clock::{Clock, Moment},
+    sync::locked,
+};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout_at},
 };
 
 pub(crate) use self::gossip::{Gossip, GossipEdge};
-use runtime::sync::locked;
-
 use self::{discovery::Discovery, edges::Edges, tracked::TrackedPurge};
 
 /// Maximum number of purges with receipts. The oldest are dropped first.

@@ -1,10 +1,9 @@
 //! Copies the state of the node's components into metrics, before each scrape.
 
-use cluster::wire::Outage;
 use std::sync::atomic::Ordering;
 
 use cache::TierUsage;
-use cluster::membership::node::Phase;
+use cluster::{membership::node::Phase, wire::Outage};
 
 use super::Admin;
 use crate::telemetry::metrics::{as_i64, raise, raise_all};

@@ -12,8 +12,9 @@
 //! A site without a `purge_limit` prefers availability: it also accepts a check in which this node reached a
 //! [majority](cluster::purge::is_majority) of the edges and had every purge that they announced.
 
-use cluster::{site::PURGE_LIMIT_DEFAULT, wire::Outage};
 use std::time::Duration;
+
+use cluster::{site::PURGE_LIMIT_DEFAULT, wire::Outage};
 
 /// Without a successful check for this long, a node counts as cut off, and runs a check before it serves from its
 /// cache. Every site tolerates a control plane confirmation of this age.

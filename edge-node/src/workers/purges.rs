@@ -29,7 +29,7 @@ use cluster::{
         view::ClusterView,
     },
     purge::{Position, is_majority},
-    wire::{Join, PurgePage, Outage},
+    wire::{Join, Outage, PurgePage},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::{
@@ -250,7 +250,9 @@ enum PullProgress {
 impl Checker {
     /// Sets `settled` once the node has caught up with the purges, or has waited long enough for that.
     fn settle(&self, settled: &watch::Sender<bool>) {
-        if !*settled.borrow() && (self.purges.has_caught_up() || self.started.elapsed() >= SETTLE_MAX) {
+        if !*settled.borrow()
+            && (self.purges.has_caught_up() || self.started.elapsed() >= SETTLE_MAX)
+        {
             settled.send_replace(true);
         }
     }
@@ -361,7 +363,11 @@ impl Checker {
         let by_control = by_control.ok().flatten();
         if by_control.is_some_and(is_recent) {
             self.peer_positions().clear();
-            return Some(CheckResult { started_ms, age_ms: by_control, has_majority: false });
+            return Some(CheckResult {
+                started_ms,
+                age_ms: by_control,
+                has_majority: false,
+            });
         }
         let is_starting = !self.purges.has_caught_up() && self.started.elapsed() < CONTROL_WAIT_MAX;
         if has_control && is_starting {

@@ -35,6 +35,8 @@ pub enum Fault {
     DiskFull,
     /// The control plane is killed by SIGKILL, and started again.
     ControlKilled,
+    /// The control plane is killed by SIGKILL, and started again with an empty data directory.
+    ControlLosesDisk,
     /// The control plane is shut down gracefully, and started again.
     ControlRestarted,
     /// The control plane is suspended with SIGSTOP, then resumed.
@@ -143,6 +145,7 @@ fn kinds(rng: &mut impl Rng) -> Vec<Fault> {
         Fault::EdgeUpgraded(upgraded),
         Fault::DiskFull,
         Fault::ControlKilled,
+        Fault::ControlLosesDisk,
         Fault::ControlRestarted,
         Fault::ControlFrozen,
         Fault::OriginFails(OriginFault::Errors),
@@ -162,7 +165,10 @@ impl Fault {
             | Self::EdgeFrozen(edge)
             | Self::EdgeUpgraded(edge) => Target::Edge(edge),
             Self::DiskFull => Target::Edge(TIGHT),
-            Self::ControlKilled | Self::ControlRestarted | Self::ControlFrozen => Target::Control,
+            Self::ControlKilled
+            | Self::ControlLosesDisk
+            | Self::ControlRestarted
+            | Self::ControlFrozen => Target::Control,
             Self::OriginFails(_) => Target::Origin,
             Self::LinkStalls(..) | Self::LinkCut(..) => Target::Link,
         }
@@ -211,6 +217,7 @@ impl fmt::Display for Fault {
             Self::EdgeUpgraded(edge) => write!(f, "{} is upgraded", edge_id(edge)),
             Self::DiskFull => write!(f, "the disk of {} is full", edge_id(TIGHT)),
             Self::ControlKilled => f.write_str("the control plane is killed"),
+            Self::ControlLosesDisk => f.write_str("the control plane loses its disk"),
             Self::ControlRestarted => f.write_str("the control plane restarts"),
             Self::ControlFrozen => f.write_str("the control plane is frozen"),
             Self::OriginFails(OriginFault::Errors) => f.write_str("the origin answers 503"),
@@ -258,10 +265,10 @@ mod tests {
             };
             faults.sort_by_key(kind);
             faults.dedup_by_key(|fault| kind(fault));
-            assert_eq!(faults.len(), 14, "{seed}: {faults:?}");
+            assert_eq!(faults.len(), 15, "{seed}: {faults:?}");
             let last = steps.last().unwrap();
             assert!(
-                last.at + last.duration < Duration::from_secs(80),
+                last.at + last.duration < Duration::from_secs(90),
                 "{last:?}"
             );
         }

@@ -154,6 +154,10 @@ impl Stage {
                 }
             }
             Fault::ControlKilled => self.stop(None, End::Kill).await?,
+            Fault::ControlLosesDisk => {
+                self.stop(None, End::Kill).await?;
+                tokio::fs::remove_dir_all(&self.cluster.control().data_dir).await?;
+            }
             Fault::ControlRestarted => self.stop(None, End::Terminate).await?,
             Fault::ControlFrozen => self.cluster.control().process().freeze(),
             // Dropping the origin also closes its connections.
@@ -183,7 +187,7 @@ impl Stage {
                     tight.clear()?;
                 }
             }
-            Fault::ControlKilled | Fault::ControlRestarted => {
+            Fault::ControlKilled | Fault::ControlLosesDisk | Fault::ControlRestarted => {
                 self.cluster.control().start().await?;
             }
             Fault::ControlFrozen => self.cluster.control().process().thaw(),

@@ -114,7 +114,8 @@ pub(super) fn outages(facts: &Facts) -> Vec<Finding> {
         };
         let id = &node.status.id;
         let summary = format!("{id} reaches no working control plane, and {effect}");
-        let hint = "Check its `cluster.control_plane`, the firewall, and the control plane's store.";
+        let hint =
+            "Check its `cluster.control_plane`, the firewall, and the control plane's store.";
         Some(Finding::new(format!("outage-{id}"), kind, summary, hint).at(id))
     };
     facts.edges().filter_map(finding).collect()

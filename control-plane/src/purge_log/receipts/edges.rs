@@ -1,7 +1,6 @@
 //! The edges that purges must account for: those in gossip, those that have joined but are not in gossip yet, and
 //! silent edges, which stopped responding but may still be serving. No I/O.
 
-use cluster::{purge::is_majority, site::PURGE_LIMIT_DEFAULT};
 use std::{collections::BTreeMap, time::Duration};
 
 use cluster::{
@@ -10,7 +9,8 @@ use cluster::{
         node::{NodeId, Phase},
         view::DuplicateId,
     },
-    purge::Position,
+    purge::{Position, is_majority},
+    site::PURGE_LIMIT_DEFAULT,
     wire::Join,
 };
 use runtime::clock::Moment;

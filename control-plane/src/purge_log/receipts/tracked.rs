@@ -1,6 +1,5 @@
 //! The receipts of a single purge. No I/O.
 
-use cluster::site::PURGE_LIMIT_DEFAULT;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -10,6 +9,7 @@ use std::{
 use cluster::{
     membership::node::NodeId,
     purge::{Position, Record},
+    site::PURGE_LIMIT_DEFAULT,
     wire::{PurgeReceipt, PurgeState, PurgeStatus, PurgeWait},
 };
 use tokio::time::Instant;

@@ -4,10 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use cache::{Cache, PurgeCheck, Validity, entry::Entry, key};
-use cluster::{
-    object::key::Key,
-    purge::Position,
-};
+use cluster::{object::key::Key, purge::Position};
 use http::{HeaderMap, HeaderValue, header};
 
 use super::SiteRequest;
