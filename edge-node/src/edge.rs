@@ -213,7 +213,7 @@ impl Edge {
         let parts = state
             .into_parts(config, &environment, &mut addresses, meter, is_successor)
             .await?;
-        let proxy = parts.proxy(public.http3.as_ref().and(addresses.https));
+        let proxy = parts.proxy(public.http3.is_some());
         Ok(Self {
             peer: sockets.peer.zip(parts.peer_api(&proxy)),
             parts,
@@ -301,7 +301,8 @@ impl Edge {
             listeners.serve_peers(listener, api, parts.links.clone(), handover.clone());
         }
         let mut admin = Listeners::new(ADMIN_DRAIN);
-        admin.serve_admin(self.admin, parts.admin(readiness.subscribe()));
+        let proxies = parts.config.load().listen.proxy_protocol.clone();
+        admin.serve_admin(self.admin, parts.admin(readiness.subscribe()), &proxies);
         let upstream = parts.upstream.spawn();
         let mut workers = parts.spawn_workers(self.checks, &readiness);
         if let Some(membership) = &parts.membership {

@@ -39,7 +39,7 @@ pub(crate) async fn run(
     activated: Vec<ActivatedSocket>,
     takes_over: bool,
 ) -> anyhow::Result<()> {
-    let (shutdown, reloads) = lifecycle::begin()?;
+    let (shutdown, reloads, has_retired) = lifecycle::begin()?;
     let (file, config) = load()?;
     let sockets = Sockets::default();
     let listen = &config.listen;
@@ -51,7 +51,7 @@ pub(crate) async fn run(
     ];
     sockets.inherit(sockets::assign(activated, listeners)?);
     let mut control = start(&config, &sockets, takes_over).await?;
-    let steps = lifecycle::successors(&config.data_dir, &sockets)?;
+    let steps = lifecycle::successors(&config.data_dir, &sockets, has_retired)?;
     let mut process = Process {
         load,
         file,

@@ -65,6 +65,14 @@ impl Preamble {
         }
     }
 
+    /// Creates a preamble that ignores a PROXY header from these sources. Some load balancers send one with their
+    /// health checks, and others do not.
+    pub fn skipping_proxy_header(sources: &[Network]) -> Self {
+        let mut preamble = Self::default().with_proxy_protocol(sources);
+        preamble.proxy_protocol.is_ignored = true;
+        preamble
+    }
+
     /// Requires connections from these sources to start with a PROXY header.
     #[must_use]
     pub fn with_proxy_protocol(mut self, sources: &[Network]) -> Self {

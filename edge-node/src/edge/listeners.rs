@@ -29,6 +29,7 @@ use serve::{
     Connection, ConnectionLimits, ListenerParts, body::RequestBody, handover::Handover, http3,
     preamble::Preamble,
 };
+use settings::network::Network;
 use steering::dns::server::DnsSockets;
 use tokio::{
     sync::watch,
@@ -335,13 +336,18 @@ impl Listeners {
         ));
     }
 
-    pub(super) fn serve_admin(&mut self, listener: Box<dyn Listener>, admin: Admin) {
+    pub(super) fn serve_admin(
+        &mut self,
+        listener: Box<dyn Listener>,
+        admin: Admin,
+        proxies: &[Network],
+    ) {
         let router = admin::router(admin);
         self.tasks.spawn(serve::listen(
             ListenerParts {
                 name: "admin",
                 listener,
-                preamble: Preamble::default(),
+                preamble: Preamble::skipping_proxy_header(proxies),
             },
             ConnectionLimits::admin(),
             self.stop.subscribe(),

@@ -1,7 +1,7 @@
 //! The parts of a running node, and the services built from them: the handlers for visitors, nodes and the operator,
 //! and the workers.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals};
@@ -60,8 +60,8 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Builds the handler for visitors. `http3` is the address of the HTTP/3 endpoint.
-    pub(super) fn proxy(&self, http3: Option<SocketAddr>) -> Proxy {
+    /// Builds the handler for visitors.
+    pub(super) fn proxy(&self, has_http3: bool) -> Proxy {
         let config = self.config.load();
         let offers = config
             .cluster
@@ -85,7 +85,7 @@ impl Parts {
             self.certificates.clone(),
             self.floods.clone(),
             self.records.clone(),
-            http3.map(|address| address.port()),
+            has_http3.then(|| self.public_endpoints.https_port()),
         )
     }
 

@@ -44,7 +44,7 @@ pub async fn run(
     activated: Vec<ActivatedSocket>,
     takes_over: bool,
 ) -> anyhow::Result<()> {
-    let (shutdown, reloads) = lifecycle::begin()?;
+    let (shutdown, reloads, has_retired) = lifecycle::begin()?;
     let config = loaded.config.clone();
     let sockets = inherited(activated, &config.listen)?;
     let predecessor = lifecycle::predecessor(takes_over, &config.data_dir, &sockets).await?;
@@ -58,7 +58,7 @@ pub async fn run(
     let mut edge = Edge::build_successor(config.clone(), environment(), predecessor).await?;
 
     // From here on, this process owns the data directory and the sockets in it.
-    let mut steps = lifecycle::successors(&config.data_dir, &sockets)?;
+    let mut steps = lifecycle::successors(&config.data_dir, &sockets, has_retired)?;
     let in_dir = || format!("node.data_dir: {}", config.data_dir.display());
     let live = watch::Sender::new(edge.live());
     tokio::spawn(reload(reloads, loaded, load, live.subscribe()));

@@ -272,10 +272,11 @@ async fn a_new_process_that_fails_changes_nothing() {
     assert!(old.wait().await.unwrap().success());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sigusr2_starts_a_new_process() {
-    let (origin, mut cluster) = alone().await;
-    let edge = &mut cluster.edges[0];
+/// Upgrades `edge` by SIGUSR2. Returns the new process, and a download that keeps the old one alive.
+async fn upgraded_by_signal(
+    origin: &Origin,
+    edge: &mut Node,
+) -> (rustix::process::Pid, impl Sized + use<>) {
     origin.route("/page", MockResponse::bytes("page").max_age(600));
     stored(edge, "/page").await;
     // A client that stops reading keeps the first process alive.
@@ -297,6 +298,24 @@ async fn sigusr2_starts_a_new_process() {
     let id = started.split("process=").nth(1).unwrap().trim();
     let id = id.split(|c: char| !c.is_ascii_digit()).next().unwrap();
     let id = rustix::process::Pid::from_raw(id.parse().unwrap()).unwrap();
+    (id, slow)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_process_exits_if_the_new_one_crashes() {
+    let (origin, mut cluster) = alone().await;
+    let edge = &mut cluster.edges[0];
+    let (id, _slow) = upgraded_by_signal(&origin, edge).await;
+    rustix::process::kill_process(id, rustix::process::Signal::KILL).unwrap();
+    assert_eq!(edge.process().wait().await.unwrap().code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sigusr2_starts_a_new_process() {
+    let (origin, mut cluster) = alone().await;
+    let edge = &mut cluster.edges[0];
+    let (id, slow) = upgraded_by_signal(&origin, edge).await;
+    let log = edge.log();
     rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
     eventually("its ports are free", async || {
         ensure!(TcpStream::connect(edge.http).await.is_err());

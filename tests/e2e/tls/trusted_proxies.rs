@@ -276,6 +276,13 @@ async fn a_proxy_header_is_required_from_its_sources_and_refused_from_others() {
     }
     check.send(get.as_str()).await.unwrap();
     check.until("301 Moved").await.unwrap();
+    // On the admin listener, the header is optional.
+    for header in [header.as_str(), ""] {
+        let mut check = Wire::open(edge.admin).await.unwrap();
+        let request = format!("{header}GET /readyz HTTP/1.1\r\nhost: localhost\r\n\r\n");
+        check.send(request).await.unwrap();
+        check.until("200 OK").await.unwrap();
+    }
     let mut without = Wire::open(edge.http).await.unwrap();
     without.send(get.as_str()).await.unwrap();
     assert!(without.head().await.is_err());

@@ -7,7 +7,8 @@
 //! 2. *Retire:* the old process stops accepting connections and finishes its requests. The new process starts accepting
 //!    connections, and confirms that.
 //!
-//! If the new process exits before it confirms, the old one reopens its files and continues.
+//! If the new process exits before it confirms, the old one reopens its files and continues. If it crashes later, while
+//! the old one still drains, that one exits too, so that the service manager restarts the node.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -15,6 +16,10 @@ use std::{
     os::fd::{AsFd, OwnedFd},
     path::Path,
     process::Stdio,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -72,6 +77,16 @@ pub enum Step {
     Retire(oneshot::Sender<serde_json::Value>),
     /// The new process exited too early: reopen the files and continue.
     Resume,
+}
+
+/// Whether a new process has taken over from this one. A cloneable handle.
+#[derive(Clone, Debug, Default)]
+pub struct Retired(Arc<AtomicBool>);
+
+impl Retired {
+    pub(super) fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// The new process's connection to the running one.
@@ -153,7 +168,12 @@ impl Predecessor {
 
 /// Accepts connections from new processes, and turns their requests into `steps`. Returns when this process has
 /// retired, or the receiver of `steps` is dropped.
-pub async fn successors(listener: UnixListener, sockets: Sockets, steps: mpsc::Sender<Step>) {
+pub async fn successors(
+    listener: UnixListener,
+    sockets: Sockets,
+    steps: mpsc::Sender<Step>,
+    retired: Retired,
+) {
     loop {
         let mut stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -166,7 +186,7 @@ pub async fn successors(listener: UnixListener, sockets: Sockets, steps: mpsc::S
         let mut has_released = false;
         let ended = serve_successor(&mut stream, &sockets, &steps, &mut has_released).await;
         match ended {
-            Ok(true) => return,
+            Ok(true) => return retired.0.store(true, Ordering::Relaxed),
             Ok(false) => info!("new process exited before taking over; this process keeps serving"),
             Err(error) => {
                 warn!(%error, "new process failed to take over; this process keeps serving");
@@ -193,6 +213,7 @@ async fn serve_successor(
             Err(_) => return Err(io::ErrorKind::TimedOut.into()),
         };
         match request {
+            Request::Sockets { .. } if is_init() => return Err(io::Error::other(INIT_REFUSAL)),
             Request::Sockets { version, process } if version == VERSION => {
                 info!(process, "a new process is about to take over");
                 let mut all = sockets.copies()?;
@@ -233,11 +254,25 @@ async fn serve_successor(
 
 /// The flag that makes a new process take over from the running one.
 const FLAG: &str = "--take-over";
+/// Why the first process of a container does not hand over.
+const INIT_REFUSAL: &str =
+    "this is process 1, whose exit would end the new process too; replace the container instead";
+
+fn is_init() -> bool {
+    std::process::id() == 1
+}
 
 /// Starts a new instance of this program on each signal, with the same arguments, to take over from this process.
-pub async fn start_successors(mut signals: SignalStream) {
+pub async fn start_successors(mut signals: SignalStream, retired: Retired) {
     loop {
         signals.next().await;
+        if is_init() {
+            error!(
+                reason = INIT_REFUSAL,
+                "cannot upgrade in place; this process keeps serving"
+            );
+            continue;
+        }
         let mut arguments: Vec<_> = std::env::args_os().collect();
         // Start the program by its path, because the binary may have been replaced with a new version.
         let program = arguments.remove(0);
@@ -263,6 +298,11 @@ pub async fn start_successors(mut signals: SignalStream) {
             "started a new process for the upgrade"
         );
         match child.wait().await {
+            // The service manager cannot see the exit of this process's child.
+            Ok(status) if retired.get() && !status.success() => {
+                error!(%status, "new process failed after taking over; exiting, so that the node is restarted");
+                std::process::exit(1);
+            }
             Ok(status) => warn!(%status, "new process exited"),
             Err(error) => warn!(%error, "cannot wait for the new process"),
         }
@@ -350,7 +390,7 @@ mod tests {
         let address = sockets.listen(at).await.unwrap().local_addr();
         let listener = sockets.unix(dir.path(), FILE).unwrap();
         let (steps, mut requests) = mpsc::channel(1);
-        let serving = tokio::spawn(successors(listener, sockets, steps));
+        let serving = tokio::spawn(successors(listener, sockets, steps, Retired::default()));
         let old = tokio::spawn(async move {
             let mut events = Vec::new();
             while let Some(step) = requests.recv().await {

@@ -8,7 +8,7 @@ use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 
 use super::{
     Shutdown, SignalStream,
-    handover::{self, Predecessor, Step},
+    handover::{self, Predecessor, Retired, Step},
     notify,
     sockets::Sockets,
 };
@@ -23,17 +23,18 @@ const RESUME_PAUSE: Duration = Duration::from_millis(200);
 pub type Load<T> = Arc<dyn Fn() -> anyhow::Result<T> + Send + Sync>;
 
 /// Installs all signal handlers, feeds systemd's watchdog, and starts a new process on each SIGUSR2. Returns the
-/// shutdown and reload signals.
+/// shutdown and reload signals, and a flag to pass to [`successors`].
 ///
 /// # Errors
 ///
 /// The signal handlers cannot be installed.
-pub fn begin() -> io::Result<(Shutdown, SignalStream)> {
+pub fn begin() -> io::Result<(Shutdown, SignalStream, Retired)> {
     let shutdown = Shutdown::catch()?;
     let (reloads, upgrades) = (SignalStream::reload()?, SignalStream::upgrade()?);
-    tokio::spawn(notify::feed_watchdog());
-    tokio::spawn(handover::start_successors(upgrades));
-    Ok((shutdown, reloads))
+    let retired = Retired::default();
+    tokio::spawn(notify::feed_watchdog(retired.clone()));
+    tokio::spawn(handover::start_successors(upgrades, retired.clone()));
+    Ok((shutdown, reloads, retired))
 }
 
 /// Connects to the running process that uses `data_dir`, if this process `takes_over` and there is one.
@@ -58,11 +59,20 @@ pub async fn predecessor(
 /// # Errors
 ///
 /// The socket cannot be created.
-pub fn successors(data_dir: &Path, sockets: &Sockets) -> anyhow::Result<mpsc::Receiver<Step>> {
+pub fn successors(
+    data_dir: &Path,
+    sockets: &Sockets,
+    retired: Retired,
+) -> anyhow::Result<mpsc::Receiver<Step>> {
     let listener = sockets.unix(data_dir, handover::FILE);
     let listener = listener.with_context(|| format!("node.data_dir: {}", data_dir.display()))?;
     let (sender, steps) = mpsc::channel(1);
-    tokio::spawn(handover::successors(listener, sockets.clone(), sender));
+    tokio::spawn(handover::successors(
+        listener,
+        sockets.clone(),
+        sender,
+        retired,
+    ));
     Ok(steps)
 }
 

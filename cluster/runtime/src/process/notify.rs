@@ -5,6 +5,8 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tracing::debug;
 
+use super::handover::Retired;
+
 /// Tells systemd that the service is up, and that this process is its main one: after an upgrade, it is not the process
 /// that systemd started.
 pub fn ready() {
@@ -25,15 +27,16 @@ pub fn stopping() {
 }
 
 /// Sends watchdog keep-alives if systemd requests them, and otherwise returns immediately. Run this on the runtime that
-/// serves requests, so that the keep-alives stop if that runtime hangs.
-pub async fn feed_watchdog() {
+/// serves requests, so that the keep-alives stop if that runtime hangs. They also stop once this process has
+/// `retired`, because they would hide a failure of its successor.
+pub async fn feed_watchdog(retired: Retired) {
     let Some(limit) = sd_notify::watchdog_enabled().filter(|limit| !limit.is_zero()) else {
         return;
     };
     let mut ticks = tokio::time::interval((limit / 2).max(Duration::from_millis(1)));
-    loop {
-        ticks.tick().await;
+    while !retired.get() {
         send(&[NotifyState::Watchdog]);
+        ticks.tick().await;
     }
 }
 

@@ -21,6 +21,8 @@ const HTTPS_PORT: u16 = 443;
 #[derive(Default)]
 pub(super) struct ProxyProtocol {
     pub(super) sources: Vec<Network>,
+    /// Whether the header is optional and has no effect.
+    pub(super) is_ignored: bool,
     /// The rate limit for warnings about sources with missing or malformed PROXY headers.
     log_limit: LogLimit,
 }
@@ -37,6 +39,9 @@ impl ProxyProtocol {
         let from = opened.arrival.from;
         let header = read_header(&mut opened.stream, &mut opened.buffered);
         let header = match timeout(TIMEOUT, header).await {
+            Ok(Ok(Some(Ok(_) | Err(ProxyHeaderError::Missing)))) if self.is_ignored => {
+                return Some(opened);
+            }
             Ok(Ok(Some(Ok(header)))) => header,
             Ok(Ok(Some(Err(flaw)))) => {
                 if self.log_limit.is_due(&from.ip().to_string()) {

@@ -336,3 +336,21 @@ async fn a_browser_loads_pages_over_http2_and_http3() {
         browser.terminate().await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs curl")]
+async fn alt_svc_names_the_advertised_port() {
+    let advertise = |plan: &mut Plan| {
+        let https = Table::from_iter([("https".to_owned(), format!("https://{HOST}").into())]);
+        plan.edge_settings.insert("advertise".into(), https.into());
+    };
+    let fixture = Http3Edge::with(advertise).await;
+    fixture.origin.route("/", MockResponse::bytes("hello"));
+    let (url, resolve) = (
+        fixture.url("/"),
+        format!("{HOST}:{}:127.0.0.1", fixture.port),
+    );
+    let arguments = ["-sSik", "--resolve", &resolve, &url];
+    let (_, output) = run(&installed("curl"), &arguments, &[]).await.unwrap();
+    assert!(output.contains("alt-svc: h3=\":443\""), "{output}");
+}
