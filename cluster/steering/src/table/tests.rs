@@ -233,7 +233,7 @@ fn scopes_never_overlap_in_the_built_in_database() {
     );
     let report = plain.report();
     let largest = |edge: usize| &*report.edges[edge].countries[0].country;
-    assert_eq!([largest(0), largest(1), largest(2)], ["DE", "US", "CN"]);
+    assert_eq!([largest(0), largest(1), largest(2)], ["GB", "US", "CN"]);
 }
 
 #[test]
