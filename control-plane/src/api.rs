@@ -4,7 +4,7 @@
 mod authentication;
 mod certificates;
 mod changes;
-mod clocks;
+pub(crate) mod clocks;
 pub(crate) mod connection;
 pub(crate) mod dns;
 mod drain;
@@ -38,7 +38,7 @@ use std::{
     fmt::Display,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
 };
 
@@ -116,6 +116,8 @@ pub(crate) struct App {
     pub config: Config,
     /// All nodes and their locations.
     pub topology: watch::Receiver<Arc<Topology>>,
+    /// By how many seconds the clock for gossip is ahead of `clock`.
+    pub gossip_ahead_s: Arc<AtomicI64>,
     pub places: Arc<Geolocator>,
     pub metrics: Arc<Metrics>,
     pub store: Store,

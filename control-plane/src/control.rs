@@ -258,6 +258,7 @@ fn start_background(
         };
         tasks.spawn(announcer.run(app.doctor.follow()));
     }
+    tasks.spawn(api::clocks::follow_majority(app.clone()));
     tasks.spawn(api::live::run(app.clone()));
     tasks.spawn(directory::monitor(
         data_dir,

@@ -5,7 +5,10 @@
 
 use std::{
     env, fs,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -46,6 +49,20 @@ impl Clock {
     /// Returns a clock that always reads `at`.
     pub fn fixed(at: SystemTime) -> Self {
         Self(Arc::new(move || at))
+    }
+
+    /// Returns a clock that is ahead of this one by the current value of `ahead_s`, in seconds.
+    #[must_use]
+    pub fn shifted(self, ahead_s: Arc<AtomicI64>) -> Self {
+        Self(Arc::new(move || {
+            let (now, ahead_s) = (self.now(), ahead_s.load(Ordering::Relaxed));
+            let by = Duration::from_secs(ahead_s.unsigned_abs());
+            let shifted = match ahead_s < 0 {
+                true => now.checked_sub(by),
+                false => now.checked_add(by),
+            };
+            shifted.unwrap_or(now)
+        }))
     }
 
     /// Returns the current time.

@@ -3,17 +3,29 @@
 //!
 //! An attacker that replays a node's old request can get that node listed here, but nothing more.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, atomic::Ordering},
+    time::Duration,
+};
 
 use cluster::{
+    link::auth::TIME_WINDOW,
     membership::{NODES_MAX, node::NodeId},
+    purge::is_majority,
     wire::{ClockSkew, PurgeReceipt, PurgeState, PurgeStatus},
 };
 use runtime::sync::locked;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::App;
 
 /// How long a node is reported as having a wrong clock after its last mistimed request. By then its clock is fixed, or
 /// the node is gone.
 const RETENTION_MS: u64 = 10_000;
+/// Interval between comparisons of this clock with those of the edges.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The nodes with wrong clocks, each with its offset and the time of its last mistimed request.
 #[derive(Debug, Default)]
@@ -68,6 +80,38 @@ impl Clocks {
     }
 }
 
+/// Makes gossip use the time of the majority of the edges, until the future is dropped. If it is this control plane's
+/// clock that is wrong, it then still sees the edges, and can steer visitors to them.
+pub(crate) async fn follow_majority(app: Arc<App>) {
+    loop {
+        let skewed = app.requests.clocks.skewed(app.clock.unix_ms());
+        let offsets = skewed.iter().map(|skew| skew.ahead_s).collect();
+        let ahead_s = majority_offset(offsets, app.receipts.edge_count());
+        let before_s = app.gossip_ahead_s.swap(ahead_s, Ordering::Relaxed);
+        if before_s == 0 && ahead_s != 0 {
+            warn!(
+                ahead_s,
+                "most edges' clocks differ from this one; gossip follows them, but purges fail until it is fixed"
+            );
+        }
+        sleep(FOLLOW_INTERVAL).await;
+    }
+}
+
+/// Returns the clock offset that a majority of `edges` share, given the `offsets` that are not 0; otherwise 0.
+fn majority_offset(mut offsets: Vec<i64>, edges: usize) -> i64 {
+    offsets.sort_unstable();
+    let median = offsets.get(offsets.len() / 2).copied().unwrap_or(0);
+    let agrees = |offset: &&i64| offset.abs_diff(median) < TIME_WINDOW.as_secs();
+    match is_majority(
+        offsets.iter().filter(agrees).count(),
+        edges.max(offsets.len()),
+    ) {
+        true => median,
+        false => 0,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,5 +133,22 @@ mod tests {
         clocks.record(node, 10_000, 109_999);
         assert_eq!(reported(119_998), [-99]);
         assert_eq!(reported(119_999), [0; 0]);
+    }
+
+    #[test]
+    fn gossip_follows_only_a_majority_that_agrees() {
+        for (offsets, edges, expected) in [
+            (&[][..], 3, 0),
+            (&[3_600], 2, 0),
+            (&[-3_600, -3_601], 3, -3_600),
+            (&[3_600, 90], 2, 0),
+            (&[3_600], 0, 3_600),
+        ] {
+            assert_eq!(
+                majority_offset(offsets.to_vec(), edges),
+                expected,
+                "{offsets:?}"
+            );
+        }
     }
 }

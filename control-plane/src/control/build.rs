@@ -67,7 +67,9 @@ impl Control {
 
         let listeners = Listeners::open(&net, &config.listen).await?;
         let me = registries.node_info(&config, &files.key);
-        let membership = join_gossip(&config, me, &listeners, net.clone(), clock.clone()).await?;
+        let gossip_ahead_s = Arc::default();
+        let gossip_clock = clock.clone().shifted(Arc::clone(&gossip_ahead_s));
+        let membership = join_gossip(&config, me, &listeners, net.clone(), gossip_clock).await?;
         let links = links(&config, files.key, &membership);
         // Apply the trust lists before the first request.
         trust::apply(&registries.trust.snapshot(), &links, &membership);
@@ -108,6 +110,7 @@ impl Control {
             usage: files.usage,
             keyring: registries.keyring,
             gossip: membership.stats(),
+            gossip_ahead_s,
             clock,
         });
         Ok(Self {

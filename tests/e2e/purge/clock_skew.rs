@@ -8,9 +8,10 @@ use edge_node::{
     edge::{Edge, Environment},
 };
 use harness::{
+    clients::client::Client,
     doubles::origin::{MockResponse, Origin},
     nodes::{
-        cluster::{Node, Plan},
+        cluster::{HOST, Node, Plan},
         process::eventually,
     },
 };
@@ -90,4 +91,25 @@ async fn a_clock_skew_of_an_hour_is_reported_everywhere() {
     assert!(reason.starts_with("its clock is 3"), "{purged}");
     assert_eq!(purged["complete"], false, "{purged}");
     edge.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_control_plane_whose_clock_differs_from_all_edges_still_steers() {
+    let origin = Origin::start().await.unwrap();
+    let mut cluster = started(Plan::new(2, &origin.url())).await;
+    cluster.control().terminate().await.unwrap();
+    let mut edges = Vec::new();
+    for edge in &mut cluster.edges {
+        edges.push(an_hour_ahead(edge).await);
+    }
+    cluster.control().start().await.unwrap();
+    let url = format!("http://{}/a", cluster.control().steer.unwrap());
+    eventually("a visitor is redirected", async || {
+        let response = Client::new().get_with(&url, &[("host", HOST)]).await?;
+        ensure!((300..400).contains(&response.status), "{}", response.text());
+        Ok(())
+    })
+    .await
+    .unwrap();
+    edges.iter().for_each(AbortHandle::abort);
 }
