@@ -208,7 +208,7 @@ async fn an_edge_with_one_name_for_all_sites_is_reported_once_there_are_two() {
     .await
     .unwrap();
     let what = "be steered to edge-1, because the advertised URL does not identify the site";
-    doctor_finds(control, &[what, "Set the edge's `advertise.http`"]).await;
+    doctor_finds(control, &[what, "set the edge's `advertise.http`"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,10 @@ async fn a_takedown_returns_451_on_every_node_without_a_fetch() {
     let [one, two] = &cluster.edges[..] else {
         panic!()
     };
-    put(control, "api", &site(&origin)).await;
+    // Each edge is its own shield, so that only the first one stores the objects.
+    let mut unrestricted = site(&origin);
+    unrestricted["shield"] = "region".into();
+    put(control, "api", &unrestricted).await;
     all_respond(&cluster, "/film", 200).await;
     for path in ["/series/1", "/small", "/large", "/other"] {
         assert_eq!(get(one, path).await.status, 200);
@@ -54,7 +57,7 @@ async fn a_takedown_returns_451_on_every_node_without_a_fetch() {
         takedown["by"] = "legal".into();
         takedown
     };
-    let mut taken_down = site(&origin);
+    let mut taken_down = unrestricted.clone();
     taken_down["blocked_by"] = "https://authority.example/7".into();
     taken_down["takedown"] = json!([
         why(json!({"url": format!("http://{HOST}/film")})),
@@ -120,7 +123,7 @@ async fn a_takedown_returns_451_on_every_node_without_a_fetch() {
         "{:?}",
         other.cache_status()
     );
-    put(control, "api", &site(&origin)).await;
+    put(control, "api", &unrestricted).await;
     all_respond(&cluster, "/film", 200).await;
     assert_eq!(
         get(one, "/small").await.cache_status().source(),

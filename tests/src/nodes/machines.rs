@@ -228,7 +228,7 @@ pub async fn run_program(program: &Path, args: &[String]) -> Result<(String, Str
 
 /// The words of a line, as arguments.
 pub fn words(line: &str) -> Vec<String> {
-    line.split(' ').map(str::to_owned).collect()
+    line.split_whitespace().map(str::to_owned).collect()
 }
 
 #[cfg(test)]
