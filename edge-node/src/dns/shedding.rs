@@ -55,10 +55,10 @@ pub(super) fn count(dns: &Dns) -> Usage {
 
 /// Runs until the future is dropped.
 pub(super) async fn run(dns: Dns, membership: Arc<Membership>) {
-    let (config, clock) = (dns.0.parts.config.load_full(), &dns.0.parts.clock);
-    let allowance = config.traffic.allowance();
+    let clock = &dns.0.parts.clock;
     let (mut before, mut was_spent) = (None::<Reading>, false);
     loop {
+        let allowance = dns.0.parts.config.load().traffic.allowance();
         let mut usage = count(&dns);
         if dns.zone().1.is_some()
             && before

@@ -45,6 +45,9 @@ const APPLIED: &[&str] = &[
     "limits.h2_settings",
     "limits.h2_pings",
     "limits.h2_idle_frames",
+    "traffic.allowance",
+    "traffic.bytes_per_s",
+    "traffic.reset_day",
 ];
 
 /// A configuration file, and the validated configuration.
@@ -60,7 +63,10 @@ impl LoadedConfig {
     /// Returns the keys changed since `before`, split into those that a running node applies and those that need a
     /// restart.
     pub fn changes_since(&self, before: &Self) -> Changes {
-        let mut changes = Changes::between(&before.file, &self.file, APPLIED);
+        let mut applied = APPLIED.to_vec();
+        // Sockets count their traffic only if the node has started with a limit.
+        applied.retain(|key| before.config.traffic.has_limit() || !key.starts_with("traffic."));
+        let mut changes = Changes::between(&before.file, &self.file, &applied);
         let secret = |loaded: &Self| loaded.config.cluster.as_ref().map(|c| c.secret.key_ids());
         let file = "cluster.secret_file".to_owned();
         if secret(before) != secret(self) && !changes.applied.contains(&file) {
@@ -120,6 +126,7 @@ impl ReloadHandle {
         config.cache.honour_client_reload = new.cache.honour_client_reload;
         config.limits.apply(&new.limits);
         config.access_log = new.access_log;
+        config.traffic = new.traffic;
         let membership = self.membership.upgrade();
         let sites = sites::reload(&config, &self.sites, membership.as_deref()).await?;
         let log = self.records.open(config.access_log.as_ref()).await;
@@ -174,6 +181,10 @@ mod tests {
         "listen.peer",
         "listen.gossip",
         "listen.admin",
+        "listen.dns",
+        "dns.name_servers",
+        "dns.zone",
+        "advertise.addresses",
         "advertise.http",
         "advertise.https",
         "advertise.peer",
