@@ -65,6 +65,8 @@ impl Certificate {
                 return Err(BadCertificate(reason));
             }
         }
+        // `cat` joins two files without a line break if the first does not end with one.
+        let chain = chain.replace("----------BEGIN", "-----\n-----BEGIN");
         let identity = Identity::read(chain.as_bytes(), key.as_bytes()).map_err(BadCertificate)?;
         let unreadable =
             |reason: String| BadCertificate(format!("the certificate is unreadable: {reason}"));
@@ -293,6 +295,16 @@ mod tests {
             assert_eq!(message.is_some(), problem.is_some(), "{message:?}");
             assert!(problem.is_none_or(|problem| message.unwrap().contains(problem)));
         }
+    }
+
+    #[test]
+    fn files_joined_without_a_line_break_form_a_chain() {
+        let now = runtime::clock::Clock::system().now();
+        let ca = authority::Authority::generate("ours", now);
+        let leaf = ca.issue(&["a.test".to_owned()], now).unwrap();
+        let joined = leaf.chain().trim_end().to_owned() + ca.root();
+        let read = Certificate::read(&joined, leaf.key()).unwrap();
+        assert_eq!(read.identity().chain().count(), 2);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use runtime::debug_by_name;
 use rustls::{
+    SignatureScheme,
     crypto::ring::sign::any_supported_type,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
@@ -68,11 +69,28 @@ impl Identity {
 
 debug_by_name!(Identity);
 
+/// The signature schemes that a client accepts. The default accepts any key.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientSchemes<'a>(Option<&'a [SignatureScheme]>);
+
+impl ClientSchemes<'_> {
+    /// Checks whether the client can use the key of `identity`. Some clients support only RSA.
+    pub fn accepts(self, identity: &Identity) -> bool {
+        self.0
+            .is_none_or(|schemes| identity.0.key.choose_scheme(schemes).is_some())
+    }
+}
+
 /// A source of certificates, looked up by the client's server name (SNI).
 #[async_trait]
 pub trait Identities: Send + Sync + 'static {
     /// Returns the identity for `name` (lower case), which is `None` if the client sent no server name.
     fn find(&self, name: Option<&str>) -> Option<Identity>;
+
+    /// Returns the identity like [`find`](Self::find), but prefers one that the client can use.
+    fn find_for(&self, name: Option<&str>, _client: ClientSchemes<'_>) -> Option<Identity> {
+        self.find(name)
+    }
 
     /// Checks whether `name` can be served: its identity exists, or will be created for the first client.
     fn has(&self, name: &str) -> bool {

@@ -29,7 +29,7 @@ use cluster::{
     },
     site::Site,
     tls::Identity,
-    wire::Zone,
+    wire::{StoreId, Zone},
 };
 use runtime::{clock::Clock, log_limit::LogLimit, net::Net};
 use serde::{Deserialize, Serialize};
@@ -85,6 +85,8 @@ struct Sources {
     /// Names with a pending on-demand order, triggered by a visitor.
     on_demand: BTreeSet<String>,
     on_demand_limit: OnDemandLimit,
+    /// The tokens of this node's current HTTP challenges, by host name.
+    tokens: BTreeMap<String, String>,
     authority: Option<Authority>,
     internal: BTreeMap<String, Certificate>,
     /// Certificates from a control plane, by ID.
@@ -99,8 +101,12 @@ struct Sources {
 /// The version and ACME account thumbprint last received with a control plane's certificates, and the zone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct DistributionState {
+    #[serde(default)]
+    store: StoreId,
     version: u64,
     thumbprint: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tokens: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     zone: Option<Arc<Zone>>,
 }
@@ -147,6 +153,7 @@ impl Certificates {
         let reading = move || {
             let files = files.into_iter().map(PemFile::open);
             let files = files.collect::<Result<Vec<_>, _>>()?;
+            files.iter().for_each(PemFile::log_warning);
             let mut sources = Sources {
                 files,
                 acme: Some(acme),
@@ -217,6 +224,7 @@ impl Certificates {
                 existing.map_or_else(|| PemFile::open(section), |file| Ok(file.clone()))
             });
             let opened = opened.collect::<Result<Vec<_>, _>>()?;
+            opened.iter().for_each(PemFile::log_warning);
             let mut sources = shared.sources();
             sources.files = opened;
             sources.acme = Some(acme);
@@ -232,17 +240,31 @@ impl Certificates {
     }
 
     /// Applies certificates from a control plane.
-    pub(crate) fn apply_distributed(&self, new: CertificateUpdate) {
+    pub(crate) fn apply_distributed(&self, mut new: CertificateUpdate) {
         let mut sources = self.0.sources();
-        let ids = new.changed.iter().map(|(id, _)| id.clone());
-        sources.unwritten.extend(ids);
-        sources.distributed.extend(new.changed);
+        let own = &sources.distribution;
+        let is_missing = |id: &String| new.all.as_ref().is_none_or(|all| !all.contains(id));
+        let removes = (own.zone.is_some() && new.zone.is_none())
+            || sources.distributed.keys().any(is_missing);
+        if removes && !new.store.may_remove_from(own.store) {
+            (new.store, new.all) = (own.store, None);
+            new.zone = new.zone.or_else(|| own.zone.as_deref().cloned());
+        }
+        for (id, certificate) in new.changed {
+            // The first pull after a start fetches all certificates, and most of them are already on disk.
+            if sources.distributed.get(&id).map(Certificate::chain) != Some(certificate.chain()) {
+                sources.unwritten.insert(id.clone());
+                sources.distributed.insert(id, certificate);
+            }
+        }
         if let Some(all) = &new.all {
             sources.distributed.retain(|id, _| all.contains(id));
         }
         sources.distribution = DistributionState {
+            store: new.store,
             version: new.version,
             thumbprint: new.thumbprint,
+            tokens: new.tokens,
             zone: new.zone.map(Arc::new),
         };
         drop(sources);
@@ -320,6 +342,18 @@ impl Certificates {
         spawn_blocking(writing).await?
     }
 
+    /// Returns the certificates from control planes, by ID.
+    pub(crate) fn distributed(&self) -> BTreeMap<String, Certificate> {
+        self.0.sources().distributed.clone()
+    }
+
+    /// Returns the store that the certificates and the zone come from, unless this node has neither.
+    pub(crate) fn distributed_store(&self) -> Option<StoreId> {
+        let sources = self.0.sources();
+        let has_any = !sources.distributed.is_empty() || sources.distribution.zone.is_some();
+        has_any.then_some(sources.distribution.store)
+    }
+
     /// Returns the version of the control plane's certificates that this node has.
     pub(crate) fn distributed_version(&self) -> u64 {
         self.0.sources().distribution.version
@@ -343,22 +377,24 @@ impl Certificates {
         Some(sourced.certificate.identity().clone())
     }
 
-    /// Returns the response to an ACME challenge for a host of `site`, if this node or its cluster orders certificates
-    /// for that host. The response depends only on the account, so any node can send it.
+    /// Returns the response to an ACME challenge for a host of `site`, if it belongs to an order of this node or its
+    /// cluster.
     pub(crate) fn challenge_response(&self, site: &Site, host: &str, path: &str) -> Option<String> {
         if site.tls.as_deref() != Some(AUTO) {
             return None;
         }
         let sources = self.0.sources();
         let distribution = &sources.distribution;
-        let is_listed = || orderable(site).0.contains(host);
-        let thumbprint = match self.0.parts.is_standalone {
-            true => sources.key.as_ref().map(AccountKey::thumbprint)?,
-            // A control plane orders certificates only for hosts that the site lists. For other hosts, the ACME
-            // challenge may be meant for the origin.
-            false => distribution.thumbprint.as_deref().filter(|_| is_listed())?,
+        if self.0.parts.is_standalone {
+            let is_ours = |token: &str| sources.tokens.values().any(|own| own == token);
+            return challenge_response(path, sources.key.as_ref()?.thumbprint(), is_ours);
+        }
+        let is_ours = |token: &str| match &distribution.tokens {
+            Some(tokens) => tokens.iter().any(|own| own == token),
+            // An older control plane sends no tokens, and orders certificates only for hosts that the site lists.
+            None => orderable(site).0.contains(host),
         };
-        challenge_response(path, thumbprint)
+        challenge_response(path, distribution.thumbprint.as_deref()?, is_ours)
     }
 }
 

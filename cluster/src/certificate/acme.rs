@@ -1,68 +1,51 @@
 //! ACME client, built on instant-acme: orders certificates (RFC 8555) and fetches renewal information (RFC 9773).
-//!
-//! Any node of the cluster can respond to HTTP challenges ([`challenge_response`]). DNS challenges are published through
-//! [`DnsChallenges`].
 
 mod account;
+mod challenge;
 mod failure;
 mod section;
 mod transport;
 
 use std::{
-    borrow::Cow,
     collections::HashMap,
     fmt,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt as _;
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeType,
     Error, HttpClient, Identifier, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
 };
-use runtime::{clock::Clock, net::Net};
+use rcgen::{CertificateParams, DistinguishedName};
+use runtime::{clock::Clock, net::Net, sync::locked};
 use serde::Deserialize;
-use tokio::time::timeout;
+use tokio::{sync::OnceCell, time::timeout};
 
-use self::transport::Transport;
 pub use self::{
-    account::{AccountKey, BadKey, CHALLENGE_PATH, challenge_response},
+    account::{AccountKey, BadKey},
+    challenge::{
+        CHALLENGE_PATH, ChallengeKind, Challenges, challenge_response, challenge_token, self_check,
+    },
     failure::{Failure, Fault},
     section::{Acme, AcmeSection, BadAcme, Directory, DirectorySection, LETS_ENCRYPT},
 };
-use super::{Certificate, renewal::Window};
+use self::{failure::Step, transport::Transport};
+use super::{Certificate, authority::new_key, renewal::Window};
 use crate::tls::client::Connector;
 
 /// Timeout for a whole order. CAs validate from several locations, which takes up to half a minute.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout for the CA to validate the challenges, and again for it to issue the certificate.
 const POLL_TIMEOUT: Duration = Duration::from_secs(80);
-/// Maximum number of attempts at an order that fails with `badNonce`.
+/// Maximum number of attempts at an order that fails because the CA has forgotten a nonce or the account.
 const TRIES_MAX: u32 = 4;
 /// Maximum number of attempts at an account registration that fails with `badNonce`.
 const NONCES_MAX: usize = 6;
-
-/// A way to publish the TXT records of DNS-01 challenges. `name` is the host or wildcard of the order.
-#[async_trait]
-pub trait DnsChallenges: Send + Sync {
-    /// Checks whether a CA that looks up the challenge of `name` would find a published value.
-    async fn is_delegated(&self, name: &str) -> bool;
-
-    /// Publishes the value, and waits until all name servers have it.
-    ///
-    /// # Errors
-    ///
-    /// The reason why the value is not published.
-    async fn publish(&self, name: &str, value: String) -> Result<(), String>;
-
-    /// Removes the value of `name`, if there is one.
-    async fn withdraw(&self, name: &str);
-}
 
 /// An ACME client that orders certificates. Clones share their state.
 #[derive(Clone)]
@@ -73,8 +56,21 @@ struct Inner {
     acme: Acme,
     net: Arc<dyn Net>,
     clock: Clock,
-    /// ACME account URLs by directory. They are not persisted, because the CA returns the same URL for the same key.
-    accounts: Mutex<HashMap<String, String>>,
+    /// The registrations by directory. They are not persisted, because the CA returns the same URL for the same key.
+    accounts: Mutex<HashMap<String, Arc<Registration>>>,
+}
+
+/// An account's URL, or why it was refused. Concurrent orders share one registration, because an external account
+/// binding may be valid only once.
+type Registration = OnceCell<Result<String, Failure>>;
+
+/// The URLs in a CA's directory.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Urls {
+    new_nonce: String,
+    new_account: String,
+    renewal_info: Option<String>,
 }
 
 /// Renewal information from the CA.
@@ -82,8 +78,8 @@ struct Inner {
 pub struct RenewalInfo {
     /// When to renew the certificate.
     pub window: Window,
-    /// Delay until the renewal information should be fetched again.
-    pub retry_after: Duration,
+    /// When to fetch the renewal information again, in Unix seconds.
+    pub retry_at_s: Option<u64>,
 }
 
 impl Client {
@@ -108,8 +104,7 @@ impl Client {
         &self.0.key
     }
 
-    /// Orders a certificate for `name`. Its challenge is published through `dns`, or else must be served on port 80. For a
-    /// renewal, `replaces` is the old certificate.
+    /// Orders a certificate for `name`, with a challenge of this `kind`. For a renewal, `replaces` is the old certificate.
     ///
     /// The future is safe to drop: an unfinished order expires at the CA.
     ///
@@ -121,100 +116,72 @@ impl Client {
         directory: &Directory,
         name: &str,
         replaces: Option<&Certificate>,
-        dns: Option<&dyn DnsChallenges>,
+        kind: ChallengeKind,
+        challenges: &dyn Challenges,
     ) -> Result<Certificate, Failure> {
+        let order_once = || async {
+            let transport = self.transport_for(directory).await?;
+            let order = self
+                .create_order(directory, &transport, name, replaces)
+                .await?;
+            let completed = complete(order, name, kind, challenges, &transport).await;
+            completed.map_err(Failure::for_one_name)
+        };
+        // A busy CA forgets nonces, and instant-acme gives up after three attempts.
+        let is_forgotten =
+            |failure: &Failure| matches!(&*failure.kind, "badNonce" | "accountDoesNotExist");
         let ordering = async {
             let mut tries = 1;
             loop {
-                let ordered = self.order_once(directory, name, replaces, dns);
-                match Box::pin(ordered).await {
-                    // A busy CA forgets nonces, and instant-acme gives up after three attempts.
-                    Err(failure) if failure.kind == "badNonce" && tries < TRIES_MAX => tries += 1,
+                match Box::pin(order_once()).await {
+                    Err(failure) if is_forgotten(&failure) && tries < TRIES_MAX => tries += 1,
                     ordered => return ordered,
                 }
             }
         };
         let ordered = timeout(ORDER_TIMEOUT, ordering).await.unwrap_or_else(|_| {
             let reason = format!("{}: no certificate within {ORDER_TIMEOUT:?}", directory.url);
-            Err(Failure::directory(reason))
+            Err(Failure::directory(reason).for_one_name())
         });
-        let Some(dns) = dns else {
-            return ordered;
-        };
-        dns.withdraw(name).await;
-        ordered.map_err(Failure::over_dns)
-    }
-
-    async fn order_once(
-        &self,
-        directory: &Directory,
-        name: &str,
-        replaces: Option<&Certificate>,
-        dns: Option<&dyn DnsChallenges>,
-    ) -> Result<Certificate, Failure> {
-        let transport = self.transport_for(directory).await?;
-        let failed = |error| failure(error, &transport);
-        let identifiers = [name
-            .parse()
-            .map_or_else(|_| Identifier::Dns(name.to_owned()), Identifier::Ip)];
-        let created = self.create_replacement_order(directory, &transport, &identifiers, replaces);
-        let mut order = created.await.map_err(failed)?;
-
-        if order.state().status == OrderStatus::Pending {
-            start_challenges(&mut order, name, dns, &transport).await?;
-            let policy = RetryPolicy::new().backoff(1.5).timeout(POLL_TIMEOUT);
-            match order.poll_ready(&policy).await {
-                Ok(OrderStatus::Ready) => {}
-                ended => {
-                    let rejected = rejection_reason(&mut order).await;
-                    let error = rejected.map(Error::Api).or_else(|| ended.err());
-                    let error = error.unwrap_or(Error::Str("a reason for the rejection"));
-                    return Err(failed(error));
-                }
-            }
+        challenges.withdraw(kind, name).await;
+        match kind {
+            ChallengeKind::Http => ordered,
+            ChallengeKind::Dns => ordered.map_err(Failure::over_dns),
         }
-        let key = order.finalize().await.map_err(failed)?;
-        let policy = RetryPolicy::new().backoff(1.5).timeout(POLL_TIMEOUT);
-        let chain = order.poll_certificate(&policy).await.map_err(failed)?;
-        Certificate::read(&chain, &key).map_err(Failure::directory)
     }
 
-    /// Fetches the CA's renewal information for `certificate`. Returns `None` if the CA has none.
+    /// Fetches the CA's renewal information for `certificate`. Returns `None` if the CA does not support it.
+    /// instant-acme cannot do this: it rejects a response without `Retry-After`.
     ///
     /// # Errors
     ///
-    /// The directory cannot be reached.
+    /// The directory cannot be reached, or does not know the certificate.
     pub async fn renewal_info(
         &self,
         directory: &Directory,
         certificate: &Certificate,
     ) -> Result<Option<RenewalInfo>, Failure> {
-        let Some((issuer, serial)) = certificate.ari_id() else {
-            return Ok(None);
-        };
         let transport = self.transport_for(directory).await?;
-        let id = CertificateIdentifier {
-            authority_key_identifier: Cow::Owned(issuer),
-            serial: Cow::Owned(serial),
+        let fetch = async {
+            let base = urls(directory, &transport).await?.renewal_info;
+            let Some((base, (issuer, serial))) = base.zip(certificate.ari_id()) else {
+                return Ok(None);
+            };
+            let url = format!("{base}/{issuer}.{serial}");
+            let response = send(&transport, Method::GET, &url, String::new()).await?;
+            let info: instant_acme::RenewalInfo = serde_json::from_slice(response.body())?;
+            let second = |time: i64| u64::try_from(time).unwrap_or(0);
+            Ok(Some(RenewalInfo {
+                window: Window {
+                    start_s: second(info.suggested_window.start.unix_timestamp()),
+                    end_s: second(info.suggested_window.end.unix_timestamp()),
+                },
+                retry_at_s: transport.retry_at_s_of(&response),
+            }))
         };
-        // Renewal information needs no account.
-        let account = self.account(directory, &transport, String::new()).await;
-        let account = account.map_err(|error| failure(error, &transport))?;
-        match Box::pin(account.renewal_info(&id)).await {
-            Ok((info, retry_after)) => {
-                let second = |time: i64| u64::try_from(time).unwrap_or(0);
-                let window = info.suggested_window;
-                Ok(Some(RenewalInfo {
-                    window: Window {
-                        start_s: second(window.start.unix_timestamp()),
-                        end_s: second(window.end.unix_timestamp()),
-                    },
-                    retry_after,
-                }))
-            }
-            Err(Error::Unsupported(_) | Error::Api(_)) => Ok(None),
-            Err(error) => Err(failure(error, &transport)),
-        }
+        fetch
+            .await
+            .map_err(|error| failure(Step::Order, error, &transport))
     }
 
     async fn transport_for(&self, directory: &Directory) -> Result<Transport, Failure> {
@@ -230,70 +197,72 @@ impl Client {
         ))
     }
 
-    /// Creates an order, marked as the replacement of `replaces` if the CA knows that certificate.
-    async fn create_replacement_order(
+    /// Creates an order, and registers the account first if necessary.
+    async fn create_order(
         &self,
         directory: &Directory,
         transport: &Transport,
-        identifiers: &[Identifier],
+        name: &str,
+        replaces: Option<&Certificate>,
+    ) -> Result<Order, Failure> {
+        let registration = Arc::clone(
+            locked(&self.0.accounts)
+                .entry(directory.url.clone())
+                .or_default(),
+        );
+        let forget =
+            || locked(&self.0.accounts).retain(|_, known| !Arc::ptr_eq(known, &registration));
+        let register = || async {
+            let registered = self.register(directory, transport).await;
+            registered.map_err(|error| failure(Step::Account, error, transport))
+        };
+        let id = registration.get_or_init(register).await.clone();
+        let id = id.inspect_err(|_| forget())?;
+        let created = self
+            .new_order(directory, transport, id, name, replaces)
+            .await;
+        let created = created.map_err(|error| failure(Step::Order, error, transport));
+        created.inspect_err(|failure| {
+            if failure.kind == "accountDoesNotExist" {
+                forget();
+            }
+        })
+    }
+
+    /// Requests an order for the account `id`, marked as the replacement of `replaces` if the CA knows that certificate.
+    async fn new_order(
+        &self,
+        directory: &Directory,
+        transport: &Transport,
+        id: String,
+        name: &str,
         replaces: Option<&Certificate>,
     ) -> Result<Order, Error> {
+        let builder = Account::builder_with_http(Box::new(transport.clone()));
+        let key = self.0.key.pkcs8().into();
+        let account = builder.from_parts(id, key, directory.url.clone()).await?;
+        let identifiers = &[name
+            .parse()
+            .map_or_else(|_| Identifier::Dns(name.to_owned()), Identifier::Ip)];
         let new_order = || match &directory.profile {
             Some(profile) => NewOrder::new(identifiers).profile(profile),
             None => NewOrder::new(identifiers),
         };
         let wanted = new_order();
         let Some((issuer, serial)) = replaces.and_then(Certificate::ari_id) else {
-            return self.create_order(directory, transport, &wanted).await;
+            return account.new_order(&wanted).await;
         };
         let renewal = new_order().replaces(CertificateIdentifier {
             authority_key_identifier: issuer.into(),
             serial: serial.into(),
         });
-        match self.create_order(directory, transport, &renewal).await {
+        match account.new_order(&renewal).await {
             // The old certificate is already replaced, or the CA does not know it.
             Err(Error::Unsupported(_) | Error::Other(_)) => {}
             Err(Error::Api(problem)) if !is_problem(&problem, "rateLimited") => {}
             created => return created,
         }
-        self.create_order(directory, transport, &wanted).await
-    }
-
-    /// Creates an order. Registers the account again if the CA has forgotten it.
-    async fn create_order(
-        &self,
-        directory: &Directory,
-        transport: &Transport,
-        wanted: &NewOrder<'_>,
-    ) -> Result<Order, Error> {
-        let known = self.accounts().get(&directory.url).cloned();
-        if let Some(id) = known {
-            let account = self.account(directory, transport, id).await?;
-            match account.new_order(wanted).await {
-                Err(Error::Api(problem)) if is_problem(&problem, "accountDoesNotExist") => {}
-                created => return created,
-            }
-        }
-        let id = self.register(directory, transport).await?;
-        self.accounts().insert(directory.url.clone(), id.clone());
-        let account = self.account(directory, transport, id).await?;
-        account.new_order(wanted).await
-    }
-
-    fn accounts(&self) -> std::sync::MutexGuard<'_, HashMap<String, String>> {
-        let accounts = self.0.accounts.lock();
-        accounts.unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn account(
-        &self,
-        directory: &Directory,
-        transport: &Transport,
-        id: String,
-    ) -> Result<Account, Error> {
-        let builder = Account::builder_with_http(Box::new(transport.clone()));
-        let key = self.0.key.pkcs8().into();
-        builder.from_parts(id, key, directory.url.clone()).await
+        account.new_order(&wanted).await
     }
 
     /// Returns the account URL, creating the account if necessary. instant-acme cannot do this: it generates a new key
@@ -303,27 +272,10 @@ impl Client {
         directory: &Directory,
         transport: &Transport,
     ) -> Result<String, Error> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Urls {
-            new_nonce: String,
-            new_account: String,
-        }
-        let send = async |method, url: &str, body: String| {
-            let request = Request::builder()
-                .method(method)
-                .uri(url)
-                .header(header::USER_AGENT, USER_AGENT)
-                .header(header::CONTENT_TYPE, "application/jose+json")
-                .body(Bytes::from(body))?;
-            let exchanged = transport.exchange(request).await;
-            exchanged.map_err(|error| Error::Other(Box::new(error)))
-        };
-        let urls = send(Method::GET, &directory.url, String::new()).await?;
-        let urls: Urls = serde_json::from_slice(urls.body())?;
+        let urls = urls(directory, transport).await?;
         let mut problem = None;
         for _ in 0..NONCES_MAX {
-            let fresh = send(Method::HEAD, &urls.new_nonce, String::new()).await?;
+            let fresh = send(transport, Method::HEAD, &urls.new_nonce, String::new()).await?;
             let nonce = fresh.headers().get("replay-nonce");
             let nonce = nonce.and_then(|nonce| nonce.to_str().ok());
             let signed = self.0.key.registration(
@@ -332,7 +284,7 @@ impl Client {
                 &self.0.acme.contact,
                 directory.binding.as_ref(),
             );
-            let response = send(Method::POST, &urls.new_account, signed).await?;
+            let response = send(transport, Method::POST, &urls.new_account, signed).await?;
             if response.status().is_success() {
                 let id = response.headers().get(header::LOCATION);
                 let id = id.and_then(|id| id.to_str().ok());
@@ -358,14 +310,68 @@ impl fmt::Debug for Client {
 
 const USER_AGENT: &str = concat!("geo-cdn/", env!("CARGO_PKG_VERSION"));
 
-/// Tells the CA to validate each pending challenge.
+async fn urls(directory: &Directory, transport: &Transport) -> Result<Urls, Error> {
+    let response = send(transport, Method::GET, &directory.url, String::new()).await?;
+    Ok(serde_json::from_slice(response.body())?)
+}
+
+async fn send(
+    transport: &Transport,
+    method: Method,
+    url: &str,
+    body: String,
+) -> Result<Response<Bytes>, Error> {
+    let request = Request::builder()
+        .method(method)
+        .uri(url)
+        .header(header::USER_AGENT, USER_AGENT)
+        .header(header::CONTENT_TYPE, "application/jose+json")
+        .body(Bytes::from(body))?;
+    let exchanged = transport.exchange(request).await;
+    exchanged.map_err(|error| Error::Other(Box::new(error)))
+}
+
+/// Has the CA validate the name of a new order, and fetches the certificate.
+async fn complete(
+    mut order: Order,
+    name: &str,
+    kind: ChallengeKind,
+    challenges: &dyn Challenges,
+    transport: &Transport,
+) -> Result<Certificate, Failure> {
+    let failed = |error| failure(Step::Order, error, transport);
+    let policy = RetryPolicy::new().backoff(1.5).timeout(POLL_TIMEOUT);
+    if order.state().status == OrderStatus::Pending {
+        start_challenges(&mut order, name, kind, challenges, transport).await?;
+        let ended = order.poll_ready(&policy).await;
+        if !matches!(ended, Ok(OrderStatus::Ready)) {
+            let rejected = rejection_reason(&mut order).await;
+            return Err(match rejected.map(Error::Api).or_else(|| ended.err()) {
+                Some(error) => failure(Step::Challenge, error, transport),
+                None => Failure::problem(Step::Challenge, "", "", None),
+            });
+        }
+    }
+    let key = new_key();
+    let mut request = CertificateParams::new([name.to_owned()]).map_err(Failure::directory)?;
+    request.distinguished_name = DistinguishedName::new();
+    let request = request
+        .serialize_request(&key)
+        .map_err(Failure::directory)?;
+    order.finalize_csr(request.der()).await.map_err(failed)?;
+    let chain = order.poll_certificate(&policy).await.map_err(failed)?;
+    Certificate::read(&chain, &key.serialize_pem()).map_err(Failure::directory)
+}
+
+/// Publishes each pending challenge, and tells the CA to validate it.
 async fn start_challenges(
     order: &mut Order,
     name: &str,
-    dns: Option<&dyn DnsChallenges>,
+    kind: ChallengeKind,
+    challenges: &dyn Challenges,
     transport: &Transport,
 ) -> Result<(), Failure> {
-    let failed = |error| failure(error, transport);
+    let failed = |error| failure(Step::Order, error, transport);
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.map_err(failed)?;
@@ -374,20 +380,19 @@ async fn start_challenges(
             AuthorizationStatus::Pending => {}
             _ => return Err(failed(Error::Str("a pending authorization"))),
         }
-        let kind = if dns.is_some() {
-            ChallengeType::Dns01
-        } else {
-            ChallengeType::Http01
-        };
+        let challenge = authorization.challenge(match kind {
+            ChallengeKind::Http => ChallengeType::Http01,
+            ChallengeKind::Dns => ChallengeType::Dns01,
+        });
         let unsupported =
             || Failure::of_name("the CA does not offer this kind of challenge for the name");
-        let mut challenge = authorization.challenge(kind).ok_or_else(unsupported)?;
-        if let Some(dns) = dns {
-            let published = dns
-                .publish(name, challenge.key_authorization().dns_value())
-                .await;
-            published.map_err(Failure::of_name)?;
-        }
+        let mut challenge = challenge.ok_or_else(unsupported)?;
+        let value = match kind {
+            ChallengeKind::Http => challenge.token.clone(),
+            ChallengeKind::Dns => challenge.key_authorization().dns_value(),
+        };
+        let published = challenges.publish(kind, name, value).await;
+        published.map_err(Failure::of_name)?;
         challenge.set_ready().await.map_err(failed)?;
     }
     Ok(())
@@ -412,8 +417,9 @@ fn is_problem(problem: &Problem, kind: &str) -> bool {
     known.is_some_and(|known| known.rsplit(':').next() == Some(kind))
 }
 
-fn failure(error: Error, transport: &Transport) -> Failure {
-    match error {
+fn failure(step: Step, error: Error, transport: &Transport) -> Failure {
+    let retry_at_s = transport.retry_at_s();
+    let reason = match error {
         Error::Api(problem) => {
             // With several names, the details are in the subproblems.
             let part = problem.subproblems.first();
@@ -421,13 +427,14 @@ fn failure(error: Error, transport: &Transport) -> Failure {
             let kind = kind.or(problem.r#type.as_deref()).unwrap_or_default();
             let detail = part.and_then(|part| part.detail.as_deref());
             let detail = detail.or(problem.detail.as_deref()).unwrap_or_default();
-            Failure::problem(kind, detail, transport.retry_at_s())
+            return Failure::problem(step, kind, detail, retry_at_s);
         }
-        Error::Json(error) => Failure::directory(format!("its response is not ACME: {error}")),
-        error => Failure {
-            retry_at_s: transport.retry_at_s(),
-            ..Failure::directory(error)
-        },
+        Error::Json(error) => format!("its response is not ACME: {error}"),
+        error => error.to_string(),
+    };
+    Failure {
+        retry_at_s,
+        ..Failure::directory(reason)
     }
 }
 

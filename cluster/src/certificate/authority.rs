@@ -8,7 +8,7 @@ use std::{
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use runtime::debug_by_name;
 use serde::{Deserialize, Serialize};
@@ -102,8 +102,10 @@ impl Authority {
     }
 }
 
-fn new_key() -> KeyPair {
-    KeyPair::generate().expect("the system random number generator is available")
+/// Generates a P-256 key. rcgen's default, P-384, takes many times longer to load and to sign a handshake.
+pub(super) fn new_key() -> KeyPair {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+        .expect("the system random number generator is available")
 }
 
 impl TryFrom<AuthorityPem> for Authority {
@@ -141,6 +143,8 @@ mod tests {
         let made = authority.issue(&names.map(str::to_owned), now).unwrap();
         assert!(made.covers("b.a.internal") && made.covers("2001:db8::1"));
         assert_eq!(made.not_after_s(), 1_800_000_000 + 7 * 24 * 3600);
+        let key = KeyPair::from_pem(made.key()).unwrap();
+        assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
         assert!(made.issuer().contains("Test"));
         assert!(authority.issue(&["ü".to_owned()], now).is_err());
     }

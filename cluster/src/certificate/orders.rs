@@ -2,14 +2,14 @@
 //! planes and by edges without a control plane, each with its own [`Storage`].
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
     fmt, io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use async_trait::async_trait;
-use runtime::clock::Clock;
+use runtime::{clock::Clock, sync::locked};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
@@ -20,22 +20,29 @@ use tracing::{info, warn};
 
 use super::{
     Certificate,
-    acme::{Client, Directory, DnsChallenges, Failure, Fault},
-    renewal::{Validity, Window, retries_at},
+    acme::{ChallengeKind, Challenges, Client, Directory, Failure, Fault},
+    renewal::{OrderBudget, Validity, Window, rechecks_at, retries_at},
 };
 
 /// Maximum number of concurrent orders. A thousand names take a few minutes, and CAs accept that load.
 const ORDERS_MAX: usize = 8;
 /// Maximum sleep, so that a clock change or a suspended machine is noticed.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
-/// Interval between checks whether the DNS challenge of a failing name has been delegated.
-const DELEGATION_CHECK_S: u64 = 15;
+/// Maximum backoff of a directory that sends no `Retry-After`.
+const BACKOFF_S_MAX: u64 = 900;
+/// How long only renewals are ordered after a directory's backoff. If they reach its rate limit again, new names keep
+/// waiting.
+const RENEWALS_FIRST_S: u64 = 15;
 /// Retry delay after a storage error.
 const STORAGE_RETRY_S: u64 = 30;
 
 /// Minimum delay between a failure and the next order after a restart. Let's Encrypt allows five failures an hour, and
 /// a process in a restart loop must not exceed that.
 const RESTART_RETRY_S: u64 = 720;
+
+/// Advice for a name that fails the self-check.
+pub const UNREACHABLE_HINT: &str = "the name does not reach this CDN yet: point its DNS records here and open TCP port \
+    80; the certificate is then ordered within minutes";
 
 /// The stored state of a name: its certificate and its failed orders. Secret, because it contains the private key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -55,9 +62,14 @@ pub struct Record {
     /// Failed orders since the last success, by directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<FailedOrders>,
-    /// Whether an operator has requested a new certificate now. Set by the [`Storage`], and not serialized.
+    /// When the name got its first certificate, in Unix seconds; 0 if unknown.
+    pub first_issued_s: u64,
+    /// Since when the name fails the self-check, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable_since_s: Option<u64>,
+    /// When an operator requested a new certificate, in Unix seconds. Set by the [`Storage`], and not serialized.
     #[serde(skip)]
-    pub is_wanted: bool,
+    pub requested_s: Option<u64>,
 }
 
 /// Consecutive failed certificate orders for one host name at one ACME directory.
@@ -78,15 +90,34 @@ pub struct FailedOrders {
     /// Advice for the operator.
     #[serde(rename = "mend")]
     pub hint: String,
-    /// Whether the name's DNS challenge was delegated at the time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub was_delegated: bool,
+    /// The CA's `Retry-After`, in Unix seconds; 0 if it sent none.
+    #[serde(default)]
+    pub retry_after_s: u64,
+    /// The self-checks that passed before any of these orders.
+    #[serde(default)]
+    pub reach: Reach,
+}
+
+/// The challenges that reach this CDN for a name, according to the self-check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reach {
+    http: bool,
+    dns: bool,
+}
+
+impl Reach {
+    fn union(self, other: Self) -> Self {
+        Self {
+            http: self.http || other.http,
+            dns: self.dns || other.dns,
+        }
+    }
 }
 
 impl FailedOrders {
-    /// Checks whether a delegation of the DNS challenge would remove the cause.
-    fn awaits_delegation(&self) -> bool {
-        self.fault == Fault::Name && !self.was_delegated
+    /// Brings the next order forward to `at_s`, but not before the CA's `Retry-After`.
+    fn retry_by(&mut self, at_s: u64) {
+        self.retry_at_s = self.retry_at_s.min(at_s.max(self.retry_after_s));
     }
 }
 
@@ -106,39 +137,72 @@ impl Record {
     }
 
     /// Brings the next order forward after a restart or a reload, because the operator may have fixed the cause.
-    /// Applies only to failures caused by the name, so the `Retry-After` of a rate limit is still honoured.
     pub fn retry_soon(&mut self) {
         for failed in &mut self.failures {
-            if failed.fault == Fault::Name {
-                failed.retry_at_s = failed.retry_at_s.min(failed.at_s + RESTART_RETRY_S);
+            failed.retry_by(failed.at_s + RESTART_RETRY_S);
+        }
+    }
+
+    /// Records that an operator requested a new certificate at `at_s`. Earlier failures do not delay the order, because
+    /// the operator may have fixed their cause. Later failures do.
+    pub fn request_renewal(&mut self, at_s: u64) {
+        self.requested_s = Some(at_s);
+        for failed in &mut self.failures {
+            if failed.at_s <= at_s {
+                failed.retry_by(at_s);
             }
         }
     }
 
-    /// Records that an operator requested a new certificate at `at_s`. Earlier failures caused by the name do not delay
-    /// the order, because the operator may have fixed their cause. Later failures do.
-    pub fn request_renewal(&mut self, at_s: u64) {
-        self.is_wanted = true;
+    /// Checks whether an operator's request has had no attempt yet. That attempt waits only for `Retry-After`.
+    fn is_forced(&self) -> bool {
+        let failed_s = self.last_failure().map_or(0, |failed| failed.at_s);
+        self.requested_s.is_some_and(|at_s| failed_s <= at_s)
+    }
+
+    fn is_renewal(&self, now_s: u64) -> bool {
+        self.validity().is_some_and(|valid| now_s < valid.until_s)
+    }
+
+    fn name_failures(&self) -> impl Iterator<Item = &FailedOrders> {
+        self.failures.iter().filter(|f| f.fault == Fault::Name)
+    }
+
+    /// Returns since when the name has been waiting for a change of its DNS records.
+    fn waiting_since_s(&self) -> Option<u64> {
+        let failed_s = self.name_failures().map(|failed| failed.at_s).max();
+        self.unreachable_since_s.or(failed_s)
+    }
+
+    /// Applies the result of a self-check. A check that passes for the first time ends the backoff.
+    fn record_check(&mut self, reach: Reach, now_s: u64) {
         for failed in &mut self.failures {
-            if failed.fault == Fault::Name && failed.at_s <= at_s {
-                failed.retry_at_s = failed.retry_at_s.min(at_s);
+            if failed.fault == Fault::Name && failed.reach.union(reach) != failed.reach {
+                failed.count = 0;
+                failed.retry_by(now_s);
             }
         }
+        // `dns.command` cannot be checked, so a delegation counts only until an order has failed with it.
+        let passes = reach.http || (reach.dns && !self.name_failures().any(|f| f.reach.dns));
+        self.unreachable_since_s = self.unreachable_since_s.or(Some(now_s)).filter(|_| !passes);
     }
 
     fn record_failure(
         &mut self,
         directory: &Directory,
         failure: Failure,
-        was_delegated: bool,
+        reach: Reach,
         now_s: u64,
-    ) {
+    ) -> &mut FailedOrders {
         let before = self
             .failures
             .iter()
             .position(|f| f.directory == directory.url);
         let before = before.map(|at| self.failures.swap_remove(at));
-        let count = before.map_or(0, |before| before.count).saturating_add(1);
+        let (count, reach) = before.map_or((1, reach), |before| {
+            (before.count.saturating_add(1), before.reach.union(reach))
+        });
+        let at = self.failures.len();
         let until = self.validity().map(|validity| validity.until_s);
         self.failures.push(FailedOrders {
             directory: directory.url.clone(),
@@ -148,8 +212,10 @@ impl Record {
             fault: failure.fault,
             reason: failure.reason,
             hint: failure.hint,
-            was_delegated,
+            retry_after_s: failure.retry_at_s.unwrap_or(0),
+            reach,
         });
+        &mut self.failures[at]
     }
 }
 
@@ -178,30 +244,40 @@ pub struct Orders(Arc<Inner>);
 struct Inner {
     client: Client,
     storage: Arc<dyn Storage>,
-    dns: Option<Arc<dyn DnsChallenges>>,
+    challenges: Arc<dyn Challenges>,
     clock: Clock,
-    /// ACME directories that are failing for all names: the number of failures, and the end of the backoff.
-    backoffs: Mutex<HashMap<String, (u32, u64)>>,
+    /// ACME directories that are failing for all names.
+    backoffs: Mutex<HashMap<String, Backoff>>,
+    /// The budgets for names that fail the self-check: one for new names, and one for renewals.
+    budgets: [Mutex<OrderBudget>; 2],
     /// Host names whose certificates must be checked as soon as possible.
     urgent: Mutex<BTreeSet<String>>,
     /// Wakes [`Orders::run`] when a name is added to `urgent`.
     wake: Notify,
 }
 
+/// The backoff of a directory. Times are Unix seconds.
+#[derive(Clone, Copy, Default)]
+struct Backoff {
+    failures: u32,
+    until_s: u64,
+    retry_after_s: u64,
+}
+
 impl Orders {
-    /// Creates a manager that orders through `client` and keeps its records in `storage`. Without `dns`, it uses
-    /// only HTTP challenges.
+    /// Creates a manager that orders through `client` and keeps its records in `storage`.
     pub fn new(
         client: Client,
         storage: Arc<dyn Storage>,
-        dns: Option<Arc<dyn DnsChallenges>>,
+        challenges: Arc<dyn Challenges>,
         clock: Clock,
     ) -> Self {
         Self(Arc::new(Inner {
             client,
             storage,
-            dns,
+            challenges,
             clock,
+            budgets: Default::default(),
             backoffs: Mutex::default(),
             urgent: Mutex::default(),
             wake: Notify::new(),
@@ -211,38 +287,40 @@ impl Orders {
     /// Checks the certificate for a name immediately, because its stored record has changed. Has no effect if the name
     /// needs no certificate.
     pub fn check_now(&self, name: &str) {
-        self.urgent().insert(name.to_owned());
+        locked(&self.0.urgent).insert(name.to_owned());
         self.0.wake.notify_one();
     }
 
     /// Maintains a certificate for every name in `wanted`, with one order at a time per name, until the future is
     /// dropped. A name that is removed and added again is checked immediately.
     pub async fn run(&self, mut wanted: watch::Receiver<Arc<BTreeSet<String>>>) {
-        let mut due: BTreeMap<String, u64> = BTreeMap::new();
+        // The names that are not being checked, by the time of their next check.
+        let mut queue: BTreeSet<(u64, String)> = BTreeSet::new();
+        let mut names: Arc<BTreeSet<String>> = Arc::default();
         let mut running = JoinSet::new();
-        let mut busy = BTreeSet::new();
+        let mut busy: BTreeSet<String> = BTreeSet::new();
         loop {
-            let names = wanted.borrow_and_update().clone();
-            due.retain(|name, _| names.contains(name));
-            for name in names.iter() {
-                if !due.contains_key(name) {
-                    due.insert(name.clone(), 0);
-                }
+            let new = wanted.borrow_and_update().clone();
+            if !Arc::ptr_eq(&names, &new) {
+                queue.retain(|(_, name)| new.contains(name));
+                let added = new.difference(&names).filter(|name| !busy.contains(*name));
+                queue.extend(added.map(|name| (0, name.clone())));
+                names = new;
             }
-            // An urgent name whose certificate is already being checked stays queued, and is checked again later.
-            self.urgent().retain(|name| {
+            // An urgent name whose certificate is already being checked stays urgent, and is checked again later.
+            locked(&self.0.urgent).retain(|name| {
                 let is_busy = busy.contains(name);
-                if let (false, Some(at)) = (is_busy, due.get_mut(name)) {
-                    *at = 0;
+                if !is_busy && names.contains(name) {
+                    queue.retain(|(_, queued)| queued != name);
+                    queue.insert((0, name.clone()));
                 }
                 is_busy
             });
             let now_s = self.now_s();
-            let is_due = |(name, at): &(&String, &u64)| **at <= now_s && !busy.contains(*name);
-            let free_slots = ORDERS_MAX.saturating_sub(running.len());
-            let next = due.iter().filter(is_due).take(free_slots);
-            let next: Vec<_> = next.map(|(name, _)| name.clone()).collect();
-            for name in next {
+            while running.len() < ORDERS_MAX
+                && queue.first().is_some_and(|(at_s, _)| *at_s <= now_s)
+                && let Some((_, name)) = queue.pop_first()
+            {
                 busy.insert(name.clone());
                 let orders = self.clone();
                 running.spawn(async move {
@@ -250,18 +328,17 @@ impl Orders {
                     (name, next_check_s)
                 });
             }
-            let waiting = due.iter().filter(|(name, _)| !busy.contains(*name));
-            let soonest = waiting.map(|(_, at)| *at).min();
-            let pause = match soonest {
-                Some(_) if running.len() >= ORDERS_MAX => SLEEP_MAX,
-                Some(at) => Duration::from_secs(at.saturating_sub(now_s)).min(SLEEP_MAX),
-                None => SLEEP_MAX,
-            };
+            let next = queue.first().filter(|_| running.len() < ORDERS_MAX);
+            let pause = next.map_or(SLEEP_MAX, |(at_s, _)| {
+                Duration::from_secs(at_s.saturating_sub(now_s)).min(SLEEP_MAX)
+            });
             tokio::select! {
                 Some(ended) = running.join_next() => match ended {
                     Ok((name, next_check_s)) => {
                         busy.remove(&name);
-                        due.entry(name).and_modify(|at| *at = next_check_s);
+                        if names.contains(&name) {
+                            queue.insert((next_check_s, name));
+                        }
                     }
                     // After a panic the name stays marked as busy, so its certificate is not ordered until a restart.
                     Err(error) => warn!(%error, "certificate order task panicked"),
@@ -315,20 +392,19 @@ impl Orders {
             let now_s = self.now_s();
             if record.asks_again_s <= now_s && now_s < validity.until_s {
                 let advice = self.0.client.renewal_info(directory, certificate).await;
-                let retry_after_s = match advice {
+                record.asks_again_s = match advice {
                     Ok(Some(advice)) => {
                         record.window = Some(advice.window);
-                        advice.retry_after.as_secs()
+                        validity.next_poll_at(now_s, advice.retry_at_s)
                     }
-                    Ok(None) => u64::MAX,
+                    Ok(None) => validity.until_s,
                     // Keep the known renewal window. Without one, the certificate's lifetime sets the renewal time.
-                    Err(_) => 0,
+                    Err(failure) => validity.next_poll_at(now_s, failure.retry_at_s),
                 };
-                record.asks_again_s = validity.next_poll_at(now_s, retry_after_s);
                 changed = true;
             }
             let renews_s = validity.renews_at(record.window, name);
-            if self.now_s() < renews_s && !record.is_wanted {
+            if self.now_s() < renews_s && record.requested_s.is_none() {
                 let next_check_s = renews_s.min(record.asks_again_s);
                 return CheckResult {
                     changed,
@@ -336,126 +412,201 @@ impl Orders {
                 };
             }
         }
+        let unreachable_since_s = record.unreachable_since_s;
         let outcome = self.order(name, record).await;
+        let now_s = self.now_s();
         let next_check_s = match outcome {
             OrderOutcome::Ordered => {
                 let validity = record.validity();
                 let renews_s = validity.map_or(0, |v| v.renews_at(None, name));
                 // Come back right away to fetch the renewal window from the CA.
-                renews_s.min(self.now_s() + 1)
+                renews_s.min(now_s + 1)
             }
             OrderOutcome::Failed | OrderOutcome::Skipped => {
-                let retries = self.directories_at(record).map(|(_, at)| at);
-                let awaits_delegation = self.0.dns.is_some()
-                    && record.failures.iter().any(FailedOrders::awaits_delegation);
-                let check_s = awaits_delegation.then(|| self.now_s() + DELEGATION_CHECK_S);
-                retries.chain(check_s).min().unwrap_or(0)
+                // A name that is over the budget has open directories, and waits for its next self-check.
+                let recheck_s = record
+                    .waiting_since_s()
+                    .map(|at_s| rechecks_at(at_s, now_s));
+                let retries = self.directories_at(record).map(|(_, at_s)| at_s);
+                let retries = retries.filter(|at_s| *at_s > now_s);
+                retries.chain(recheck_s).min().unwrap_or(0)
             }
         };
-        let changed = changed || !matches!(outcome, OrderOutcome::Skipped);
+        changed |= !matches!(outcome, OrderOutcome::Skipped)
+            || record.unreachable_since_s != unreachable_since_s;
         CheckResult {
             changed,
             next_check_s,
         }
     }
 
-    /// Orders from the first directory that is not in backoff. Falls back to the next unless the name caused the
-    /// failure.
+    /// Checks that the name reaches this CDN, and orders its certificate. If the check fails, the order needs room in
+    /// the budget.
     async fn order(&self, name: &str, record: &mut Record) -> OrderOutcome {
-        let is_delegated = match &self.0.dns {
-            Some(dns) => dns.is_delegated(name).await,
-            None => false,
+        if record.waiting_since_s().is_none() && self.open_directories(record).is_empty() {
+            return OrderOutcome::Skipped;
+        }
+        let challenges = &self.0.challenges;
+        let reach = Reach {
+            http: challenges.is_reachable(ChallengeKind::Http, name).await,
+            dns: challenges.is_reachable(ChallengeKind::Dns, name).await,
         };
-        record
-            .failures
-            .retain(|failed| !(is_delegated && failed.awaits_delegation()));
-        let now_s = self.now_s();
-        let open = self.directories_at(record).filter(|(_, at)| *at <= now_s);
-        let open: Vec<_> = open.map(|(directory, _)| directory.clone()).collect();
-        let mut outcome = OrderOutcome::Skipped;
+        let (now_s, is_first_check) = (self.now_s(), record.unreachable_since_s.is_none());
+        record.record_check(reach, now_s);
+        let open = self.open_directories(record);
+        if open.is_empty() {
+            return OrderOutcome::Skipped;
+        }
+        let budget = &self.0.budgets[usize::from(record.is_renewal(now_s))];
+        let needs_budget = record.unreachable_since_s.is_some() && !record.is_forced();
+        if needs_budget && !locked(budget).take(now_s) {
+            if is_first_check {
+                warn!(name, mend = UNREACHABLE_HINT, "certificate order postponed");
+            }
+            return OrderOutcome::Skipped;
+        }
         for directory in open {
-            let replaces = record.certificate.as_ref();
-            let replaces = replaces.filter(|_| record.directory == directory.url);
-            match self
-                .order_from(&directory, name, replaces, is_delegated)
-                .await
-            {
+            match self.order_from(directory, name, record, reach).await {
                 Ok(certificate) => {
-                    self.backoffs().remove(&directory.url);
-                    info!(
-                        name,
-                        directory = directory.url,
-                        valid_until_s = certificate.not_after_s(),
-                        "certificate ordered"
-                    );
-                    *record = Record {
-                        certificate: Some(certificate),
-                        directory: directory.url,
-                        ..Record::default()
-                    };
+                    if needs_budget {
+                        locked(budget).refund();
+                    }
+                    self.succeeded(directory, name, record, certificate);
                     return OrderOutcome::Ordered;
                 }
                 Err(failure) => {
-                    warn!(
-                        name,
-                        directory = directory.url,
-                        reason = failure.reason,
-                        mend = failure.hint,
-                        "certificate order failed"
-                    );
-                    let (fault, retry_after_s) = (failure.fault, failure.retry_at_s);
-                    if fault == Fault::Directory {
-                        let until_s = record.validity().map(|validity| validity.until_s);
-                        self.back_off(&directory, until_s, retry_after_s);
-                    }
-                    record.record_failure(&directory, failure, is_delegated, self.now_s());
-                    outcome = OrderOutcome::Failed;
-                    if fault == Fault::Name {
+                    // If the name caused the failure, the next CA would fail the same way.
+                    if self.failed(directory, name, record, failure, reach) == Fault::Name {
                         break;
                     }
                 }
             }
         }
-        outcome
+        OrderOutcome::Failed
     }
 
-    /// Orders with a DNS challenge if it is delegated or the name is a wildcard. Otherwise, or if that fails, uses HTTP.
+    /// Orders with a DNS challenge if it is delegated or the name is a wildcard, and otherwise with HTTP. After a failed
+    /// DNS challenge, HTTP is tried too if it passed the self-check or the order is on the budget anyway.
     async fn order_from(
         &self,
         directory: &Directory,
         name: &str,
-        replaces: Option<&Certificate>,
-        is_delegated: bool,
+        record: &Record,
+        reach: Reach,
     ) -> Result<Certificate, Failure> {
+        let replaces = record.certificate.as_ref();
+        let replaces = replaces.filter(|_| record.directory == directory.url);
+        let Inner {
+            client, challenges, ..
+        } = &*self.0;
+        let order = |kind| client.order(directory, name, replaces, kind, &**challenges);
         let is_wildcard = name.starts_with('*');
-        let dns = self
-            .0
-            .dns
-            .as_deref()
-            .filter(|_| is_delegated || is_wildcard);
-        match self.0.client.order(directory, name, replaces, dns).await {
-            Err(failure) if failure.fault == Fault::Name && dns.is_some() && !is_wildcard => self
-                .0
-                .client
-                .order(directory, name, replaces, None)
-                .await
-                .or(Err(failure)),
+        if !reach.dns && !is_wildcard {
+            return order(ChallengeKind::Http).await;
+        }
+        let falls_back = !is_wildcard && (reach.http || record.unreachable_since_s.is_some());
+        match order(ChallengeKind::Dns).await {
+            Err(failure) if failure.fault == Fault::Name && falls_back => {
+                order(ChallengeKind::Http).await.or(Err(failure))
+            }
             ordered => ordered,
         }
     }
 
+    fn succeeded(
+        &self,
+        directory: &Directory,
+        name: &str,
+        record: &mut Record,
+        certificate: Certificate,
+    ) {
+        // Keep the end of the backoff: a concurrent order may have reached a rate limit.
+        if let Some(backoff) = locked(&self.0.backoffs).get_mut(&directory.url) {
+            backoff.failures = 0;
+        }
+        info!(
+            name,
+            directory = directory.url,
+            valid_until_s = certificate.not_after_s(),
+            "certificate ordered"
+        );
+        *record = Record {
+            first_issued_s: match record.certificate {
+                Some(_) => record.first_issued_s,
+                None => self.now_s(),
+            },
+            certificate: Some(certificate),
+            directory: directory.url.clone(),
+            ..Record::default()
+        };
+    }
+
+    /// Records a failure, and returns its cause.
+    fn failed(
+        &self,
+        directory: &Directory,
+        name: &str,
+        record: &mut Record,
+        failure: Failure,
+        reach: Reach,
+    ) -> Fault {
+        warn!(
+            name,
+            directory = directory.url,
+            reason = failure.reason,
+            mend = failure.hint,
+            "certificate not ordered"
+        );
+        let (now_s, valid_until_s) = (self.now_s(), record.validity().map(|valid| valid.until_s));
+        let failed = record.record_failure(directory, failure, reach, now_s);
+        if failed.fault == Fault::Directory {
+            let mut backoffs = locked(&self.0.backoffs);
+            let backoff = backoffs.entry(directory.url.clone()).or_default();
+            if failed.retry_after_s > now_s {
+                backoff.retry_after_s = backoff.retry_after_s.max(failed.retry_after_s);
+                backoff.until_s = backoff.retry_after_s;
+            } else if backoff.until_s <= now_s {
+                // Concurrent orders at one CA fail together, so they increase its backoff only once.
+                backoff.failures = backoff.failures.saturating_add(1);
+                let until_s = retries_at(backoff.failures, now_s, valid_until_s, None);
+                backoff.until_s = until_s.min(now_s + BACKOFF_S_MAX);
+            }
+            // The name is not at fault, so it has no backoff of its own.
+            (failed.count, failed.retry_at_s) = (0, backoff.until_s);
+        }
+        failed.fault
+    }
+
+    /// Returns the ACME directories that are not in backoff for this name.
+    fn open_directories(&self, record: &Record) -> Vec<&Directory> {
+        let now_s = self.now_s();
+        let open = self
+            .directories_at(record)
+            .filter(|(_, at_s)| *at_s <= now_s);
+        open.map(|(directory, _)| directory).collect()
+    }
+
     /// Returns the ACME directories in order, each with the end of its backoff for this name.
-    fn directories_at(&self, record: &Record) -> impl Iterator<Item = (&Directory, u64)> {
-        let backoffs = self.backoffs().clone();
+    fn directories_at<'a>(&'a self, record: &Record) -> impl Iterator<Item = (&'a Directory, u64)> {
         // If the host name itself caused the failure, as with wrong DNS records, every CA would fail the same way.
-        let name_s = record.failures.iter().filter(|f| f.fault == Fault::Name);
-        let name_s = name_s.map(|f| f.retry_at_s).max().unwrap_or(0);
-        let failures = record.failures.clone();
+        let name_s = record
+            .name_failures()
+            .map(|f| f.retry_at_s)
+            .max()
+            .unwrap_or(0);
         let directories = self.0.client.directories().iter();
         directories.map(move |directory| {
-            let failed = failures.iter().find(|f| f.directory == directory.url);
+            let failed = record
+                .failures
+                .iter()
+                .find(|f| f.directory == directory.url);
             let failed_s = failed.map_or(0, |f| f.retry_at_s);
-            let backoff_s = backoffs.get(&directory.url).map_or(0, |(_, until)| *until);
+            let backoff_s = match locked(&self.0.backoffs).get(&directory.url) {
+                None => 0,
+                Some(backoff) if record.is_forced() => backoff.retry_after_s,
+                Some(backoff) if record.is_renewal(self.now_s()) => backoff.until_s,
+                Some(backoff) => backoff.until_s + RENEWALS_FIRST_S,
+            };
             (directory, failed_s.max(backoff_s).max(name_s))
         })
     }
@@ -463,33 +614,6 @@ impl Orders {
     fn directory(&self, url: &str) -> Option<&Directory> {
         let mut directories = self.0.client.directories().iter();
         directories.find(|directory| directory.url == url)
-    }
-
-    fn back_off(
-        &self,
-        directory: &Directory,
-        valid_until_s: Option<u64>,
-        retry_after_s: Option<u64>,
-    ) {
-        let now_s = self.now_s();
-        let mut backoffs = self.backoffs();
-        let (count, until_s) = backoffs.entry(directory.url.clone()).or_default();
-        // Concurrent orders at one CA fail together, so they increase its backoff only once.
-        if *until_s <= now_s {
-            *count = count.saturating_add(1);
-            *until_s = retries_at(*count, now_s, valid_until_s, retry_after_s);
-        }
-    }
-
-    fn urgent(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        self.0.urgent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn backoffs(&self) -> std::sync::MutexGuard<'_, HashMap<String, (u32, u64)>> {
-        self.0
-            .backoffs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

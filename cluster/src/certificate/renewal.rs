@@ -13,6 +13,43 @@ const RETRY_FACTOR: u64 = 3;
 const RETRY_S_MAX: u64 = 6 * 3600;
 /// Minimum retry delay, even just before the certificate expires.
 const RETRY_S_MIN: u64 = 5;
+/// Interval between requests for renewal information, unless the CA sends `Retry-After` (RFC 9773 §4.3.3).
+const POLL_INTERVAL_S: u64 = 6 * 3600;
+/// Minimum and maximum interval between self-checks of a name.
+const RECHECK_S: (u64, u64) = (15, 120);
+/// Capacity of an [`OrderBudget`], and the time in which it regains one order. Let's Encrypt allows 300 orders, and
+/// one more every 36 s.
+const BUDGET_ORDERS_MAX: u64 = 16;
+const BUDGET_REFILL_S: u64 = 600;
+
+/// A token bucket for orders without a successful self-check. The check can be wrong: the CA may reach a name that this
+/// machine cannot, as with split-horizon DNS.
+#[derive(Debug, Default)]
+pub(super) struct OrderBudget {
+    full_at_s: u64,
+}
+
+impl OrderBudget {
+    /// Takes one order from the budget. Returns `false` if it is empty.
+    pub(super) fn take(&mut self, now_s: u64) -> bool {
+        let full_at_s = self.full_at_s.max(now_s) + BUDGET_REFILL_S;
+        let has_room = full_at_s - now_s <= BUDGET_ORDERS_MAX * BUDGET_REFILL_S;
+        if has_room {
+            self.full_at_s = full_at_s;
+        }
+        has_room
+    }
+
+    /// Puts back an order that succeeded.
+    pub(super) fn refund(&mut self) {
+        self.full_at_s = self.full_at_s.saturating_sub(BUDGET_REFILL_S);
+    }
+}
+
+/// Returns the time of the next self-check of a name that has been waiting since `since_s`.
+pub(super) fn rechecks_at(since_s: u64, now_s: u64) -> u64 {
+    now_s + (now_s.saturating_sub(since_s) / 20).clamp(RECHECK_S.0, RECHECK_S.1)
+}
 
 /// The window in which the CA suggests renewing a certificate (RFC 9773).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,8 +91,9 @@ impl Validity {
         point.clamp(first, last)
     }
 
-    /// Returns when to fetch the renewal window again. `retry_after_s` is the delay that the CA requested, in seconds.
-    pub(super) fn next_poll_at(self, now_s: u64, retry_after_s: u64) -> u64 {
+    /// Returns when to fetch the renewal window again. `retry_at_s` is the CA's `Retry-After`.
+    pub(super) fn next_poll_at(self, now_s: u64, retry_at_s: Option<u64>) -> u64 {
+        let retry_after_s = retry_at_s.map_or(POLL_INTERVAL_S, |at_s| at_s.saturating_sub(now_s));
         let most = (self.lifetime_s() / 12).clamp(RETRY_S_MIN, 24 * 3600);
         now_s + retry_after_s.clamp(60.min(most), most)
     }
@@ -198,7 +236,11 @@ mod tests {
             (300, 6 * 3600, 25),
             (30, 6 * 3600, RETRY_S_MIN),
         ] {
-            assert_eq!(valid_for(lifetime).next_poll_at(0, retry_after), again);
+            assert_eq!(
+                valid_for(lifetime).next_poll_at(0, Some(retry_after)),
+                again
+            );
         }
+        assert_eq!(valid_for(90 * DAY).next_poll_at(0, None), 6 * 3600);
     }
 }

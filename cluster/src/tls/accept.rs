@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Identities, Identity, alpn, stream::TlsStream, tickets::Tickets};
+use super::{ClientSchemes, Identities, Identity, alpn, stream::TlsStream, tickets::Tickets};
 
 /// Timeout for the ClientHello, and again for the rest of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -254,7 +254,9 @@ struct SniResolver(Arc<dyn Identities>);
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name().map(str::to_ascii_lowercase);
-        Some(self.0.find(name.as_deref())?.0)
+        // rustls has already removed the schemes that fit none of the client's cipher suites.
+        let client = ClientSchemes(Some(hello.signature_schemes()));
+        Some(self.0.find_for(name.as_deref(), client)?.0)
     }
 }
 

@@ -19,6 +19,9 @@ pub const CERTIFICATE_PAGE_BYTES_MAX: usize = 4 << 20;
 /// Certificates with their keys, for an edge.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CertificatePage {
+    /// The store that the certificates come from.
+    #[serde(default)]
+    pub store: super::StoreId,
     /// The version of the whole certificate set, which is also published in gossip.
     pub version: u64,
     /// The version to pass as `since` for the next page. Equal to `version` on the last page.
@@ -31,6 +34,9 @@ pub struct CertificatePage {
     /// The thumbprint of the ACME account key (RFC 8555 §8.1), with which any node can respond to HTTP-01 challenges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thumbprint: Option<String>,
+    /// The tokens of the current HTTP-01 challenges. Older control planes send none, and need a response to every token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tokens: Option<Vec<String>>,
     /// The zone that is delegated to the edges, with its current challenges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<super::Zone>,

@@ -272,8 +272,13 @@ async fn sealed(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let Query(SinceQuery { since }) = query.map_err(|e| ApiError::parameter("since", e))?;
-    let snapshot = app.certificates.snapshot();
-    let page = blocking(move || json(&snapshot.page(since))).await?;
+    let (store, snapshot) = (app.trust.snapshot().store, app.certificates.snapshot());
+    let page = blocking(move || {
+        let mut page = snapshot.page(since);
+        page.store = store;
+        json(&page)
+    });
+    let page = page.await?;
     Ok(app.signed_response(&uri, page))
 }
 

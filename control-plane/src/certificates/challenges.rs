@@ -1,5 +1,5 @@
-//! Distributes the zone with the certificates, and publishes DNS-01 challenges: in the zone, and through the owner's
-//! command.
+//! Distributes the zone with the certificates, and publishes ACME challenges: HTTP tokens to all nodes, and DNS values
+//! in the zone and through the owner's command.
 
 use std::{
     collections::BTreeMap,
@@ -9,10 +9,11 @@ use std::{
 
 use async_trait::async_trait;
 use cluster::{
-    certificate::acme::DnsChallenges,
+    certificate::acme::{ChallengeKind, Challenges, self_check},
+    membership::node::NodeInfo,
     wire::{Zone, challenge_name},
 };
-use runtime::sync::locked;
+use runtime::{net::Net, sync::locked};
 use tokio::{
     sync::{Semaphore, watch},
     time::timeout,
@@ -21,7 +22,7 @@ use tracing::warn;
 
 use super::{
     Certificates, CertificatesError,
-    snapshot::{CHALLENGES_KEY, ZONE_KEY},
+    snapshot::{CHALLENGES_KEY, TOKENS_KEY, ZONE_KEY},
 };
 use crate::{
     nodes::{
@@ -33,6 +34,8 @@ use crate::{
 
 /// How long an order waits for all live name servers to serve its challenge.
 const NAME_SERVERS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long an order waits for all live nodes to have its HTTP token.
+const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Certificates {
     /// Checks whether DNS challenges can be published.
@@ -59,35 +62,57 @@ impl Certificates {
 }
 
 /// The challenges of the control plane that holds the lease.
-pub(super) struct Challenges {
+pub(super) struct ClusterChallenges {
     certificates: Certificates,
     term: Condition,
     dns: Dns,
     topology: watch::Receiver<Arc<Topology>>,
-    /// The values, by the name of their order.
+    net: Arc<dyn Net>,
+    /// The HTTP tokens, by the name of their order.
+    tokens: Mutex<BTreeMap<String, String>>,
+    /// The DNS values, by the name of their order.
     current: Mutex<BTreeMap<String, String>>,
     /// Lets one change be published at a time, so that an older state never replaces a newer one.
     turn: Semaphore,
 }
 
-impl Challenges {
+impl ClusterChallenges {
     pub(super) fn new(
         certificates: Certificates,
         term: Condition,
         dns: Dns,
         topology: watch::Receiver<Arc<Topology>>,
+        net: Arc<dyn Net>,
     ) -> Self {
         Self {
             certificates,
             term,
             dns,
             topology,
+            net,
+            tokens: Mutex::default(),
             current: Mutex::default(),
             turn: Semaphore::new(1),
         }
     }
 
-    /// Publishes the current values after those of `name` have changed. Returns the version that name servers need.
+    /// Publishes the current HTTP tokens. Returns the version that nodes need.
+    pub(super) async fn apply_tokens(&self) -> Result<u64, String> {
+        let _turn = self.turn.acquire().await;
+        let tokens: Vec<_> = locked(&self.tokens).values().cloned().collect();
+        self.store(Change::put(TOKENS_KEY, json(&tokens))).await
+    }
+
+    async fn store(&self, change: Change) -> Result<u64, String> {
+        let stored = self
+            .certificates
+            .change(Vec::new(), "", None, vec![change], Some(&self.term));
+        stored
+            .await
+            .map_err(|error| format!("cannot store the challenge: {error}"))
+    }
+
+    /// Publishes the current DNS values after those of `name` have changed. Returns the version that name servers need.
     async fn apply(&self, name: &str) -> Result<u64, String> {
         let _turn = self.turn.acquire().await;
         let (current, zone) = (
@@ -96,12 +121,9 @@ impl Challenges {
         );
         let mut version = 0;
         if zone.is_some() {
-            let put = vec![Change::put(CHALLENGES_KEY, json(&current))];
-            let stored = self
-                .certificates
-                .change(Vec::new(), "", None, put, Some(&self.term))
-                .await;
-            version = stored.map_err(|error| format!("cannot store the challenge: {error}"))?;
+            version = self
+                .store(Change::put(CHALLENGES_KEY, json(&current)))
+                .await?;
         }
         if let Some(command) = self
             .dns
@@ -122,10 +144,7 @@ impl Challenges {
         }
         Ok(version)
     }
-}
 
-#[async_trait]
-impl DnsChallenges for Challenges {
     async fn is_delegated(&self, name: &str) -> bool {
         if self.dns.command.is_some() {
             return true;
@@ -143,29 +162,59 @@ impl DnsChallenges for Challenges {
             && (zone.contains(name)
                 || is_alias(&self.dns.resolver, &record, &target).await == Some(true))
     }
+}
 
-    async fn publish(&self, name: &str, value: String) -> Result<(), String> {
-        locked(&self.current).insert(name.to_owned(), value);
-        let version = self.apply(name).await?;
-        let mut topology = self.topology.clone();
-        let is_served = |topology: &Arc<Topology>| {
-            topology
-                .name_servers()
-                .all(|server| server.steering.zone_version >= version)
+#[async_trait]
+impl Challenges for ClusterChallenges {
+    async fn is_reachable(&self, kind: ChallengeKind, name: &str) -> bool {
+        let account = self.certificates.snapshot().account().cloned();
+        match (kind, account) {
+            (ChallengeKind::Dns, _) => self.is_delegated(name).await,
+            (ChallengeKind::Http, Some(account)) => {
+                self_check(&*self.net, name, &account.thumbprint).await
+            }
+            (ChallengeKind::Http, None) => false,
+        }
+    }
+
+    async fn publish(&self, kind: ChallengeKind, name: &str, value: String) -> Result<(), String> {
+        let (version, limit) = match kind {
+            ChallengeKind::Http => {
+                locked(&self.tokens).insert(name.to_owned(), value);
+                (self.apply_tokens().await?, NODES_TIMEOUT)
+            }
+            ChallengeKind::Dns => {
+                locked(&self.current).insert(name.to_owned(), value);
+                (self.apply(name).await?, NAME_SERVERS_TIMEOUT)
+            }
         };
-        if timeout(NAME_SERVERS_TIMEOUT, topology.wait_for(is_served))
-            .await
-            .is_err()
-        {
+        // A node without HTTPS and without certificates does not follow the control planes.
+        let has_token = |node: &NodeInfo| {
+            node.certificates_version >= version
+                || (node.certificates_version == 0 && node.https.is_empty())
+        };
+        let is_served = |topology: &Arc<Topology>| match kind {
+            ChallengeKind::Http => topology.live_nodes().all(|placed| has_token(placed.node)),
+            ChallengeKind::Dns => topology
+                .name_servers()
+                .all(|server| server.steering.zone_version >= version),
+        };
+        let mut topology = self.topology.clone();
+        if timeout(limit, topology.wait_for(is_served)).await.is_err() {
             warn!(
                 name,
-                "some name servers lack the DNS challenge; the order may fail"
+                "some nodes lack the ACME challenge, so the order may fail; `control-plane nodes` shows them"
             );
         }
         Ok(())
     }
 
-    async fn withdraw(&self, name: &str) {
+    async fn withdraw(&self, kind: ChallengeKind, name: &str) {
+        if kind == ChallengeKind::Http {
+            // A used token is harmless, so the nodes keep it until the next one is published.
+            locked(&self.tokens).remove(name);
+            return;
+        }
         let was_published = locked(&self.current).remove(name).is_some();
         if was_published && let Err(error) = self.apply(name).await {
             warn!(name, error, "cannot remove the DNS challenge");

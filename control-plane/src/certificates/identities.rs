@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use cluster::{
-    tls::{Identities, Identity},
+    tls::{ClientSchemes, Identities, Identity},
     wire::CertificateKind,
 };
 use runtime::{clock::Clock, sync::locked};
@@ -38,6 +38,7 @@ struct Entry {
     /// The version of the certificate set in which this certificate was stored.
     version: u64,
     id: String,
+    from_s: u64,
     until_s: u64,
     identity: Identity,
 }
@@ -56,7 +57,7 @@ impl TlsIdentities {
     pub(crate) fn is_certified(&self, name: &str) -> bool {
         let now_s = self.clock.unix_ms() / 1000;
         let table = self.table();
-        let best = table.best(name, None, now_s);
+        let best = table.best(name, None, ClientSchemes::default(), now_s);
         best.is_some_and(|entry| entry.until_s > now_s)
     }
 
@@ -100,6 +101,7 @@ impl Table {
                         },
                         version: stored.version,
                         id: id.clone(),
+                        from_s: stored.not_before_s,
                         until_s: stored.not_after_s,
                         identity: certificate.identity().clone(),
                     }),
@@ -117,9 +119,15 @@ impl Table {
         table
     }
 
-    /// Selects the best certificate for `name`. In order of priority: it has not expired, the site's `tls` selects it,
-    /// it matches the name exactly, and it expires last.
-    fn best(&self, name: &str, tls: Option<&str>, now_s: u64) -> Option<&Entry> {
+    /// Selects the best certificate for `name`. In order of priority: the client can use it, it has not expired, its
+    /// validity has begun, the site's `tls` selects it, it matches the name exactly, and it expires last.
+    fn best(
+        &self,
+        name: &str,
+        tls: Option<&str>,
+        client: ClientSchemes<'_>,
+        now_s: u64,
+    ) -> Option<&Entry> {
         let parent = name.split_once('.').map(|(_, parent)| parent);
         let wildcard = parent.and_then(|parent| self.by_name.get(&format!("*.{parent}")));
         let exact = self.by_name.get(name).into_iter().flatten();
@@ -128,7 +136,14 @@ impl Table {
             .chain(wildcard.into_iter().flatten().map(|entry| (false, entry)));
         let best = all.max_by_key(|(is_exact, entry)| {
             let is_named = tls == Some(&*entry.tls);
-            (entry.until_s > now_s, is_named, *is_exact, entry.until_s)
+            let validity = (entry.until_s > now_s, entry.from_s <= now_s);
+            (
+                client.accepts(&entry.identity),
+                validity,
+                is_named,
+                *is_exact,
+                entry.until_s,
+            )
         });
         best.map(|(_, entry)| &**entry)
     }
@@ -137,13 +152,17 @@ impl Table {
 #[async_trait]
 impl Identities for TlsIdentities {
     fn find(&self, name: Option<&str>) -> Option<Identity> {
+        self.find_for(name, ClientSchemes::default())
+    }
+
+    fn find_for(&self, name: Option<&str>, client: ClientSchemes<'_>) -> Option<Identity> {
         let name = name?;
         let sites = self.sites.borrow().clone();
         let site = sites.map().select(name);
         let tls = site.as_ref().and_then(|site| site.site.tls.as_deref());
         let now_s = self.clock.unix_ms() / 1000;
         let table = self.table();
-        let best = table.best(name, tls, now_s)?;
+        let best = table.best(name, tls, client, now_s)?;
         Some(best.identity.clone())
     }
 

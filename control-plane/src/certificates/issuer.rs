@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use cluster::{
     certificate::{
-        acme::{AccountKey, Acme, Client, DnsChallenges, LETS_ENCRYPT},
+        acme::{AccountKey, Acme, Client, LETS_ENCRYPT},
         authority::Authority,
         orders::{Orders, Record, Storage},
         renewal::Validity,
@@ -24,16 +24,12 @@ use cluster::{
     wire::CertificateKind,
 };
 use runtime::{clock::Clock, net::Net, sync::publish};
-use tokio::{
-    sync::watch,
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 use tracing::{info, warn};
 
 use super::{
     Certificates, CertificatesError, Replacement,
-    challenges::Challenges,
+    challenges::ClusterChallenges,
     lease::Lease,
     needs::{CertificateContext, NeededCertificates},
     read,
@@ -49,9 +45,6 @@ use crate::{
     store::{Change, CommitOutcome, Condition, StoreError, json},
 };
 
-/// How long an order waits for all edges to be able to respond to its challenge. An edge that is not ready by then may
-/// make the order fail, in which case it is retried.
-const EDGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of internal CA certificates per commit.
 const INTERNAL_BATCH_SIZE: usize = 50;
 /// Delay before a retry after a failure. ACME orders have their own backoff.
@@ -128,7 +121,8 @@ impl Issuer {
     fn wanted(&self) -> NeededCertificates {
         let context = self.context(&self.topology.borrow());
         let sites = self.sites.borrow().clone();
-        NeededCertificates::of(sites.map().sites().iter().map(AsRef::as_ref), &context)
+        let sites = sites.map().sites().iter().map(AsRef::as_ref);
+        NeededCertificates::of(sites, &context).within_limit(&self.certificates.snapshot())
     }
 
     /// Waits until a certificate is needed, or a key must be re-encrypted.
@@ -163,8 +157,7 @@ impl Issuer {
         );
     }
 
-    /// Publishes the needed certificates in `wanted`, and the hosts to order for in `orders`. New hosts are added only
-    /// once every edge can respond to the challenge, or after [`EDGES_TIMEOUT`].
+    /// Publishes the needed certificates in `wanted`, and the hosts to order for in `orders`.
     async fn watch_sites(
         &self,
         term: &Condition,
@@ -192,9 +185,6 @@ impl Issuer {
                     }
                 }
             }
-            if !hosts.is_subset(&orders.borrow()) {
-                self.wait_for_edges().await;
-            }
             publish(orders, Arc::new(hosts));
             let moved = async {
                 while topology.changed().await.is_ok() {
@@ -207,27 +197,9 @@ impl Issuer {
             tokio::select! {
                 Ok(()) = sites.changed() => {}
                 () = moved => {}
+                // Deleted certificates make room for hosts that were over the limit.
+                () = sleep(CHECK_INTERVAL) => {}
             }
-        }
-    }
-
-    /// Waits up to [`EDGES_TIMEOUT`] until every edge has the latest certificates and the thumbprint for challenges.
-    async fn wait_for_edges(&self) {
-        let version = self.certificates.snapshot().version();
-        let mut topology = self.topology.clone();
-        let follow = |topology: &Arc<Topology>| {
-            let mut edges = topology.https_edges().into_iter();
-            edges.all(|(_, has)| has >= version)
-        };
-        if timeout(EDGES_TIMEOUT, topology.wait_for(follow))
-            .await
-            .is_err()
-        {
-            warn!(
-                version,
-                "some edges lack the latest certificates and cannot respond to ACME challenges; `control-plane nodes` \
-                 shows them"
-            );
         }
     }
 
@@ -271,17 +243,18 @@ impl Issuer {
             certificates: self.certificates.clone(),
             term: term.clone(),
         });
-        let challenges =
-            self.certificates
-                .has_dns_challenges(&self.dns)
-                .then(|| -> Arc<dyn DnsChallenges> {
-                    Arc::new(Challenges::new(
-                        self.certificates.clone(),
-                        term.clone(),
-                        self.dns.clone(),
-                        self.topology.clone(),
-                    ))
-                });
+        let challenges = Arc::new(ClusterChallenges::new(
+            self.certificates.clone(),
+            term.clone(),
+            self.dns.clone(),
+            self.topology.clone(),
+            self.net.clone(),
+        ));
+        // Nodes respond to every token until there is a list.
+        let has_tokens = self.certificates.snapshot().tokens().is_some();
+        if !has_tokens && let Err(error) = challenges.apply_tokens().await {
+            warn!(error, "cannot publish the list of ACME challenges");
+        }
         loop {
             let orders = Orders::new(
                 client.clone(),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::{
     certificate::names::{AUTO, INTERNAL, is_public, strip_brackets},
     site::Site,
-    wire::CertificateKind,
+    wire::{CERTIFICATES_MAX, CertificateKind},
 };
 
 use super::snapshot::Snapshot;
@@ -40,6 +40,8 @@ pub(crate) enum UnissuableReason {
     EveryHost,
     /// Public CAs issue certificates only for public names.
     PrivateName,
+    /// The cluster has [`CERTIFICATES_MAX`] certificates.
+    Limit,
 }
 
 impl UnissuableReason {
@@ -60,6 +62,11 @@ impl UnissuableReason {
                 "set `tls = \"internal\"` to use the cluster's internal CA, or set your own CA's directory in \
                  [acme] of control-plane.toml",
             ),
+            Self::Limit => (
+                "a cluster can have at most 10,000 certificates",
+                "cover subdomains with a wildcard host, or remove unused certificates with `control-plane \
+                 certificates delete`",
+            ),
         }
     }
 }
@@ -77,6 +84,18 @@ impl NeededCertificates {
             wanted.add(site, context, is_only);
         }
         wanted
+    }
+
+    /// Marks the missing certificates for which `snapshot` has no room as impossible.
+    pub(crate) fn within_limit(mut self, snapshot: &Snapshot) -> Self {
+        let room = CERTIFICATES_MAX.saturating_sub(snapshot.len());
+        let missing = self.ids.keys().filter(|id| snapshot.get(id).is_none());
+        let excess: Vec<_> = missing.skip(room).cloned().collect();
+        for id in excess {
+            let sites = self.ids.remove(&id).unwrap_or_default();
+            self.impossible.insert(id, (sites, UnissuableReason::Limit));
+        }
+        self
     }
 
     fn add(&mut self, site: &Site, context: &CertificateContext, is_only: bool) {

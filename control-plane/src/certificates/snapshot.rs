@@ -22,6 +22,8 @@ pub(super) const CA_KEY: &str = "certificates/authority";
 pub(super) const ZONE_KEY: &str = "certificates/zone";
 /// Store key of the current DNS challenges.
 pub(super) const CHALLENGES_KEY: &str = "certificates/challenges";
+/// Store key of the tokens of the current HTTP challenges.
+pub(super) const TOKENS_KEY: &str = "certificates/tokens";
 const CERTIFICATE_PREFIX: &str = "certificates/now/";
 const ORDER_PREFIX: &str = "certificates/orders/";
 const RENEWAL_PREFIX: &str = "certificates/wishes/";
@@ -146,6 +148,7 @@ pub(crate) struct Snapshot {
     internal_ca: Option<Arc<InternalCa>>,
     zone: Option<Arc<Zone>>,
     challenges: BTreeMap<String, String>,
+    tokens: Option<Vec<String>>,
 }
 
 impl Snapshot {
@@ -216,6 +219,11 @@ impl Snapshot {
         self.zone.as_ref()
     }
 
+    /// Returns the tokens of the current HTTP challenges, or `None` if only older control planes have ordered so far.
+    pub(crate) fn tokens(&self) -> Option<&[String]> {
+        self.tokens.as_deref()
+    }
+
     /// Returns the certificates newer than the version `since`, as many as fit into a page.
     pub(crate) fn page(&self, since: u64) -> CertificatePage {
         let newer = self
@@ -248,6 +256,7 @@ impl Snapshot {
                 key: stored.key.clone(),
             });
         CertificatePage {
+            store: cluster::wire::StoreId::default(),
             version: self.version,
             through,
             certificates: certificates.collect(),
@@ -256,6 +265,7 @@ impl Snapshot {
                 false => Vec::new(),
             },
             thumbprint: self.account.as_ref().map(|one| one.thumbprint.clone()),
+            tokens: self.tokens.clone(),
             zone: self.zone.as_deref().map(|zone| Zone {
                 challenges: self.challenges.clone(),
                 ..zone.clone()
@@ -282,6 +292,8 @@ impl Snapshot {
             self.zone = Some(Arc::new(read(key, value)?));
         } else if key == CHALLENGES_KEY {
             self.challenges = read(key, value)?;
+        } else if key == TOKENS_KEY {
+            self.tokens = Some(read(key, value)?);
         } else if key == CA_KEY {
             self.internal_ca = Some(Arc::new(read(key, value)?));
         } else if let Some(id) = key.strip_prefix(CERTIFICATE_PREFIX) {

@@ -4,14 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
-    certificate::{orders::Record, renewal::Validity},
+    certificate::{
+        orders::{Record, UNREACHABLE_HINT},
+        renewal::Validity,
+    },
     membership::node::NodeId,
     site::Site,
     wire::{CertificateKind, CertificateState, CertificateStatus},
 };
 
 use super::{
-    needs::{CertificateContext, NeededCertificates, is_covered},
+    needs::{CertificateContext, NeededCertificates, UnissuableReason, is_covered},
     snapshot::{Snapshot, StoredCertificate},
 };
 use crate::metrics::{CERTIFICATES_MAX, Certificates};
@@ -39,7 +42,8 @@ impl View<'_> {
         &self,
         sites: impl Iterator<Item = &'s Site> + Clone,
     ) -> Vec<CertificateStatus> {
-        let wanted = NeededCertificates::of(sites.clone(), self.context);
+        let wanted =
+            NeededCertificates::of(sites.clone(), self.context).within_limit(self.snapshot);
         let mut all = BTreeMap::new();
         for (id, stored) in self.snapshot.all() {
             let users = match CertificateKind::id(id) {
@@ -62,7 +66,9 @@ impl View<'_> {
             else {
                 continue;
             };
-            if !all.contains_key(id) && !is_covered(host, self.snapshot) {
+            // `is_covered` reads every certificate, which is too slow for thousands of hosts over the limit.
+            let is_missing = *reason == UnissuableReason::Limit || !is_covered(host, self.snapshot);
+            if is_missing && !all.contains_key(id) {
                 let (reason, hint) = reason.describe();
                 let status = CertificateStatus {
                     failure: Some(reason.to_owned()),
@@ -160,6 +166,8 @@ impl View<'_> {
             status.failed_at = Some(failed.at_s * 1000);
             status.failure = Some(failed.reason.clone());
             status.advice = Some(failed.hint.clone());
+        } else if record.is_some_and(|record| record.unreachable_since_s.is_some()) {
+            status.advice = Some(UNREACHABLE_HINT.to_owned());
         }
     }
 }
@@ -220,7 +228,10 @@ pub(crate) fn state(stored: &StoredCertificate, now_s: u64) -> CertificateState 
 
 #[cfg(test)]
 mod tests {
-    use cluster::certificate::{acme::Fault, orders::FailedOrders};
+    use cluster::certificate::{
+        acme::Fault,
+        orders::{FailedOrders, Reach},
+    };
 
     use super::*;
     use crate::certificates::snapshot::{certificate_key, order_key};
@@ -253,7 +264,8 @@ mod tests {
     fn failed(snapshot: &mut Snapshot, host: &str) {
         let record = Record {
             failures: vec![FailedOrders {
-                was_delegated: false,
+                retry_after_s: 0,
+                reach: Reach::default(),
                 directory: "https://d".into(),
                 count: 1,
                 at_s: NOW - 10,
@@ -338,6 +350,24 @@ mod tests {
         assert_eq!(states, [2, 1, 0, 3, 1, 1]);
         let first = (NOW + 10 * DAY, "www".to_owned());
         assert_eq!(measured.expiries.first(), Some(&first));
+    }
+
+    #[test]
+    fn hosts_over_the_limit_are_reported() {
+        let hosts = (0..=cluster::wire::CERTIFICATES_MAX).map(|n| format!("{n}.internal"));
+        let mut site = sites().remove(4);
+        site.hosts = hosts.collect();
+        let view = View {
+            snapshot: &snapshot(&[("internal:9999.internal", 30), ("www", 30)]),
+            context: &CertificateContext::default(),
+            edges: &[],
+            now_s: NOW,
+        };
+        let mut all = view.statuses([site].iter());
+        all.retain(|one| one.state == CertificateState::Impossible);
+        let ids: Vec<_> = all.iter().map(|one| &*one.id).collect();
+        assert_eq!(ids, ["internal:9997.internal", "internal:9998.internal"]);
+        assert!(all[0].failure.as_ref().unwrap().contains("10,000"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ import * as api from '../api-sites.js';
 import { attempt, field, form, twice } from '../forms.js';
 import { on } from '../live.js';
 import { sorted } from '../pem.js';
-import { asSentence, band, browse, calmly, choice, clock, coded, day, h, plural, put, press, redraw, say, span, state, table, td, toast } from '../ui.js';
+import { asSentence, band, browse, calmly, choice, clock, coded, day, dayWithYear, h, plural, put, press, redraw, say, span, state, table, td, toast } from '../ui.js';
 
 const STATES = {
   valid: ['good', 'valid'], ending: ['warn', 'expires soon'], expired: ['bad', 'expired'], ordering: ['wait', 'being ordered'],
@@ -18,7 +18,7 @@ export const needsCare = (one) => !['valid', 'ordering'].includes(one.state) || 
 /** Whether the cluster manages this certificate itself, as with `auto:www.example.com`. */
 const isOwn = (one) => /^(auto|internal):/.test(one.id);
 export const term = (one) => state(...(one.state === 'valid' && one.failure ? ['warn', 'renewal failing'] : STATES[one.state] ?? ['wait', one.state]));
-export const ends = (one) => (one.not_after ? `${one.not_after < Date.now() ? 'expired' : 'until'} ${day(one.not_after)}` : '');
+export const ends = (one) => (one.not_after ? `${one.not_after < Date.now() ? 'expired' : 'until'} ${dayWithYear(one.not_after)}` : '');
 /** The organisation in `C=US, O=Let's Encrypt, CN=R11`, or else the name. */
 const issuerOf = ({ issuer }) => issuer?.match(/\bO=([^,]+)/)?.[1] ?? issuer?.match(/\bCN=([^,]+)/)?.[1] ?? issuer;
 /** Describes whether and when the certificate is renewed automatically. */

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use cluster::certificate::Certificate;
+use cluster::{certificate::Certificate, tls::ClientSchemes};
 
 /// The source of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +37,19 @@ pub(super) struct SourcedCertificate {
     pub(super) certificate: Certificate,
 }
 
+impl SourcedCertificate {
+    /// Ranks the certificate by whether a handshake would succeed: the client can use its key, it has not expired, and
+    /// its validity has begun.
+    fn fitness(&self, client: ClientSchemes<'_>, now_s: u64) -> [bool; 3] {
+        let certificate = &self.certificate;
+        [
+            client.accepts(certificate.identity()),
+            certificate.not_after_s() > now_s,
+            certificate.not_before_s() <= now_s,
+        ]
+    }
+}
+
 /// All certificates, by the names that they cover.
 #[derive(Debug, Default)]
 pub(super) struct CertificateTable {
@@ -56,13 +69,14 @@ impl CertificateTable {
         Self { all, by_name }
     }
 
-    /// Selects the certificate for `name` (lower case). The criteria, in order: currently valid, named by the site's
-    /// `tls`, an exact match for the name, latest expiry. An expired certificate is better than none, because the
-    /// visitor's browser can then report the problem.
+    /// Selects the certificate for `name` (lower case). The criteria, in order: usable by the client, currently valid,
+    /// named by the site's `tls`, an exact match for the name, latest expiry. An expired certificate is better than
+    /// none, because the visitor's browser can then report the problem.
     pub(super) fn choose(
         &self,
         name: &str,
         tls: Option<&str>,
+        client: ClientSchemes<'_>,
         now_s: u64,
     ) -> Option<&SourcedCertificate> {
         let wildcard = name
@@ -77,23 +91,37 @@ impl CertificateTable {
             let candidate = &self.all[*at];
             let until_s = candidate.certificate.not_after_s();
             let is_named = tls.is_some_and(|tls| tls == candidate.tls);
-            (until_s > now_s, is_named, *is_exact, until_s)
+            (
+                candidate.fitness(client, now_s),
+                is_named,
+                *is_exact,
+                until_s,
+            )
         })?;
         Some(&self.all[best.1])
     }
 
     /// Selects the certificate for clients without SNI: the first valid one in the configuration, otherwise the one
     /// that expires last.
-    pub(super) fn without_name(&self, now_s: u64) -> Option<&SourcedCertificate> {
+    pub(super) fn without_name(
+        &self,
+        client: ClientSchemes<'_>,
+        now_s: u64,
+    ) -> Option<&SourcedCertificate> {
         let is_valid =
-            |candidate: &&SourcedCertificate| candidate.certificate.not_after_s() > now_s;
+            |candidate: &&SourcedCertificate| candidate.fitness(client, now_s) == [true; 3];
         let mut files = self
             .all
             .iter()
             .filter(|candidate| candidate.source == Source::Files);
         let longest = || {
             let all = self.all.iter();
-            all.max_by_key(|candidate| candidate.certificate.not_after_s())
+            all.max_by_key(|candidate| {
+                (
+                    candidate.fitness(client, now_s),
+                    candidate.certificate.not_after_s(),
+                )
+            })
         };
         files.find(is_valid).or_else(longest)
     }
@@ -138,7 +166,7 @@ mod tests {
         ]);
         // On day 13, all certificates but the last are valid.
         let chosen = |name: &str, tls| {
-            let candidate = table.choose(name, tls, 13 * DAY)?;
+            let candidate = table.choose(name, tls, ClientSchemes::default(), 13 * DAY)?;
             Some((
                 &*candidate.tls,
                 candidate.certificate.not_after_s() / DAY - 7,
@@ -159,7 +187,11 @@ mod tests {
             assert_eq!(chosen(name, tls), best, "{name} {tls:?}");
         }
         assert_eq!(
-            table.without_name(13 * DAY).unwrap().certificate.names(),
+            table
+                .without_name(ClientSchemes::default(), 13 * DAY)
+                .unwrap()
+                .certificate
+                .names(),
             ["*.a.test"]
         );
     }
@@ -167,8 +199,24 @@ mod tests {
     #[test]
     fn an_expired_certificate_is_better_than_none() {
         let table = table(&[("auto", &["a.test"], 1)]);
-        assert!(table.choose("a.test", None, 100 * DAY).is_some());
-        assert!(table.without_name(100 * DAY).is_some());
-        assert!(CertificateTable::default().without_name(0).is_none());
+        let client = ClientSchemes::default();
+        assert!(table.choose("a.test", None, client, 100 * DAY).is_some());
+        assert!(table.without_name(client, 100 * DAY).is_some());
+        assert!(
+            CertificateTable::default()
+                .without_name(client, 0)
+                .is_none()
+        );
+    }
+
+    #[test]
+    fn a_valid_certificate_beats_one_that_is_not_valid_yet() {
+        let table = table(&[("next", &["a.test"], 15), ("now", &["a.test"], 10)]);
+        let client = ClientSchemes::default();
+        for (day, tls) in [(12, "now"), (15, "next")] {
+            let chosen = table.choose("a.test", None, client, day * DAY);
+            assert_eq!(chosen.unwrap().tls, tls);
+            assert_eq!(table.without_name(client, day * DAY).unwrap().tls, tls);
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::{
     io,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
+    thread,
 };
 
 use runtime::process::{
@@ -17,6 +18,8 @@ use tracing::warn;
 
 /// Maximum file size: enough for two certificate chains with their keys.
 const FILE_BYTES_MAX: u64 = 2 << 20;
+/// Maximum number of threads that read a directory. One thread takes seconds for 10,000 uncached files or large keys.
+const READERS_MAX: usize = 16;
 
 /// A directory of files with secrets.
 #[derive(Clone, Debug)]
@@ -46,17 +49,29 @@ impl SecretDir {
     }
 
     /// Returns the name and content of every entry in the directory. Unreadable files are logged and skipped.
-    pub(super) fn all<T: DeserializeOwned>(&self) -> Vec<(String, T)> {
+    pub(super) fn all<T: DeserializeOwned + Send>(&self) -> Vec<(String, T)> {
         let files = self.files().unwrap_or_else(|error| {
             warn!(dir = %self.0.display(), %error, "cannot read the stored certificates");
             Vec::new()
         });
+        thread::scope(|scope| {
+            let parts = files.chunks(files.len().div_ceil(READERS_MAX).max(1));
+            let mut readers = Vec::new();
+            for part in parts {
+                readers.push(scope.spawn(move || Self::read_all(part)));
+            }
+            let read = readers.into_iter().map(thread::ScopedJoinHandle::join);
+            read.flat_map(Result::unwrap_or_default).collect()
+        })
+    }
+
+    fn read_all<T: DeserializeOwned>(files: &[PathBuf]) -> Vec<(String, T)> {
         let mut all = Vec::new();
         for path in files {
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            match read::<NamedContent<T>>(&path) {
+            match read::<NamedContent<T>>(path) {
                 Ok(Some(read)) => all.push((read.name, read.content)),
                 Ok(None) => {}
                 Err(error) => {

@@ -42,6 +42,19 @@ impl PemFile {
         })
     }
 
+    /// Describes why clients may reject the chain.
+    pub(super) fn warning(&self) -> Option<String> {
+        let problem = self.certificate.chain_problem()?;
+        Some(format!("{}: {problem}", self.section.cert.display()))
+    }
+
+    /// Logs why clients may reject the chain.
+    pub(super) fn log_warning(&self) {
+        if let Some(problem) = self.warning() {
+            warn!(problem, "clients may reject a certificate");
+        }
+    }
+
     /// Reloads the files if they have changed or `force` is set. Returns whether the certificate changed.
     pub(super) fn refresh(&mut self, force: bool) -> bool {
         let stamps = file_stamps(&self.section);
@@ -55,6 +68,7 @@ impl PemFile {
             Ok(new) => {
                 info!(%cert, names = ?new.names(), valid_until_s = new.not_after_s(), "certificate reloaded");
                 self.certificate = new;
+                self.log_warning();
                 true
             }
             Err(error) => {

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use cluster::{
     certificate::names::{AUTO, INTERNAL},
-    tls::{Identities, Identity},
+    tls::{ClientSchemes, Identities, Identity},
 };
 use tracing::warn;
 
@@ -26,6 +26,10 @@ impl Identities for Certificates {
         self.0.find(name)
     }
 
+    fn find_for(&self, name: Option<&str>, client: ClientSchemes<'_>) -> Option<Identity> {
+        self.0.find_for(name, client)
+    }
+
     fn has(&self, name: &str) -> bool {
         self.0.find(Some(name)).is_some() || self.0.issues_on_demand(name)
     }
@@ -40,7 +44,7 @@ impl Identities for Certificates {
             Err(reason) => reason,
         };
         // Fall back to an expired certificate, so that the visitor's browser can report the problem.
-        match self.0.best(name, None) {
+        match self.0.best(name, None, ClientSchemes::default()) {
             Some(expired) => {
                 self.0.log_expired(name, &expired, &reason);
                 Ok(expired.certificate.identity().clone())
@@ -53,9 +57,13 @@ impl Identities for Certificates {
 impl Shared {
     /// Returns a valid certificate for `name`.
     pub(super) fn find(&self, name: Option<&str>) -> Option<Identity> {
+        self.find_for(name, ClientSchemes::default())
+    }
+
+    fn find_for(&self, name: Option<&str>, client: ClientSchemes<'_>) -> Option<Identity> {
         let Some(name) = name else {
             let table = self.table.load();
-            let default = table.without_name(self.now_s())?;
+            let default = table.without_name(client, self.now_s())?;
             return Some(default.certificate.identity().clone());
         };
         let sites = self.parts.sites.load();
@@ -63,7 +71,7 @@ impl Shared {
         let tls = site
             .as_ref()
             .and_then(|site| site.site.config.tls.as_deref());
-        let selected = self.best(name, tls)?;
+        let selected = self.best(name, tls, client)?;
         // A site with `tls = "internal"` gets no other certificate, because the internal CA can issue one immediately.
         let is_other = self.parts.is_standalone
             && tls == Some(INTERNAL)
@@ -80,8 +88,16 @@ impl Shared {
             && site.is_some_and(|site| site.site.config.tls.as_deref() == Some(INTERNAL))
     }
 
-    fn best(&self, name: &str, tls: Option<&str>) -> Option<SourcedCertificate> {
-        self.table.load().choose(name, tls, self.now_s()).cloned()
+    fn best(
+        &self,
+        name: &str,
+        tls: Option<&str>,
+        client: ClientSchemes<'_>,
+    ) -> Option<SourcedCertificate> {
+        self.table
+            .load()
+            .choose(name, tls, client, self.now_s())
+            .cloned()
     }
 
     /// Returns why there is no certificate for `name` yet, and orders one if allowed.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use async_trait::async_trait;
 use cluster::{
     certificate::{
-        acme::{AccountKey, Client},
+        acme::{AccountKey, ChallengeKind, Challenges, Client, self_check},
         names::{AUTO, orderable},
         orders::{Orders, Record, Storage},
     },
@@ -15,7 +15,7 @@ use cluster::{
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-use super::{ACCOUNT_FILE, AbortOnDrop, Shared, disk, orders_in};
+use super::{ACCOUNT_FILE, AbortOnDrop, Shared, Sources, disk, orders_in};
 
 /// Time after which the record of an unused ACME order is deleted, counted from its certificate's expiry or from its
 /// last failure.
@@ -103,8 +103,8 @@ impl Shared {
         };
         let (net, clock) = (self.parts.net.clone(), self.parts.clock.clone());
         let client = Client::new(acme.clone(), key.clone(), net, clock.clone());
-        let storage = Arc::new(OrderStorage(Arc::downgrade(self)));
-        let orders = Orders::new(client, storage, None, clock);
+        let node = Arc::new(OrderingNode(Arc::downgrade(self)));
+        let orders = Orders::new(client, node.clone(), node, clock);
         let wanted = self.wanted.subscribe();
         let task = tokio::spawn(async move { orders.run(wanted).await });
         let mut sources = self.sources();
@@ -130,11 +130,22 @@ impl Shared {
                 failed.reason, failed.hint
             ));
         }
-        if !orderable(site).0.contains(name) && !sources.on_demand.contains(name) {
-            let listed = orderable(site).0;
-            let names = sources.records.keys();
-            let count = names.filter(|name| !listed.contains(*name)).count();
-            sources.on_demand_limit.admit(name, count, now_s)?;
+        let listed = orderable(site).0;
+        if !listed.contains(name) && !sources.on_demand.contains(name) {
+            let Sources {
+                records,
+                on_demand,
+                on_demand_limit,
+                ..
+            } = &mut *sources;
+            let known = records
+                .iter()
+                .map(|(name, record)| (&**name, record.first_issued_s));
+            let pending = on_demand.iter().map(|name| (&**name, now_s));
+            let others = known
+                .chain(pending)
+                .filter(|(name, _)| !listed.contains(*name));
+            on_demand_limit.admit(name, &others.collect::<Vec<_>>(), now_s)?;
             sources.on_demand.insert(name.to_owned());
             drop(sources);
             self.update_wanted(|names| {
@@ -186,11 +197,42 @@ fn account_key(dir: &std::path::Path) -> io::Result<AccountKey> {
     ))
 }
 
-/// Storage for this node's orders, in memory and on disk.
-struct OrderStorage(std::sync::Weak<Shared>);
+/// This node's part in its orders: it serves their HTTP challenges, and keeps their records in memory and on disk.
+struct OrderingNode(std::sync::Weak<Shared>);
 
 #[async_trait]
-impl Storage for OrderStorage {
+impl Challenges for OrderingNode {
+    async fn is_reachable(&self, kind: ChallengeKind, name: &str) -> bool {
+        let Some(shared) = self.0.upgrade().filter(|_| kind == ChallengeKind::Http) else {
+            return false;
+        };
+        let sites = shared.parts.sites.load_full();
+        let is_listed = sites
+            .select(name)
+            .is_some_and(|site| orderable(&site.site.config).0.contains(name));
+        let key = shared.sources().key.clone();
+        match key {
+            Some(key) if is_listed => self_check(&*shared.parts.net, name, key.thumbprint()).await,
+            // A visitor must not make this node connect to a host of their choice. On-demand orders have their own limits.
+            _ => true,
+        }
+    }
+
+    async fn publish(&self, _: ChallengeKind, name: &str, token: String) -> Result<(), String> {
+        let shared = self.0.upgrade().ok_or("this node is stopping")?;
+        shared.sources().tokens.insert(name.to_owned(), token);
+        Ok(())
+    }
+
+    async fn withdraw(&self, _: ChallengeKind, name: &str) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.sources().tokens.remove(name);
+        }
+    }
+}
+
+#[async_trait]
+impl Storage for OrderingNode {
     async fn load(&self, name: &str) -> io::Result<Option<Record>> {
         let shared = self.0.upgrade();
         Ok(shared.and_then(|shared| shared.sources().records.get(name).cloned()))

@@ -7,7 +7,7 @@ use cluster::{
     site::Site,
 };
 
-use super::files::PemFile;
+use super::{files::PemFile, on_demand::DOMAIN_NAMES_PER_WEEK_MAX};
 use crate::config::Config;
 
 /// Describes a configuration's certificates as TOML comments. Reads the certificate files. Blocking.
@@ -19,6 +19,8 @@ pub fn in_comments(config: &Config) -> Result<String, String> {
     let opened = config.certificates.iter().cloned().map(PemFile::open);
     let files = opened.collect::<Result<Vec<_>, _>>()?;
     let mut lines: Vec<_> = files.iter().map(describe_file).collect();
+    let warnings = files.iter().filter_map(PemFile::warning);
+    lines.extend(warnings.map(|warning| format!("warning: {warning}")));
     for site in &config.sites.sites {
         match site.tls.as_deref() {
             None => {}
@@ -61,9 +63,9 @@ fn orders(site: &Site, config: &Config) -> Vec<String> {
     });
     let patterns = patterns.iter().map(|pattern| {
         format!(
-            "{pattern}: ordered from {urls} on demand for each requested name, at most 30 an hour; a wildcard \
-             certificate needs a DNS challenge, which this node does not support: get it with another ACME client and \
-             list its files in [[certificate]]"
+            "{pattern}: ordered from {urls} on demand for each requested name, at most {DOMAIN_NAMES_PER_WEEK_MAX} new ones \
+             a week; a wildcard certificate needs a DNS challenge, which this node does not support: get it with another \
+             ACME client and list its files in [[certificate]]"
         )
     });
     names.chain(patterns).collect()

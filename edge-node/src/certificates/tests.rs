@@ -68,9 +68,11 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
     let authority = Authority::generate("Test", now());
     let issue = |name: &str| authority.issue(&[name.to_owned()], now()).unwrap();
     let page = |version, changed: &[&str], all: &[&str]| CertificateUpdate {
+        store: StoreId::default(),
         zone: None,
         version,
         thumbprint: Some("thumb".to_owned()),
+        tokens: None,
         changed: changed
             .iter()
             .map(|name| (format!("auto:{name}"), issue(name)))
@@ -99,6 +101,16 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
     }
     let other = site("b", &["b.test"], None);
     assert_eq!(again.challenge_response(&other, "b.test", challenge), None);
+
+    // Once a control plane lists its tokens, all others are left to the origin.
+    for (token, response) in [("token", Some("token.thumb")), ("another", None)] {
+        again.apply_distributed(CertificateUpdate {
+            tokens: Some(vec![token.to_owned()]),
+            ..page(5, &[], &["a.test"])
+        });
+        let actual = again.challenge_response(&auto, "a.test", challenge);
+        assert_eq!(actual.as_deref(), response);
+    }
 }
 
 #[tokio::test]

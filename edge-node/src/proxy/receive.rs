@@ -9,6 +9,7 @@ pub(super) mod purge_methods;
 mod untrusted;
 
 use cache::policy;
+use cluster::{certificate::acme::challenge_token, site::https::PlainHttp};
 use http::{Method, Request, Version};
 use runtime::request_error::{Kind, ServeError};
 use serve::{
@@ -54,9 +55,13 @@ impl Proxy {
             forward::join_cookies(&mut parts.headers);
         }
         let (endpoints, site) = (&self.services().endpoints, &selected.site.config);
+        // A CA sends its challenge over plain HTTP, and the origin's own ACME client must receive it.
+        let is_challenge =
+            parts.method == Method::GET && challenge_token(parts.uri.path()).is_some();
+        let http_policy = is_challenge.then_some(PlainHttp::Allow).or(site.http);
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),
-            decision: endpoints.decide(visitor.scheme, &visitor.host, site.http),
+            decision: endpoints.decide(visitor.scheme, &visitor.host, http_policy),
             visitor,
             interim: connection.interim(parts.version),
             metrics: self.services().metrics.site(&site.name),

@@ -9,11 +9,12 @@ use std::{
 use anyhow::{Result, ensure};
 use cluster::certificate::{Certificate, authority::Authority};
 use harness::{
+    clients::client::Client,
     doubles::origin::{MockResponse, Origin},
     external::pebble::{Pebble, PebbleConfig, connect_over_tls, get_again, get_over_tls},
     nodes::{
         cluster::{Cluster, HOST, Plan},
-        process::{eventually, free_port},
+        process::{Binaries, eventually, free_port},
     },
 };
 use http::Method;
@@ -50,7 +51,10 @@ fn with_https(plan: Plan, pebble: Option<&Pebble>) -> Plan {
 }
 
 async fn started(plan: Plan) -> (Cluster, Https) {
-    let mut cluster = plan.prepare().await.unwrap();
+    start(plan.prepare().await.unwrap()).await
+}
+
+async fn start(mut cluster: Cluster) -> (Cluster, Https) {
     let mut https = Https::new();
     for edge in &cluster.edges {
         let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
@@ -160,6 +164,15 @@ async fn one_control_plane_orders_and_any_edge_responds_to_the_challenge() {
     assert_eq!(wildcard["state"], "impossible", "{wildcard}");
     assert!(!list.to_string().contains("PRIVATE KEY"));
 
+    // The origin's own ACME client gets its challenges.
+    let path = "/.well-known/acme-challenge/abc";
+    origin.route(path, MockResponse::bytes("abc.origin"));
+    for edge in &cluster.edges {
+        let url = format!("http://{}{path}", edge.http);
+        let response = Client::new().get_with(&url, &[("host", "a.test")]).await;
+        assert_eq!(response.unwrap().text(), "abc.origin");
+    }
+
     // An edge that starts without a control plane still serves HTTPS.
     cluster.control().kill9().await.unwrap();
     let edge = &mut cluster.edges[1];
@@ -235,6 +248,30 @@ async fn an_interrupted_order_is_restarted() {
     let root = pebble.root().await.unwrap();
     pages(&cluster, &https, "a.test", &root).await;
     cluster.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs pebble and TESTS_PREVIOUS")]
+async fn challenges_work_with_an_edge_or_a_control_plane_of_the_previous_release() {
+    for is_edge_older in [true, false] {
+        let port = free_port();
+        let pebble = pebble(port).await;
+        let origin = origin().await;
+        let plan = Plan::new(1, &origin.url()).site(|site| {
+            site.hosts = vec!["a.test".into()];
+            site.tls = Some("auto".into());
+        });
+        let listener = listening(port).await;
+        let mut cluster = with_https(plan, Some(&pebble)).prepare().await.unwrap();
+        match is_edge_older {
+            true => cluster.edges[0].run_with(&Binaries::previous()),
+            false => cluster.control().run_with(&Binaries::previous()),
+        }
+        let (mut cluster, https) = start(cluster).await;
+        let _dns = round_robin(listener, vec![cluster.edges[0].http]);
+        pages(&cluster, &https, "a.test", &pebble.root().await.unwrap()).await;
+        cluster.stop().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -27,7 +27,7 @@ struct Machine {
     args: Vec<String>,
     process: Option<Process>,
     data: TempDir,
-    _origin: Origin,
+    origin: Origin,
 }
 
 impl Machine {
@@ -55,7 +55,7 @@ impl Machine {
             args: args.collect(),
             process: None,
             data,
-            _origin: origin,
+            origin,
         }
     }
 
@@ -199,16 +199,22 @@ async fn a_certificate_is_ordered_on_the_first_request_for_a_name() {
     let ordered = pebble.log().matching("Issued certificate").len();
     assert_eq!(ordered, 1);
 
-    // The node also responds to a challenge token from none of its own orders: any node responds for its cluster.
-    let url = format!("http://{}/.well-known/acme-challenge/abc", edge.http);
-    let response = Client::new()
-        .get_with(&url, &[("host", "shop.example.com")])
+    // The origin's own ACME client gets its challenges, without a redirect to HTTPS.
+    let path = "/.well-known/acme-challenge/abc";
+    edge.origin.route(path, MockResponse::bytes("abc.origin"));
+    let get = async |path: &str| {
+        let (client, url) = (Client::new(), format!("http://{}{path}", edge.http));
+        client
+            .get_with(&url, &[("host", "shop.example.com")])
+            .await
+            .unwrap()
+    };
+    assert_eq!(get(path).await.text(), "abc.origin");
+    assert_eq!(get("/.well-known/acme-challenge/../../a").await.status, 301);
+    let own = get("/.well-known/acme-challenge/geo-cdn-self-check")
         .await
-        .unwrap();
-    assert!(response.text().starts_with("abc."), "{}", response.text());
-    let url = format!("http://{}/.well-known/acme-challenge/a%20b", edge.http);
-    let response = Client::new().get(&url).await.unwrap();
-    assert!(!response.text().starts_with('a'), "{}", response.text());
+        .text();
+    assert!(own.starts_with("geo-cdn-self-check."), "{own}");
 }
 
 #[tokio::test]
@@ -282,7 +288,7 @@ async fn the_next_directory_is_tried_when_the_first_is_down_or_needs_an_account(
         .flag("--host", "www.example.test");
     edge.start().await;
     edge.first_page("www.example.test", &root).await;
-    edge.wait_for_log("certificate order failed").await;
+    edge.wait_for_log("certificate not ordered").await;
 }
 
 /// Writes the files of a certificate for `name` that was issued `ago` and is valid for a week.
@@ -345,6 +351,63 @@ async fn certificate_files_are_reloaded_while_connections_stay_open() {
     })
     .await
     .unwrap();
+}
+
+#[tokio::test]
+async fn a_missing_intermediate_is_reported_by_check_and_in_the_log() {
+    let authority = Authority::generate("Test", Clock::system().now());
+    let edge = Machine::new(free_port()).await;
+    let dir = edge.data.path().to_owned();
+    write_pem(&authority, "a.test", Duration::ZERO, &dir);
+    let mut edge = edge
+        .flag("--cert", dir.join("cert.pem").display())
+        .flag("--key", dir.join("key.pem").display());
+    let binary = &Binaries::find().await.unwrap().edge_node;
+    let args = ["check"]
+        .into_iter()
+        .chain(edge.args.iter().map(String::as_str));
+    let (_, output) = run(binary, &args.collect::<Vec<_>>(), &[]).await.unwrap();
+    let problem = "the intermediate certificate CN=Test is missing";
+    assert!(output.contains(problem), "{output}");
+    edge.start().await;
+    edge.wait_for_log(problem).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "external"), ignore = "needs curl and openssl")]
+async fn each_client_gets_a_certificate_whose_key_it_supports() {
+    let edge = Machine::new(free_port()).await;
+    let dir = edge.data.path().display().to_string();
+    let run_line = async |program: &str, line: String| {
+        let args: Vec<_> = line.split(' ').collect();
+        let (status, output) = run(&installed(program), &args, &[]).await.unwrap();
+        assert!(status.success(), "{line}: {output}");
+    };
+    let mut tables = String::new();
+    for (name, key, days) in [
+        ("RSA", "rsa:2048", 1),
+        ("ECDSA", "ec -pkeyopt ec_paramgen_curve:P-256", 2),
+    ] {
+        let (cert, key_file) = (format!("{dir}/{name}.crt"), format!("{dir}/{name}.key"));
+        let subject = "-subj /CN=a.test -addext subjectAltName=DNS:a.test";
+        let line = format!(
+            "req -x509 -nodes -newkey {key} -days {days} {subject} -keyout {key_file} -out {cert}"
+        );
+        run_line("openssl", line).await;
+        tables += &format!("[[certificate]]\ncert = '{cert}'\nkey = '{key_file}'\n");
+    }
+    let config = format!("{dir}/edge.toml");
+    std::fs::write(&config, tables).unwrap();
+    let mut edge = edge.flag("--config", config);
+    edge.start().await;
+    for name in ["RSA", "ECDSA"] {
+        let line = format!(
+            "-fsS --noproxy * --tls-max 1.2 --ciphers ECDHE+a{name} --cacert {dir}/{name}.crt --connect-to ::{} \
+             https://a.test/",
+            edge.https
+        );
+        run_line("curl", line).await;
+    }
 }
 
 #[tokio::test]

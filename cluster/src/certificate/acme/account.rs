@@ -16,20 +16,6 @@ use serde_json::json;
 
 use super::section::Binding;
 
-/// The path prefix of challenges (RFC 8555 §8.3).
-pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-/// Maximum length of a token. CAs send 22 to 64 characters.
-const TOKEN_BYTES_MAX: usize = 256;
-
-/// Returns the response body for the HTTP-01 challenge at `path`: the token, a dot and the account key's thumbprint. No
-/// other state is needed, so any edge can respond. Returns `None` if `path` is not a challenge.
-pub fn challenge_response(path: &str, thumbprint: &str) -> Option<String> {
-    let token = path.strip_prefix(CHALLENGE_PATH)?;
-    let is_token = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
-    let is_one = (1..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(is_token);
-    is_one.then(|| format!("{token}.{thumbprint}"))
-}
-
 /// An ACME account key (P-256); cheap to clone.
 #[derive(Clone)]
 pub struct AccountKey(Arc<Inner>);
@@ -88,7 +74,7 @@ impl AccountKey {
         pem + "-----END PRIVATE KEY-----\n"
     }
 
-    /// Returns the key's thumbprint (RFC 7638), for [`challenge_response`]. The thumbprint is not secret.
+    /// Returns the key's thumbprint (RFC 7638), for challenge responses. The thumbprint is not secret.
     pub fn thumbprint(&self) -> &str {
         &self.0.thumbprint
     }
@@ -168,26 +154,5 @@ mod tests {
         for text in ["", "hello", "-----BEGIN PRIVATE KEY-----\nAAAA\n"] {
             assert!(AccountKey::read(text).is_err(), "{text:?}");
         }
-    }
-
-    #[test]
-    fn only_valid_challenge_tokens_get_a_response() {
-        for (path, response) in [
-            ("/.well-known/acme-challenge/a-B_9", Some("a-B_9.thumb")),
-            ("/.well-known/acme-challenge/", None),
-            ("/.well-known/acme-challenge/a/b", None),
-            ("/.well-known/acme-challenge/a?b", None),
-            ("/.well-known/acme-challenge/<p>", None),
-            ("/.well-known/acme-challenge", None),
-            ("/x/.well-known/acme-challenge/a", None),
-        ] {
-            assert_eq!(
-                challenge_response(path, "thumb").as_deref(),
-                response,
-                "{path}"
-            );
-        }
-        let long = format!("{CHALLENGE_PATH}{}", "a".repeat(TOKEN_BYTES_MAX + 1));
-        assert_eq!(challenge_response(&long, "thumb"), None);
     }
 }

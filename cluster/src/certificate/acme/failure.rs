@@ -2,8 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Length at which a CA's message is truncated.
-const MESSAGE_CHARS_MAX: usize = 400;
+/// Length at which a CA's message is truncated. The link that unpauses a name at Let's Encrypt must fit.
+const MESSAGE_CHARS_MAX: usize = 1_000;
+/// Phrases that mark a rate limit on all of an account's orders. Each has a space, so no host name can match it.
+const ACCOUNT_LIMITS: [&str; 3] = ["new orders", "too many requests", "service busy"];
+
+/// The step at which an order failed. It says more about the cause than the problem type, which differs between CAs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Registering the account, which involves no name.
+    Account,
+    /// Creating or finalizing the order.
+    Order,
+    /// Validating the challenge.
+    Challenge,
+}
 
 /// The cause of a failed certificate order, which decides whether the next ACME directory is tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +68,15 @@ impl Failure {
         }
     }
 
+    /// Limits a failure to one name, unless the CA sent `Retry-After`. Applies once the CA has accepted the order, which
+    /// shows that its server works.
+    pub(super) fn for_one_name(mut self) -> Self {
+        if self.fault == Fault::Directory && self.retry_at_s.is_none() {
+            self.fault = Fault::Refused;
+        }
+        self
+    }
+
     /// Adapts the advice to an order with a DNS challenge.
     pub(super) fn over_dns(mut self) -> Self {
         if self.fault == Fault::Name {
@@ -65,11 +87,12 @@ impl Failure {
         self
     }
 
-    /// Creates a failure from a problem that the CA reported (RFC 8555 §6.7), classified by the last part of its type.
-    pub(super) fn problem(kind: &str, detail: &str, retry_at_s: Option<u64>) -> Self {
+    /// Creates a failure from a problem that the CA reported (RFC 8555 §6.7).
+    pub(super) fn problem(step: Step, kind: &str, detail: &str, retry_at_s: Option<u64>) -> Self {
         let kind = kind.rsplit(':').next().unwrap_or_default();
-        let fault = fault_of(kind, detail);
+        let fault = fault_of(step, kind, detail, retry_at_s.is_some());
         let reason = match kind {
+            "" if detail.is_empty() => "the CA gave no reason".to_owned(),
             "" => format!("the CA responded: {detail}"),
             kind => format!("the CA responded: {detail} ({kind})"),
         };
@@ -88,16 +111,18 @@ fn shortened(text: &str) -> String {
     printable.take(MESSAGE_CHARS_MAX).collect()
 }
 
-fn fault_of(kind: &str, detail: &str) -> Fault {
-    // Rate limits on an account or an IP address apply to every name; those on a name or its domain do not.
-    let limits_account = ["account", "new orders", "registrations", "IP address"]
-        .iter()
-        .any(|word| detail.contains(word));
-    match kind {
-        "dns" | "connection" | "unauthorized" | "incorrectResponse" | "tls" => Fault::Name,
-        "rateLimited" if limits_account => Fault::Directory,
-        "caa" | "rateLimited" | "rejectedIdentifier" | "unsupportedIdentifier" => Fault::Refused,
-        _ => Fault::Directory,
+/// Classifies a problem. It affects only its own name, unless it is known to affect all.
+fn fault_of(step: Step, kind: &str, detail: &str, has_retry_after: bool) -> Fault {
+    let detail = detail.to_ascii_lowercase();
+    let limits_account = ACCOUNT_LIMITS.iter().any(|phrase| detail.contains(phrase));
+    match (step, kind) {
+        (Step::Account, _) => Fault::Directory,
+        (_, "rateLimited") if limits_account => Fault::Directory,
+        (Step::Order, "serverInternal") if has_retry_after => Fault::Directory,
+        (Step::Order, _) | (_, "badNonce" | "caa" | "rateLimited" | "serverInternal") => {
+            Fault::Refused
+        }
+        (Step::Challenge, _) => Fault::Name,
     }
 }
 
@@ -110,6 +135,10 @@ fn advice(kind: &str, detail: &str, fault: Fault) -> &'static str {
         "connection" => {
             "open TCP port 80 of the address that the name's DNS records point to, and forward it to this node: the \
              CA sends its challenge there"
+        }
+        "unauthorized" if fault != Fault::Name => {
+            "the CA refuses the account: check eab_key_id and eab_key_file of this directory, or add another CA to \
+             `acme.directories`"
         }
         "unauthorized" | "incorrectResponse" => {
             "the name's DNS records point to another server: point all A and AAAA records to this node, or have that \
@@ -141,6 +170,9 @@ fn advice(kind: &str, detail: &str, fault: Fault) -> &'static str {
         "malformed" if detail.contains("external account") || detail.contains("MAC") => {
             "check eab_key_id and eab_key_file of this directory"
         }
+        _ if fault == Fault::Name => {
+            "check that the name's A and AAAA records point to this node, and that its TCP port 80 is open"
+        }
         _ => "the order will be retried; if it keeps failing, add another CA to `acme.directories`",
     }
 }
@@ -151,58 +183,28 @@ mod tests {
 
     #[test]
     fn problems_name_the_party_at_fault_and_the_remedy() {
-        for (kind, detail, fault, hint) in [
-            (
-                "urn:ietf:params:acme:error:dns",
-                "NXDOMAIN looking up A for a.test",
-                Fault::Name,
-                "A or AAAA record",
-            ),
-            (
-                "urn:ietf:params:acme:error:connection",
-                "Timeout during connect",
-                Fault::Name,
-                "port 80",
-            ),
-            (
-                "urn:ietf:params:acme:error:unauthorized",
-                "Invalid response from http://a.test: 404",
-                Fault::Name,
-                "point to another server",
-            ),
-            (
-                "urn:ietf:params:acme:error:caa",
-                "CAA record for a.test prevents issuance",
-                Fault::Refused,
-                "CAA",
-            ),
-            (
-                "urn:ietf:params:acme:error:rateLimited",
-                "too many certificates (5) already issued for this exact set of domains",
-                Fault::Refused,
-                "wait",
-            ),
-            (
-                "urn:ietf:params:acme:error:rateLimited",
-                "too many new orders (300) from this account in the last 3h0m0s",
-                Fault::Directory,
-                "wait",
-            ),
-            (
-                "urn:ietf:params:acme:error:externalAccountRequired",
-                "",
-                Fault::Directory,
-                "eab_key_id",
-            ),
-            (
-                "urn:ietf:params:acme:error:serverInternal",
-                "",
-                Fault::Directory,
-                "retried",
-            ),
-            ("", "", Fault::Directory, "retried"),
+        use Fault::{Directory, Name, Refused};
+        use Step::{Account, Challenge, Order};
+        let paused = "Your account is temporarily prevented from requesting certificates";
+        let domain = "too many certificates (50) already issued for example-accountants.com";
+        let orders = "too many new orders (300) from this account in the last 3h0m0s";
+        for (step, kind, detail, fault, hint) in [
+            (Challenge, "dns", "NXDOMAIN", Name, "A or AAAA record"),
+            (Challenge, "connection", "Timeout", Name, "port 80"),
+            (Challenge, "unauthorized", "404", Name, "another server"),
+            (Challenge, "", "", Name, "A and AAAA records"),
+            (Challenge, "caa", "prevents issuance", Refused, "CAA"),
+            (Order, "malformed", "illegal character", Refused, "retried"),
+            (Order, "rateLimited", paused, Refused, "wait"),
+            (Order, "rateLimited", domain, Refused, "wait"),
+            (Order, "rateLimited", orders, Directory, "wait"),
+            (Order, "serverInternal", "", Directory, "retried"),
+            (Order, "unauthorized", "deactivated", Refused, "account"),
+            (Account, "unauthorized", "expired", Directory, "account"),
+            (Account, "externalAccountRequired", "", Directory, "eab_key"),
         ] {
-            let failure = Failure::problem(kind, detail, Some(7));
+            let kind = format!("urn:ietf:params:acme:error:{kind}");
+            let failure = Failure::problem(step, &kind, detail, Some(7));
             assert_eq!(failure.fault, fault, "{kind}: {detail}");
             assert!(failure.hint.contains(hint), "{kind}: {failure}");
             assert!(failure.reason.contains(detail) && failure.retry_at_s == Some(7));

@@ -24,6 +24,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size. A long certificate chain is 20 KiB.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Maximum `Retry-After`. The longest rate limit of Let's Encrypt lasts a week.
+const RETRY_AFTER_S_MAX: u64 = 7 * 24 * 3600;
 
 /// The HTTPS client for one ACME directory. Clones share it.
 #[derive(Clone)]
@@ -74,17 +76,17 @@ impl Transport {
             .unwrap_or_else(|_| Err(format!("no response within {EXCHANGE_TIMEOUT:?}")))
             .map_err(|reason| TransportError { to, reason })?;
         if !response.status().is_success() {
-            let retry_after = response.headers().get(header::RETRY_AFTER);
-            let retry_after =
-                retry_after.and_then(|value| parse_retry_after(value.to_str().ok()?, self.now_s()));
-            self.retry_at_s
-                .store(retry_after.unwrap_or(0), Ordering::Relaxed);
+            let retry_at_s = self.retry_at_s_of(&response).unwrap_or(0);
+            self.retry_at_s.store(retry_at_s, Ordering::Relaxed);
         }
         Ok(response)
     }
 
-    fn now_s(&self) -> u64 {
-        self.clock.unix_ms() / 1000
+    /// Returns `Retry-After` of a response, in Unix seconds.
+    pub(super) fn retry_at_s_of(&self, response: &Response<Bytes>) -> Option<u64> {
+        let value = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?;
+        let now_s = self.clock.unix_ms().div_ceil(1000);
+        Some(parse_retry_after(value, now_s)?.min(now_s + RETRY_AFTER_S_MAX))
     }
 
     async fn fetch(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, String> {

@@ -240,7 +240,7 @@ mod tests {
         let (id, _, text) = run_rule(steering, &facts).remove(0);
         assert_eq!(id, "steering");
         assert!(text.contains("steered to edge-1 and edge-2, because"));
-        assert!(text.contains("http://{host}.fra.cdn.example.com"));
+        assert!(text.contains("http://{host}.fra.example.net"));
         facts.lacks_names = false;
         let control = ["192.0.2.1".parse().unwrap()].into();
         facts.addresses.insert("a.example.com".to_owned(), control);

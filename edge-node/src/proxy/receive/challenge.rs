@@ -1,5 +1,5 @@
 //! Responds to ACME HTTP-01 challenges from CAs (RFC 8555 §8.3). This runs before any site rule, because CAs connect
-//! over plain HTTP and from any address. If no certificates are ordered here, the request goes to the origin.
+//! over plain HTTP and from any address. The challenges of other ACME clients go to the origin.
 
 use bytes::Bytes;
 use cache::Source;

@@ -14,10 +14,14 @@ use super::{ControlError, ControlPlanes};
 /// One page of certificate changes from a control plane.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateUpdate {
+    /// The store that the certificates come from.
+    pub store: cluster::wire::StoreId,
     /// The version of the certificate set after this page is applied.
     pub version: u64,
     /// The thumbprint of the cluster's ACME account, if it has one.
     pub thumbprint: Option<String>,
+    /// The tokens of the current HTTP challenges; `None` from an older control plane.
+    pub tokens: Option<Vec<String>>,
     /// The zone that is delegated to the edges, if there is one.
     pub zone: Option<cluster::wire::Zone>,
     /// New and changed certificates by ID: `auto:HOST`, `internal:HOST`, or the name in a site's `tls`.
@@ -76,8 +80,10 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
         }
     };
     CertificateUpdate {
+        store: page.store,
         version: page.through,
         thumbprint: page.thumbprint,
+        tokens: page.tokens,
         zone: page.zone,
         changed: page.certificates.into_iter().filter_map(open).collect(),
         all: (page.through == page.version).then(|| BTreeSet::from_iter(page.ids)),
@@ -114,6 +120,7 @@ mod tests {
             key: sealed::seal(secret, context, made.key().as_bytes()),
         };
         let page = |through| CertificatePage {
+            store: cluster::wire::StoreId::default(),
             zone: None,
             version: 7,
             through,
@@ -124,6 +131,7 @@ mod tests {
             ],
             ids: vec!["a".into(), "b".into()],
             thumbprint: Some("t".into()),
+            tokens: None,
         };
         let last = decrypt_page(page(7), &ours);
         let ids: Vec<_> = last.changed.iter().map(|(id, _)| &**id).collect();
