@@ -15,6 +15,7 @@
 //! through the API. A site that is removed from the file is deleted.
 
 pub(crate) mod change;
+mod commit;
 pub(crate) mod defaults;
 pub(crate) mod diff;
 pub(crate) mod journal_entries;
@@ -22,7 +23,6 @@ mod seed;
 pub(crate) mod snapshot;
 pub(crate) mod stored;
 
-use crate::store::mirror::{self, Mirror};
 use std::sync::{Arc, Mutex};
 
 use cluster::{
@@ -32,7 +32,7 @@ use cluster::{
     wire::{SiteAction, SiteChangeResponse, SiteHistory},
 };
 use futures_util::future::join_all;
-use runtime::clock::Clock;
+use runtime::{clock::Clock, sync::locked};
 use tokio::{
     sync::{Semaphore, watch},
     task::spawn_blocking,
@@ -41,21 +41,18 @@ use tokio::{
 use tracing::{error, info, warn};
 
 pub(crate) use self::change::{Precondition, SiteEdit, SiteRejection};
-use runtime::sync::locked;
-
 use self::{
     change::{ChangeContext, GuardedEdit, PlannedChange, plan},
     snapshot::{Record, Snapshot},
     stored::{
-        CONCURRENT_HISTORIES_MAX, KEY_PREFIX, SET_KEY, StoredSites, changes_of_all, has_history,
-        history_key, load_history,
+        CONCURRENT_HISTORIES_MAX, KEY_PREFIX, StoredSites, has_history, history_key, load_history,
     },
 };
 use crate::{
-    journal::{Entry, add_to_commit},
+    journal::Entry,
     store::{
-        COMMIT_BYTES_MAX, Change, CommitOutcome, Condition, Item, Store, StoreError, json,
-        mirror::wait_until,
+        Change, Item, Store, StoreError,
+        mirror::{self, Mirror, wait_until},
     },
 };
 
@@ -213,7 +210,7 @@ impl Sites {
         only(self.change_all(vec![(edit, expected)], nodes).await?)
     }
 
-    /// Applies several changes atomically in one commit, and returns their results in the same order.
+    /// Applies several changes atomically, and returns their results in the same order.
     pub(crate) async fn change_all(
         &self,
         edits: Vec<GuardedEdit>,
@@ -231,43 +228,22 @@ impl Sites {
             if planned.changed.is_empty() {
                 return Ok(results);
             }
-            // When several sites change, prune only the oldest version from each site's history. That is enough, as a
-            // change adds only one version.
-            let prune_max = match planned.changed.len() {
-                1 => usize::MAX,
-                _ => 1,
-            };
-            let fresh: Vec<_> = planned.changed.iter().collect();
-            let changes = changes_of_all(&self.store, &fresh, prune_max).await?;
-            let mut changes: Vec<_> = changes.into_iter().flatten().collect();
-            changes.push(Change::put(SET_KEY, json(&planned.head)));
-            let bytes = SET_KEY.len() + changes.iter().map(Change::bytes).sum::<usize>();
-            if bytes > COMMIT_BYTES_MAX {
-                return Err(SiteRejection::CommitTooLarge(bytes).into());
-            }
             let diffs = results.iter().map(|result| (&result.site, &result.diff));
-            add_to_commit(
-                &mut changes,
-                &journal_entries::entries(&before, &planned, diffs),
-            );
+            let entries = journal_entries::entries(&before, &planned, diffs);
             *locked(&self.committing) = Some(planned.clone());
-            let unchanged = Condition::at(SET_KEY, before.revision);
-            match self.store.commit(vec![unchanged], changes).await? {
-                CommitOutcome::At(_) => {
-                    let version = planned.after.version();
-                    for (site, record) in &planned.changed {
-                        info!(site, version, by = record.by, action = ?record.action, "site changed");
-                    }
-                    // Wait until the snapshot shows the change. It is committed even if the wait times out.
-                    wait_until(self.subscribe(), |now| now.version() >= version).await;
-                    return Ok(results);
+            if commit::write(&self.store, before.revision, &planned, &entries).await? {
+                let version = planned.after.version();
+                for (site, record) in &planned.changed {
+                    info!(site, version, by = record.by, action = ?record.action, "site changed");
                 }
-                CommitOutcome::Conflict => {
-                    *locked(&self.committing) = None;
-                    if !wait_until(self.subscribe(), |now| now.revision > before.revision).await {
-                        break;
-                    }
-                }
+                // Wait until the snapshot shows the change. It is committed even if the wait times out.
+                wait_until(self.subscribe(), |now| now.version() >= version).await;
+                return Ok(results);
+            }
+            *locked(&self.committing) = None;
+            commit::complete_pending(&self.store).await?;
+            if !wait_until(self.subscribe(), |now| now.revision > before.revision).await {
+                break;
             }
         }
         Err(ChangeError::Busy)
@@ -301,7 +277,7 @@ impl Sites {
         only(self.check_all(vec![(edit, expected)], nodes).await?)
     }
 
-    /// Returns the results that several changes in one commit would have, without applying them.
+    /// Returns the results that several changes together would have, without applying them.
     pub(crate) async fn check_all(
         &self,
         edits: Vec<GuardedEdit>,

@@ -417,7 +417,7 @@ impl ConfigFile {
             "HTTP/3 uses the port of listen.https, which is not set; set https = \":443\", or remove http3",
         )?;
         self.listen.check(self.cluster.secret_file.is_some())?;
-        self.advertise.check()?;
+        settings::tolerable(self.advertise.check())?;
         self.limits.check()?;
         self.peer.check()?;
         let zone = dns::check(&self)?.map(Arc::new);

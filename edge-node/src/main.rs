@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use cluster::{
     crypto::secret::{self, ClusterSecret},
     geo::Database,
@@ -38,9 +38,18 @@ use self::cli::{
     join::JoinArgs,
 };
 
+/// The end of the help text.
+const EXAMPLES: &str = "\
+Examples:
+  edge-node --origin http://127.0.0.1:3000
+  edge-node check --config /etc/cdn/edge.toml
+  edge-node --config /etc/cdn/edge.toml
+  edge-node join TOKEN";
+
 /// An edge node of the CDN: caches in front of an origin, alone or with its peers.
 #[derive(Parser)]
 #[command(version = env!("CDN_VERSION"), about, args_conflicts_with_subcommands = true)]
+#[command(max_term_width = 100, after_help = EXAMPLES)]
 struct Cli {
     #[command(flatten)]
     serve: ServeArgs,
@@ -63,6 +72,16 @@ enum Command {
         /// Address of the node's admin listener.
         #[arg(long, default_value = "127.0.0.1:9090")]
         admin: SocketAddr,
+    },
+    /// Print the completions of these commands for a shell: `source <(edge-node completions bash)`.
+    Completions {
+        /// Name of the shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command into a directory.
+    Man {
+        /// The directory; created if it does not exist.
+        dir: PathBuf,
     },
 }
 
@@ -206,6 +225,14 @@ fn main() -> ExitCode {
         Some(Command::Join(args)) => cli::join::join(&args),
         Some(Command::Root(args)) => root(&args),
         Some(Command::Healthy { admin }) => healthy(admin),
+        Some(Command::Completions { shell }) => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "edge-node", &mut script);
+            print(&script)
+        }
+        Some(Command::Man { dir }) => std::fs::create_dir_all(&dir)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
+            .with_context(|| dir.display().to_string()),
         None => serve(&cli.serve),
     };
     match done {
@@ -218,14 +245,22 @@ fn main() -> ExitCode {
     }
 }
 
+/// Writes to standard output. A reader that has closed the pipe, such as `head`, is not an error.
+fn print(text: &[u8]) -> anyhow::Result<()> {
+    match io::stdout().write_all(text) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => Ok(written?),
+    }
+}
+
 fn variables() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(settings::as_text)
 }
 
 fn serve(args: &ServeArgs) -> anyhow::Result<()> {
+    process::init_telemetry(&args.log, "RUST_LOG", args.log_json)?;
     let loaded = load(args)?;
     let config = &loaded.config;
-    process::init_telemetry(&args.log, "RUST_LOG", args.log_json)?;
     let others = settings::ignored_variables::<ConfigFile>(ENV_PREFIX, variables());
     if !others.is_empty() {
         tracing::warn!(
@@ -260,7 +295,16 @@ fn serve(args: &ServeArgs) -> anyhow::Result<()> {
     runtime.block_on(upgrade::run(loaded, reload, activated, args.take_over))
 }
 
+/// Loads the configuration to run with. Mistakes that an earlier release accepted are only logged.
 fn load(args: &ServeArgs) -> anyhow::Result<LoadedConfig> {
+    let (loaded, mistakes) = settings::tolerating(|| load_strictly(args));
+    for mistake in mistakes.iter().filter(|_| loaded.is_ok()) {
+        tracing::warn!(%mistake, "{}", settings::TOLERATED);
+    }
+    loaded
+}
+
+fn load_strictly(args: &ServeArgs) -> anyhow::Result<LoadedConfig> {
     let file = args.config_file()?;
     let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let config = file.clone().check(host_name.trim())?;
@@ -283,7 +327,7 @@ const WITHOUT_HOST: &str = "\
     # here. Steering by DNS is not affected. For redirects, write a URL such as http://{host}.fra.example.net\n";
 
 fn check(args: &ServeArgs) -> anyhow::Result<()> {
-    let LoadedConfig { mut file, config } = load(args)?;
+    let LoadedConfig { mut file, config } = load_strictly(args)?;
     file.site.clone_from(&config.sites.sites);
     // Hide secrets, because operators share this output.
     let headers = file.site.iter_mut();
@@ -323,8 +367,7 @@ fn check(args: &ServeArgs) -> anyhow::Result<()> {
     }
     let certificates = edge_node::certificates_in_comments(&config).map_err(anyhow::Error::msg);
     text.push_str(&certificates.context("certificate")?);
-    io::stdout().write_all(text.as_bytes())?;
-    Ok(())
+    print(text.as_bytes())
 }
 
 fn root(args: &ServeArgs) -> anyhow::Result<()> {
@@ -337,8 +380,7 @@ fn root(args: &ServeArgs) -> anyhow::Result<()> {
     let data_dir = &file.node.data_dir;
     let authority = edge_node::authority(data_dir, &Clock::system())
         .with_context(|| format!("node.data_dir {}", data_dir.display()))?;
-    io::stdout().write_all(authority.root().as_bytes())?;
-    Ok(())
+    print(authority.root().as_bytes())
 }
 
 /// Checks whether the node at `admin` is ready, with a plain HTTP/1.0 request.

@@ -1,12 +1,14 @@
 //! Running a cluster: configuration, reloads, upgrades, metrics, logs, `doctor` and the control room.
 
 mod access_log;
+mod command_line;
 mod config_errors;
 mod config_input;
 pub(crate) mod doctor;
 mod drain;
 mod metrics;
 mod process_faults;
+mod released_configs;
 pub(crate) mod reload;
 mod rolling_upgrade;
 mod usage;

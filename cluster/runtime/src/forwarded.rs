@@ -68,11 +68,20 @@ impl fmt::Display for Scheme {
 pub trait HeaderSource {
     /// Returns the values of all headers with this lower-case name, in order.
     fn values<'a>(&'a self, name: &'a str) -> impl DoubleEndedIterator<Item = &'a [u8]>;
+
+    /// Returns the size of all header lines in HTTP/1.1.
+    fn line_bytes(&self) -> usize;
 }
 
 impl HeaderSource for HeaderMap {
     fn values<'a>(&'a self, name: &'a str) -> impl DoubleEndedIterator<Item = &'a [u8]> {
         self.get_all(name).iter().map(http::HeaderValue::as_bytes)
+    }
+
+    fn line_bytes(&self) -> usize {
+        self.iter()
+            .map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len())
+            .sum()
     }
 }
 

@@ -47,10 +47,12 @@ pub fn init_telemetry(filter: &str, variable: &str, json: bool) -> Result<(), Te
         filter: text,
         reason: e.to_string(),
     })?;
+    // See https://no-color.org.
+    let allows_color = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let base = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(io::stderr)
-        .with_ansi(io::stderr().is_terminal());
+        .with_ansi(io::stderr().is_terminal() && allows_color);
     let installed = if json {
         base.json().flatten_event(true).finish().try_init()
     } else {

@@ -11,5 +11,6 @@ pub mod path;
 pub mod pattern;
 pub mod quantity;
 pub mod text;
+pub mod url_list;
 
 pub use self::reader::*;

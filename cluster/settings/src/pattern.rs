@@ -86,6 +86,18 @@ impl<'a> UrlPattern<'a> {
     }
 }
 
+/// Returns the host of a URL as written, or `None` for a bare path.
+pub fn host_of(url: &str) -> Option<&str> {
+    let url = trim_quotes(url);
+    let after_scheme = url
+        .split_once("//")
+        .filter(|(scheme, _)| !scheme.contains(['/', '.']));
+    let rest = after_scheme.map_or(url, |(_, rest)| rest);
+    rest.split(['/', '?', '#', '*'])
+        .next()
+        .filter(|host| !host.is_empty())
+}
+
 /// Rejects a target with an inner `*` or with several paths. Errors quote `text`, the whole pattern.
 fn check_target(target: &str, text: &str) -> Result<(), BadPattern> {
     match target.split_once('*') {

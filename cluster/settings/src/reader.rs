@@ -13,10 +13,12 @@ mod deserialize_error;
 mod deserializer;
 mod error;
 mod file;
+mod json_keys;
 mod keys;
 mod list;
 pub mod listen;
 mod short_form;
+mod tolerance;
 mod value;
 mod variables;
 
@@ -32,7 +34,10 @@ pub use self::{
     },
     error::{BadValue, Origin, SettingsError},
     file::{line_of, parse_toml},
-    keys::keys_at,
+    json_keys::{RepeatedKey, repeated_json_key},
+    keys::{closest_match, keys_at},
+    list::one_or_more,
+    tolerance::{TOLERATED, tolerable, tolerating},
     variables::{IGNORED_VARIABLES, as_text, ignored_variables, ignored_variables_comment},
 };
 use self::{
@@ -41,7 +46,6 @@ use self::{
     value::{Kind, Setting, overlay},
     variables::is_setting,
 };
-pub use self::{keys::closest_match, list::one_or_more};
 
 /// The environment variable with the user's home directory.
 const HOME: &str = "HOME";

@@ -16,12 +16,6 @@ const UTF16_BE_BOM: &[u8] = b"\xFE\xFF";
 const PEM_BEGIN: &str = "-----BEGIN";
 const NOT_PEM: &str = "it is DER or PKCS #12, not PEM: convert it with `openssl x509 -inform der`, or with `openssl \
     pkcs12 -nodes`";
-/// Common headings for a column of URLs.
-const HEADINGS: [&str; 8] = [
-    "url", "urls", "path", "paths", "page", "link", "address", "loc",
-];
-/// The start of the line in which a spreadsheet declares its cell separator.
-const SEPARATOR_LINE: &str = "sep=";
 
 /// The reason why bytes are not valid text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -173,6 +167,22 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
 ///
 /// See [`read`].
 pub fn from_reader(reader: impl Read, bytes_max: u64) -> io::Result<String> {
+    let bytes = read_limited(reader, bytes_max)?;
+    let text = decode(&bytes);
+    text.map(Cow::into_owned)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Reads a file of at most `bytes_max` bytes, even if it is a device or a pipe, which report no length. Blocks.
+///
+/// # Errors
+///
+/// The file cannot be read, or is too large.
+pub fn read_bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    read_limited(File::open(path)?, bytes_max)
+}
+
+fn read_limited(reader: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let length = reader
         .take(bytes_max.saturating_add(1))
@@ -181,9 +191,7 @@ pub fn from_reader(reader: impl Read, bytes_max: u64) -> io::Result<String> {
         let reason = format!("larger than {bytes_max} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason));
     }
-    let text = decode(&bytes);
-    text.map(Cow::into_owned)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    Ok(bytes)
 }
 
 /// Returns the entries of a list with one per line. Skips blank lines and comments (`#` at the start of a line), and
@@ -197,50 +205,6 @@ pub fn entries(list: &str) -> impl Iterator<Item = &str> {
         let entry = inner.unwrap_or(entry).trim();
         (!entry.is_empty() && !entry.starts_with('#')).then_some(entry)
     })
-}
-
-/// Returns the URLs of a list with one [entry](entries) per line, each with its line number, starting at 1. Ignores the
-/// heading and the trailing commas or semicolons that spreadsheets write. In a table, the first column is used if its
-/// heading says that it contains URLs.
-pub fn urls(list: &str) -> impl Iterator<Item = (usize, &str)> {
-    let separator = cell_separator(list);
-    let all = (1..).zip(list.lines()).flat_map(move |(number, line)| {
-        let line = separator.map_or(line, |separator| first_cell(line, separator));
-        let line = line.trim_end_matches(|c: char| c.is_whitespace() || matches!(c, ',' | ';'));
-        entries(line).map(move |url| (number, url))
-    });
-    let mut may_be_title = true;
-    all.filter(move |(_, url)| {
-        let names_separator = url.starts_with(SEPARATOR_LINE);
-        let is_title = HEADINGS.iter().any(|title| title.eq_ignore_ascii_case(url));
-        let is_above = may_be_title && (names_separator || is_title);
-        may_be_title &= names_separator;
-        !is_above
-    })
-}
-
-/// Returns the cell separator, if the list has a heading row with several columns and the first is for URLs.
-fn cell_separator(list: &str) -> Option<char> {
-    let mut lines = list.lines().map(str::trim);
-    let is_above = |line: &str| line.is_empty() || line.starts_with(SEPARATOR_LINE);
-    let titles = lines.find(|line| !is_above(line))?;
-    let (first, others) = titles.split_at(titles.find([',', ';', '\t'])?);
-    let first = first.trim_matches(['"', ' ']);
-    let is_title = HEADINGS
-        .iter()
-        .any(|title| title.eq_ignore_ascii_case(first));
-    let separator = others.chars().next()?;
-    (is_title && others.contains(char::is_alphanumeric)).then_some(separator)
-}
-
-/// Returns the first cell of a row. A cell that contains the separator `separator` is quoted.
-fn first_cell(row: &str, separator: char) -> &str {
-    let row = row.trim_start();
-    let end = match row.strip_prefix('"') {
-        Some(inner) => inner.find('"').map(|at| at + 2),
-        None => row.find(separator),
-    };
-    &row[..end.unwrap_or(row.len())]
 }
 
 #[cfg(test)]
@@ -320,29 +284,11 @@ mod tests {
     }
 
     #[test]
-    fn a_column_of_urls_has_a_title_and_empty_cells_beside_it() {
-        for (list, expected) in [
-            ("/a\n\n/b,c\n", &[(1, "/a"), (3, "/b,c")][..]),
-            ("URL\n/a\nurl\n", &[(2, "/a"), (3, "url")]),
-            ("sep=;\r\nUrl;;\r\n\"/a\";;\r\n", &[(3, "/a")]),
-            ("\"/a\",\n\"/b\"\n", &[(1, "/a"), (2, "/b")]),
-            ("/a\nsep=1\n", &[(1, "/a"), (2, "sep=1")]),
-            (
-                "sep=;\nURL;Hits\n/a;3\n\"/b;c\";4\n",
-                &[(3, "/a"), (4, "/b;c")],
-            ),
-            ("Page\tViews\n/a\t3\n", &[(2, "/a")]),
-            ("/a;b\n/c;d\n", &[(1, "/a;b"), (2, "/c;d")]),
-        ] {
-            let found: Vec<_> = urls(list).collect();
-            assert_eq!(found, expected, "{list:?}");
-        }
-    }
-
-    #[test]
     fn file_size_is_limited() {
         assert_eq!(from_reader(&b"ab"[..], 2).unwrap(), "ab");
         let error = from_reader(&b"abc"[..], 2).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
+        let endless = read_bytes(Path::new("/dev/zero"), 2).unwrap_err();
+        assert_eq!(endless.kind(), io::ErrorKind::FileTooLarge);
     }
 }

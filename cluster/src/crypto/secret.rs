@@ -226,13 +226,13 @@ fn content(path: &Path) -> Result<Vec<u8>, SecretError> {
         reason,
     };
     let metadata = fs::metadata(path).map_err(|e| fail(BadSecret::Unreadable(e)))?;
-    if metadata.len() > SECRET_FILE_BYTES_MAX {
-        return Err(fail(BadSecret::TooLong));
-    }
     if is_world_readable(&metadata) {
         warn!(path = %path.display(), "{WORLD_READABLE}");
     }
-    fs::read(path).map_err(|e| fail(BadSecret::Unreadable(e)))
+    settings::text::read_bytes(path, SECRET_FILE_BYTES_MAX).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => fail(BadSecret::TooLong),
+        _ => fail(BadSecret::Unreadable(error)),
+    })
 }
 
 const WORLD_READABLE: &str = "the cluster secret file is world-readable";
@@ -285,6 +285,24 @@ pub enum BadSecret {
     /// More than [`SECRETS_MAX`] secrets.
     #[error("line {line} is one secret too many: at most {SECRETS_MAX}; a comment begins with #")]
     TooMany {
+        /// The line number, starting at 1.
+        line: usize,
+    },
+    /// A title or another variable counts as a secret.
+    #[error(
+        "line {line} does not look like a secret, and anyone who guesses it can join the cluster: start it with #, or \
+         put it in quotes if it is a secret"
+    )]
+    NotSecret {
+        /// The line number, starting at 1.
+        line: usize,
+    },
+    /// A comment after a secret counts as part of it.
+    #[error(
+        "line {line} ends with a comment, which counts as part of the secret: move the comment to its own line, or put \
+         the whole line in quotes to keep the secret of a running cluster"
+    )]
+    TrailingComment {
         /// The line number, starting at 1.
         line: usize,
     },

@@ -1,8 +1,8 @@
 //! Normalises a site: rewrites each entry into the one form that nodes of every version read. No I/O.
 //!
 //! New input with an entry that no request can match is rejected, and the error says what to write instead
-//! ([`Site::validated`]). In a site that is already stored, such an entry is kept, and has no effect
-//! ([`Site::ineffective_entries`]).
+//! ([`Site::validated`]). In a site that is already stored, or in the configuration of a starting node
+//! ([`settings::tolerating`]), such an entry is kept, and has no effect ([`Site::ineffective_entries`]).
 
 use std::{borrow::Cow, collections::HashSet};
 
@@ -11,6 +11,7 @@ use settings::{
     closest_match,
     host::{matches_any, parse_authority_input, parse_host_input},
     pattern::{BadPattern, UrlPattern, quote_for_error, trim_quotes, without_invisible},
+    tolerable,
 };
 
 use super::{
@@ -75,9 +76,12 @@ impl Site {
     /// The site is invalid, or no request can match one of its entries. The reason says what to write instead.
     pub fn validated(&self) -> Result<Self, BadSite> {
         let (site, flaws) = self.normalize_entries();
-        match flaws.into_iter().next() {
-            Some(problem) => Err(self.bad(problem)),
-            None => site.check().map(|()| site),
+        for flaw in flaws {
+            tolerable(Err(self.bad(flaw)))?;
+        }
+        match site.check() {
+            Ok(()) => Ok(site),
+            Err(problem) => tolerable(Err(problem)).and_then(|()| self.checked()),
         }
     }
 

@@ -13,7 +13,7 @@ use cluster::{
     wire::{EXPLAIN, ErrorResponse, ExplainResponse, StoredObject},
 };
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
 
 use super::{ApiError, App, extract::Pairs};
@@ -29,55 +29,55 @@ pub(super) const CONCURRENT_EXPLAINS_MAX: usize = 4;
 const PARAMETERS: [&str; 4] = ["url", "method", "client", "header"];
 
 /// The response to `GET /v1/explain`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
-pub(super) struct Explanation {
-    url: String,
-    site: String,
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Explanation {
+    pub url: String,
+    pub site: String,
     /// The object's cache key.
-    key: String,
+    pub key: String,
     /// The length of the newest copy. The media type and tags are also taken from that copy.
     #[serde(skip_serializing_if = "Option::is_none")]
-    length: Option<u64>,
+    pub length: Option<u64>,
     /// The media type.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
-    media_type: Option<String>,
-    tags: Vec<String>,
+    pub media_type: Option<String>,
+    pub tags: Vec<String>,
     /// The source of the freshness lifetime, as a sentence.
     #[serde(skip_serializing_if = "Option::is_none")]
-    cause: Option<String>,
-    edges: Vec<EdgeExplanation>,
+    pub cause: Option<String>,
+    pub edges: Vec<EdgeExplanation>,
     /// The edges that did not respond.
-    unanswered: Vec<FailedEdge>,
+    pub unanswered: Vec<FailedEdge>,
 }
 
 /// One edge's cache state for the URL, and how it would handle the request.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ExplainedEdge")]
-struct EdgeExplanation {
-    node: NodeId,
+pub(crate) struct EdgeExplanation {
+    pub node: NodeId,
     /// The cache tier: `memory`, `disk`, `no` (not cached), or `never` (responses to this request are never stored).
     #[schemars(extend("enum" = ["memory", "disk", "no", "never"]))]
-    held: &'static str,
+    pub held: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    age_s: Option<u64>,
+    pub age_s: Option<u64>,
     /// The remaining freshness lifetime in seconds; negative if the copy is stale.
     #[serde(skip_serializing_if = "Option::is_none")]
-    ttl_s: Option<i64>,
+    pub ttl_s: Option<i64>,
     /// How long the copy may be served stale while it is revalidated, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    grace_s: Option<u64>,
+    pub grace_s: Option<u64>,
     /// The action that the edge would take.
-    then: String,
+    pub then: String,
     /// The reasons, in the order of the decisions.
-    why: Vec<String>,
+    pub why: Vec<String>,
 }
 
 /// An edge that did not respond, and why.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
-struct FailedEdge {
-    node: NodeId,
-    why: String,
+pub(crate) struct FailedEdge {
+    pub node: NodeId,
+    pub why: String,
 }
 
 /// Queries all live edges, and responds with their combined explanations.
@@ -199,7 +199,7 @@ impl EdgeExplanation {
         };
         Self {
             node,
-            held,
+            held: held.to_owned(),
             age_s: stored.as_ref().map(|stored| stored.age_s.max(0.0) as u64),
             ttl_s: stored.as_ref().map(|stored| stored.ttl_s),
             grace_s: stored.map(|stored| stored.stale_while_revalidate_s),
@@ -260,7 +260,7 @@ mod tests {
         ];
         let responses = combine("https://a.test/".into(), responses).unwrap();
         let reported = serde_json::to_value(&responses).unwrap();
-        let held: Vec<_> = responses.edges.iter().map(|edge| edge.held).collect();
+        let held: Vec<_> = responses.edges.iter().map(|edge| &edge.held).collect();
         assert_eq!(held, ["memory", "disk", "no", "never"]);
         assert_eq!(
             reported["edges"][1],

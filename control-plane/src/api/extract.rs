@@ -129,7 +129,8 @@ pub(super) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError>
         ApiError::new(StatusCode::BAD_REQUEST, reason)
     };
     let text = text::decode(body).map_err(|error| malformed(&error))?;
-    serde_json::from_str(&text).map_err(|error| malformed(&error))
+    let parsed = serde_json::from_str(&text).map_err(|error| malformed(&error))?;
+    settings::repeated_json_key(&text).map_or(Ok(parsed), |key| Err(malformed(&key)))
 }
 
 /// Converts an invalid value in a body to a 422 error. The name of a missing field has to be parsed from the reason.

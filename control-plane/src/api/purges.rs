@@ -63,7 +63,14 @@ async fn create(
         StatusCode::PAYLOAD_TOO_LARGE => too_large(),
         status => ApiError::new(status, rejection.body_text()),
     })?;
-    let request = request::parse(&body).inspect_err(|_| app.metrics.purged("refused"))?;
+    let mut request = request::parse(&body).inspect_err(|_| app.metrics.purged("refused"))?;
+    if request.site.is_empty() {
+        // Treat a site that the caller may not purge as unknown, so that its name is not revealed.
+        let site = request::site_of(&request, app.sites.snapshot().map());
+        request.site = site
+            .filter(|site| caller.check_site(site).is_ok())
+            .unwrap_or_default();
+    }
     let name = name_in(&uri).filter(|_| caller.is_node());
     let status = perform(&app, request, &caller, name).await?;
     Ok((location(PURGES, status.seq), Json(status)).into_response())

@@ -1,4 +1,4 @@
-//! The site registry. `/v1/sites` supports `GET`, and `POST` for several sites in one commit. `/v1/sites/{name}`
+//! The site registry. `/v1/sites` supports `GET`, and `POST` for several sites atomically. `/v1/sites/{name}`
 //! supports `GET` (`?version=N` for an earlier version), `PUT`, `DELETE`, `GET …/history`, `POST …/rollback` and
 //! `POST …/check`.
 //!
@@ -8,7 +8,7 @@
 mod body;
 pub(super) mod brief;
 
-use std::{fmt::Display, sync::Arc};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
@@ -24,8 +24,8 @@ use cluster::{
     purge::{Purge, Scope},
     site::{Site, keys::KEYS},
     wire::{
-        NODE_HEADER, SITES, SiteChangeResponse, SiteHistory, SiteRollback, SitesPut,
-        SitesPutResponse,
+        NODE_HEADER, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory, SiteRollback,
+        SitesPut, SitesPutResponse,
     },
 };
 use serde::Deserialize;
@@ -46,8 +46,10 @@ use crate::{
     store::{StoreError, json},
 };
 
-/// Maximum request size, in bytes. It allows for TOML with comments, which is longer than the stored site.
+/// Maximum size of a request for one site, in bytes. TOML with comments is longer than the stored site.
 pub(crate) const REQUEST_BYTES_MAX: usize = 2 << 20;
+/// Timeout for `POST /v1/sites`, which may validate and write all sites.
+pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The header in which the command line sends the author of a change.
 pub(crate) const AUTHOR_HEADER: HeaderName = HeaderName::from_static("cdn-by");
 /// Maximum length of an author's name, in characters.
@@ -58,8 +60,9 @@ const SET_VERSION_HEADER: HeaderName = HeaderName::from_static("cdn-set-version"
 /// Returns the routes of [`SITES`].
 pub(super) fn routes() -> Router<Arc<App>> {
     let one = format!("{SITES}/{{name}}");
+    let replace_all = post(replace_all).layer(DefaultBodyLimit::max(SITES_BYTES_MAX));
     Router::new()
-        .route(SITES, get(list).post(replace_all))
+        .route(SITES, get(list).merge(replace_all))
         .route(&one, get(show).put(replace).delete(remove))
         .route(&format!("{one}/history"), get(history))
         .route(&format!("{one}/rollback"), post(roll_back))
@@ -76,7 +79,13 @@ async fn list(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let Query(ListQuery { keys, brief }) = query.map_err(|e| ApiError::parameter("keys", e))?;
+    let Query(ListQuery {
+        keys,
+        brief,
+        identity,
+    }) = query.map_err(|e| ApiError::parameter("keys", e))?;
+    // Read the identity first: a recovery removes it only after it has added the sites.
+    let store = app.trust.snapshot().store;
     let now = app.sites.snapshot();
     if brief {
         // With thousands of sites, this would block a runtime thread for too long.
@@ -108,7 +117,13 @@ async fn list(
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         // Computing the MAC over thousands of sites would block a runtime thread for too long.
-        blocking(move || app.signed_response(&uri, sites)).await?
+        let body = move || match sites.strip_prefix(b"{").filter(|_| identity) {
+            Some(rest) => [format!("{{\"store\":{},", store.0).as_bytes(), rest]
+                .concat()
+                .into(),
+            None => sites.clone(),
+        };
+        blocking(move || app.signed_response(&uri, body())).await?
     };
     response.headers_mut().insert(ETAG, etag);
     let no_cache = HeaderValue::from_static("no-cache");
@@ -123,6 +138,9 @@ struct ListQuery {
     keys: Option<u32>,
     #[serde(default)]
     brief: bool,
+    /// Whether to add the store's identity, a key that earlier versions reject.
+    #[serde(default)]
+    identity: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -202,7 +220,7 @@ struct BatchQuery {
     check: bool,
 }
 
-/// Creates or replaces several sites in one commit.
+/// Creates or replaces several sites atomically.
 async fn replace_all(
     State(app): State<Arc<App>>,
     caller: Caller,
@@ -211,20 +229,10 @@ async fn replace_all(
     FullBody(body): FullBody,
 ) -> Result<Json<SitesPutResponse>, ApiError> {
     let Query(BatchQuery { check }) = query.map_err(|e| ApiError::parameter("check", e))?;
-    let SitesPut { sites, versions } = from_json(&body)?;
     let by = author(&caller, &headers);
-    let edits = sites.into_iter().enumerate().map(|(n, headers)| {
-        let site: Site = settings::from_json(Value::from(body::unwrap_site(headers)))
-            .map_err(|bad| ApiError::from(bad).within(&format!("sites[{n}]")))?;
-        let expected = match versions.get(&site.name) {
-            None => Precondition::Anything,
-            Some(0) => Precondition::Absent,
-            Some(version) => Precondition::Versions(vec![*version]),
-        };
-        let edit = SiteEdit::put(site, by.clone());
-        Ok((edit, expected))
-    });
-    let edits = edits.collect::<Result<Vec<_>, ApiError>>()?;
+    let author = by.clone();
+    // Parsing thousands of sites would block a runtime thread for too long.
+    let edits = blocking(move || parse_edits(&body, &author)).await??;
     let requested: Vec<Site> = edits
         .iter()
         .filter_map(|(edit, _)| edit.site.clone())
@@ -249,6 +257,23 @@ async fn replace_all(
     Ok(Json(SitesPutResponse {
         sites: sites.collect(),
     }))
+}
+
+/// Parses the body of `POST /v1/sites`.
+fn parse_edits(body: &[u8], by: &str) -> Result<Vec<(SiteEdit, Precondition)>, ApiError> {
+    let SitesPut { sites, versions } = from_json(body)?;
+    let edits = sites.into_iter().enumerate().map(|(n, fields)| {
+        let site: Site = settings::from_json(Value::from(body::unwrap_site(fields)))
+            .map_err(|bad| ApiError::from(bad).within(&format!("sites[{n}]")))?;
+        let expected = match versions.get(&site.name) {
+            None => Precondition::Anything,
+            Some(0) => Precondition::Absent,
+            Some(version) => Precondition::Versions(vec![*version]),
+        };
+        let edit = SiteEdit::put(site, by.to_owned());
+        Ok((edit, expected))
+    });
+    edits.collect()
 }
 
 /// Before a deleted site is created again, purges the objects that edges may still have cached for the old site. If the
@@ -433,8 +458,7 @@ impl From<SiteRejection> for ApiError {
             }
             SiteRejection::TooLarge { .. }
             | SiteRejection::SetTooLarge(_)
-            | SiteRejection::TooMany(_)
-            | SiteRejection::CommitTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            | SiteRejection::TooMany(_) => StatusCode::PAYLOAD_TOO_LARGE,
             SiteRejection::Duplicate(_) => StatusCode::UNPROCESSABLE_ENTITY,
             SiteRejection::Unknown(_) => StatusCode::NOT_FOUND,
             SiteRejection::Outdated { .. } => StatusCode::PRECONDITION_FAILED,

@@ -15,7 +15,7 @@ use cluster::{
     site::{Site, SiteMap},
     wire::{NodeStatus, WARM, WARM_URL_BYTES_MAX, WarmList, WarmRequest, WarmStatus},
 };
-use settings::text;
+use settings::url_list;
 
 use super::{
     ApiError, App,
@@ -102,9 +102,10 @@ fn urls(request: &WarmRequest, sites: &Snapshot) -> Result<Vec<String>, ApiError
     };
     let given = request.urls.iter().enumerate();
     let given = given.map(|(n, url)| ("urls", format!("urls[{n}]"), url.clone()));
-    let listed = parse_list(&request.list).map_err(|reason| ApiError::parameter("list", reason))?;
+    let listed =
+        url_list::parse(&request.list).map_err(|reason| ApiError::parameter("list", reason))?;
     let listed = listed.into_iter();
-    let listed = listed.map(|(position, url)| ("list", position, url));
+    let listed = listed.map(|one| ("list", format!("list {}", one.position), one.url));
     let (mut urls, mut seen) = (Vec::new(), HashSet::new());
     for (field, position, url) in given.chain(listed) {
         let url = absolute(&url, site, sites.map())
@@ -125,31 +126,6 @@ fn urls(request: &WarmRequest, sites: &Snapshot) -> Result<Vec<String>, ApiError
         return Err(ApiError::parameter("urls", "empty, and there is no list"));
     }
     Ok(urls)
-}
-
-/// Parses a list with one URL per line, or a sitemap (sitemaps.org). Returns each URL with its position in the list.
-/// Fails with the reason if XML input contains no page URLs.
-fn parse_list(list: &str) -> Result<Vec<(String, String)>, &'static str> {
-    let list = list.trim_start_matches('\u{feff}');
-    if !list.trim_start().starts_with('<') {
-        let lines = text::urls(list);
-        let lines = lines.map(|(n, url)| (format!("list line {n}"), url.to_owned()));
-        return Ok(lines.collect());
-    }
-    if list.contains("<sitemapindex") {
-        return Err("this is a sitemap index, which lists no pages: submit each of its sitemaps");
-    }
-    let places = list.split("<loc>").enumerate().skip(1);
-    let urls = places.map(|(n, rest)| {
-        let url = rest.split("</loc>").next().unwrap_or_default().trim();
-        let url = url.trim_start_matches("<![CDATA[").trim_end_matches("]]>");
-        (format!("list <loc> {n}"), url.trim().replace("&amp;", "&"))
-    });
-    let urls: Vec<_> = urls.collect();
-    match urls.is_empty() {
-        true => Err("this is not a sitemap: it has no <loc>"),
-        false => Ok(urls),
-    }
 }
 
 /// Makes a URL absolute, and checks that it belongs to the site. A bare path gets the site's first non-wildcard host.

@@ -1,20 +1,24 @@
 //! `control-plane purge` sends a purge, waits for the receipts, and shows them; `control-plane purges` lists the log.
 
-use std::{path::PathBuf, time::Duration};
+mod batches;
 
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use anyhow::{Context, anyhow, ensure};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use cluster::{
-    purge::{SCOPE_BYTES_MAX, SCOPES_MAX, Scope},
+    purge::Scope,
     wire::{
         PURGE_PAGE_MAX, PURGES, PurgePage, PurgeReceipt, PurgeRequest, PurgeState, PurgeStatus,
         PurgeWait,
     },
 };
-use settings::text;
+use settings::url_list;
 use tokio::time::Instant;
 
+use self::batches::{PurgeUrl, batches};
 use super::{
     Api, ago, client::parsed, doctor::wrapped, pause, progress::ProgressLine, table, text_of,
     watch::Watch,
@@ -25,34 +29,44 @@ use crate::{purge_log::receipts::WAIT_MAX, store::json};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the command waits for an unreachable edge, in case the failure is brief.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(3);
-/// Maximum size of the `--list` file, in bytes: the maximum number of URLs in a purge, each with a line break.
-const LIST_BYTES_MAX: usize = SCOPES_MAX * (SCOPE_BYTES_MAX + 2);
+/// Maximum size of the `--list` file, in bytes: that of the largest sitemap.
+const LIST_BYTES_MAX: u64 = 50 << 20;
 /// How long the command waits for a control plane that has just started, and does not know the edges yet.
 const UNSETTLED_MAX: Duration = Duration::from_secs(5);
 /// Number of scopes shown for each purge.
 const SCOPES_SHOWN: usize = 3;
 
+const EXAMPLES: &str = "\
+Examples:
+  control-plane purge https://www.example.com/news 'https://www.example.com/img/*'
+  control-plane purge --site www /cart --tag product-17
+  control-plane purge --list sitemap.xml
+  control-plane purge --site www --all --soft";
+
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("what").required(true).multiple(true)
-    .args(["url", "list", "prefix", "tag", "all"]))]
+#[command(after_help = EXAMPLES, group = clap::ArgGroup::new("what").required(true).multiple(true)
+    .args(["urls", "url", "list", "prefix", "tag", "all"]))]
 pub(super) struct PurgeCommand {
-    /// Name of the site.
+    /// URLs to purge, or with --site, paths on all of its hosts; with * at the end, prefixes.
+    #[arg(value_name = "URL")]
+    urls: Vec<String>,
+    /// Name of the site (default: the site that serves each URL).
     #[arg(long)]
-    site: String,
-    /// URL of the site, or a path on all of its hosts; with * at the end, a prefix. May be repeated.
+    site: Option<String>,
+    /// The same as a URL argument. May be repeated.
     #[arg(long)]
     url: Vec<String>,
-    /// File with one URL or path per line; "-" for standard input.
+    /// File with one URL or path per line, a CSV table or a sitemap; "-" for standard input.
     #[arg(long)]
     list: Option<PathBuf>,
     /// Prefix of URLs, or of paths on all hosts of the site. May be repeated.
-    #[arg(long)]
+    #[arg(long, requires = "site")]
     prefix: Vec<String>,
     /// Tag that the origin set on objects. May be repeated.
-    #[arg(long)]
+    #[arg(long, requires = "site")]
     tag: Vec<String>,
     /// Purge the whole site.
-    #[arg(long)]
+    #[arg(long, requires = "site")]
     all: bool,
     /// Mark the objects stale instead of deleting them. Edges serve them while they revalidate, and when the origin
     /// fails.
@@ -143,14 +157,9 @@ fn status_unknown(error: anyhow::Error, status: PurgeStatus) -> anyhow::Error {
 
 impl PurgeCommand {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let mut urls = self.url.clone();
-        if let Some(list) = &self.list {
-            let list = text_of(list, LIST_BYTES_MAX as u64, "purges")?;
-            urls.extend(text::urls(&list).map(|(_, url)| url.to_owned()));
-        }
         let request = PurgeRequest {
-            site: self.site.clone(),
-            urls,
+            site: self.site.clone().unwrap_or_default(),
+            urls: Vec::new(),
             prefixes: self.prefix.clone(),
             tags: self.tag.clone(),
             all: self.all,
@@ -159,7 +168,52 @@ impl PurgeCommand {
             // progress.
             wait: PurgeWait::None,
         };
-        let response = self.api.send(Method::POST, PURGES, json(&request))?;
+        let batches = batches(&request, self.read_urls()?);
+        let (mut last_by_site, all) = (BTreeMap::new(), batches.len());
+        for (sent, batch) in batches.iter().enumerate() {
+            let response = self.api.send(Method::POST, PURGES, json(&batch.request));
+            let response = response.map_err(|error| batch.explain(error, sent, all))?;
+            last_by_site.insert(parsed::<PurgeStatus>(&response)?.site, response);
+        }
+        if all > 1 {
+            let line = format!("sent as {all} purges; showing the last one of each site");
+            ProgressLine::new().write(&line, true);
+        }
+        // Edges apply the log in order, so a receipt for the last purge covers those before it.
+        let reports: Vec<_> = last_by_site
+            .into_values()
+            .map(|last| self.report(last))
+            .collect();
+        reports.into_iter().collect()
+    }
+
+    /// Returns the URLs from the command line and the list.
+    fn read_urls(&self) -> anyhow::Result<Vec<PurgeUrl>> {
+        let given = self.urls.iter().chain(&self.url);
+        let mut urls: Vec<_> = given.map(|url| (url.clone(), None)).collect();
+        let Some(path) = &self.list else {
+            return Ok(urls);
+        };
+        let listed = url_list::parse(&text_of(path, LIST_BYTES_MAX, "files")?);
+        let file = path.display();
+        for one in listed
+            .map_err(|reason| anyhow!(reason))
+            .context(file.to_string())?
+        {
+            // Purge both readings of an ambiguous line: a needless purge costs only a cache miss.
+            let readings = [one.url].into_iter().chain(one.alternative);
+            urls.extend(readings.map(|url| (url, Some(format!("{file}, {}", one.position)))));
+        }
+        let has_others = self.all || !self.prefix.is_empty() || !self.tag.is_empty();
+        ensure!(
+            has_others || !urls.is_empty(),
+            "{file}: nothing to purge: it has no URLs"
+        );
+        Ok(urls)
+    }
+
+    /// Waits for the receipts of a purge, and prints them.
+    fn report(&self, response: Bytes) -> anyhow::Result<()> {
         let response = match self.wait {
             Wait::None => response,
             _ => self.watch(response)?,

@@ -2,11 +2,7 @@
 
 mod file;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    process::ExitCode,
-    time::Duration,
-};
+use std::{collections::BTreeMap, process::ExitCode};
 
 use anyhow::Context;
 use axum::http::Method;
@@ -19,27 +15,19 @@ use cluster::{
         SitesPutResponse, SitesResponse,
     },
 };
-use tokio::time::Instant;
 
 use self::file::{FileSite, SiteFile, sites_of};
 use super::{
     Api,
     client::{Rejection, parsed, path_of},
-    print,
-    progress::ProgressLine,
-    table,
+    print, table,
 };
-use crate::{sites::change::SITES_PER_CHANGE_MAX, store::json};
+use crate::store::json;
 
 /// Exit code of `sites diff` and `sites apply --dry-run` if a site differs.
 const DIFFERS: u8 = 3;
-/// Number of sites beyond which commands show progress, and count the differing sites instead of listing each diff.
+/// Number of sites beyond which commands count the differing sites instead of listing each diff.
 const MANY_SITES: usize = 20;
-/// Maximum bytes of sites per request, unless it has only one site. The store holds each site twice, and a site's JSON
-/// may be longer than its text in the file.
-const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Minimum interval between progress lines when standard error is not a terminal.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Assumed terminal width, in columns.
 const COLUMNS: usize = 80;
 
@@ -57,7 +45,8 @@ pub(super) enum SitesCommand {
         #[command(flatten)]
         api: Api,
     },
-    /// Create or replace the sites of a file. Other sites are unchanged.
+    /// Create or replace the sites of a file, all or none. Other sites are unchanged.
+    #[command(after_help = "Example:\n  control-plane sites apply -f sites.toml --dry-run")]
     Apply {
         #[command(flatten)]
         file: SiteFile,
@@ -179,32 +168,13 @@ fn check_file(
     api: &Api,
 ) -> anyhow::Result<(Vec<FileSite>, Vec<SiteChangeResponse>)> {
     let sites = sites_of(&file.text()?).with_context(|| file.file.display().to_string())?;
-    let mut progress = SiteCount::new("checked", sites.len());
-    let mut checked = Vec::new();
-    for batch in batches(&sites) {
-        let body = put_of(batch, &[])?;
-        let response = api.send(Method::POST, &format!("{SITES}?check=true"), body);
-        let response = response.map_err(|error| check_error(error, batch));
-        checked.extend(parsed::<SitesPutResponse>(&response?)?.sites);
-        progress.step(batch.len());
-    }
-    Ok((sites, checked))
-}
-
-/// Splits sites into batches that each fit into one store commit, keeping the file's order.
-fn batches(sites: &[FileSite]) -> Vec<&[FileSite]> {
-    let (mut all, mut begin, mut bytes) = (Vec::new(), 0, 0);
-    for (end, (_, body)) in sites.iter().enumerate() {
-        bytes += body.len();
-        let is_full = end - begin >= SITES_PER_CHANGE_MAX || bytes > BATCH_BYTES_MAX;
-        if is_full && end > begin {
-            all.push(&sites[begin..end]);
-            (begin, bytes) = (end, body.len());
-        }
-    }
-    all.push(&sites[begin..]);
-    all.retain(|batch| !batch.is_empty());
-    all
+    let response = api.send(
+        Method::POST,
+        &format!("{SITES}?check=true"),
+        put_of(&sites, &[])?,
+    );
+    let response = response.map_err(|error| check_error(error, &sites))?;
+    Ok((sites, parsed::<SitesPutResponse>(&response)?.sites))
 }
 
 /// Builds a request that replaces these sites, provided that they still have the versions in `compared`.
@@ -240,15 +210,15 @@ fn check_error(error: anyhow::Error, sites: &[FileSite]) -> anyhow::Error {
     error.context(format!("{} {what}, nothing was changed", subject_of(sites)))
 }
 
-/// Builds the error for a failed change of these sites, after `count` others were applied. Unless the control plane
-/// rejected the change, it may have taken effect.
-fn apply_error(error: anyhow::Error, sites: &[FileSite], count: usize) -> anyhow::Error {
+/// Builds the error for a failed change of these sites. Unless the control plane rejected the change, it may have
+/// taken effect.
+fn apply_error(error: anyhow::Error, sites: &[FileSite]) -> anyhow::Error {
     let what = match error.is::<Rejection>() {
         true => "not changed",
         false => "possibly not changed",
     };
     error.context(format!(
-        "{} {what} ({count} already applied); apply the file again",
+        "{} {what}; apply the file again",
         subject_of(sites)
     ))
 }
@@ -262,29 +232,20 @@ fn compare(api: &Api, checked: &[SiteChangeResponse]) -> anyhow::Result<ExitCode
     })
 }
 
-/// Creates or replaces the sites of a file, in as few commits as the store allows.
+/// Creates or replaces the sites of a file, all or none.
 fn apply(file: &SiteFile, options: &ChangeOptions) -> anyhow::Result<ExitCode> {
     let (sites, checked) = check_file(file, &options.api)?;
-    let compared: BTreeMap<&str, &SiteChangeResponse> = checked
-        .iter()
-        .map(|site| (site.site.as_str(), site))
-        .collect();
-    let differs = |name: &str| compared.get(name).is_some_and(|site| site.changed);
-    let differing: Vec<FileSite> = sites
+    let differing = sites
         .into_iter()
-        .filter(|(name, _)| differs(name))
-        .collect();
-    let mut progress = SiteCount::new("applied", differing.len());
-    let mut applied: Vec<SiteChangeResponse> = Vec::new();
-    for batch in batches(&differing) {
+        .zip(&checked)
+        .filter(|(_, checked)| checked.changed);
+    let (differing, compared): (Vec<_>, Vec<_>) = differing.unzip();
+    let mut applied = Vec::new();
+    if !differing.is_empty() {
         // Replace the sites only if they still have the versions that the file was compared with.
-        let before: Vec<_> = (batch.iter())
-            .filter_map(|(name, _)| compared.get(name.as_str()).copied())
-            .collect();
-        let response = options.send(Method::POST, SITES, put_of(batch, &before)?);
-        let response = response.map_err(|error| apply_error(error, batch, applied.len()));
-        applied.extend(parsed::<SitesPutResponse>(&response?)?.sites);
-        progress.step(batch.len());
+        let response = options.send(Method::POST, SITES, put_of(&differing, &compared)?);
+        let response = response.map_err(|error| apply_error(error, &differing))?;
+        applied = parsed::<SitesPutResponse>(&response)?.sites;
     }
     let mut applied: BTreeMap<_, _> = applied.into_iter().map(|s| (s.site.clone(), s)).collect();
     let all = checked.iter();
@@ -313,13 +274,8 @@ fn show_all(api: &Api, sites: &[SiteChangeResponse], is_applied: bool) -> anyhow
     }
     let words = if is_applied { "changed" } else { "differ" };
     text.push_str(&format!("{count} of {all} sites {words}"));
-    // Count the commits by their distinct versions: sites changed in one commit share a version.
-    let commits: BTreeSet<u64> = changed().map(|site| site.set_version).collect();
-    if let (true, Some(newest)) = (is_applied, commits.last()) {
-        let (count, s) = (commits.len(), if commits.len() == 1 { "" } else { "s" });
-        text.push_str(&format!(
-            "; the sites are at version {newest}, after {count} commit{s}"
-        ));
+    if let (true, Some(site)) = (is_applied, changed().next()) {
+        text.push_str(&format!("; the sites are at version {}", site.set_version));
     }
     text.push('\n');
     print(&text)
@@ -328,40 +284,6 @@ fn show_all(api: &Api, sites: &[SiteChangeResponse], is_applied: bool) -> anyhow
 /// Returns the API path of a site.
 fn site_path(name: &str) -> String {
     path_of(SITES, name)
-}
-
-/// A progress counter of processed sites, shown on standard error.
-struct SiteCount {
-    what: &'static str,
-    done: usize,
-    all: usize,
-    written: Instant,
-    progress: ProgressLine,
-}
-
-impl SiteCount {
-    fn new(what: &'static str, all: usize) -> Self {
-        Self {
-            what,
-            done: 0,
-            all,
-            written: Instant::now(),
-            progress: ProgressLine::new(),
-        }
-    }
-
-    fn step(&mut self, count: usize) {
-        self.done += count;
-        if self.all < MANY_SITES {
-            return;
-        }
-        let has_ended = self.done == self.all;
-        if self.progress.on_terminal || has_ended || self.written.elapsed() >= PROGRESS_INTERVAL {
-            self.written = Instant::now();
-            let line = format!("{} of {} sites {}", self.done, self.all, self.what);
-            self.progress.write(&line, has_ended);
-        }
-    }
 }
 
 fn changed_text(changed: &SiteChangeResponse) -> String {
@@ -547,12 +469,12 @@ mod tests {
                 "site \"a\" is not checked, nothing was changed",
             ),
             (
-                apply_error(refused(), &sites, 2),
-                "site \"a\" is not changed (2 already applied); apply the file again",
+                apply_error(refused(), &sites),
+                "site \"a\" is not changed; apply the file again",
             ),
             (
-                apply_error(lost(), &sites, 2),
-                "site \"a\" is possibly not changed (2 already applied); apply the file again",
+                apply_error(lost(), &sites),
+                "site \"a\" is possibly not changed; apply the file again",
             ),
         ] {
             assert_eq!(error.to_string(), reported);

@@ -27,6 +27,7 @@ const UNREACHABLE_MAX: Duration = Duration::from_secs(60);
 const FAILURES_SHOWN: usize = 5;
 
 #[derive(Debug, Args)]
+#[command(after_help = "Example:\n  control-plane warm --site www --list sitemap.xml --wait")]
 #[command(group = clap::ArgGroup::new("what").required(true).multiple(true)
     .args(["site", "status", "cancel", "jobs"]))]
 pub(super) struct WarmArgs {
@@ -36,7 +37,7 @@ pub(super) struct WarmArgs {
     /// URL of the site, or a path on its first host. May be repeated.
     #[arg(long, requires = "site")]
     url: Vec<String>,
-    /// File with one URL or path per line, or a sitemap; "-" for standard input.
+    /// File with one URL or path per line, a CSV table or a sitemap; "-" for standard input.
     #[arg(long, requires = "site")]
     list: Option<PathBuf>,
     /// Edge that fetches the URLs. May be repeated (default: all edges).

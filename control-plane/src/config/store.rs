@@ -1,8 +1,6 @@
 //! `store` and `[etcd]`: which store to use, and how to access it.
 
 use std::{
-    fs::File,
-    io::Read,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -159,7 +157,7 @@ fn no_tls(etcd: &EtcdSection) -> Result<Option<TlsFiles>, BadConfig> {
 fn tls(etcd: &EtcdSection) -> Result<TlsFiles, BadConfig> {
     let pem = |key: &'static str, file: &Option<PathBuf>| match file {
         None => Ok(None),
-        Some(path) => bytes_of(path)
+        Some(path) => text::read_bytes(path, PEM_BYTES_MAX)
             .map(Some)
             .map_err(|error| bad(key, format!("{}: {error}", path.display()))),
     };
@@ -179,15 +177,6 @@ fn tls(etcd: &EtcdSection) -> Result<TlsFiles, BadConfig> {
         TlsFileError::Key(reason) => bad("etcd.key_file", reason),
     })?;
     Ok(tls)
-}
-
-/// Reads a PEM file, up to the size limit.
-fn bytes_of(path: &Path) -> std::io::Result<Vec<u8>> {
-    let mut pem = Vec::new();
-    File::open(path)?
-        .take(PEM_BYTES_MAX)
-        .read_to_end(&mut pem)?;
-    Ok(pem)
 }
 
 /// Reads the user name and the password from a file.

@@ -51,7 +51,7 @@ impl WebhookSection {
         let reason = "must be an http:// or https:// URL, without a user name or password";
         let url = url.parse().ok().filter(is_valid);
         let url = url.ok_or_else(|| bad("webhook.url", reason))?;
-        let format = self.format.unwrap_or(match url.host() {
+        let format = self.format.unwrap_or_else(|| match url.host() {
             Some("hooks.slack.com") => WebhookFormat::Slack,
             Some("ntfy.sh") => WebhookFormat::Ntfy,
             _ => WebhookFormat::Json,

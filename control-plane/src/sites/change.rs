@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use axum::http::Uri;
 use cluster::{
-    site::{BadSite, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins},
+    site::{BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins},
     wire::{SITES_BYTES_MAX, SiteAction},
 };
 
@@ -12,13 +12,9 @@ use super::{
     defaults,
     snapshot::{Record, Records, SetRecord, Snapshot},
 };
-use crate::store::COMMIT_BYTES_MAX;
 
-/// Maximum size of a site as JSON. A site is stored twice, and a commit is limited to one megabyte.
-pub(crate) const SITE_BYTES_MAX: usize = 500 << 10;
-
-/// Maximum number of sites per change. Each needs three store operations, and all must fit into one commit.
-pub(crate) const SITES_PER_CHANGE_MAX: usize = 40;
+/// Maximum size of a site as JSON. With its author and version, it must fit into one store value.
+pub(crate) const SITE_BYTES_MAX: usize = 1_000 << 10;
 
 /// A requested change of one site.
 #[derive(Clone, Debug)]
@@ -92,17 +88,12 @@ pub(crate) enum SiteRejection {
     #[error(transparent)]
     Invalid(#[from] BadSite),
     #[error(
-        "site {name:?} is {bytes} bytes of JSON, at most {SITE_BYTES_MAX}; move some of its rules to another site"
+        "site {name:?} is {bytes} bytes of JSON, at most {SITE_BYTES_MAX}; shorten the reasons of its takedowns, or \
+         move some of its rules to another site"
     )]
     TooLarge { name: String, bytes: usize },
-    #[error(
-        "{0} sites, at most {SITES_PER_CHANGE_MAX} in one change: split it into several changes"
-    )]
+    #[error("{0} sites, at most {SITES_MAX}")]
     TooMany(usize),
-    #[error(
-        "{0} bytes to write, at most {COMMIT_BYTES_MAX} in one change: split it into several changes"
-    )]
-    CommitTooLarge(usize),
     #[error("site {0:?} is listed twice")]
     Duplicate(String),
     #[error("all sites together would be {0} bytes of JSON, at most {SITES_BYTES_MAX}")]
@@ -150,7 +141,7 @@ pub(crate) fn plan(
     context: &ChangeContext,
     now_ms: u64,
 ) -> Result<PlannedChange, SiteRejection> {
-    if edits.len() > SITES_PER_CHANGE_MAX {
+    if edits.len() > SITES_MAX {
         return Err(SiteRejection::TooMany(edits.len()));
     }
     let version = next_version(before.version(), now_ms / 1000);
@@ -264,7 +255,7 @@ fn origin_error(site: &Site, reason: String) -> BadSite {
 }
 
 /// Checks that a site submitted through the API has no private origins other than the allowed ones.
-fn check_private_origins(site: &Site, private: &PrivateOrigins) -> Result<(), BadSite> {
+pub(super) fn check_private_origins(site: &Site, private: &PrivateOrigins) -> Result<(), BadSite> {
     for origin in &site.origins {
         private.allow(origin).map_err(|kind| {
             let reason = format!(
@@ -462,7 +453,7 @@ mod tests {
                 ..Default::default()
             })
             .collect();
-        large.access = (0..20)
+        large.access = (0..40)
             .map(|_| cluster::site::rules::Access {
                 action: cluster::site::rules::Action::Deny,
                 status: None,
@@ -517,9 +508,9 @@ mod tests {
             ),
             (
                 (0..41)
-                    .map(|n| on(&format!("s{n}"), &format!("{n}.test")))
+                    .map(|n| on(&format!("s{n}"), &format!("h{}.test", n % 40)))
                     .collect(),
-                "41 sites, at most 40",
+                "h0.test",
             ),
         ] {
             let refused = together(&before, &sites).unwrap_err().to_string();

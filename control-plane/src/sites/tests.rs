@@ -346,6 +346,51 @@ async fn many_configured_sites_get_one_version_and_an_interrupted_start_is_repai
     assert_eq!(sites.snapshot().records().len(), 151);
 }
 
+/// A process is killed while it writes a change that needs several commits.
+#[tokio::test]
+async fn an_interrupted_change_is_applied_completely_or_not_at_all() {
+    use super::commit::{PENDING_KEY, STAGED_PREFIX};
+    use crate::store::json;
+
+    for (is_decided, count) in [(false, 0), (true, 100)] {
+        let fixture = Fixture::new();
+        let edit = |n| (put(site(&format!("s{n}"))), Precondition::Anything);
+        let edits: Vec<_> = (0..100).map(edit).collect();
+        let planned = plan(
+            &Snapshot::default(),
+            &edits,
+            &ChangeContext::default(),
+            900_000,
+        )
+        .unwrap();
+        let prefix = format!("{STAGED_PREFIX}{}/", planned.head.hash);
+        let staged = planned.changed.iter();
+        let staged =
+            staged.map(|(name, record)| Change::put(format!("{prefix}{name}"), json(record)));
+        let mut changes: Vec<_> = staged.collect();
+        if is_decided {
+            changes.push(Change::put(PENDING_KEY, json(&planned.head)));
+            changes.extend(changes_of("s0", &planned.changed["s0"]));
+        }
+        let store = fixture.store();
+        store.commit(vec![], changes).await.unwrap();
+        let sites = Sites::open(fixture.parts(store.clone(), "cp", &[]))
+            .await
+            .unwrap();
+        assert_eq!(sites.snapshot().records().len(), count);
+
+        // The next large change leaves nothing staged.
+        let task = spawn_sync(&sites);
+        sites
+            .change_all((100..200).map(edit).collect(), vec![])
+            .await
+            .unwrap();
+        assert_eq!(sites.snapshot().records().len(), count + 100);
+        assert_eq!(store.list_all(STAGED_PREFIX).await.unwrap().0, []);
+        task.abort();
+    }
+}
+
 #[tokio::test]
 async fn a_start_renews_old_defaults_but_not_chosen_values() {
     let fixture = Fixture::new();

@@ -20,6 +20,8 @@ use crate::{
 
 /// The file in the data directory with the local copy of the site registry.
 pub(crate) const FILE: &str = "sites.json";
+/// The file with the identity of the store that [`FILE`] comes from. Earlier versions reject unknown keys in that file.
+pub(crate) const STORE_FILE: &str = "sites-store.json";
 
 /// Why sites cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -41,12 +43,14 @@ pub enum SitesError {
 ///
 /// Fails if a site in the configuration file is invalid, or a geo database is needed and cannot be used.
 pub(crate) fn load(config: &Config) -> Result<Sites, SitesError> {
-    compile(
+    let mut sites = compile(
         config,
         saved_or_configured(config)?,
         &Sites::default(),
         None,
-    )
+    )?;
+    sites.store = json_file::read(&config.data_dir.join(STORE_FILE)).unwrap_or_default();
+    Ok(sites)
 }
 
 fn saved_or_configured(config: &Config) -> Result<SiteMap, BadSite> {
@@ -85,6 +89,7 @@ pub(crate) fn write_copy(data_dir: &Path, sites: &Sites) -> io::Result<()> {
         version: sites.version(),
         sites: sites.all().cloned().collect(),
     };
+    json_file::write(&data_dir.join(STORE_FILE), &sites.store)?;
     json_file::write(&data_dir.join(FILE), &set)
 }
 

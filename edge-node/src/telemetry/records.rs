@@ -11,8 +11,6 @@ pub(crate) mod identity;
 pub(crate) mod log;
 pub(crate) mod summary;
 
-pub(crate) use self::draft::{Draft, Head};
-
 use std::{
     net::IpAddr,
     sync::{
@@ -29,6 +27,7 @@ use runtime::{clock::Clock, forwarded::HeaderSource};
 use serve::{connection::protocol::Protocol, visitor::Scheme};
 use tokio::{task::spawn_blocking, time::timeout};
 
+pub(crate) use self::draft::{Draft, Head};
 use self::{
     log::{AccessLog, AccessLogConfig},
     summary::Samples,
@@ -122,8 +121,8 @@ pub(crate) struct Records(Arc<Readers>);
 
 struct Readers {
     parts: RecordsParts,
-    /// The data that the readers need, as a bit set of [`RECORDS`], [`IDENTITIES`] and [`FIELDS`]; 0 if there is no
-    /// reader.
+    /// The data that the readers need, as a bit set of [`RECORDS`], [`IDENTITIES`], [`FIELDS`] and [`MESSAGES`]; 0 if
+    /// there is no reader.
     wanted: AtomicU8,
     log: ArcSwapOption<AccessLog>,
     samples: Samples,
@@ -135,6 +134,8 @@ const RECORDS: u8 = 1;
 const IDENTITIES: u8 = 2;
 /// Flag: headers other than `Referer` and `User-Agent` are needed.
 const FIELDS: u8 = 4;
+/// Flag: the size of the request, and the response headers, are needed.
+const MESSAGES: u8 = 8;
 
 impl Records {
     /// Creates a handle without any reader.
@@ -211,7 +212,8 @@ impl Records {
         let wanted = log.as_ref().map_or(0, |log| {
             let identities = if log.uses_identities() { IDENTITIES } else { 0 };
             let fields = if log.fields().is_empty() { 0 } else { FIELDS };
-            RECORDS | identities | fields
+            let messages = if log.uses_messages() { MESSAGES } else { 0 };
+            RECORDS | identities | fields | messages
         });
         let before = self.0.log.swap(log.map(Arc::new));
         self.0.wanted.store(wanted, Ordering::Relaxed);

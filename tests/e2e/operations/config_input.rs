@@ -168,6 +168,20 @@ async fn a_secret_that_everybody_can_read_is_reported_at_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_file_without_an_end_is_rejected() {
+    let fixture = Fixture::new().await;
+    let secure = SITE.replace("http:", "https:");
+    for setting in [
+        "ca_file = '/dev/zero'",
+        "origin_header = { name = 'X-Secret', value_file = '/dev/zero' }",
+        "[cluster]\nsecret_file = '/dev/zero'",
+    ] {
+        let result = fixture.edge(format!("{secure}{setting}"), &[]).await;
+        assert!(result.output.contains("larger than"), "{}", result.output);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn purge_from_without_a_control_plane_is_reported_by_check() {
     let fixture = Fixture::new().await;
     let secret = fixture.path("secret");
@@ -384,14 +398,6 @@ async fn unusable_advertised_addresses_are_rejected() {
             .await;
         assert!(!result.is_accepted, "{section}");
         assert!(result.output.contains(hint), "{section}: {}", result.output);
-        // The node also refuses to start with a configuration that `check` rejects.
-        let config = fixture.path("node.toml");
-        let serve = ["--config", config.to_str().unwrap()];
-        let id = [("EDGE_NODE__ID", "edge-1")];
-        let served = run(&fixture.programs.edge_node, &serve, &id).await;
-        let (status, output) = served.unwrap();
-        assert!(!status.success(), "{section}");
-        assert_eq!(output, result.output);
     }
     let home = [("HOME", "/home/ada")];
     let file = format!("[node]\ndata_dir = '~/cdn'\n{SITE}");

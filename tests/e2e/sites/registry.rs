@@ -537,12 +537,10 @@ async fn the_commands_apply_compare_and_roll_back() {
     assert!(!sites(&["list"]).await.1.contains("s29"));
     let (code, output) = sites(&["apply", "-f", &path]).await;
     assert_eq!(code, 0, "{output}");
-    assert!(output.contains("30 of 30 sites applied"), "{output}");
     assert!(
         output.contains("30 of 30 sites changed; the sites are at version "),
         "{output}"
     );
-    assert!(output.contains(", after 1 commit"), "{output}");
     assert!(sites(&["list"]).await.1.contains("s29"));
     let (code, output) = sites(&["diff", "-f", &path]).await;
     assert_eq!(
@@ -655,19 +653,12 @@ async fn sites_of_a_file_change_together_or_not_at_all() {
     let sites: Vec<_> = (0..90).map(|n| named(n, n)).collect();
     let (code, output) = apply(&sites).await;
     assert_eq!(code, 0, "{output}");
-    assert!(output.contains("90 of 90 sites applied"), "{output}");
-    assert!(
-        output.contains("90 of 90 sites changed; ") && output.contains(", after 3 commits"),
-        "{output}"
-    );
+    assert!(output.contains("90 of 90 sites changed; "), "{output}");
 
     let before = set_version().await;
     let (code, output) = apply(&[named(0, 1), named(1, 0)]).await;
     assert_eq!(code, 0, "{output}");
-    assert!(
-        output.contains("2 of 2 sites changed; ") && output.contains(", after 1 commit"),
-        "{output}"
-    );
+    assert!(output.contains("2 of 2 sites changed; "), "{output}");
     assert!(set_version().await > before);
     let shown = control
         .get_admin("/v1/sites/s0")
@@ -684,6 +675,75 @@ async fn sites_of_a_file_change_together_or_not_at_all() {
         "{output}"
     );
     assert_eq!(set_version().await, before);
+
+    // Neither a conflict nor a swap depends on how many sites are between the two.
+    let conflicting: Vec<_> = (0..90).map(|n| named(n, 200 + n % 89)).collect();
+    let (code, output) = apply(&conflicting).await;
+    assert!(code == 1 && output.contains("h200.test"), "{output}");
+    let dry_run = ["sites", "apply", "-f", &path, "--dry-run"];
+    assert_eq!(command(control, &dry_run, None).await.0, 1);
+    assert_eq!(set_version().await, before);
+    let reversed: Vec<_> = (0..90).map(|n| named(n, 89 - n)).collect();
+    let (code, output) = apply(&reversed).await;
+    assert!(
+        code == 0 && output.contains("90 of 90 sites changed"),
+        "{output}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_site_can_have_the_documented_number_of_takedowns() {
+    let origin = Origin::start().await.unwrap();
+    let cluster = cluster(1, &origin).await;
+    let takedown = |n: usize| {
+        let url = format!("/uploads/2026/12/a-film-with-a-rather-long-title-{n}.mp4");
+        json!({"url": url, "reason": format!("copyright notice 2026-{n} of 12 December"), "by": "Example Studios Ltd"})
+    };
+    let takedowns: Vec<_> = (0..5_000).map(takedown).collect();
+    let site = json!({"name": "films", "hosts": ["films.test"], "origins": [origin.url()], "takedown": takedowns});
+    let file = cluster.root.join("site.json");
+    std::fs::write(&file, site.to_string()).unwrap();
+    let apply = ["sites", "apply", "-f", file.to_str().unwrap()];
+    let (code, output) = command(cluster.control.as_ref().unwrap(), &apply, None).await;
+    assert_eq!(code, 0, "{output}");
+    let last = takedowns[4_999]["url"].as_str().unwrap();
+    eventually("the last takedown applies", async || {
+        let response = cluster.edges[0]
+            .get_with(last, &[("host", "films.test")])
+            .await?;
+        ensure!(response.status == 451, "{}", response.status);
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_json_key_is_rejected() {
+    let origin = Origin::start().await.unwrap();
+    let cluster = cluster(1, &origin).await;
+    let control = cluster.control.as_ref().unwrap();
+    let site = r#"{"name": "a", "hosts": ["a.test"], "origins": ["http://192.0.2.1"],
+        "access": [{"action": "deny", "paths": ["/admin"]}], "access": []}"#;
+    let expected = "\"access\" is given twice, again at line 2";
+    let (client, url) = (Client::new(), control.url("/v1/sites/a"));
+    let response = client
+        .send(Method::PUT, &url, &[JSON], site.into())
+        .await
+        .unwrap();
+    let error = response.json().unwrap()["error"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    assert!(
+        response.status == 400 && error.contains(expected),
+        "{error}"
+    );
+    let file = cluster.root.join("site.json");
+    std::fs::write(&file, site).unwrap();
+    let apply = ["sites", "apply", "-f", file.to_str().unwrap()];
+    let (code, output) = command(control, &apply, None).await;
+    assert!(code == 1 && output.contains(expected), "{output}");
 }
 
 /// Changing some sites must not copy and validate all others. Optimised builds take a few seconds.

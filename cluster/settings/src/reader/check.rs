@@ -1,9 +1,8 @@
 //! Validation of values that occur in the configurations of both programs.
 
-use std::{fmt::Display, ops::RangeInclusive};
-use std::{path::Path, time::Duration};
+use std::{fmt::Display, num::NonZeroU16, ops::RangeInclusive, path::Path, time::Duration};
 
-use super::address;
+use super::{address, tolerable};
 use crate::quantity::{Bytes, Span};
 
 /// An invalid value.
@@ -61,7 +60,7 @@ pub fn directory(key: &'static str, path: &Path) -> Result<(), BadConfig> {
             let reason = format!(
                 "{text:?}: {part} is not expanded here; write the full path, such as \"/var/lib/cdn\""
             );
-            Err(bad(key, reason))
+            tolerable(Err(bad(key, reason)))
         }
         _ => Ok(()),
     }
@@ -74,7 +73,7 @@ pub fn directory(key: &'static str, path: &Path) -> Result<(), BadConfig> {
 /// The size is less than 1 KiB, but not 0.
 pub fn check_size_unit(key: &'static str, size: Bytes) -> Result<(), BadConfig> {
     size.missing_unit_error()
-        .map_or(Ok(()), |reason| Err(bad(key, reason)))
+        .map_or(Ok(()), |reason| tolerable(Err(bad(key, reason))))
 }
 
 /// Checks that the value of `key` is `host:port`.
@@ -89,7 +88,16 @@ pub fn host_and_port(key: &'static str, text: &str) -> Result<(), BadConfig> {
         "store" => 2379,
         _ => 7946,
     };
-    address::address_error(text, default_port).map_or(Ok(()), |reason| Err(bad(key, reason)))
+    let error = address::address_error(text, default_port);
+    let checked = error.map_or(Ok(()), |reason| Err(bad(key, reason)));
+    // No release accepted an address without a port.
+    match text
+        .rsplit_once(':')
+        .map(|(_, port)| port.parse::<NonZeroU16>())
+    {
+        Some(Ok(_)) => tolerable(checked),
+        _ => checked,
+    }
 }
 
 /// Checks that each of these values is `host:port`, where it is set.

@@ -11,9 +11,17 @@ const UTF8_BOM: &[u8] = b"\xEF\xBB\xBF";
 const UTF16_BOMS: [&[u8]; 2] = [b"\xFF\xFE", b"\xFE\xFF"];
 /// Prefix of a hex-encoded secret, used to write a binary secret into a text file.
 const HEX_PREFIX: &str = "secret-in-hex:";
+/// Endings of variables that describe a secret instead of holding it, such as `SECRET_FILE`.
+const SETTING_SUFFIXES: [&str; 5] = ["_FILE", "_PATH", "_NAME", "_ID", "_URL"];
 
 /// Returns the one or two secrets in a file: one per line, trimmed. Comments start with `#`, `//`, `;` or `--`.
 pub(super) fn secrets(bytes: &[u8]) -> Result<Vec<Vec<u8>>, BadSecret> {
+    Ok(parse(bytes)?.0)
+}
+
+/// Returns the secrets in a file, and an error for each that its author probably did not mean as one. Such a line still
+/// counts, because nodes of earlier releases use it.
+pub(super) fn parse(bytes: &[u8]) -> Result<(Vec<Vec<u8>>, Vec<BadSecret>), BadSecret> {
     let is_utf16 = UTF16_BOMS.iter().any(|mark| bytes.starts_with(mark));
     let decoded = is_utf16.then(|| text::decode(bytes).ok()).flatten();
     let bytes = decoded.as_deref().map_or(bytes, str::as_bytes);
@@ -34,6 +42,7 @@ pub(super) fn secrets(bytes: &[u8]) -> Result<Vec<Vec<u8>>, BadSecret> {
     let lines: Vec<_> = lines.collect();
     let is_alone = lines.len() == 1;
     let (mut secrets, mut has_comments) = (Vec::new(), false);
+    let mut text_lines = Vec::new();
     for (line, written) in lines {
         if is_text && (written.starts_with(b"#") || (!is_alone && is_comment_line(written))) {
             has_comments = true;
@@ -53,12 +62,43 @@ pub(super) fn secrets(bytes: &[u8]) -> Result<Vec<Vec<u8>>, BadSecret> {
             return Err(BadSecret::TooMany { line });
         }
         secrets.push(secret.to_vec());
+        if is_text && digits.is_none() {
+            text_lines.push((line, written));
+        }
     }
+    let doubts = text_lines.into_iter();
+    let doubts = doubts.filter_map(|(line, written)| doubt(line, written, secrets.len() == 1));
+    let doubts = doubts.collect();
     match (secrets.is_empty(), has_comments) {
-        (false, _) => Ok(secrets),
+        (false, _) => Ok((secrets, doubts)),
         (true, true) => Err(BadSecret::OnlyComments),
         (true, false) => Err(BadSecret::Empty),
     }
+}
+
+/// Returns the reason why a line is probably not meant as a whole to be a secret. A passphrase looks like a title, so
+/// beside another secret it needs quotes.
+fn doubt(line: usize, written: &[u8], is_alone: bool) -> Option<BadSecret> {
+    let text = String::from_utf8_lossy(written);
+    let name = text.split_once('=').map_or("", |(name, _)| name.trim());
+    if strip_syntax(written) != written {
+        let name = name.to_ascii_uppercase();
+        let is_setting = SETTING_SUFFIXES.iter().any(|end| name.ends_with(end));
+        let is_setting = is_setting && assigned_value(written).is_some();
+        return is_setting.then_some(BadSecret::NotSecret { line });
+    }
+    let (word, rest) = text.split_once([' ', '\t']).unwrap_or((&text, ""));
+    let has_comment = ["#", "//", ";", "--"]
+        .iter()
+        .any(|sign| rest.trim_start().starts_with(sign));
+    if has_comment && word.len() >= SECRET_BYTES_MIN {
+        return Some(BadSecret::TrailingComment { line });
+    }
+    let is_variable =
+        name.contains('_') && name.chars().all(|c| c.is_ascii_uppercase() || c == '_');
+    let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/_-".contains(c);
+    let is_token = text.trim_end_matches('=').chars().all(is_base64);
+    (!is_token && (is_variable || !is_alone)).then_some(BadSecret::NotSecret { line })
 }
 
 /// Checks whether a line is a comment that starts with `//`, `;` or `--` and a space. Base64 secrets have no spaces.
@@ -179,6 +219,32 @@ mod tests {
         for text in ["ONE\nTWO", "ONE\r\n# next\r\nTWO\r\n", "ONE\rTWO"] {
             let found = secrets(&plain(text)).unwrap();
             assert_eq!(found, [ONE.as_bytes(), TWO.as_bytes()], "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_line_that_is_probably_no_secret_is_named() {
+        let (stray, comment) = ("does not look like a secret", "ends with a comment");
+        for (text, expected) in [
+            ("CLUSTER_NAME=production\nSECRET=ONE", Some((1, stray))),
+            ("CLUSTER_NAME=production\n#SECRET=ONE", Some((1, stray))),
+            ("ONE\n\nSECRET_FILE=/run/secrets/cluster", Some((3, stray))),
+            ("Secret of the cluster\nONE", Some((1, stray))),
+            ("[production-cluster]\nONE", Some((1, stray))),
+            ("ONE # since May", Some((1, comment))),
+            ("TWO\nONE\t// the old one", Some((2, comment))),
+            ("a passphrase of several words", None),
+            ("'a passphrase of several words'\nONE", None),
+            ("# new\nSECRET=ONE # since May\nTWO", None),
+        ] {
+            let file = text.replace("ONE", ONE).replace("TWO", TWO);
+            let (_, doubts) = parse(file.as_bytes()).unwrap();
+            assert_eq!(doubts.len(), usize::from(expected.is_some()), "{text}");
+            if let Some((line, reason)) = expected {
+                let message = doubts[0].to_string();
+                let start = format!("line {line} {reason}");
+                assert!(message.starts_with(&start), "{text}: {message}");
+            }
         }
     }
 

@@ -35,6 +35,8 @@ const COMMENT: &str = "\
 # until the secret in that file is changed.";
 const REPLACES: &str = "# replaces ";
 const STEP: &str = "# step ";
+/// The file that both programs create in their data directory at the first start.
+const VERSION_FILE: &str = "VERSION";
 
 /// The locations of a node's secret files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +110,9 @@ impl ClusterSecret {
     /// One of the files cannot be used.
     pub fn load_effective(files: SecretFiles) -> Result<Self, SecretError> {
         let (keys, files) = read(files)?;
+        if keys.step == 0 && !files.paths.is_same_file() {
+            files.paths.check_lines()?;
+        }
         Ok(Self::of(keys, Some(files)))
     }
 
@@ -264,6 +269,21 @@ impl StoredSecret {
 }
 
 impl SecretFiles {
+    /// Checks that each secret in the operator's file is meant as one. A node that has run before only warns, and uses
+    /// the same keys as the rest of its cluster. A new node does not start with a secret that can be guessed.
+    fn check_lines(&self) -> Result<(), SecretError> {
+        let fail = |reason| SecretError {
+            path: self.operator_file.clone(),
+            reason,
+        };
+        let (secrets, doubts) = file::parse(&content(&self.operator_file)?).map_err(fail)?;
+        let is_new = !self.data_dir.join(VERSION_FILE).exists();
+        doubts.into_iter().try_for_each(|doubt| match doubt {
+            BadSecret::NotSecret { .. } if is_new && secrets.len() > 1 => Err(fail(doubt)),
+            _ => settings::tolerable(Err(fail(doubt))),
+        })
+    }
+
     fn stored_path(&self) -> PathBuf {
         self.data_dir.join(SECRET_FILE)
     }

@@ -1,19 +1,19 @@
 //! Parses purge requests into a [`Purge`]. Pure.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use axum::http::StatusCode;
 use cluster::{
     purge::{Purge, SCOPE_BYTES_MAX, SCOPES_MAX, Scope},
-    site::{Site, SiteMap},
+    site::{Site, SiteMap, parse_host_input},
     wire::PurgeRequest,
 };
-use serde::{
-    Deserialize, Deserializer,
-    de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor},
-};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
-use settings::{pattern::trim_quotes, text};
+use settings::{
+    pattern::{host_of, trim_quotes},
+    text,
+};
 
 use crate::api::{ApiError, error::truncated, site_url::SiteUrl};
 
@@ -22,7 +22,7 @@ use crate::api::{ApiError, error::truncated, site_url::SiteUrl};
 pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
     let body = text::decode(body)
         .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, format!("not JSON: {error}")))?;
-    let OrderedFields(written) = serde_json::from_str(&body).map_err(|error| {
+    let mut object: Map<String, Value> = serde_json::from_str(&body).map_err(|error| {
         let malformed = match error.is_data() {
             // The error only says that the body is not an object, so check whether it is JSON at all.
             true => serde_json::from_str::<IgnoredAny>(&body).err(),
@@ -36,11 +36,8 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
             }
         }
     })?;
-    let mut object = Map::new();
-    for (name, value) in written {
-        if object.insert(name.clone(), value).is_some() {
-            return Err(invalid_field(&truncated(&name), "given twice"));
-        }
+    if let Some(repeated) = settings::repeated_json_key(&body) {
+        return Err(invalid_field(&truncated(&repeated.key), "given twice"));
     }
     let mut take = |name: &str| object.remove(name);
     let request = PurgeRequest {
@@ -62,31 +59,6 @@ pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
     }
 }
 
-/// The fields of a JSON object in their original order, including duplicates, of which a map would keep only the last.
-struct OrderedFields(Vec<(String, Value)>);
-
-impl<'de> Deserialize<'de> for OrderedFields {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> Visitor<'de> for Reader {
-            type Value = OrderedFields;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields, A::Error> {
-                let mut pairs = Vec::new();
-                while let Some(field) = map.next_entry()? {
-                    pairs.push(field);
-                }
-                Ok(OrderedFields(pairs))
-            }
-        }
-        deserializer.deserialize_map(Reader)
-    }
-}
-
 fn field<T: DeserializeOwned + Default>(name: &str, value: Option<Value>) -> Result<T, ApiError> {
     if value == Some(Value::Null) {
         return Err(invalid_field(name, "null; leave it out instead"));
@@ -100,7 +72,8 @@ fn field<T: DeserializeOwned + Default>(name: &str, value: Option<Value>) -> Res
 /// 422 for an invalid value.
 pub(super) fn purge(request: PurgeRequest, sites: &SiteMap) -> Result<Purge, ApiError> {
     if request.site.is_empty() {
-        return Err(invalid_field("site", "missing"));
+        let reason = "missing: name the site, or give a full URL with one of its hosts";
+        return Err(invalid_field("site", reason));
     }
     let named = |site: &&Arc<Site>| site.name == request.site;
     let Some(site) = sites.sites().iter().find(named) else {
@@ -148,6 +121,12 @@ pub(super) fn purge(request: PurgeRequest, sites: &SiteMap) -> Result<Purge, Api
         scopes,
         soft: request.soft,
     })
+}
+
+/// Returns the name of the site that serves the first URL of a request.
+pub(super) fn site_of(request: &PurgeRequest, sites: &SiteMap) -> Option<String> {
+    let host = host_of(request.urls.iter().chain(&request.prefixes).next()?)?;
+    Some(sites.select(&parse_host_input(host))?.site.name.clone())
 }
 
 fn invalid_field(field: &str, reason: impl ToString) -> ApiError {
@@ -220,17 +199,23 @@ fn targets(
 
 /// Parses a URL or a prefix into a scope.
 fn target(text: &str, is_prefix: bool, site: &Site, sites: &SiteMap) -> Result<Scope, String> {
-    check_length(text)?;
     let url = SiteUrl::parse(text, site, sites)?;
     let is_prefix = is_prefix || url.is_prefix;
-    let scope = match &url.host {
+    let mut scope = match &url.host {
         // All paths start with a slash, so this prefix matches the whole site.
         None if is_prefix && url.target == "/" => return Ok(Scope::All),
         None => url.target,
         Some(host) => format!("//{host}{}", url.target),
     };
-    check_length(&scope)?;
-    Ok(match is_prefix {
+    // Edges cache longer URLs than a scope can hold. A prefix of such a URL purges it too.
+    let is_too_long = scope.len() > SCOPE_BYTES_MAX;
+    if is_too_long {
+        scope.truncate(scope.floor_char_boundary(SCOPE_BYTES_MAX));
+        // Do not end inside a percent-encoded character, which edges may have decoded.
+        let cut_escape = scope.rfind('%').filter(|at| at + 3 > scope.len());
+        scope.truncate(cut_escape.unwrap_or(scope.len()));
+    }
+    Ok(match is_prefix || is_too_long {
         true => Scope::Prefix(scope),
         false => Scope::Url(scope),
     })
@@ -337,12 +322,21 @@ mod tests {
     }
 
     #[test]
+    fn a_long_url_is_purged_by_its_prefix() {
+        let request = format!(r#"{{"site": "www", "urls": ["/{}"]}}"#, "ä".repeat(900));
+        let prefix = format!("/{}", "%C3%A4".repeat(341));
+        assert_eq!(
+            parse_purge(&request).unwrap().scopes,
+            [Scope::Prefix(prefix)]
+        );
+    }
+
+    #[test]
     fn invalid_values_are_named() {
         let long = format!(
             r#"{{"site": "www", "tags": ["a", "{}"]}}"#,
             "x".repeat(2_049)
         );
-        let grows = format!(r#"{{"site": "www", "urls": ["/{}"]}}"#, "ä".repeat(900));
         let tags = vec!["\"x\""; SCOPES_MAX + 1].join(",");
         let many = format!(r#"{{"site": "www", "urls": ["/"], "tags": [{tags}]}}"#);
         let numbers: Vec<_> = (0..=SCOPES_MAX).map(|n| n.to_string()).collect();
@@ -449,7 +443,6 @@ mod tests {
             ),
             (&expanded, 413, Some("tags"), "1001 scopes, more than 1000"),
             (&long, 422, Some("tags[1]"), "2049 bytes, more than 2048"),
-            (&grows, 422, Some("urls[0]"), "more than 2048"),
             (&many, 413, Some("tags"), "1002 scopes, more than 1000"),
         ] {
             let error = format!("{:?}", parse_purge(text).unwrap_err());

@@ -37,6 +37,7 @@ pub(super) fn sites_of(text: &str) -> anyhow::Result<Vec<FileSite>> {
     let documents: Vec<Value> = match is_json(text) {
         // Concatenated outputs of `sites show --json` are several JSON documents.
         true => {
+            settings::repeated_json_key(text).map_or(Ok(()), Err)?;
             let documents = serde_json::Deserializer::from_str(text).into_iter();
             let documents: Result<Vec<Value>, serde_json::Error> = documents.collect();
             documents.context("not valid JSON")?

@@ -36,6 +36,12 @@ impl HeaderSource for PlainRequest<'_> {
         let is_named = move |header: &&httparse::Header<'_>| header.name.eq_ignore_ascii_case(name);
         headers.filter(is_named).map(|header| header.value)
     }
+
+    fn line_bytes(&self) -> usize {
+        self.headers()
+            .map(|(name, value)| name.len() + value.len() + ": \r\n".len())
+            .sum()
+    }
 }
 
 /// Why the first bytes of a connection's next request are not a plain one.

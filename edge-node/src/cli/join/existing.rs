@@ -19,11 +19,11 @@ use cluster::{
     membership::node::node_id,
     wire::JoinSettings,
 };
+use edge_node::config::ConfigFile;
 use runtime::process::directory::to_absolute;
 
 use super::{Node, template::token_marker};
 use crate::{ENV_PREFIX, variables};
-use edge_node::config::ConfigFile;
 
 const HINT: &str = "move it away, or choose other paths with --config and --data-dir";
 
@@ -82,7 +82,8 @@ impl ExistingConfig {
             data_dir: to_absolute(self.file.node.data_dir.clone()),
             distributes: false,
         };
-        ClusterSecret::load_effective(files).ok()
+        let (secret, _) = settings::tolerating(|| ClusterSecret::load_effective(files));
+        secret.ok()
     }
 
     /// Stores the cluster's current secret like one received from a control plane, because the configured secret file

@@ -72,17 +72,18 @@ impl FastProxy {
         context.metrics.bytes(source, body_bytes);
         let protocol = connection.protocol_versions(request.version());
         let record = self.count_hit(&hit, connection, protocol, (status, body_bytes), received);
-        let records = &self.proxy.state.records;
-        if records.wants() {
-            let head = context.record_head(protocol, &visitor, (request.method(), target), headers);
-            let is_proxied = !visitors.has_one_visitor();
-            let draft = records.draft(&Head { is_proxied, ..head });
-            record.write(records, &draft, &context, received, (source, body_bytes));
-        }
         let mut response = Response::new(Payload::counted(body));
         *response.status_mut() = status;
         *response.headers_mut() = self.timed_headers(&hit, &prepared);
         (self.proxy).add_alt_svc(connection, request.version(), response.headers_mut());
+        let records = &self.proxy.state.records;
+        if records.wants() {
+            let head = context.record_head(protocol, &visitor, (request.method(), target), headers);
+            let is_proxied = !visitors.has_one_visitor();
+            let mut draft = records.draft(&Head { is_proxied, ..head });
+            draft.set_response(status, response.headers());
+            record.write(records, &draft, &context, received, (source, body_bytes));
+        }
         Some(response)
     }
 

@@ -142,7 +142,7 @@ impl FastProxy {
         let mut response = match work.await {
             Some(PendingResult::Response(response)) => response,
             Some(PendingResult::Stored(head, body)) => {
-                let (body, counts) = in_flight.stored(body);
+                let (body, counts) = in_flight.stored(&head, body);
                 return Some(FastResponse {
                     head,
                     body: fast_path::Body::Bytes(body),

@@ -114,6 +114,7 @@ impl Session for FastSession {
         let source = hit.body.as_ref().map(|(_, source)| *source);
         self.source = source.unwrap_or(Source::Memory);
         self.from_disk.store(0, Ordering::Relaxed);
+        let head_start = out.len();
         let (status, head, range) = fast.serialize_hit(&hit, &prepared, &method, &headers, out)?;
         let length = range.end - range.start;
         let body = fast.body(&hit, range, &self.from_disk)?;
@@ -126,8 +127,10 @@ impl Session for FastSession {
         let record = fast.count_hit(&hit, connection, protocol, (status, length), self.received);
         if records.wants() {
             let is_proxied = !self.visitors.has_one_visitor();
-            let head = context.record_head(protocol, &visitor, (&method, request.target), request);
-            self.draft.fill(records, &Head { is_proxied, ..head });
+            let sent = context.record_head(protocol, &visitor, (&method, request.target), request);
+            self.draft.fill(records, &Head { is_proxied, ..sent });
+            self.draft.add_response_bytes(&head);
+            self.draft.add_response_bytes(&out[head_start..]);
             self.record = Some(record);
         }
         Some(FastResponse {

@@ -1,9 +1,10 @@
 //! An unfinished record: the request's details, kept until the response has ended. A draft is reusable, so that a
 //! connection does not allocate for each request.
 
-use std::net::IpAddr;
+use std::{io::Write as _, net::IpAddr};
 
 use cluster::site::privacy::Privacy;
+use http::{HeaderMap, StatusCode};
 use runtime::forwarded::HeaderSource;
 use serve::{
     TlsVersion,
@@ -11,7 +12,7 @@ use serve::{
     visitor::Scheme,
 };
 
-use super::{Completion, FIELDS, IDENTITIES, Record, Records, identity::Identity};
+use super::{Completion, FIELDS, IDENTITIES, MESSAGES, Record, Records, identity::Identity};
 
 /// Maximum number of headers in a log format, besides `Referer` and `User-Agent`: each is kept in memory until the
 /// response has ended.
@@ -52,6 +53,10 @@ pub(crate) struct Draft {
     field_ends: [usize; 2 + FIELDS_MAX],
     /// The request's ID and trace, if the access log needs them.
     identity: Option<Identity>,
+    /// The size of the request in HTTP/1.1, if the access log needs it. Only then is `response` filled.
+    request_bytes: Option<u64>,
+    /// The status line and headers of the response, as in HTTP/1.1.
+    response: Vec<u8>,
 }
 
 impl Default for Draft {
@@ -68,6 +73,8 @@ impl Default for Draft {
             fields: Vec::new(),
             field_ends: [0; 2 + FIELDS_MAX],
             identity: None,
+            request_bytes: None,
+            response: Vec::new(),
         }
     }
 }
@@ -83,6 +90,8 @@ impl Draft {
             Some(identity) => identity.clone(),
             None => Identity::of(head.headers, head.is_proxied),
         });
+        self.request_bytes = (wanted & MESSAGES != 0).then(|| request_bytes(head));
+        self.response.clear();
         self.words.clear();
         self.word(0, head.method);
         self.word(1, head.target);
@@ -109,7 +118,9 @@ impl Draft {
 
     /// Frees oversized buffers once the record is written, because thousands of connections may be idle.
     pub(crate) fn shrink(&mut self) {
-        if self.words.capacity() + self.fields.capacity() > KEPT_BYTES_MAX {
+        if self.words.capacity() + self.fields.capacity() + self.response.capacity()
+            > KEPT_BYTES_MAX
+        {
             *self = Self::default();
         }
     }
@@ -150,6 +161,51 @@ impl Draft {
         self.visitor = self.visitor.and_then(anonymize);
         self.words.truncate(self.word_ends[3]);
         self.words.push_str(host);
+    }
+
+    /// Appends a part of the serialized response headers, if the access log needs them.
+    pub(crate) fn add_response_bytes(&mut self, head: &[u8]) {
+        if self.request_bytes.is_some() {
+            self.response.extend_from_slice(head);
+        }
+    }
+
+    /// Keeps the response headers, if the access log needs them.
+    pub(crate) fn set_response(&mut self, status: StatusCode, headers: &HeaderMap) {
+        if self.request_bytes.is_none() {
+            return;
+        }
+        // Writing to memory does not fail.
+        let _ = write!(self.response, "HTTP/1.1 {status}\r\n");
+        for (name, value) in headers {
+            for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+                self.response.extend_from_slice(part);
+            }
+        }
+        self.response.extend_from_slice(b"\r\n");
+    }
+
+    /// Returns the sizes of the request and of the response headers.
+    pub(super) fn message_bytes(&self) -> (u64, u64) {
+        (
+            self.request_bytes.unwrap_or_default(),
+            self.response.len() as u64,
+        )
+    }
+
+    /// Returns the values of a response header.
+    pub(super) fn response_values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        named_values(&self.response, (b'\n', b':'), |own| {
+            own.eq_ignore_ascii_case(name.as_bytes())
+        })
+    }
+
+    /// Returns the value of a cookie. `at` is the index of the `Cookie` header in the log format.
+    pub(super) fn cookie(&self, at: usize, name: &str) -> &[u8] {
+        let is_named = |own: &[u8]| own.eq_ignore_ascii_case(name.as_bytes());
+        named_values(self.header_value(at), (b';', b'='), is_named)
+            .next()
+            .unwrap_or_default()
     }
 
     /// Returns the request's ID and trace.
@@ -231,6 +287,28 @@ impl Draft {
             .get(start..self.field_ends[at])
             .unwrap_or_default()
     }
+}
+
+/// Returns the size of a request in HTTP/1.1, with the body length that it declares.
+fn request_bytes(head: &Head<'_, impl HeaderSource>) -> u64 {
+    let line = head.method.len() + head.target.len() + "  HTTP/1.1\r\n\r\n".len();
+    let declared = head.headers.values("content-length").next();
+    let body = declared.and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
+    body.unwrap_or_default()
+        .saturating_add((line + head.headers.line_bytes()) as u64)
+}
+
+/// Returns the values with a matching name in a list of pairs. `between` separates pairs, and `within` their parts.
+fn named_values(
+    list: &[u8],
+    (between, within): (u8, u8),
+    is_named: impl Fn(&[u8]) -> bool,
+) -> impl Iterator<Item = &[u8]> {
+    list.split(move |byte| *byte == between)
+        .filter_map(move |pair| {
+            let at = pair.iter().position(|byte| *byte == within)?;
+            is_named(pair[..at].trim_ascii()).then(|| pair[at + 1..].trim_ascii())
+        })
 }
 
 /// Returns a visitor's address, or `None` if it is unspecified.

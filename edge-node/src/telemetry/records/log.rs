@@ -14,11 +14,6 @@ mod lines;
 mod syslog;
 mod writer;
 
-pub(crate) use self::{
-    destination::{Destination, Rotation},
-    format::Format,
-};
-
 use std::{
     convert::Infallible,
     sync::{
@@ -31,6 +26,10 @@ use std::{
 use arc_swap::ArcSwap;
 use settings::quantity::Share;
 
+pub(crate) use self::{
+    destination::{Destination, Rotation},
+    format::Format,
+};
 use self::{lines::Lines, writer::Writer};
 use super::{Draft, FLUSH_MAX, Record, RecordsParts};
 use crate::sites::Sites;
@@ -94,6 +93,11 @@ impl AccessLog {
     /// Checks whether the format includes request IDs or traces.
     pub(super) fn uses_identities(&self) -> bool {
         self.format.uses_identities()
+    }
+
+    /// Checks whether the format includes message sizes or response headers.
+    pub(super) fn uses_messages(&self) -> bool {
+        self.format.uses_messages()
     }
 
     /// Returns the headers in the format, other than `Referer` and `User-Agent`.

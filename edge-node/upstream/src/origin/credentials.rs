@@ -289,5 +289,5 @@ fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>, String> {
             "the file has {length} bytes; the limit is {bytes_max}"
         ));
     }
-    fs::read(path).map_err(describe)
+    text::read_bytes(path, bytes_max).map_err(describe)
 }

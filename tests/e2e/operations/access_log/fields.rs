@@ -2,7 +2,7 @@
 
 use cluster::site::privacy::ClientAddress;
 use harness::{
-    clients::client::{Client, raw},
+    clients::client::{Client, get_h2c, raw},
     doubles::origin::{MockResponse, Origin},
     nodes::cluster::{HOST, Plan},
 };
@@ -134,4 +134,38 @@ async fn the_origin_gets_the_id_and_the_trace_that_the_log_has() {
         let lines = wait_for_lines(&log, 3).await;
         assert!(lines[2].ends_with(" 127.0.0.1"), "{lines:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nginx_variables_for_sizes_upstreams_cookies_and_response_headers() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/page", MockResponse::bytes("page").max_age(600));
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("access.log");
+    let format = "$request_length $bytes_sent $cookie_b $sent_http_cache_control $upstream_addr \
+                  $upstream_response_time";
+    let plan = Plan::standalone(&origin.url());
+    let cluster = started(plan.edge_setting("log", "access", access(log.display(), format))).await;
+    // A miss, a hit, and a hit that `TE` keeps off the fast path.
+    for (n, (more, upstream)) in [("", "origin"), ("", "-"), ("te: trailers\r\n", "-")]
+        .into_iter()
+        .enumerate()
+    {
+        let request = format!(
+            "GET /page HTTP/1.1\r\nhost: {HOST}\r\ncookie: ab=1; b=2\r\n{more}connection: close\r\n\r\n"
+        );
+        let response = raw(cluster.edges[0].http, request.as_bytes())
+            .await
+            .unwrap();
+        let lines = wait_for_lines(&log, n + 1).await;
+        let words: Vec<_> = lines[n].split(' ').collect();
+        assert_eq!(words[0], request.len().to_string());
+        let uncounted = response.len() - words[1].parse::<usize>().unwrap();
+        assert!(uncounted <= "connection: close\r\n".len(), "{uncounted}");
+        assert_eq!(words[2..5], ["2", "max-age=600", upstream]);
+        assert_eq!(words[5].parse::<f64>().is_ok(), n == 0, "{words:?}");
+    }
+    get_h2c(cluster.edges[0].http, HOST, "/page").await.unwrap();
+    let lines = wait_for_lines(&log, 4).await;
+    assert!(lines[3].ends_with(" - max-age=600 - -"), "{lines:?}");
 }

@@ -121,3 +121,68 @@ async fn urls_are_understood_as_people_paste_them() {
         assert!(!is_hit().await, "{stored}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_of_any_length_and_format_are_purged() {
+    let fixture = Fixture::new(1).await;
+    let control = fixture.control();
+    let path = fixture.cluster.root.join("list");
+    let purge = async |list: &str| {
+        std::fs::write(&path, list).unwrap();
+        command(
+            control,
+            &["purge", "--site", "site", "--list", path.to_str().unwrap()],
+            None,
+        )
+        .await
+    };
+    let many: String = (0..1_500).map(|n| format!("/other/{n}\n")).collect();
+    for list in [
+        &format!("/a\n{many}/b\n"),
+        "<urlset><url><loc>http://site.test/a</loc></url><url><loc>http://site.test/b</loc></url></urlset>",
+        "Report for May\n\nViews,Page\n3,/a\n4,/b\n7,Total\n",
+        "/a,3\n/b,4\n",
+    ] {
+        fixture.clean().await;
+        fixture.old_everywhere().await;
+        let (code, output) = purge(list).await;
+        assert_eq!(code, 0, "{output}");
+        assert_eq!(fixture.purged_pages().await, ["/a", "/b"], "{list:.80}");
+    }
+    let (code, output) = purge(&format!("# old\n{many}/my file.pdf\n")).await;
+    let is_named =
+        output.contains("line 1502: \"/my file.pdf\"") && output.contains("only 1 of 2 purges");
+    assert!(code == 1 && is_named, "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_url_of_any_length_is_explained_and_purged_without_naming_its_site() {
+    let fixture = Fixture::new(1).await;
+    let (control, edge) = (fixture.control(), &fixture.cluster.edges[0]);
+    fixture
+        .origin
+        .route("/search", MockResponse::bytes("found").max_age(600));
+    for target in [
+        "/search".to_owned(),
+        format!("/search?q={}", "%28a".repeat(800)),
+    ] {
+        let url = format!("http://site.test{target}");
+        edge.get(&target).await.unwrap();
+        crate::stored(edge, &target).await;
+        let (code, output) = command(control, &["explain", &url], None).await;
+        assert!(
+            code == 0 && output.contains("edge-1: cached: memory") && output.contains("max-age"),
+            "{output}"
+        );
+        let (code, output) = command(control, &["purge", &url], None).await;
+        assert!(code == 0 && output.contains("of site site"), "{output}");
+        assert!(!edge.get(&target).await.unwrap().cache_status().hit);
+    }
+    for url in ["/a", "http://other.test/a"] {
+        let (code, output) = command(control, &["purge", url], None).await;
+        assert!(
+            code == 1 && output.contains(url) && output.contains("name the site"),
+            "{output}"
+        );
+    }
+}

@@ -47,10 +47,13 @@ impl InFlightRequest {
 
     /// Hands the accounting over to `response`, which counts and records the request when it ends. `me` is this node.
     pub(crate) fn attach_to(mut self, response: &mut Response<Payload>, me: &NodeId) {
-        let Some((account, guard)) = self.0.take() else {
+        let Some((mut account, guard)) = self.0.take() else {
             return;
         };
         let status = response.status();
+        if let Some(draft) = &mut account.draft {
+            draft.set_response(status, response.headers());
+        }
         let detail = account.draft.as_ref().map_or("", |_| {
             cache_status::detail(response.headers(), me.as_str())
         });
@@ -63,17 +66,22 @@ impl InFlightRequest {
 
     /// Counts a miss whose `body` was fetched from the origin and stored. Returns the body and a counter for the bytes
     /// sent; `None` if the caller counts them.
-    pub(crate) fn stored(mut self, body: Bytes) -> (Bytes, Option<Box<dyn SentBytesRecorder>>) {
-        let Some((account, guard)) = self.0.take() else {
+    pub(crate) fn stored(
+        mut self,
+        head: &[u8],
+        body: Bytes,
+    ) -> (Bytes, Option<Box<dyn SentBytesRecorder>>) {
+        let Some((mut account, guard)) = self.0.take() else {
             return (body, None);
         };
-        if account.draft.is_none() {
+        let Some(draft) = &mut account.draft else {
             let waited = account.started.elapsed();
             account.metrics.observe_duration(Outcome::Miss, waited);
             let result = (StatusCode::OK, Outcome::Miss);
             account.count(&account.site(), result, waited);
             return (body, None);
-        }
+        };
+        draft.add_response_bytes(head);
         let mut trace = Trace::new(Outcome::Miss, Source::Origin, StatusCode::OK);
         trace.detail = "origin".to_owned();
         trace.begin(account, guard);

@@ -5,13 +5,12 @@ mod escape;
 mod second;
 mod variable;
 
-pub(super) use self::second::Second;
-
 use std::{io::Write as _, time::Duration};
 
+pub(super) use self::second::Second;
 use self::{
     escape::{Escape, push_address, push_number, push_seconds},
-    variable::{Variable, describe_errors, lookup},
+    variable::{Variable, describe_errors, field_index, lookup},
 };
 use crate::telemetry::{
     metrics::Outcome,
@@ -40,6 +39,25 @@ pub struct Format {
 enum Part {
     Text(String),
     Value(Variable),
+    /// A cookie: the index of the `Cookie` header in the format's list of header names, and the cookie's name.
+    Cookie(usize, String),
+    /// A response header.
+    Sent(String),
+}
+
+impl Part {
+    /// Returns the part for a variable, if it exists. Request headers are added to `fields`.
+    fn named(name: &str, fields: &mut Vec<String>) -> Option<Self> {
+        let after = |prefix: &str| name.strip_prefix(prefix).filter(|rest| !rest.is_empty());
+        match (after("cookie_"), after("sent_http_")) {
+            (Some(cookie), _) => Some(Self::Cookie(
+                field_index("cookie", fields),
+                cookie.to_owned(),
+            )),
+            (_, Some(header)) => Some(Self::Sent(header.replace('_', "-"))),
+            _ => lookup(name, fields).map(Self::Value),
+        }
+    }
 }
 
 impl Format {
@@ -66,8 +84,8 @@ impl Format {
         while let Some((text, after)) = rest.split_once('$') {
             let (name, after) = split_variable(after);
             parts.push(Part::Text(text.to_owned()));
-            match lookup(name, &mut fields) {
-                Some(variable) => parts.push(Part::Value(variable)),
+            match Part::named(name, &mut fields) {
+                Some(part) => parts.push(part),
                 None if unknown.contains(&name) => {}
                 None => unknown.push(name),
             }
@@ -121,6 +139,13 @@ impl Format {
         self.parts.iter().any(|part| identities.contains(part))
     }
 
+    pub(super) fn uses_messages(&self) -> bool {
+        let sizes = [Variable::BytesSent, Variable::RequestLength].map(Part::Value);
+        self.parts
+            .iter()
+            .any(|part| sizes.contains(part) || matches!(part, Part::Sent(_)))
+    }
+
     /// Checks whether the format includes the visitor's country.
     pub(crate) fn uses_country(&self) -> bool {
         self.parts.contains(&Part::Value(Variable::Country))
@@ -142,6 +167,11 @@ impl Format {
             match part {
                 Part::Text(text) => line.extend_from_slice(text.as_bytes()),
                 Part::Value(variable) => self.value(*variable, record, draft, second, line),
+                Part::Cookie(at, name) => self.escape.push_word(draft.cookie(*at, name), line),
+                Part::Sent(name) => {
+                    let values: Vec<_> = draft.response_values(name).collect();
+                    self.escape.push(&values.join(&b", "[..]), line);
+                }
             }
         }
     }
@@ -186,10 +216,18 @@ impl Format {
             Variable::Host => record.host.as_bytes(),
             Variable::Status => return push_number(record.status, line),
             Variable::BodyBytesSent => return push_number(record.bytes, line),
+            Variable::BytesSent => {
+                return push_number(draft.message_bytes().1 + record.bytes, line);
+            }
+            Variable::RequestLength => return push_number(draft.message_bytes().0, line),
+            Variable::UpstreamAddr => upstream(record).as_bytes(),
+            Variable::UpstreamTime if upstream(record).is_empty() => b"",
             Variable::RequestCompletion if record.is_truncated => b"",
             Variable::RequestCompletion => b"OK",
             Variable::RequestTime => return push_seconds(ms(record.duration), line),
-            Variable::FirstByteTime => return push_seconds(ms(record.first_byte_time), line),
+            Variable::FirstByteTime | Variable::UpstreamTime => {
+                return push_seconds(ms(record.first_byte_time), line);
+            }
             Variable::Referer => record.referer,
             Variable::UserAgent => record.agent,
             Variable::Field(at) => draft.header_value(at),
@@ -240,6 +278,15 @@ fn split_variable(text: &str) -> (&str, &str) {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let end = text.find(|c| !is_part(c)).unwrap_or(text.len());
     text.split_at(end)
+}
+
+/// Returns the upstream that a request was forwarded to, as `Cache-Status` names it; empty if there is none.
+fn upstream<'a>(record: &Record<'a>) -> &'a str {
+    match record.detail.split([':', '-']).next() {
+        Some("origin") => "origin",
+        Some("peer" | "home") => record.detail,
+        _ => "",
+    }
 }
 
 /// Returns nginx's cache status for an outcome.

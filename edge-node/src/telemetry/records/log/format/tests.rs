@@ -126,8 +126,7 @@ fn an_invalid_format_is_rejected_with_a_hint() {
         ("common", "contains no variable"),
         ("%h %l %u", "$remote_addr"),
         ("$status\n$host", "write it on one line"),
-        ("$bytes_sent", "write $body_bytes_sent"),
-        ("$upstream_addr", "write $detail"),
+        ("$cookie_", "$cookie_NAME"),
         ("$ssl_server_name", "write $host"),
         ("$uri$is_args$args", "write $request_uri"),
         ("$connection_requests", "remove it"),
@@ -138,8 +137,8 @@ fn an_invalid_format_is_rejected_with_a_hint() {
         (&many, "remove $http_x_8"),
         // All unknown variables are reported together, each once.
         (
-            "$sattus $bytes_sent $tiem $sattus",
-            "$bytes_sent is not supported: write $body_bytes_sent; $sattus, $tiem are not supported: write",
+            "$sattus $upstream_status $tiem $sattus",
+            "$upstream_status is not supported: write $status; $sattus, $tiem are not supported: write",
         ),
     ] {
         let error = Format::parse(format).unwrap_err();

@@ -22,6 +22,10 @@ pub(super) enum Variable {
     Host,
     Status,
     BodyBytesSent,
+    BytesSent,
+    RequestLength,
+    UpstreamAddr,
+    UpstreamTime,
     RequestCompletion,
     RequestTime,
     FirstByteTime,
@@ -40,7 +44,7 @@ pub(super) enum Variable {
     Hostname,
 }
 
-const NAMES: [(&str, Variable); 34] = [
+const NAMES: [(&str, Variable); 39] = [
     ("remote_addr", Variable::RemoteAddr),
     ("remote_user", Variable::RemoteUser),
     ("time_local", Variable::TimeLocal),
@@ -60,6 +64,11 @@ const NAMES: [(&str, Variable); 34] = [
     ("host", Variable::Host),
     ("status", Variable::Status),
     ("body_bytes_sent", Variable::BodyBytesSent),
+    ("bytes_sent", Variable::BytesSent),
+    ("request_length", Variable::RequestLength),
+    ("upstream_addr", Variable::UpstreamAddr),
+    ("upstream_header_time", Variable::UpstreamTime),
+    ("upstream_response_time", Variable::UpstreamTime),
     ("request_completion", Variable::RequestCompletion),
     ("request_time", Variable::RequestTime),
     ("first_byte_time", Variable::FirstByteTime),
@@ -78,19 +87,15 @@ const NAMES: [(&str, Variable); 34] = [
 ];
 
 /// Unsupported nginx variables, and what to use instead.
-const REPLACEMENTS: [(&str, &str); 14] = [
+const REPLACEMENTS: [(&str, &str); 10] = [
     ("binary_remote_addr", "$remote_addr"),
-    ("bytes_sent", "$body_bytes_sent"),
     ("geoip_country_code", "$country"),
     ("is_args", "$request_uri, which is path and query"),
     ("proxy_add_x_forwarded_for", "$http_x_forwarded_for"),
     ("realip_remote_addr", "$remote_addr"),
     ("server_port", "$scheme"),
     ("ssl_server_name", "$host"),
-    ("upstream_addr", "$detail"),
     ("upstream_connect_time", "$first_byte_time"),
-    ("upstream_header_time", "$first_byte_time"),
-    ("upstream_response_time", "$first_byte_time"),
     ("upstream_status", "$status"),
     ("ssl_cipher", "$ssl_protocol"),
 ];
@@ -103,12 +108,17 @@ pub(super) fn lookup(name: &str, fields: &mut Vec<String>) -> Option<Variable> {
     let field = name
         .strip_prefix("http_")
         .filter(|field| !field.is_empty())?;
-    let field = field.to_ascii_lowercase().replace('_', "-");
+    Some(Variable::Field(field_index(field, fields)))
+}
+
+/// Returns the index of a request header in `fields`, and adds it if it is new.
+pub(super) fn field_index(name: &str, fields: &mut Vec<String>) -> usize {
+    let field = name.to_ascii_lowercase().replace('_', "-");
     let at = fields.iter().position(|known| *known == field);
-    Some(Variable::Field(at.unwrap_or_else(|| {
+    at.unwrap_or_else(|| {
         fields.push(field);
         fields.len() - 1
-    })))
+    })
 }
 
 /// Describes a template's errors and how to fix them: `unknown` variables, or too many headers.
@@ -130,7 +140,8 @@ pub(super) fn describe_errors(unknown: &[&str], fields: &[String]) -> Vec<String
         let others = others.join(", ");
         let known = NAMES.map(|(name, _)| format!("${name}")).join(", ");
         errors.push(format!(
-            "{others} {are} not supported: write $http_NAME for a header, or one of {known}; or remove {them}"
+            "{others} {are} not supported: write $http_NAME, $sent_http_NAME, $cookie_NAME, or one of {known}; or \
+             remove {them}"
         ));
     }
     if fields.len() > FIELDS_MAX {

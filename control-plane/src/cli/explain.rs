@@ -1,0 +1,63 @@
+//! `control-plane explain`: what each edge has cached for a URL, how it would respond, and why.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use cluster::wire::EXPLAIN;
+
+use super::{Api, client::encoded, doctor::wrapped};
+use crate::api::explain::Explanation;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  control-plane explain https://www.example.com/ -H 'Cookie: session=1'"
+)]
+pub(super) struct Explain {
+    /// The URL; the scheme may be left out.
+    url: String,
+    /// Request header, as "Name: value". May be repeated.
+    #[arg(short = 'H', long)]
+    header: Vec<String>,
+    /// Request method.
+    #[arg(long, default_value = "GET")]
+    method: String,
+    /// IP address of the visitor, for access rules.
+    #[arg(long)]
+    client: Option<IpAddr>,
+    #[command(flatten)]
+    api: Api,
+}
+
+impl Explain {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let (url, method) = (encoded(&self.url), encoded(&self.method));
+        let mut path = format!("{EXPLAIN}?url={url}&method={method}");
+        let headers = self.header.iter().map(|header| encoded(header));
+        path.extend(headers.map(|header| format!("&header={header}")));
+        path.extend(self.client.map(|client| format!("&client={client}")));
+        self.api.show(&path, |explanation| text(&explanation))
+    }
+}
+
+fn text(explanation: &Explanation) -> String {
+    if explanation.edges.is_empty() && explanation.unanswered.is_empty() {
+        return "no edge is running; `control-plane nodes` lists them\n".to_owned();
+    }
+    let mut text = format!("{} of site {}\n", explanation.url, explanation.site);
+    text.extend(explanation.cause.iter().map(|cause| wrapped("", cause)));
+    for edge in &explanation.edges {
+        let mut line = format!("cached: {}", edge.held);
+        line.extend(edge.age_s.map(|age| format!(", age {age} s")));
+        line.extend(edge.ttl_s.map(|ttl| format!(", TTL {ttl} s")));
+        text.push_str(&format!("{}: {line}\n", edge.node));
+        text.push_str(&wrapped("  action: ", &edge.then));
+        text.extend(edge.why.iter().map(|why| wrapped("  - ", why)));
+    }
+    for edge in &explanation.unanswered {
+        text.push_str(&wrapped(
+            &format!("{}: no response: ", edge.node),
+            &edge.why,
+        ));
+    }
+    text
+}
