@@ -5,7 +5,9 @@ mod dns;
 mod inspection;
 mod join;
 mod misbehaviour_reports;
+mod recovery;
 mod registry;
+mod store_id;
 pub mod top_k;
 mod trust;
 mod usage;
@@ -33,10 +35,12 @@ pub use self::{
         AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
         MISBEHAVIOUR_REPORTS, MisbehaviourReport,
     },
+    recovery::{COPIES, COPIES_BYTES_MAX, Copies, StoredSiteSet},
     registry::{
         SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SiteVersion,
         SitesPut, SitesPutResponse,
     },
+    store_id::StoreId,
     trust::{
         ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode,
         SECRET, TRUST, TRUST_BYTES_MAX, Trust, UNTRUSTED_MAX,
@@ -223,6 +227,9 @@ pub struct NodesResponse {
     /// Quarantined nodes. They may be missing from `nodes`, or listed as not alive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quarantined: Vec<QuarantinedNode>,
+    /// Edges that reach the control plane's API, but are missing from gossip. They are listed as not alive.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub without_gossip: Vec<NodeId>,
 }
 
 /// An ID that several nodes share.
@@ -266,7 +273,8 @@ pub struct NodeStatus {
     pub id: NodeId,
     /// The node's role.
     pub role: Role,
-    /// Whether gossip considers the node alive. Nodes that stop responding stay listed for ten minutes.
+    /// Whether gossip considers the node alive. An edge that stops responding stays listed until it is forgotten, other
+    /// nodes for ten minutes.
     pub alive: bool,
     /// The node's lifecycle phase.
     pub phase: Phase,
@@ -614,9 +622,8 @@ impl PurgePage {
 /// The body of `POST /v1/purges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(extend("required" = ["site"]))]
 pub struct PurgeRequest {
-    /// The site's name.
+    /// The site's name. If it is left out, the site that serves the first URL or prefix.
     pub site: String,
     /// URLs of the site, or paths on all of its hosts. A trailing `*` makes one a prefix.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -10,7 +10,7 @@ pub(crate) mod dns;
 mod drain;
 mod envelopes;
 mod error;
-mod explain;
+pub(crate) mod explain;
 mod extract;
 mod health;
 pub(crate) mod invitations;
@@ -23,6 +23,7 @@ pub(crate) mod problems;
 mod purges;
 mod quiet;
 mod rankings;
+pub(crate) mod recovery;
 mod session;
 mod site_url;
 pub(crate) mod sites;
@@ -101,7 +102,7 @@ use crate::{
         misbehaviour_reports::Accusations,
         topology::{Topology, geolocation::Geolocator},
     },
-    purge_log::{PurgeLog, receipts::Receipts},
+    purge_log::{PurgeLog, known_edges::KnownEdges, receipts::Receipts},
     sites::Sites,
     store::Store,
     trust::{TrustStore, invitations::Invitations, rotation::Rotation},
@@ -127,6 +128,7 @@ pub(crate) struct App {
     pub identities: TlsIdentities,
     pub purge_log: PurgeLog,
     pub receipts: Arc<Receipts>,
+    pub known_edges: KnownEdges,
     /// Cache warming jobs, which fetch URLs ahead of demand.
     pub warming: Warming,
     /// The client for requests to edges.
@@ -309,6 +311,7 @@ fn resources() -> Router<Arc<App>> {
         .merge(usage::routes())
         .merge(tokens::routes())
         .merge(trust::routes())
+        .merge(recovery::routes())
         .merge(invitations::routes())
         .merge(session::routes())
         .route(OPENAPI, get(|| async move { (json, description) }))

@@ -1,9 +1,11 @@
 //! The command line: runs a control plane, checks a configuration, and sends requests to a running control plane.
 
+mod backup;
 mod certificates;
 mod client;
 mod dns;
 mod doctor;
+mod explain;
 mod hash;
 mod invitations;
 mod manual;
@@ -49,8 +51,16 @@ use crate::{
     control::process::{self, Load},
 };
 
-/// The help text about exit codes. The codes are stable, so scripts can rely on them.
-const EXIT_CODES: &str = "\
+/// The end of the help text. The exit codes are stable, so scripts can rely on them.
+const AFTER_HELP: &str = "\
+Examples:
+  control-plane serve --site www.example.com=http://10.0.0.5:80
+  control-plane nodes invite
+  control-plane sites apply -f sites.toml --dry-run
+  control-plane purge https://www.example.com/news
+  control-plane explain https://www.example.com/news
+  control-plane doctor
+
 Exit codes:
   0  success
   1  failure; standard error says why, and what to do about it. Or `doctor` found a problem rated bad
@@ -63,7 +73,7 @@ const INCOMPLETE: u8 = 3;
 
 /// Control plane of a CDN: steers visitors to edges, and distributes sites, certificates and purges.
 #[derive(Debug, Parser)]
-#[command(name = "control-plane", version = env!("CDN_VERSION"), after_help = EXIT_CODES)]
+#[command(name = "control-plane", version = env!("CDN_VERSION"), max_term_width = 100, after_help = AFTER_HELP)]
 pub struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -77,7 +87,7 @@ enum Command {
     Check(ServeArguments),
     /// Check the whole cluster, and report problems and how to fix them. Exits with 1 if a problem is rated bad.
     Doctor(Api),
-    /// List all nodes of the cluster; invite, drain, resume, revoke and readmit nodes.
+    /// List all nodes of the cluster; invite, drain, resume, forget, revoke and readmit nodes.
     Nodes(nodes::Nodes),
     /// Change the secret that all nodes of the cluster share.
     Secret {
@@ -126,6 +136,8 @@ enum Command {
     Top(top::Top),
     /// Purge cached objects of a site at every edge, and show the acknowledgement of each edge.
     Purge(purge::PurgeCommand),
+    /// Show what each edge has cached for a URL, how it would respond, and why.
+    Explain(explain::Explain),
     /// Show the purge log.
     Purges {
         #[command(subcommand)]
@@ -138,6 +150,10 @@ enum Command {
         #[command(subcommand)]
         command: tokens::Tokens,
     },
+    /// Write a backup of a running control plane's store to a file.
+    Backup(backup::BackupArgs),
+    /// Restore the store from a backup, or from the copies on an edge.
+    Restore(backup::RestoreArgs),
     /// Exit with 0 if the control plane is ready, for health checks.
     Healthy(Api),
     /// Print the completions of these commands for a shell: `source <(control-plane completions bash)`.
@@ -311,10 +327,13 @@ pub fn run(arguments: Arguments, env: impl Iterator<Item = (OsString, OsString)>
         Command::Warm(warm) => warm.run(),
         Command::Usage(usage) => usage.run(),
         Command::Top(top) => top.run(),
+        Command::Explain(explain) => explain.run(),
         Command::Purge(purge) => purge.run(),
         Command::Purges { command } => command.run(),
         Command::Hash(hash) => hash.run(),
         Command::Tokens { command } => command.run(env),
+        Command::Backup(backup) => backup.run(),
+        Command::Restore(restore) => restore.run(env),
         Command::Healthy(api) => api.get("/readyz").map(|_| ()),
         Command::Completions { shell } => manual::completions(shell),
         Command::Man { dir } => manual::man(&dir),
@@ -352,7 +371,13 @@ fn serve(
             settings::IGNORED_VARIABLES
         );
     }
-    let load: Load = Arc::new(move || arguments.read(env.iter().cloned()));
+    let load: Load = Arc::new(move || {
+        let (loaded, mistakes) = settings::tolerating(|| arguments.read(env.iter().cloned()));
+        for mistake in mistakes.iter().filter(|_| loaded.is_ok()) {
+            tracing::warn!(%mistake, "{}", settings::TOLERATED);
+        }
+        loaded
+    });
     // Take the sockets from systemd before any thread starts, because they are passed in environment variables.
     let activated = sockets::activated()?;
     tokio::runtime::Runtime::new()?.block_on(process::run(load, activated, takes_over))

@@ -29,6 +29,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
+pub(crate) use self::build::open_store;
 pub use self::error::StartError;
 use crate::{
     api::{self, App},
@@ -224,6 +225,7 @@ fn start_background(
         metrics: app.metrics.clone(),
         edges: edges.clone(),
         sites: app.sites.subscribe(),
+        known: app.known_edges.clone(),
     };
     tasks.spawn(app.purge_log.clone().run(sender));
     tasks.spawn(fanout.run(nodes(), arrivals));
@@ -247,17 +249,7 @@ fn start_background(
     tasks.spawn(app.journal.clone().run());
     let watching = app.journal.clone();
     tasks.spawn(watching.watch_edges(nodes(), app.trust.subscribe(), app.clock.clone()));
-    tasks.spawn(api::problems::run_checks(app.clone()));
-    if let Some(webhook) = app.config.webhook.clone() {
-        let announcer = webhook::Announcer {
-            webhook,
-            me: app.config.id.clone(),
-            path: app.config.data_dir.join(webhook::FILE),
-            topology: nodes(),
-            net: edges.net.clone(),
-        };
-        tasks.spawn(announcer.run(app.doctor.follow()));
-    }
+    start_doctor(app, &mut tasks);
     tasks.spawn(api::clocks::follow_majority(app.clone()));
     tasks.spawn(api::live::run(app.clone()));
     tasks.spawn(directory::monitor(
@@ -280,7 +272,22 @@ fn start_background(
     tasks
 }
 
-/// Starts the tasks that maintain the trust list and rotate the cluster secret.
+/// Starts the doctor's checks, and sends their findings to the webhook.
+fn start_doctor(app: &Arc<App>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(api::problems::run_checks(app.clone()));
+    if let Some(webhook) = app.config.webhook.clone() {
+        let announcer = webhook::Announcer {
+            webhook,
+            me: app.config.id.clone(),
+            path: app.config.data_dir.join(webhook::FILE),
+            topology: app.topology.clone(),
+            net: app.edges.net.clone(),
+        };
+        tasks.spawn(announcer.run(app.doctor.follow()));
+    }
+}
+
+/// Starts the tasks that maintain the trust list and the known edges, and rotate the cluster secret.
 fn start_trust(
     app: &App,
     membership: &Arc<Membership>,
@@ -309,6 +316,9 @@ fn start_trust(
     );
     tasks.spawn(notifying);
     tasks.spawn(app.rotation.clone().run());
+    tasks.spawn(app.rotation.clone().retry_while_exposed());
+    let (known, nodes) = (app.known_edges.clone(), app.topology.clone());
+    tasks.spawn(known.run(nodes, app.trust.subscribe(), app.receipts.clone()));
 }
 
 /// Publishes versions (of the purge log, sites, certificates, etc.) through gossip, so that edges notice changes.

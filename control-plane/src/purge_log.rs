@@ -11,6 +11,7 @@
 
 mod completeness;
 pub(crate) mod fanout;
+pub(crate) mod known_edges;
 mod mirror;
 pub(crate) mod receipts;
 mod retained;

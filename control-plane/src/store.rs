@@ -8,6 +8,7 @@
 //! To keep a copy of a family in memory, list it, note the revision of the *first* page, and watch from that revision.
 //! [`mirror`] runs that loop.
 
+pub(crate) mod backup;
 pub(crate) mod data_dir;
 mod embedded;
 mod etcd;

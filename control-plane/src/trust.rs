@@ -1,9 +1,10 @@
 //! Cluster trust: the untrusted nodes, the known control planes, and the state of secret rotation.
 //!
 //! The store holds `trust/list` with the revoked and quarantined nodes and the control planes' keys; `trust/change`
-//! with the latest secret rotation ([`change`]); and `trust/taken/NODE` with the last rotation step that each control
-//! plane has applied. All control planes watch these keys. [`rotation`] rotates the secret on running nodes,
-//! [`delivery`] sends it to them, and [`proxied`] finds the edges that would reject it.
+//! with the latest secret rotation ([`change`]); `trust/taken/NODE` with the last rotation step that each control
+//! plane has applied; and `trust/exposed` with the secrets that the last revoked node knows. All control planes watch
+//! these keys. [`rotation`] rotates the secret on running nodes, [`delivery`] sends it to them, and [`proxied`] finds
+//! the edges that would reject it.
 //!
 //! **Invariant:** the list's version never decreases, because a node keeps its list until it sees another version. The
 //! version is at least the current time, so this holds even if the store is lost.
@@ -19,14 +20,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use cluster::{
     link::Links,
     membership::{Membership, node::NodeId},
-    wire::{ControlPlane, LISTED_MAX, QuarantinedNode, RevokedNode, Trust, UNTRUSTED_MAX},
+    wire::{ControlPlane, LISTED_MAX, QuarantinedNode, RevokedNode, StoreId, Trust, UNTRUSTED_MAX},
 };
 use runtime::{clock::Clock, sync::publish};
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, time::sleep};
 use tracing::{error, info, warn};
 
-use self::change::SecretRotation;
+use self::{change::SecretRotation, rotation::Exposure};
 use crate::{
     journal::{Entry, add_to_commit},
     sites::change::next_version,
@@ -39,6 +40,7 @@ use crate::{
 const KEY_PREFIX: &str = "trust/";
 const LIST_KEY: &str = "trust/list";
 const ROTATION_KEY: &str = "trust/change";
+const EXPOSED_KEY: &str = "trust/exposed";
 const APPLIED_PREFIX: &str = "trust/taken/";
 /// Maximum number of attempts when a change conflicts with concurrent ones.
 const ATTEMPTS_MAX: usize = 16;
@@ -64,6 +66,8 @@ pub(crate) struct RotationState {
     pub last: Option<(SecretRotation, u64)>,
     /// The last step of the secret rotation that each control plane has applied.
     pub applied_steps: BTreeMap<NodeId, u64>,
+    /// The secrets that the last revoked node knows.
+    pub exposure: Option<Exposure>,
 }
 
 impl TrustStore {
@@ -77,6 +81,31 @@ impl TrustStore {
         };
         trust_store.load().await?;
         Ok(trust_store)
+    }
+
+    /// Gives a store that has never been used its identity, so that it removes nothing from edges. Must come before
+    /// any other change to the store.
+    pub(crate) async fn identify_new_store(store: &Store, clock: &Clock) -> Result<(), StoreError> {
+        if store.is_new().await? {
+            let list = Trust {
+                store: StoreId(clock.unix_ms()),
+                ..Trust::default()
+            };
+            let put = vec![Change::put(LIST_KEY, json(&list))];
+            // On a conflict, another control plane was first.
+            store.commit(vec![Condition::absent(LIST_KEY)], put).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the untrusted nodes of `kept`, and removes the store's identity: from now on, edges drop what it lacks.
+    pub(crate) async fn finish_recovery(&self, kept: &Trust) -> Result<(), StoreError> {
+        let changed = self.put_list(&[], |list| {
+            list.keep_untrusted(kept);
+            list.store = StoreId::default();
+            Ok(true)
+        });
+        changed.await.map(drop)
     }
 
     /// Returns the current trust list.
@@ -102,6 +131,8 @@ impl TrustStore {
         let mut rotation = RotationState::clone(&self.rotation.borrow());
         if item.key == ROTATION_KEY {
             rotation.last = Some((read(item)?, item.revision));
+        } else if item.key == EXPOSED_KEY {
+            rotation.exposure = Some(read(item)?);
         } else if let Some(node) = item.key.strip_prefix(APPLIED_PREFIX)
             && let Ok(node) = node.parse()
         {
@@ -366,6 +397,27 @@ mod tests {
         assert_eq!(noted.len(), 4, "one for each change");
     }
 
+    #[tokio::test]
+    async fn only_an_unused_store_gets_an_identity() {
+        for (key, is_new) in [
+            ("other/a", true),
+            ("purges/log", false),
+            ("sites/set", false),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::embedded(&dir.path().join("store")).unwrap();
+            store
+                .commit(Vec::new(), vec![Change::put(key, "1")])
+                .await
+                .unwrap();
+            TrustStore::identify_new_store(&store, &Clock::system())
+                .await
+                .unwrap();
+            let opened = TrustStore::open(store, Clock::system()).await.unwrap();
+            assert_eq!(opened.snapshot().store.is_none(), !is_new, "{key}");
+        }
+    }
+
     /// Edges trust the control planes that are on the list.
     #[tokio::test]
     async fn control_planes_list_themselves_unless_they_are_revoked() {
@@ -412,6 +464,7 @@ mod tests {
                 })
                 .collect(),
             control_planes: (0..LISTED_MAX).map(|n| control(long(n))).collect(),
+            store: StoreId(u64::MAX),
         };
         let put = vec![Change::put(LIST_KEY, json(&full))];
         one.store.commit(Vec::new(), put).await.unwrap();

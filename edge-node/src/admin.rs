@@ -1,5 +1,6 @@
 //! The admin listener: `/metrics /livez /readyz /explain /peers`, for the operator and Prometheus.
 
+mod copies;
 mod explain;
 mod gauges;
 mod why;
@@ -130,6 +131,7 @@ impl Admin {
             origins: self.upstream.origins.failing(),
             lacks_certificates: self.missing_certificates(),
             refused_links: self.links.as_ref().map_or_else(Vec::new, Links::refusals),
+            stores: self.stores(),
         }
     }
 

@@ -237,6 +237,7 @@ impl PeerApi {
             wire::SITES => return self.handle_sites_announcement(query),
             wire::TRUST => return self.handle_trust_announcement(query),
             wire::HEALTH => return Box::pin(self.health(query)).await,
+            wire::COPIES => return Box::pin(self.copies()).await,
             wire::EXPLAIN => return Box::pin(self.explain(request.uri())).await,
             wire::STEERING => return Box::pin(self.steering(query)).await,
             wire::ROUND_TRIPS => return Box::pin(self.round_trips(query)).await,

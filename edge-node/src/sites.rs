@@ -37,6 +37,8 @@ pub(crate) struct Sites {
     has_site_log_shares: bool,
     /// The strictest client address privacy setting of all sites.
     strictest_address: ClientAddress,
+    /// The store that the sites come from.
+    pub store: cluster::wire::StoreId,
 }
 
 /// The site of a host, and the host as in cache keys.
@@ -92,6 +94,7 @@ impl Sites {
                 .unwrap_or_default(),
             compiled: map.sites().iter().map(compiled).collect(),
             has_site_log_shares: map.sites().iter().any(has_log_share),
+            store: self.store,
             honour_client,
             map,
             geo,

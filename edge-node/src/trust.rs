@@ -17,6 +17,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use cache::{
+    Cache,
+    store::{INDEX, SEGMENTS},
+    tiers::distrust::Listing,
+};
 use cluster::{
     crypto::{
         identity::PublicKey,
@@ -30,7 +35,7 @@ use cluster::{
     wire::{QuarantinedNode, Trust},
 };
 use futures_util::future::join_all;
-use runtime::{clock::Clock, net::Net};
+use runtime::{clock::Clock, net::Net, process::json_file};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
@@ -39,13 +44,6 @@ use tokio::{
 use tracing::{info, warn};
 
 pub(crate) use self::authority::PurgeHandling;
-use cache::{
-    Cache,
-    store::{INDEX, SEGMENTS},
-    tiers::distrust::Listing,
-};
-use runtime::process::json_file;
-
 use self::authority::{ControlPlaneEvidence, are_replaced, control_plane_evidence, purge_handling};
 
 /// The file in the data directory that stores the trust list.
@@ -125,6 +123,11 @@ impl TrustState {
         self.0.list.load_full()
     }
 
+    /// Returns the cluster secret.
+    pub(crate) fn secret(&self) -> &ClusterSecret {
+        &self.0.parts.secret
+    }
+
     /// Checks whether an operator has revoked the node `id`.
     pub(crate) fn is_revoked(&self, id: &NodeId) -> bool {
         self.0.parts.links.is_revoked(id)
@@ -136,8 +139,11 @@ impl TrustState {
     }
 
     /// Applies a list from a control plane.
-    pub(crate) fn apply(&self, list: Trust) {
+    pub(crate) fn apply(&self, mut list: Trust) {
         let before = self.current();
+        if !list.store.may_remove_from(before.store) && list.keep_untrusted(&before) {
+            list.store = before.store;
+        }
         if before.revoked != list.revoked || before.quarantined != list.quarantined {
             let (revoked, quarantined) = (list.revoked.len(), list.quarantined.len());
             info!(

@@ -4,5 +4,6 @@ mod data_dir_loss;
 mod disk_faults;
 mod etcd_auth;
 mod etcd_compaction;
+mod lost_store;
 mod store_contract;
 mod two_control_planes;

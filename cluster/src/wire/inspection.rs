@@ -45,6 +45,8 @@ pub struct EdgeHealth {
     pub lacks_certificates: Vec<String>,
     /// The connections with other nodes that the edge refused in the last ten minutes; at most [`HEALTH_PROBLEMS_MAX`].
     pub refused_links: Vec<RefusedLink>,
+    /// The stores that the edge's sites, certificates and untrusted nodes come from.
+    pub stores: Vec<super::StoreId>,
 }
 
 /// How an edge serves sites without a `purge_limit` while no control plane confirms that it has all purges.

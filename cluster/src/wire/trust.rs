@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::StoreId;
 use crate::{
     crypto::identity::PublicKey,
     membership::node::{NodeId, NodeInfo},
@@ -37,9 +38,42 @@ pub struct Trust {
     pub readmitted: Vec<ReadmittedNode>,
     /// The control planes, oldest first.
     pub control_planes: Vec<ControlPlane>,
+    /// The identity of the store. Absent if the store may remove anything from edges.
+    #[serde(skip_serializing_if = "StoreId::is_none")]
+    #[schemars(with = "u64")]
+    pub store: StoreId,
 }
 
 impl Trust {
+    /// Adds the revocations and quarantines of `other` that this list neither has nor has lifted, and the readmissions
+    /// of nodes that it does not know. Returns whether there were any.
+    pub fn keep_untrusted(&mut self, other: &Self) -> bool {
+        let own = self.clone();
+        let is_lifted = |node: &NodeId, at: u64| {
+            let mut readmitted = own.readmitted.iter();
+            readmitted.any(|one| one.node == *node && one.untrusted_at >= at)
+        };
+        for one in &other.revoked {
+            let is_known = own.revoked.iter().any(|own| own.node == one.node);
+            if !is_known && !is_lifted(&one.node, one.at) && self.revoked.len() < UNTRUSTED_MAX {
+                self.revoked.push(one.clone());
+            }
+        }
+        for one in &other.quarantined {
+            let is_known = own.quarantined.iter().any(|own| own.node == one.node);
+            if !is_known && !is_lifted(&one.node, one.at) && self.quarantined.len() < UNTRUSTED_MAX
+            {
+                self.quarantined.push(one.clone());
+            }
+        }
+        for one in &other.readmitted {
+            if !is_lifted(&one.node, 0) && self.readmitted.len() < READMITTED_MAX {
+                self.readmitted.push(one.clone());
+            }
+        }
+        *self != own
+    }
+
     /// Lifts the revocation or the quarantine of a node. Returns whether there was one.
     pub fn readmit(&mut self, node: &NodeId) -> bool {
         let revoked = self.revoked.extract_if(.., |one| one.node == *node);
@@ -121,4 +155,34 @@ pub struct ReadmittedNode {
     pub node: NodeId,
     /// When the node lost trust, in Unix milliseconds.
     pub untrusted_at: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn revoked(nodes: &[(&str, u64)]) -> Trust {
+        let revoked = nodes.iter().map(|(node, at)| RevokedNode {
+            node: node.parse().unwrap(),
+            at: *at,
+            by: String::new(),
+        });
+        Trust {
+            revoked: revoked.collect(),
+            ..Trust::default()
+        }
+    }
+
+    #[test]
+    fn a_revocation_is_kept_unless_it_was_lifted_later() {
+        let mut list = revoked(&[("both", 1), ("lifted", 5), ("again", 5)]);
+        for node in ["lifted", "again"] {
+            assert!(list.readmit(&node.parse().unwrap()));
+        }
+        let other = revoked(&[("both", 1), ("lifted", 5), ("again", 9), ("lost", 2)]);
+        assert!(list.keep_untrusted(&other));
+        let nodes: Vec<_> = list.untrusted().map(NodeId::as_str).collect();
+        assert_eq!(nodes, ["both", "again", "lost"]);
+        assert!(!list.keep_untrusted(&other));
+    }
 }

@@ -21,6 +21,8 @@ use super::tokens::{InvalidToken, Proof, Role, Token, Tokens};
 
 /// The API path for tokens.
 pub(crate) const TOKENS: &str = "/v1/tokens";
+/// The API path for a backup of the store.
+pub(crate) const BACKUP: &str = "/v1/backup";
 /// The API path for browser sessions.
 pub(crate) const SESSION: &str = "/v1/session";
 /// The path of the OpenAPI description.
@@ -69,6 +71,7 @@ pub(crate) fn required_permission(method: &str, path: &str) -> Permission {
             _ if !path.starts_with("/v1/") => Permission::Public,
             SESSION => Permission::Authenticated,
             _ if below(TOKENS) || below(INVITATIONS) => Permission::Admin,
+            BACKUP => Permission::Admin,
             SEALED_CERTIFICATES => Permission::Node,
             USAGE | TOP => Permission::Usage,
             _ if inside(CERTIFICATES) => Permission::CertificateStatus,

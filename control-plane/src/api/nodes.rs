@@ -11,7 +11,10 @@ use axum::{
     response::Response,
 };
 use cluster::{
-    membership::node::{NodeId, NodeInfo, Phase, Role},
+    membership::{
+        node::{NodeId, NodeInfo, Phase, Role},
+        view::ClusterView,
+    },
     wire::{
         ClockSkew, HONOURS_AGE_HEADER, Join, JoinResponse, Machine, NODE_HEADER, NodeStatus,
         QuarantinedNode, RevokedNode, SameId,
@@ -48,6 +51,9 @@ pub(super) struct Nodes {
     /// Quarantined nodes. They may be missing from `nodes`, or listed as gone.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     quarantined: Vec<QuarantinedNode>,
+    /// Edges that reach this API, but are missing from gossip, usually because UDP is blocked. They are listed as gone.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    without_gossip: Vec<NodeId>,
 }
 
 /// A node, as the control plane sees it. Values that are unknown are omitted.
@@ -203,12 +209,41 @@ pub(super) fn node_list(app: &App) -> Nodes {
     };
     let trust = app.trust.snapshot();
     Nodes {
-        nodes: topology.statuses().into_iter().map(node).collect(),
+        nodes: statuses(app, &topology).into_iter().map(node).collect(),
         clocks_off: app.requests.clocks.skewed(app.clock.unix_ms()),
         same_id: duplicate_ids(&topology),
         revoked: trust.revoked.clone(),
         quarantined: trust.quarantined.clone(),
+        without_gossip: app.rotation.edges_without_gossip().into_keys().collect(),
     }
+}
+
+/// Returns the nodes in gossip without the forgotten ones, and then the known edges that gossip lacks.
+pub(super) fn statuses(app: &App, topology: &Topology) -> Vec<NodeStatus> {
+    let mut known = app.known_edges.current(topology);
+    let mut all = topology.statuses();
+    all.retain(|node| {
+        known.remove(&node.id);
+        node.alive || !app.known_edges.is_forgotten(&node.id)
+    });
+    let absent = known.into_iter().map(|(id, edge)| NodeInfo {
+        peer: edge.peer,
+        phase: Phase::Ready,
+        ..NodeInfo::new(id, Role::Edge)
+    });
+    let absent = Topology::new(
+        &ClusterView::default(),
+        absent.collect(),
+        &app.places,
+        |_| None,
+    );
+    all.extend(
+        absent
+            .statuses()
+            .into_iter()
+            .map(|node| NodeStatus { link: None, ..node }),
+    );
+    all
 }
 
 /// Returns the number of overdue purges at a live node, and when the first of them was accepted.
@@ -287,7 +322,6 @@ pub(super) fn check_log_age(app: &App, headers: &HeaderMap) -> Result<(), ApiErr
 
 #[cfg(test)]
 mod tests {
-    use cluster::membership::view::ClusterView;
     use serde_json::json;
 
     use super::*;

@@ -135,6 +135,9 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         quarantined: trust.quarantined.clone(),
         untrusted,
         left_behind: app.rotation.status().recently_left_behind(now_ms),
+        without_gossip: app.rotation.edges_without_gossip(),
+        exposed_to: app.rotation.exposure().map(|one| (one.node, one.at)),
+        store_id: trust.store,
         certificates: certificates.map_or_else(|_| Vec::new(), |(_, statuses)| statuses),
         uncovered: all_uncovered(app),
         store: store_facts(app),
@@ -213,7 +216,10 @@ fn nodes(
             status,
         }
     };
-    topology.statuses().into_iter().map(node).collect()
+    super::nodes::statuses(app, topology)
+        .into_iter()
+        .map(node)
+        .collect()
 }
 
 /// Returns the uploaded certificates that do not cover all hosts of the sites that use them.

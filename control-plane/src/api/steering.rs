@@ -63,7 +63,7 @@ async fn handle(
     response
 }
 
-/// Returns the response to an ACME challenge, if the host's site uses automatic certificates.
+/// Returns the response to one of the cluster's own ACME challenges. Others are redirected to an edge.
 fn challenge(app: &App, request: &Request) -> Option<String> {
     let path = request.uri().path();
     if !path.starts_with(CHALLENGE_PATH) {
@@ -76,7 +76,9 @@ fn challenge(app: &App, request: &Request) -> Option<String> {
         return None;
     }
     let certificates = app.certificates.snapshot();
-    challenge_response(path, &certificates.account()?.thumbprint)
+    let tokens = certificates.tokens();
+    let is_ours = |token: &str| tokens.is_none_or(|tokens| tokens.iter().any(|own| own == token));
+    challenge_response(path, &certificates.account()?.thumbprint, is_ours)
 }
 
 fn redirect(

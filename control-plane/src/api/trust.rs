@@ -3,6 +3,7 @@
 //! - `GET /v1/trust`: the list of these nodes, with a MAC for edges.
 //! - `POST /v1/nodes/{id}/revoke` excludes a node, and then rotates the secret without it.
 //!   `POST /v1/nodes/{id}/readmit` lifts a revocation or a quarantine.
+//! - `POST /v1/nodes/{id}/forget` removes an edge that is gone from the known edges.
 //! - `POST /v1/secret/rotate` starts a rotation of the secret, and `GET` reports its progress.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::{ApiError, App, error::truncated, extract::PathName, nodes::wait_for_gossip};
 use crate::{
     access::rights::Caller,
+    journal::Entry,
     store::{StoreError, json},
     trust::{change::RotationStatus, rotation::RotationError},
 };
@@ -49,12 +51,19 @@ pub(crate) struct TrustOutcome {
     pub warnings: Vec<String>,
 }
 
+/// The result of forgetting an edge.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct ForgottenEdge {
+    pub node: NodeId,
+}
+
 /// Returns the routes for trust and secret rotation.
 pub(super) fn routes() -> Router<Arc<App>> {
     Router::new()
         .route(TRUST, get(list))
         .route(&format!("{NODES}/{{id}}/revoke"), post(revoke))
         .route(&format!("{NODES}/{{id}}/readmit"), post(readmit))
+        .route(&format!("{NODES}/{{id}}/forget"), post(forget))
         .route(ROTATE, get(status).post(rotate))
 }
 
@@ -97,10 +106,11 @@ async fn revoke(
         ));
     }
     app.trust.revoke(&node, &caller.name).await?;
+    app.rotation.expose(&node, &caller.name).await?;
     let started = app.rotation.start_or_queue(&caller.name).await;
     if let Err(error) = &started {
         warnings.push(format!(
-            "{node} still knows the cluster's secret: {error}; then run `control-plane secret rotate`"
+            "{node} still knows the cluster's secret: {error}; the control plane retries the rotation"
         ));
     }
     wait_for_gossip(&app, |topology| topology.live_node(&node).is_none()).await;
@@ -145,6 +155,24 @@ async fn readmit(
     }))
 }
 
+async fn forget(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(id): PathName,
+) -> Result<Json<ForgottenEdge>, ApiError> {
+    let node = find_node(&app, &id, "")?;
+    if app.topology().live_node(&node).is_some()
+        || app.rotation.edges_without_gossip().contains_key(&node)
+    {
+        let reason =
+            format!("{node} is still running: stop it and try again in 30 s, or revoke it");
+        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+    }
+    let entry = Entry::new(app.clock.unix_ms(), &caller.name, "node", "forgot", &id);
+    app.known_edges.forget(&node, entry).await?;
+    Ok(Json(ForgottenEdge { node }))
+}
+
 async fn rotate(
     State(app): State<Arc<App>>,
     caller: Caller,
@@ -183,10 +211,14 @@ fn has_other_control_planes(app: &App) -> bool {
         || app.trust.has_moved_on(&app.config.secret)
 }
 
-/// Finds a node that is alive, was recently alive, or is revoked or quarantined. `hint` is appended to the error.
+/// Finds a node that is alive, was recently alive, is a known edge, or is revoked or quarantined. `hint` is appended to the error.
 fn find_node(app: &App, id: &str, hint: &str) -> Result<NodeId, ApiError> {
     let (topology, trust) = (app.topology(), app.trust.snapshot());
-    let alive = topology.nodes().map(|(node, _)| &node.id);
+    let known = app.known_edges.current(&topology);
+    let alive = topology
+        .nodes()
+        .map(|(node, _)| &node.id)
+        .chain(known.keys());
     let listed = trust.revoked.iter().map(|one| &one.node);
     let listed = listed.chain(trust.quarantined.iter().map(|one| &one.node));
     let all: BTreeSet<&NodeId> = alive.chain(listed).collect();

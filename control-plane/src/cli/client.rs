@@ -24,8 +24,8 @@ use crate::{
 
 /// Timeout for a control plane's response to a command.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum response size that a command reads: enough for ten thousand large sites.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Maximum response size that a command reads: enough for a backup with ten thousand sites and certificates.
+pub(super) const RESPONSE_BYTES_MAX: usize = 512 << 20;
 /// Maximum size of a token file. A token is much shorter.
 const TOKEN_FILE_BYTES_MAX: u64 = 1024;
 /// Maximum number of bytes read from a CA bundle: enough for several hundred CAs.
@@ -186,13 +186,18 @@ impl Api {
             request = request.header(header::AUTHORIZATION, bearer);
         }
         let request = request.body(body)?;
+        let limit = match request.method() == Method::POST && request.uri().path().ends_with(SITES)
+        {
+            true => crate::api::sites::APPLY_TIMEOUT,
+            false => RESPONSE_TIMEOUT,
+        };
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?
             .block_on(async {
-                tokio::time::timeout(RESPONSE_TIMEOUT, fetch(request, tls))
+                tokio::time::timeout(limit, fetch(request, tls))
                     .await
-                    .map_err(|_| anyhow!("no response within {RESPONSE_TIMEOUT:?}"))?
+                    .map_err(|_| anyhow!("no response within {limit:?}"))?
             })
             .with_context(|| format!("control plane at {api}"))
     }

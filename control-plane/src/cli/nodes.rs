@@ -1,4 +1,4 @@
-//! `control-plane nodes`: lists nodes, invites new ones, drains and resumes edges, and revokes and readmits nodes.
+//! `control-plane nodes`: lists nodes, invites new ones, drains and resumes edges, and forgets, revokes and readmits nodes.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
@@ -15,7 +15,7 @@ use cluster::{
 };
 
 use super::{Api, client::parsed, invitations, pause, secret, tables::nodes_table, watch::Watch};
-use crate::api::trust::TrustOutcome;
+use crate::api::trust::{ForgottenEdge, TrustOutcome};
 
 /// Maximum time that `drain --wait` waits, in seconds.
 const DRAIN_WAIT_S: u32 = 900;
@@ -62,6 +62,14 @@ enum Change {
         #[command(flatten)]
         api: Api,
     },
+    /// Forget an edge that is gone permanently: it is no longer listed, and purges no longer wait for it. It keeps the
+    /// cluster secret, and is known again if it returns.
+    Forget {
+        /// Name of the edge.
+        id: NodeId,
+        #[command(flatten)]
+        api: Api,
+    },
     /// Remove a node permanently: all other nodes refuse its connections. They then get a new secret, because this node
     /// knows the old one.
     Revoke {
@@ -95,6 +103,13 @@ impl Nodes {
             Some(Change::Withdraw { id, api }) => return invitations::withdraw(&id, &api),
             Some(Change::Drain { id, wait, api }) => (Method::POST, id, wait, api),
             Some(Change::Resume { id, api }) => (Method::DELETE, id, false, api),
+            Some(Change::Forget { id, api }) => {
+                let response =
+                    api.send(Method::POST, &format!("{NODES}/{id}/forget"), Bytes::new())?;
+                return api.print(&response, |edge: ForgottenEdge| {
+                    format!("{} is forgotten\n", edge.node)
+                });
+            }
             Some(Change::Revoke { id, yes, api }) => return revoke(&id, yes, &api),
             Some(Change::Readmit { id, api }) => {
                 let path = format!("{NODES}/{id}/readmit");

@@ -107,6 +107,13 @@ fn text(status: &RotationStatus) -> String {
             format!("the secret is unchanged: {reason}\n")
         }
     };
+    if let Some(node) = &status.known_to_revoked
+        && status.state != State::Running
+    {
+        text += &format!(
+            "warning: the revoked node {node} still knows the cluster secret; the control plane retries the rotation\n"
+        );
+    }
     for (node, reason) in &status.left_behind {
         text += &format!(
             "left behind: {node} ({reason}): invite it again with `control-plane nodes invite`; if it is a control \

@@ -15,6 +15,7 @@ pub(super) fn nodes_table(response: &NodesResponse) -> String {
             match (node.alive, node.clock_ahead_s) {
                 _ if response.revoked.iter().any(|one| one.node == node.id) => "revoked",
                 _ if response.quarantined.iter().any(|one| one.node == node.id) => "suspect",
+                _ if response.without_gossip.contains(&node.id) => "no-udp",
                 (false, _) => "gone",
                 (true, 0) if node.drained => "drained",
                 (true, 0) => phase(node),
@@ -71,6 +72,11 @@ fn notes_on_nodes(response: &NodesResponse) -> String {
     if !response.nodes.is_empty() && response.nodes.iter().all(|node| node.link.is_none()) {
         text += "clear: this control plane is an older version that does not use TLS\n    \
                  once it is upgraded, this list shows all other nodes without TLS\n";
+    }
+    for id in &response.without_gossip {
+        text += &format!(
+            "no-udp: running, but missing from gossip; open its gossip port (UDP):\n    {id}\n"
+        );
     }
     for same in &response.same_id {
         text += &format!(
@@ -278,6 +284,7 @@ mod tests {
         let nodes = nodes_table(&NodesResponse {
             nodes: topology.statuses(),
             clocks_off: Vec::new(),
+            without_gossip: Vec::new(),
             same_id: vec![SameId {
                 node: "edge-1".parse().unwrap(),
                 addresses: vec!["[2001:db8::1]:7946".into(), "10.0.0.1:7946".into()],
@@ -313,6 +320,7 @@ mod tests {
                 .map(|node| NodeStatus { link: None, ..node })
                 .collect(),
             clocks_off: Vec::new(),
+            without_gossip: Vec::new(),
             same_id: Vec::new(),
             revoked: Vec::new(),
             quarantined: Vec::new(),

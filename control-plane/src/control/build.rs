@@ -36,7 +36,7 @@ use crate::{
         misbehaviour_reports::Accusations,
         topology::{Topology, geolocation::Geolocator},
     },
-    purge_log::{PurgeLog, receipts::Receipts},
+    purge_log::{PurgeLog, known_edges::KnownEdges, receipts::Receipts},
     sites::{Sites, SitesParts},
     store::{EtcdConfig, Store, data_dir::DataDir},
     trust::{
@@ -74,12 +74,7 @@ impl Control {
         // Apply the trust lists before the first request.
         trust::apply(&registries.trust.snapshot(), &links, &membership);
 
-        let edges = EdgeClient {
-            net,
-            signer: Signer::new(config.secret.clone(), config.id.clone()),
-            clock: clock.clone(),
-            links,
-        };
+        let edges = edge_client(&config, net, clock.clone(), links);
         let (topology, nodes) = watch::channel(Arc::new(Topology::default()));
         let receipts = Arc::new(Receipts::new(clock.clone(), config.gossip_interval));
         let rotation =
@@ -101,6 +96,7 @@ impl Control {
             rotation,
             purge_log: PurgeLog::new(store, clock.clone()),
             receipts,
+            known_edges: registries.known_edges,
             warming: files.warming,
             edges: edges.clone(),
             dns: files.dns,
@@ -121,6 +117,15 @@ impl Control {
             edges,
             data_dir: files.data_dir,
         })
+    }
+}
+
+fn edge_client(config: &Config, net: Arc<dyn Net>, clock: Clock, links: Links) -> EdgeClient {
+    EdgeClient {
+        net,
+        signer: Signer::new(config.secret.clone(), config.id.clone()),
+        clock,
+        links,
     }
 }
 
@@ -199,7 +204,7 @@ fn sites_version(dir: &DataDir) -> Result<u64, StartError> {
     Ok(before.and_then(read).map_or(0, |before| before.version))
 }
 
-async fn open_store(
+pub(crate) async fn open_store(
     address: &StoreAddress,
     dir: &DataDir,
     net: Arc<dyn Net>,
@@ -221,6 +226,7 @@ struct Registries {
     keyring: Keyring,
     certificates: Certificates,
     sites: Sites,
+    known_edges: KnownEdges,
 }
 
 impl Registries {
@@ -230,6 +236,9 @@ impl Registries {
         files: &Files,
         clock: &Clock,
     ) -> Result<Self, StartError> {
+        if files.sites_version == 0 {
+            TrustStore::identify_new_store(store, clock).await?;
+        }
         let trust = TrustStore::open(store.clone(), clock.clone()).await?;
         if trust.has_replaced(&config.secret) {
             return Err(StartError::OutdatedSecret);
@@ -244,6 +253,7 @@ impl Registries {
             keyring,
             certificates,
             sites,
+            known_edges: KnownEdges::open(store.clone()).await?,
         })
     }
 
@@ -275,6 +285,7 @@ impl Registries {
             certificates: self.certificates.clone(),
             sites: self.sites.clone(),
             receipts: receipts.clone(),
+            known: self.known_edges.clone(),
             clock: clock.clone(),
             envelope_senders: EnvelopeSenders::default(),
         }

@@ -6,8 +6,6 @@
 
 mod guard;
 
-pub(crate) use self::guard::Guard;
-
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
@@ -37,6 +35,7 @@ use tokio::{
 use tower::ServiceExt;
 use tracing::{debug, info, warn};
 
+pub(crate) use self::guard::Guard;
 use crate::api::{
     ApiError,
     connection::{LongLivedFlag, OverLink},
@@ -280,7 +279,11 @@ async fn connection(
 
 /// Routes a request. Responds with 503 if the handler takes longer than [`RESPONSE_TIMEOUT`].
 async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
-    let response = timeout(RESPONSE_TIMEOUT, router.oneshot(request.map(Body::new))).await;
+    let limit = match request.method() == "POST" && request.uri().path() == cluster::wire::SITES {
+        true => crate::api::sites::APPLY_TIMEOUT,
+        false => RESPONSE_TIMEOUT,
+    };
+    let response = timeout(limit, router.oneshot(request.map(Body::new))).await;
     response.unwrap_or_else(|_| {
         Ok(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "timed out").into_response())
     })

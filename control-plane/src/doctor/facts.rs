@@ -42,6 +42,12 @@ pub(crate) struct Facts {
     pub untrusted: BTreeSet<NodeId>,
     /// Nodes that were offline while the cluster secret was rotated.
     pub left_behind: BTreeSet<NodeId>,
+    /// Edges that send requests to this control plane, but are missing from gossip, with their start times.
+    pub without_gossip: BTreeMap<NodeId, u64>,
+    /// A revoked node that knows the cluster secret, and when it was revoked, in Unix milliseconds.
+    pub exposed_to: Option<(NodeId, u64)>,
+    /// The identity of the store.
+    pub store_id: cluster::wire::StoreId,
     pub sites: Vec<Arc<Site>>,
     pub certificates: Vec<CertificateStatus>,
     /// Uploaded certificates that do not cover all hosts of a site that names them.

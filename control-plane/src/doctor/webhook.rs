@@ -108,7 +108,11 @@ impl Announcer {
 
     async fn send(&self, event: &Event) -> anyhow::Result<()> {
         let tls = match self.webhook.url.scheme_str() {
-            Some("https") => Some(spawn_blocking(|| Connector::new(None)).await??),
+            Some("https") => Some(
+                spawn_blocking(|| Connector::new(None))
+                    .await?
+                    .map_err(anyhow::Error::msg)?,
+            ),
             _ => None,
         };
         let client = Client::new(self.net.clone(), tls, ClientLimits::default());

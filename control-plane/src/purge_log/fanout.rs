@@ -57,6 +57,7 @@ pub(crate) struct Fanout {
     pub metrics: Arc<Metrics>,
     pub edges: EdgeClient,
     pub sites: watch::Receiver<Arc<Snapshot>>,
+    pub known: super::known_edges::KnownEdges,
 }
 
 /// An edge's state, from gossip or from its join request.
@@ -84,6 +85,7 @@ impl Fanout {
         let mut workers = Workers::new();
         let mut heartbeats = interval(self.receipts.heartbeat_interval());
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut known = self.known.subscribe();
         topology.mark_changed();
         loop {
             tokio::select! {
@@ -105,6 +107,7 @@ impl Fanout {
                     let now = topology.borrow().clone();
                     self.update_edges(&now, &mut workers, &mut tasks);
                 }
+                Ok(()) = known.changed() => topology.mark_changed(),
                 _ = heartbeats.tick() => self.complete(self.receipts.heartbeat()),
             }
             while tasks.try_join_next().is_some() {}
@@ -122,8 +125,16 @@ impl Fanout {
     fn update_edges(&self, topology: &Topology, workers: &mut Workers, tasks: &mut JoinSet<()>) {
         let duplicates = topology.duplicate_ids().iter().filter(|one| one.has_edge);
         let duplicates = duplicates.map(|one| (one.id.clone(), one.clone()));
+        let is_dismissed =
+            |id: &&NodeId| self.known.is_forgotten(id) || self.edges.links.is_revoked(id);
         let mut gossip = Gossip {
             silent: topology.silent_edges().cloned().collect(),
+            known: self.known.current(topology).into_keys().collect(),
+            dismissed: topology
+                .silent_edges()
+                .filter(is_dismissed)
+                .cloned()
+                .collect(),
             duplicate_ids: duplicates.collect(),
             ..Gossip::default()
         };

@@ -211,6 +211,15 @@ impl Receipts {
         self.joined.notify_one();
     }
 
+    /// Returns the edges that have joined and keep sending requests, but that gossip does not show as serving.
+    pub(crate) fn joined_edges(&self) -> Vec<(NodeId, Join)> {
+        let state = self.state();
+        let joined = state.edges.newcomers();
+        joined
+            .map(|(id, join)| (id.clone(), join.clone()))
+            .collect()
+    }
+
     /// Waits until an edge has joined.
     pub(crate) async fn joined(&self) {
         self.joined.notified().await;

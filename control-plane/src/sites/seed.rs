@@ -1,6 +1,10 @@
-//! Initializes the site registry at startup from the stored sites and the configuration file.
+//! Initializes the site registry at startup from the stored sites and the configuration file, and adds the sites
+//! that an edge has kept of a lost store.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use cluster::{
     crypto::secret::ClusterSecret,
@@ -12,17 +16,14 @@ use runtime::clock::Clock;
 use tracing::info;
 
 use super::{
-    ATTEMPTS_MAX, OpenError, SitesParts,
-    change::{SITES_PER_CHANGE_MAX, next_version},
+    ATTEMPTS_MAX, OpenError, Sites, SitesParts,
+    change::{check_private_origins, next_version},
+    commit::{complete_pending, unchanged_since, write_in_batches},
     defaults, sealed,
     snapshot::{Record, Records, SetRecord, Snapshot},
-    stored::{CONCURRENT_HISTORIES_MAX, SET_KEY, StoredSites, changes_of_all},
+    stored::{SET_KEY, StoredSites, changes_of_all, has_history},
 };
-use crate::store::{Change, CommitOutcome, Condition, Store, json};
-
-/// Maximum size of a commit with more than one site. About half the store's limit; a single site may exceed it, because
-/// it can be half a megabyte and is stored twice.
-const BATCH_BYTES_MAX: usize = 512 << 10;
+use crate::store::{Change, CommitOutcome, Store, json, mirror::wait_until};
 
 /// Returns the initial snapshot of the sites. It gets a new version if the allowed private origins have changed.
 pub(super) async fn initialize(parts: &SitesParts) -> Result<Snapshot, OpenError> {
@@ -31,6 +32,7 @@ pub(super) async fn initialize(parts: &SitesParts) -> Result<Snapshot, OpenError
         .map(|site| Ok((site.name.clone(), Arc::new(sealed(site, secret)?))))
         .collect::<Result<_, OpenError>>()?;
     for _ in 0..ATTEMPTS_MAX {
+        complete_pending(store).await?;
         let (stored, _) = StoredSites::load(store).await?;
         let floor = stored.head.version.max(parts.version_before);
         let now_ms = parts.clock.unix_ms();
@@ -70,6 +72,7 @@ pub(super) async fn reseal(
     clock: &Clock,
 ) -> Result<u64, OpenError> {
     for _ in 0..ATTEMPTS_MAX {
+        complete_pending(store).await?;
         let (stored, _) = StoredSites::load(store).await?;
         let version = next_version(stored.head.version, clock.unix_ms() / 1000);
         let mut updates = Records::new();
@@ -86,6 +89,51 @@ pub(super) async fn reseal(
         }
     }
     Err(OpenError::Busy)
+}
+
+impl Sites {
+    /// Adds those of `sites` that the registry has never had, without the hosts that other sites claim, and returns
+    /// their number. The set gets a new version in any case.
+    pub(crate) async fn import(&self, sites: &[Site], by: &str) -> Result<usize, OpenError> {
+        let _lock = self.change_lock.acquire().await;
+        for _ in 0..ATTEMPTS_MAX {
+            complete_pending(&self.store).await?;
+            let (stored, _) = StoredSites::load(&self.store).await?;
+            let at_ms = self.clock.unix_ms();
+            let version = next_version(stored.head.version, at_ms / 1000);
+            let own = stored.records.values().filter_map(|one| one.site.as_ref());
+            let claimed: BTreeSet<_> = own.flat_map(|site| &site.hosts).collect();
+            let mut updates = Records::new();
+            for site in sites {
+                let mut site = site.normalized();
+                site.private_origins = None;
+                site.hosts.retain(|host| !claimed.contains(host));
+                if site.hosts.is_empty() || has_history(&self.store, &site.name).await? {
+                    continue;
+                }
+                check_private_origins(&site, &self.private)?;
+                let name = site.name.clone();
+                let record = Record {
+                    version,
+                    at_ms,
+                    by: by.to_owned(),
+                    action: SiteAction::Put,
+                    in_file_of: None,
+                    defaults: defaults::NEWEST,
+                    site: Some(Arc::new(site)),
+                };
+                updates.insert(name, Arc::new(record));
+            }
+            let count = updates.len();
+            let committed = commit_records(&self.store, &stored, updates, version, &self.private);
+            if committed.await?.is_some()
+                && wait_until(self.subscribe(), |now| now.version() >= version).await
+            {
+                return Ok(count);
+            }
+        }
+        Err(OpenError::Busy)
+    }
 }
 
 /// Checks whether the registry has never held any sites.
@@ -185,27 +233,11 @@ async fn commit_records(
         records: Arc::new(records),
     };
     let mut after = after.compile(private, Arc::default()).await?;
-    let condition = || vec![Condition::at(SET_KEY, stored.revision)];
-    let (mut changes, mut bytes, mut sites) = (Vec::new(), 0, 0);
-    let all: Vec<_> = updates.iter().collect();
-    for batch in all.chunks(CONCURRENT_HISTORIES_MAX) {
-        // Pruning one version from each site's history is enough, because a startup adds at most one.
-        for own in changes_of_all(store, batch, 1).await? {
-            let own_bytes: usize = own.iter().map(Change::bytes).sum();
-            let is_full = sites > 0 && bytes + own_bytes > BATCH_BYTES_MAX;
-            if sites >= SITES_PER_CHANGE_MAX || is_full {
-                let batch = std::mem::take(&mut changes);
-                if store.commit(condition(), batch).await? == CommitOutcome::Conflict {
-                    return Ok(None);
-                }
-                (bytes, sites) = (0, 0);
-            }
-            changes.extend(own);
-            (bytes, sites) = (bytes + own_bytes, sites + 1);
-        }
-    }
+    let updates: Vec<_> = updates.iter().collect();
+    // Pruning one version from each site's history is enough, because a startup adds at most one.
+    let mut changes = changes_of_all(store, &updates, 1).await?.concat();
     changes.push(Change::put(SET_KEY, json(&after.head())));
-    match store.commit(condition(), changes).await? {
+    match write_in_batches(store, &unchanged_since(stored.revision), changes).await? {
         CommitOutcome::Conflict => Ok(None),
         CommitOutcome::At(revision) => {
             after.revision = revision;

@@ -233,6 +233,9 @@ pub(crate) struct RotationStatus {
     /// The reason the rotation failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// A revoked node that knows the secret in use. The rotation is retried until there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known_to_revoked: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -274,6 +277,7 @@ impl RotationStatus {
                 .map_or_else(BTreeMap::new, |last| last.left_behind.clone()),
             remembering: last.map_or_else(BTreeMap::new, |last| last.remembering.clone()),
             reason: last.and_then(|last| last.failed.clone()),
+            known_to_revoked: None,
         }
     }
 

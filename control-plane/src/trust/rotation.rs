@@ -16,14 +16,16 @@ use cluster::{
     wire::Trust,
 };
 use runtime::{clock::Clock, sync::locked};
+use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
-    time::{sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tracing::{error, info, warn};
 
 use super::{
-    APPLIED_PREFIX, ATTEMPTS_MAX, RETRY_DELAY, ROTATION_KEY, RotationState, TrustStore, busy,
+    APPLIED_PREFIX, ATTEMPTS_MAX, EXPOSED_KEY, RETRY_DELAY, ROTATION_KEY, RotationState,
+    TrustStore, busy,
     change::{Recipients, RotationStatus, SecretRotation, Step, StepFailure},
     delivery::Delivery,
     is_revoked,
@@ -34,7 +36,7 @@ use crate::{
     certificates::{Certificates, CertificatesError},
     journal::{Entry, add_to_commit},
     nodes::topology::Topology,
-    purge_log::receipts::Receipts,
+    purge_log::{known_edges::KnownEdges, receipts::Receipts},
     sites::Sites,
     store::{Change, CommitOutcome, Condition, StoreError, json, mirror::wait_until},
 };
@@ -45,6 +47,12 @@ const IN_FLIGHT_GRACE: Duration = Duration::from_secs(3);
 const SITES_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long join and invitation requests wait for a rotation to end. The CLI's request timeout is slightly longer.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum wait for an edge that has just joined to appear in gossip.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Initial and maximum delay before a rotation is retried because a revoked node knows the secret. The delay doubles,
+/// because no edge can join during a rotation.
+const RETRY_MIN: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(600);
 /// The subject of journal entries about a rotation.
 const SUBJECT: &str = "the cluster's secret";
 
@@ -60,9 +68,21 @@ pub(crate) struct Rotation {
     pub sites: Sites,
     /// The purge receipts, used to wait until all live edges are known.
     pub receipts: Arc<Receipts>,
+    pub known: KnownEdges,
     pub clock: Clock,
     /// The edges whose requests arrive in envelopes, because they are behind a proxy.
     pub envelope_senders: EnvelopeSenders,
+}
+
+/// The secrets that a revoked node knows.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Exposure {
+    pub node: NodeId,
+    /// When the node was revoked, in Unix milliseconds.
+    pub at: u64,
+    by: String,
+    /// The public identifiers of the secrets.
+    secrets: Vec<[u8; 8]>,
 }
 
 /// The reason a rotation cannot start.
@@ -81,6 +101,11 @@ pub(crate) enum RotationError {
          first configure TCP passthrough on the proxy, or set cluster.plain_links = \"any\" on them"
     )]
     Proxied(String),
+    #[error(
+        "these edges are missing from gossip, so a new secret would lock them out: {0}; first open their gossip port \
+         (UDP), or revoke them"
+    )]
+    WithoutGossip(String),
     #[error(
         "this control plane's secret file has two secrets: finish that rotation first, and leave only the current \
          secret in each node's file"
@@ -106,7 +131,111 @@ impl Rotation {
         status.remove_rejoined(self.clock.unix_ms(), |node| {
             topology.live_node(node).is_some()
         });
+        status.known_to_revoked = self.exposure().map(|exposure| exposure.node);
         status
+    }
+
+    /// Records that `node`, which has just been revoked, knows the current secret.
+    pub(crate) async fn expose(&self, node: &NodeId, by: &str) -> Result<(), StoreError> {
+        let exposure = Exposure {
+            node: node.clone(),
+            at: self.clock.unix_ms(),
+            by: by.to_owned(),
+            secrets: self.secret.key_ids(),
+        };
+        let put = vec![Change::put(EXPOSED_KEY, json(&exposure))];
+        self.trust_store
+            .store
+            .commit(Vec::new(), put)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the last revocation, if its node knows a secret that is still accepted.
+    pub(crate) fn exposure(&self) -> Option<Exposure> {
+        let (state, accepted) = (self.trust_store.rotation_state(), self.secret.key_ids());
+        let exposure = state.exposure.clone();
+        exposure.filter(|one| one.secrets.iter().any(|id| accepted.contains(id)))
+    }
+
+    /// Retries the rotation for as long as a revoked node knows the secret, until the future is dropped.
+    pub(crate) async fn retry_while_exposed(self) {
+        let mut delay = RETRY_MIN;
+        loop {
+            let before = self.trust_store.rotation_state();
+            sleep(delay).await;
+            let Some(exposure) = self.exposure() else {
+                delay = RETRY_MIN;
+                continue;
+            };
+            let is_running = before
+                .last
+                .as_ref()
+                .is_some_and(|(last, _)| last.is_running());
+            let trust = self.trust_store.snapshot();
+            if is_running
+                || before != self.trust_store.rotation_state()
+                || is_revoked(&trust, &self.me)
+            {
+                continue;
+            }
+            // No operator is watching, so lock no edge out: this control plane may be the one that is cut off.
+            let absent = self.absent_edges();
+            let outcome = match absent.first() {
+                Some(edge) => format!("waiting until {edge} is back or forgotten"),
+                None => match self.start(&exposure.by).await {
+                    Ok(()) => "rotating it again".to_owned(),
+                    Err(error) => error.to_string(),
+                },
+            };
+            warn!(node = %exposure.node, outcome, "a revoked node still knows the cluster secret");
+            if absent.is_empty() {
+                delay = (delay * 2).min(RETRY_MAX);
+            }
+        }
+    }
+
+    /// Returns the trusted edges that send requests to this control plane, but are missing from gossip, with their
+    /// start times.
+    pub(crate) fn edges_without_gossip(&self) -> BTreeMap<NodeId, u64> {
+        let joined = self.receipts.joined_edges().into_iter();
+        let absent = joined.filter(|(id, _)| self.is_absent(id));
+        absent.map(|(id, join)| (id, join.generation)).collect()
+    }
+
+    /// Returns the known edges that are absent.
+    fn absent_edges(&self) -> Vec<NodeId> {
+        let known = self.known.current(&self.topology.borrow()).into_keys();
+        known.filter(|id| self.is_absent(id)).collect()
+    }
+
+    /// Checks whether a node is trusted, but not alive in gossip.
+    fn is_absent(&self, id: &NodeId) -> bool {
+        let trust = self.trust_store.snapshot();
+        self.topology.borrow().live_node(id).is_none() && trust.untrusted().all(|one| one != id)
+    }
+
+    /// Returns the nodes that receive a new secret, and those that it leaves behind.
+    async fn recipients(&self) -> Result<Recipients, RotationError> {
+        if let Some(at) = self.receipts.settles_at() {
+            sleep_until(at).await;
+        }
+        let (mut topology, until) = (self.topology.clone(), Instant::now() + GOSSIP_TIMEOUT);
+        loop {
+            let missing = self.edges_without_gossip();
+            if missing.is_empty() {
+                break;
+            }
+            if !matches!(timeout_at(until, topology.changed()).await, Ok(Ok(()))) {
+                let names: Vec<_> = missing.keys().map(NodeId::as_str).collect();
+                return Err(RotationError::WithoutGossip(names.join(", ")));
+            }
+        }
+        let mut recipients = recipients(&self.topology.borrow(), &self.trust_store.snapshot())?;
+        recipients.controls.insert(self.me.clone());
+        recipients.offline.extend(self.absent_edges());
+        recipients.offline.retain(|id| !self.known.is_forgotten(id));
+        Ok(recipients)
     }
 
     /// Waits until no rotation is in progress. Returns false if that takes longer than [`FINISH_TIMEOUT`].
@@ -127,11 +256,7 @@ impl Rotation {
             if last.as_ref().is_some_and(SecretRotation::is_running) {
                 return Err(RotationError::Running);
             }
-            if let Some(at) = self.receipts.settles_at() {
-                sleep_until(at).await;
-            }
-            let mut recipients = recipients(&self.topology.borrow(), &self.trust_store.snapshot())?;
-            recipients.controls.insert(self.me.clone());
+            let recipients = self.recipients().await?;
             let probing = self
                 .envelope_senders
                 .rejecting_edges(&self.delivery, &recipients);
@@ -240,7 +365,8 @@ impl Rotation {
         }
         let mut missing = self.delivery.deliver(change, new).await;
         if change.step == Step::Send {
-            missing.extend(newcomers(&self.topology.borrow(), change));
+            let joined: Vec<_> = self.edges_without_gossip().into_keys().collect();
+            missing.extend(newcomers(&self.topology.borrow(), &joined, change));
             sleep(IN_FLIGHT_GRACE).await;
             self.reseal().await;
         }
@@ -414,11 +540,15 @@ fn recipients(topology: &Topology, trust: &Trust) -> Result<Recipients, Rotation
 
 /// Returns the edges that joined after the rotation started. They do not receive the new secret, because anyone with
 /// the old one could have joined.
-fn newcomers(topology: &Topology, change: &SecretRotation) -> BTreeMap<NodeId, StepFailure> {
+fn newcomers(
+    topology: &Topology,
+    joined: &[NodeId],
+    change: &SecretRotation,
+) -> BTreeMap<NodeId, StepFailure> {
     let edges = topology
         .live_nodes()
         .filter(|placed| placed.node.role == Role::Edge);
-    let edges = edges.map(|placed| &placed.node.id);
+    let edges = edges.map(|placed| &placed.node.id).chain(joined);
     let new = edges.filter(|id| !change.edges.contains_key(*id));
     let why = || StepFailure::Gone("it joined while the secret was being rotated".to_owned());
     new.map(|id| (id.clone(), why())).collect()

@@ -21,7 +21,7 @@ use crate::{
 pub const SEEDS: &str = seeds::FILE;
 
 /// Names of the cluster's files and directories in the data directory.
-const CLUSTER_FILES: [&str; 10] = [
+const CLUSTER_FILES: [&str; 11] = [
     store::SEGMENTS,
     store::INDEX,
     journal::LOG,
@@ -30,6 +30,7 @@ const CLUSTER_FILES: [&str; 10] = [
     origin_declared::MARKER_FILE,
     changes::FILE,
     sites::FILE,
+    sites::STORE_FILE,
     trust::FILE,
     ranking::FILE,
 ];

@@ -1,7 +1,9 @@
-//! Operator queries forwarded by control planes: this node's health, and how it would handle a request.
+//! Operator queries forwarded by control planes: this node's health, its copies of the store, and how it would
+//! handle a request.
 
 use cluster::wire::ALL_ORIGINS;
 use http::{Response, StatusCode, Uri};
+use tokio::task::spawn_blocking;
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with};
 
@@ -20,6 +22,19 @@ impl PeerApi {
             operator.probe_origins(is_all).await;
         }
         json_response(StatusCode::OK, &operator.health())
+    }
+
+    pub(super) async fn copies(&self) -> Response<PeerBody> {
+        let busy = || response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
+        let (Some(operator), Ok(_slot)) = (self.operator.clone(), self.inspections.try_acquire())
+        else {
+            return busy();
+        };
+        let encoding = spawn_blocking(move || serde_json::to_vec(&operator.copies()?).ok());
+        match encoding.await {
+            Ok(Some(json)) => response_with(StatusCode::OK, PeerBody::Whole(Some(json.into()))),
+            _ => busy(),
+        }
     }
 
     pub(super) async fn explain(&self, uri: &Uri) -> Response<PeerBody> {

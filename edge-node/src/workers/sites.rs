@@ -1,12 +1,13 @@
 //! Follows the site registry: applies each new version at once, and keeps a copy on disk, so that the node starts
 //! without the control plane.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cluster::{
     membership::{Membership, node::NodeInfo},
-    site::{SiteMap, SiteSet},
+    site::{Site, SiteMap, SiteSet},
+    wire::StoredSiteSet,
 };
 use runtime::process::write_behind::WriteBehind;
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
@@ -57,7 +58,8 @@ impl SitesWorker {
         let mut last = None;
         loop {
             let newest = distributed.borrow_and_update().clone();
-            let is_new = |set: &Arc<SiteSet>| last.as_ref().is_none_or(|l| !Arc::ptr_eq(l, set));
+            let is_new =
+                |set: &Arc<StoredSiteSet>| last.as_ref().is_none_or(|l| !Arc::ptr_eq(l, set));
             if let Some(set) = newest.filter(is_new) {
                 self.apply(&set).await;
                 last = Some(set);
@@ -110,7 +112,7 @@ impl SitesWorker {
         info!("ready");
     }
 
-    async fn apply(&self, set: &SiteSet) {
+    async fn apply(&self, set: &StoredSiteSet) {
         let own = self.sites.load_full();
         // Every change of a registry gives it a version, so version 0 means a store that is new or was lost. An older
         // version is applied: it means that an operator has restored a backup.
@@ -122,15 +124,24 @@ impl SitesWorker {
             );
         }
         // A copy written by an earlier version of this program may lack keys that this one knows.
-        if set.version == own.version() && own.all().eq(&set.sites) {
+        if (set.version, set.store) == (own.version(), own.store) && own.all().eq(&set.sites) {
             return;
         }
         let config = self.config.load_full();
         let (compiled_for, new) = (config.clone(), set.clone());
         // Thousands of sites, or a geo database, would block a runtime thread for too long.
         let compiling = spawn_blocking(move || {
-            let map = SiteMap::new(&new)?;
-            sites::compile(&compiled_for, map, &own, own.geo())
+            let kept = kept_sites(&own, &new);
+            let store = if kept.is_empty() {
+                new.store
+            } else {
+                own.store
+            };
+            let (version, sites) = (new.version, [new.sites, kept].concat());
+            let map = SiteMap::new(&SiteSet { version, sites })?;
+            let mut sites = sites::compile(&compiled_for, map, &own, own.geo())?;
+            sites.store = store;
+            Ok::<_, sites::SitesError>(sites)
         });
         let sites = match compiling.await {
             Ok(Ok(sites)) => sites,
@@ -141,6 +152,11 @@ impl SitesWorker {
                 return warn!(%error, version = set.version, "cannot compile sites");
             }
         };
+        if sites.store != set.store {
+            warn!(
+                "the control plane has a new store; keeping the sites that it lacks: see `control-plane doctor`"
+            );
+        }
         let sites = sites::with_own_names(sites, &config, self.membership.as_deref());
         sites::warn_of_http_conflicts(&sites, &self.front);
         self.sites.store(Arc::new(sites));
@@ -156,11 +172,27 @@ impl SitesWorker {
     }
 }
 
+/// Returns the sites of this node that `new` lacks and may not remove, without the hosts that `new` claims.
+fn kept_sites(own: &Sites, new: &StoredSiteSet) -> Vec<Site> {
+    // Sites from the configuration file have no version.
+    if own.version() == 0 || new.store.may_remove_from(own.store) {
+        return Vec::new();
+    }
+    let names: HashSet<_> = new.sites.iter().map(|site| &site.name).collect();
+    let hosts: HashSet<_> = new.sites.iter().flat_map(|site| &site.hosts).collect();
+    let missing = own.all().filter(|site| !names.contains(&site.name));
+    let kept = missing.cloned().filter_map(|mut site| {
+        site.hosts.retain(|host| !hosts.contains(host));
+        (!site.hosts.is_empty()).then_some(site)
+    });
+    kept.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use std::{fs, path::Path};
 
-    use cluster::site::Site;
+    use cluster::wire::StoreId;
     use rustix::fs::{CWD, Mode, mkfifoat};
     use tokio::time::sleep;
 
@@ -190,9 +222,15 @@ mod tests {
 
     /// Offers sites to a node, and returns those that it then serves.
     async fn apply_sites(worker: &SitesWorker, version: u64, names: &[&str]) -> String {
-        let site =
-            |name: &&str| Site::new(name, &[&format!("{name}.test")], &["http://origin.test"]);
-        let set = SiteSet {
+        apply_from(worker, 0, version, names).await
+    }
+
+    /// Like [`apply_sites`], from a store with an identity. A digit after a name is not part of the site's host.
+    async fn apply_from(worker: &SitesWorker, store: u64, version: u64, names: &[&str]) -> String {
+        let host = |name: &str| format!("{}.test", name.trim_end_matches(char::is_numeric));
+        let site = |name: &&str| Site::new(name, &[&host(name)], &["http://origin.test"]);
+        let set = StoredSiteSet {
+            store: StoreId(store),
             version,
             sites: names.iter().map(site).collect(),
         };
@@ -233,6 +271,30 @@ mod tests {
             );
             wait_for_disk(dir.path(), on_disk).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_new_store_removes_no_site_until_it_has_had_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = worker(dir.path());
+        for (store, version, names, served) in [
+            (1, 1, &["a", "b", "c"][..], "a b c"),
+            (1, 2, &["a", "b"], "a b"),
+            (2, 3, &["d"], "d a b"),
+            // Another site takes the host of `a`.
+            (2, 4, &["a2", "d"], "a2 d b"),
+            (2, 5, &["a2", "b", "d"], "a2 b d"),
+            (2, 6, &["b", "d"], "b d"),
+            (3, 7, &["b"], "b d"),
+            // An operator has recovered the store.
+            (0, 8, &["b"], "b"),
+            (4, 9, &["b"], "b"),
+        ] {
+            let found = apply_from(&node, store, version, names).await;
+            assert_eq!(found, served, "{version}");
+        }
+        wait_for_disk(dir.path(), 9).await;
+        assert_eq!(worker(dir.path()).sites.load().store, StoreId(4));
     }
 
     #[tokio::test]

@@ -152,6 +152,7 @@ async fn responses_match_the_openapi_document() {
     check_invitations(&mut client).await;
     check_tokens(&mut client).await;
     check_trust(&mut client).await;
+    check_recovery(&mut client).await;
 
     let paths = client.document["paths"].as_object().unwrap();
     let described = paths
@@ -574,6 +575,8 @@ async fn check_trust(client: &mut SchemaClient<'_>) {
         ("revoke", "edge-2", 200),
         ("revoke", "nobody", 404),
         ("revoke", "control", 409),
+        ("forget", "edge-1", 409),
+        ("forget", "edge-2", 200),
         ("readmit", "edge-1", 409),
         ("readmit", "edge-2", 200),
     ] {
@@ -587,4 +590,20 @@ async fn check_trust(client: &mut SchemaClient<'_>) {
         client.get("/v1/nodes", "/v1/nodes").await;
         client.get("/v1/trust", "/v1/trust").await;
     }
+}
+
+async fn check_recovery(client: &mut SchemaClient<'_>) {
+    client.get("/v1/backup", "/v1/backup").await;
+    let recover = "/v1/nodes/{id}/recover";
+    for (id, status) in [("nobody", 404), ("edge-1", 409)] {
+        let path = recover.replace("{id}", id);
+        client
+            .request(Method::POST, recover, &path, Value::Null, status)
+            .await;
+    }
+    // Recovering needs a lost store, and responds like discarding. The tests of lost stores cover it.
+    client.seen.insert("recoverFromEdge".to_owned());
+    client
+        .request(Method::DELETE, "/v1/copies", "/v1/copies", Value::Null, 200)
+        .await;
 }

@@ -188,6 +188,57 @@ async fn an_edge_missing_from_gossip_still_counts() {
     assert!(status.complete && status.nodes.len() == 2, "{status:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_absent_edge_counts_after_all_other_nodes_have_restarted_until_it_is_forgotten() {
+    let (origin, _) = numbered().await;
+    let plan = Plan::new(3, &origin.url());
+    let plan = plan.site(|site| site.purge_limit = Some("10m".parse().unwrap()));
+    let mut cluster = started(plan).await;
+    cluster.settled().await.unwrap();
+    let wait_for_known = async |control: &Node, expected: &[&str]| {
+        eventually("the store lists the edges", async || {
+            let backup = control.get_admin("/v1/backup").await?.json()?;
+            let keys = backup["items"].as_object().context("no items")?.keys();
+            let known: Vec<_> = keys.filter_map(|key| key.strip_prefix("edges/")).collect();
+            ensure!(known == expected, "{known:?}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    };
+    wait_for_known(cluster.control(), &["edge-1", "edge-2", "edge-3"]).await;
+    // An edge that shuts down cleanly is forgotten automatically.
+    cluster.edges[2].terminate().await.unwrap();
+    wait_for_known(cluster.control(), &["edge-1", "edge-2"]).await;
+    cluster.control().kill9().await.unwrap();
+    for edge in &mut cluster.edges[..2] {
+        edge.kill9().await.unwrap();
+    }
+    cluster.control().start().await.unwrap();
+    cluster.edges[0].start().await.unwrap();
+    let control = cluster.control.as_ref().unwrap();
+    control.wait_for_edges(1).await.unwrap();
+
+    let status = purge(control).await;
+    assert!(!status.complete && status.nodes.len() == 2, "{status:?}");
+    assert_eq!(status.nodes[1].state, PurgeState::Unreachable);
+    let (_, report) = command(control, &["doctor"], None).await;
+    assert!(report.contains("edge-2 has stopped responding"), "{report}");
+    let (code, output) = command(control, &["nodes", "forget", "edge-1"], None).await;
+    assert!(code == 1 && output.contains("still running"), "{output}");
+    let (code, output) = command(control, &["nodes", "forget", "edge-2"], None).await;
+    assert_eq!(code, 0, "{output}");
+    let (_, table) = command(control, &["nodes"], None).await;
+    assert!(!table.contains("edge-2"), "{table}");
+    eventually("purges are complete without it", async || {
+        let status = purge(control).await;
+        ensure!(status.complete && status.nodes.len() == 1, "{status:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
 /// A permanently dead edge does not leave purges incomplete forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_edge_counts_until_its_purge_limit_has_passed() {

@@ -22,7 +22,7 @@ use harness::{
     external::etcd::Etcd,
     nodes::{
         cluster::{HOST, Node, Plan},
-        process::{eventually, run},
+        process::{eventually, free_port, run},
     },
 };
 use http::Method;
@@ -366,6 +366,68 @@ async fn a_revoked_edge_is_excluded_and_the_others_keep_serving() {
     assert!(code == 0 && output.contains("invite it again"), "{output}");
     let (_, table) = command(control, &["nodes"], None).await;
     assert!(!table.contains("revoked:"), "{table}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edge_without_gossip_delays_the_rotation_after_a_revocation() {
+    let origin = origin_of_paths().await;
+    let mut cluster = Plan::new(2, &origin.url()).prepare().await.unwrap();
+    let with_gossip = cluster.edges[1].read_config().unwrap();
+    let nobody = vec![format!("127.0.0.1:{}", free_port())];
+    cluster.edges[1]
+        .configure("cluster", "seeds", nobody)
+        .unwrap();
+    cluster.control().start().await.unwrap();
+    for edge in &mut cluster.edges {
+        edge.start().await.unwrap();
+    }
+    let control = cluster.control.as_ref().unwrap();
+    let reports = async |control: &Node, problem: &str, is_found: bool| {
+        eventually(problem, async || {
+            let (_, report) = command(control, &["doctor"], None).await;
+            ensure!(report.contains(problem) == is_found, "{report}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    };
+    reports(control, "edge-2 is running, but missing from gossip", true).await;
+    let (_, table) = command(control, &["nodes"], None).await;
+    let is_its_row = |row: &str| row.starts_with("edge-2") && row.contains("no-udp");
+    assert!(table.lines().any(is_its_row), "{table}");
+    for line in [
+        &["secret", "rotate"][..],
+        &["nodes", "revoke", "edge-1", "--yes"],
+    ] {
+        let (code, output) = command(control, line, None).await;
+        assert!(
+            code == 1 && output.contains("lock them out: edge-2"),
+            "{output}"
+        );
+    }
+
+    // The warning and the retry survive a restart.
+    cluster.edges[0].kill9().await.unwrap();
+    cluster.control().terminate().await.unwrap();
+    cluster.control().start().await.unwrap();
+    let exposed = "edge-1 still knows the cluster secret";
+    reports(cluster.control(), exposed, true).await;
+    cluster.edges[1].terminate().await.unwrap();
+    cluster.edges[1].write_config(&with_gossip).unwrap();
+    cluster.edges[1].start().await.unwrap();
+    let control = cluster.control.as_ref().unwrap();
+    eventually("the rotation is retried", async || {
+        let state = control.get_admin("/v1/secret/rotate").await?.json()?;
+        ensure!(
+            state["state"] == "done" && state["left_behind"].is_null(),
+            "{state}"
+        );
+        Ok(())
+    })
+    .await
+    .unwrap();
+    reports(control, exposed, false).await;
+    assert_eq!(request_keys(control, &cluster.secret, "edge-9").await, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]

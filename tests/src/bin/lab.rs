@@ -52,7 +52,7 @@ const DNS_PORT_OFFSET: u16 = 28;
 
 /// Runs the whole CDN on this machine.
 #[derive(Parser)]
-#[command(name = "cargo lab", bin_name = "cargo lab")]
+#[command(name = "cargo lab", bin_name = "cargo lab", term_width = 0)]
 struct Arguments {
     /// How many edges, each in a region of its own.
     #[arg(long, default_value_t = 3, value_name = "N")]

@@ -47,6 +47,9 @@ fn responses() -> SchemaGenerator {
     types.subschema_for::<RotationStatus>();
     types.subschema_for::<SiteSet>();
     types.subschema_for::<TrustOutcome>();
+    types.subschema_for::<crate::api::recovery::Recovery>();
+    types.subschema_for::<crate::api::trust::ForgottenEdge>();
+    types.subschema_for::<crate::store::backup::Backup>();
     types.subschema_for::<brief::BriefList<'_>>();
     types.subschema_for::<dns::DnsStatus>();
     types.subschema_for::<doctor::Report>();

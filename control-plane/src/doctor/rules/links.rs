@@ -12,6 +12,8 @@ use crate::doctor::{
 
 /// Maximum number of nodes named in one message.
 const NODES_SHOWN_MAX: usize = 4;
+/// Time within which the rotation after a revocation normally ends.
+const ROTATION_MS_MAX: u64 = 20_000;
 
 /// Finds nodes whose links are all unencrypted.
 pub(super) fn plain(facts: &Facts) -> Vec<Finding> {
@@ -59,6 +61,19 @@ pub(super) fn refused(facts: &Facts) -> Vec<Finding> {
         Finding::new(format!("link-{other}"), Severity::Warn, summary, hint)
     };
     all.into_iter().map(finding).collect()
+}
+
+/// Reports a cluster secret that is still in use some time after a node that knows it was revoked.
+pub(super) fn exposed_secret(facts: &Facts) -> Vec<Finding> {
+    let exposed = facts.exposed_to.iter();
+    let late = exposed.filter(|(_, at)| facts.now_ms.saturating_sub(*at) > ROTATION_MS_MAX);
+    let found = late.map(|(id, at)| {
+        let summary = format!("the revoked node {id} still knows the cluster secret");
+        let hint = "It can rejoin under another name. The control plane retries the rotation while all known edges are \
+            online. `control-plane secret rotate` tries now, and shows what prevents it.";
+        Finding::new("exposed-secret", Severity::Bad, summary, hint).since(Some(*at))
+    });
+    found.collect()
 }
 
 /// Finds nodes that have only an old cluster secret.

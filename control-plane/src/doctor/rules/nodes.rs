@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
     membership::node::{NodeId, Phase, Role},
-    wire::NodeStatus,
+    wire::{NodeStatus, StoreId},
 };
 
 use super::Finding;
@@ -15,6 +15,8 @@ use crate::doctor::{
 
 /// Maximum time for a node to become ready.
 const STARTING_MS_MAX: u64 = 60_000;
+/// Time within which a starting edge appears in gossip.
+const GOSSIP_MS_MAX: u64 = 10_000;
 /// Time within which an edge with locally configured sites starts to serve them.
 const OWN_SITES_MS_MAX: u64 = 10_000;
 /// Maximum time between an edge's traffic reports. It sends one every few seconds, and retries within a minute.
@@ -80,8 +82,11 @@ pub(super) fn unresponsive(facts: &Facts) -> Vec<Finding> {
     let nodes = facts.nodes.iter().map(|node| &node.status);
     let has_left = |node: &NodeStatus| node.phase == Phase::Draining && !node.drained;
     // Gossip drops messages from untrusted nodes and from nodes with a wrong clock.
-    let is_known =
-        |node: &NodeStatus| off.contains_key(&node.id) || facts.untrusted.contains(&node.id);
+    let is_known = |node: &NodeStatus| {
+        off.contains_key(&node.id)
+            || facts.untrusted.contains(&node.id)
+            || facts.without_gossip.contains_key(&node.id)
+    };
     let gone = nodes.filter(|node| !node.alive && !has_left(node) && !is_known(node));
     let finding = |node: &NodeStatus| {
         let id = &node.id;
@@ -92,12 +97,46 @@ pub(super) fn unresponsive(facts: &Facts) -> Vec<Finding> {
         let summary = format!("{id} has stopped responding");
         let hint = format!(
             "Check that its machine and its process are running, and that its gossip port (UDP) is reachable from {}. \
-             If it was removed permanently, this problem clears within ten minutes.",
+             If it was removed permanently, run `control-plane nodes forget {id}`.",
             facts.me
         );
         Finding::new(format!("silent-{id}"), kind, summary, hint).at(id)
     };
     gone.map(finding).collect()
+}
+
+/// Finds edges that reach this control plane's API, but not its gossip.
+pub(super) fn without_gossip(facts: &Facts) -> Vec<Finding> {
+    let finding = |id: &NodeId| {
+        let summary = format!("{id} is running, but missing from gossip");
+        let hint = "Open its gossip port (UDP) in both directions, and check its `cluster.seeds` and \
+            `advertise.gossip`. Until then, it gets sites and purges, but no steered visitors, peers, certificates or \
+            revocations, and the cluster secret cannot be rotated.";
+        Finding::new(format!("gossip-{id}"), Severity::Bad, summary, hint).at(id)
+    };
+    let edges = facts.without_gossip.iter();
+    let late = edges.filter(|(_, started_at)| facts.now_ms.abs_diff(**started_at) > GOSSIP_MS_MAX);
+    late.map(|(id, _)| finding(id)).collect()
+}
+
+/// Finds edges that keep sites, certificates or revocations of an earlier store.
+pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
+    let is_kept = |source: &StoreId| !facts.store_id.may_remove_from(*source);
+    let edges = facts.health_reports();
+    let edges = edges.filter(|(_, health)| health.stores.iter().any(is_kept));
+    let edges: Vec<_> = edges.map(|(node, _)| &node.status.id).collect();
+    let Some(first) = edges.first() else {
+        return Vec::new();
+    };
+    let hint = format!(
+        "Edges keep them, and apply no deletions meanwhile. Restore a backup, or copy them into the store: \
+         `control-plane restore --from-edge {first}`. To drop them instead, run `control-plane restore --discard`."
+    );
+    let edges = list(edges, NODES_SHOWN_MAX);
+    let summary = format!(
+        "the store is new, and lacks sites, certificates or revocations that are on {edges}"
+    );
+    vec![Finding::new("lost-store", Severity::Bad, summary, hint)]
 }
 
 /// Finds edges that are alive in gossip, but do not respond at their peer address.

@@ -1,7 +1,10 @@
 //! The edges that purges must account for: those in gossip, those that have joined but are not in gossip yet, and
 //! silent edges, which stopped responding but may still be serving. No I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use cluster::{
     membership::{
@@ -18,7 +21,7 @@ use tokio::time::Instant;
 
 use super::{discovery::Discovery, gossip::Gossip, newcomers::Newcomers};
 
-/// How long a silent edge stays listed even if it can no longer serve. Matches `/v1/nodes`.
+/// How long a silent edge stays listed even if it can no longer serve, unless the store lists it.
 const LISTED_FOR: Duration = Duration::from_secs(600);
 /// How long a silent edge is remembered, even for sites with a longer `purge_limit`.
 const SILENT_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
@@ -39,6 +42,8 @@ pub(super) struct Edges {
     live: BTreeMap<NodeId, Edge>,
     /// Edges that stopped responding and have not returned, with the time they went silent.
     silent: BTreeMap<NodeId, Instant>,
+    /// Edges that the store lists.
+    known: BTreeSet<NodeId>,
     /// When the silent edges were last known to be a majority.
     silent_majority_at: Option<Instant>,
     duplicate_ids: BTreeMap<NodeId, DuplicateId>,
@@ -51,6 +56,7 @@ impl Edges {
         Self {
             live: BTreeMap::new(),
             silent: BTreeMap::new(),
+            known: BTreeSet::new(),
             silent_majority_at: None,
             duplicate_ids: BTreeMap::new(),
             newcomers: Newcomers::default(),
@@ -94,13 +100,20 @@ impl Edges {
             edge.is_counted = counts;
             self.live.insert(id, edge);
         }
-        for id in gossip.silent {
+        // An edge that is no longer known has shut down cleanly, or was forgotten.
+        for id in self.known.difference(&gossip.known) {
+            self.silent.remove(id);
+        }
+        self.known = gossip.known;
+        for id in gossip.silent.into_iter().chain(self.known.iter().cloned()) {
             if self.silent.len() < NODES_MAX {
                 self.silent.entry(id).or_insert(now);
             }
         }
         self.silent.retain(|id, since| {
-            !self.live.contains_key(id) && now.duration_since(*since) < SILENT_RETENTION
+            let is_remembered =
+                self.known.contains(id) || now.duration_since(*since) < SILENT_RETENTION;
+            is_remembered && !self.live.contains_key(id) && !gossip.dismissed.contains(id)
         });
         newly_counted
     }
@@ -186,7 +199,9 @@ impl Edges {
             false => LISTED_FOR.max(limit),
         };
         let silent = self.silent.iter();
-        let silent = silent.filter(move |(_, since)| now.duration_since(**since) < listed);
+        let silent = silent.filter(move |(id, since)| {
+            self.known.contains(*id) || now.duration_since(**since) < listed
+        });
         silent.map(|(id, _)| id)
     }
 

@@ -1,6 +1,6 @@
 //! The edges as gossip shows them: the input for tracking which edges a purge must reach.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::membership::{
     node::{NodeId, Phase},
@@ -22,6 +22,10 @@ pub(crate) struct Gossip {
     pub live: BTreeMap<NodeId, GossipEdge>,
     /// Edges that stopped responding without announcing a shutdown.
     pub silent: Vec<NodeId>,
+    /// Edges that the store lists. Those that are not live count as silent, however long they have been absent.
+    pub known: BTreeSet<NodeId>,
+    /// Edges that were forgotten or revoked. They do not count as silent.
+    pub dismissed: BTreeSet<NodeId>,
     /// Node IDs used by several live nodes, at least one of which is an edge.
     pub duplicate_ids: BTreeMap<NodeId, DuplicateId>,
 }

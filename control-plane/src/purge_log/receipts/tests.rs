@@ -495,3 +495,33 @@ async fn a_silent_majority_keeps_a_purge_incomplete_unless_the_site_is_strict() 
     advance(PURGE_LIMIT_DEFAULT.0).await;
     assert!(summary(&receipts, 5).0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_known_edge_is_listed_until_it_is_forgotten() {
+    let receipts = receipts(&[]);
+    let update = |known: &[&str]| {
+        let shown = GossipEdge {
+            generation: 1,
+            phase: Phase::Ready,
+            peer: "a:7947".into(),
+        };
+        receipts.update_from_gossip(Gossip {
+            live: [(id("a"), shown)].into(),
+            known: known.iter().map(|name| id(name)).collect(),
+            ..Gossip::default()
+        });
+    };
+    let purge = |seq| {
+        track(&receipts, seq, &[]);
+        receipts.acknowledged(&id("a"), &[seq], at(seq));
+        let status = receipts.status(seq).unwrap();
+        (status.complete, status.nodes.len())
+    };
+    update(&["a", "b"]);
+    assert_eq!(purge(1), (false, 2));
+    advance(Duration::from_secs(7 * 24 * 60 * 60)).await;
+    update(&["a", "b"]);
+    assert_eq!(purge(2), (true, 2));
+    update(&["a"]);
+    assert_eq!(purge(3), (true, 1));
+}

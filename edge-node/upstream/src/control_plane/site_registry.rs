@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use cluster::{
     membership::{node::Role, view::ClusterView},
     site::{SiteMap, SiteSet, keys::KEYS},
-    wire,
+    wire::{self, StoredSiteSet},
 };
 use tokio::{
     sync::watch,
@@ -35,7 +35,7 @@ const SITES_PULLS_QUICK: u32 = 5;
 /// The newest site registry. Clones share it.
 #[derive(Clone, Debug)]
 pub struct SiteRegistry {
-    newest: watch::Sender<Option<Arc<SiteSet>>>,
+    newest: watch::Sender<Option<Arc<StoredSiteSet>>>,
     /// The latest site registry version that a control plane announced directly, not through gossip.
     announced: watch::Sender<u64>,
     /// The site registry version that this node had at startup; 0 for none.
@@ -54,7 +54,7 @@ impl SiteRegistry {
 
     /// Subscribes to the newest registry from a control plane; `None` until the first pull. It is already validated;
     /// the caller should save it to disk.
-    pub fn newest(&self) -> watch::Receiver<Option<Arc<SiteSet>>> {
+    pub fn newest(&self) -> watch::Receiver<Option<Arc<StoredSiteSet>>> {
         self.newest.subscribe()
     }
 
@@ -100,7 +100,8 @@ impl SiteRegistry {
                 Ok(set) => {
                     failures = 0;
                     let sites = set.sites.len();
-                    let is_new = set.version != current_version || self.newest.borrow().is_none();
+                    let is_new = set.version != current_version
+                        || self.newest.borrow().as_ref().map(|last| last.store) != Some(set.store);
                     unchanged_pulls = match is_new || newest == current_version {
                         true => 0,
                         false => unchanged_pulls + 1,
@@ -161,7 +162,7 @@ async fn pull(
     planes: &ControlPlanes,
     newest: u64,
     version_min: u64,
-) -> Result<SiteSet, ControlError> {
+) -> Result<StoredSiteSet, ControlError> {
     let mut pulled = pull_since(planes, newest.max(version_min)).await;
     if pulled.is_err() && newest > version_min {
         pulled = pull_since(planes, version_min).await;
@@ -169,16 +170,22 @@ async fn pull(
     pulled
 }
 
-async fn pull_since(planes: &ControlPlanes, version_min: u64) -> Result<SiteSet, ControlError> {
-    let validate = |set: &SiteSet| {
+async fn pull_since(
+    planes: &ControlPlanes,
+    version_min: u64,
+) -> Result<StoredSiteSet, ControlError> {
+    let validate = |set: &StoredSiteSet| {
         if set.version < version_min {
             return Err(format!("only has version {}", set.version));
         }
-        SiteMap::new(set).map(drop).map_err(|e| e.to_string())
+        let (version, sites) = (set.version, set.sites.clone());
+        SiteMap::new(&SiteSet { version, sites })
+            .map(drop)
+            .map_err(|e| e.to_string())
     };
     // Without `keys`, a control plane assumes that this node runs the first preview release. Control planes of that
-    // release ignore the parameter.
-    let path = format!("{}?keys={KEYS}", wire::SITES);
+    // release ignore the parameter, and all earlier ones ignore `identity`.
+    let path = format!("{}?keys={KEYS}&identity=true", wire::SITES);
     planes
         .document(&path, wire::SITES_BYTES_MAX, validate)
         .await

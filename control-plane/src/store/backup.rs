@@ -1,0 +1,120 @@
+//! Backups: the content of a store as one JSON document, which can be restored into either kind of store.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{COMMIT_BYTES_MAX, COMMIT_MAX, Change, Store, StoreError};
+
+/// The version of the backup format.
+const FORMAT: u32 = 1;
+/// The key of the trust list, which holds the store's identity.
+const TRUST_KEY: &str = "trust/list";
+/// The key prefixes in a backup, each with the key that every change under it writes, if there is one. The purge log is
+/// left out because its sequence numbers are revisions; invitations and rotations because they must not be repeated.
+const PREFIXES: [(&str, &str); 6] = [
+    (TRUST_KEY, TRUST_KEY),
+    ("sites/", "sites/set"),
+    ("certificates/", "certificates/set"),
+    ("tokens/", "tokens/all"),
+    ("edges/", "edges/"),
+    ("changes/", "changes/"),
+];
+/// Maximum number of attempts to read a prefix while it is being changed.
+const ATTEMPTS_MAX: usize = 16;
+
+/// A backup of the store. Private keys and site secrets are encrypted with the cluster secret, which is not included.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Backup {
+    /// The version of the format.
+    format: u32,
+    /// The values, by key.
+    pub items: BTreeMap<String, String>,
+}
+
+impl Store {
+    /// Checks whether no control plane of any version has used this store yet.
+    pub(crate) async fn is_new(&self) -> Result<bool, StoreError> {
+        for prefix in ["purges/", "sites/", "trust/"] {
+            if !self.list(prefix, 1, None).await?.items.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads a backup while the store is in use.
+    pub(crate) async fn backup(&self) -> Result<Backup, StoreError> {
+        let mut items = BTreeMap::new();
+        for (prefix, head) in PREFIXES {
+            let busy = || StoreError::Failed(format!("{prefix} keeps changing; try again"));
+            let listed = self.list_with_head(prefix, head, ATTEMPTS_MAX).await?;
+            for item in listed.ok_or_else(busy)?.1 {
+                let value = String::from_utf8(item.value.into());
+                let value = value.map_err(|e| StoreError::Failed(format!("{}: {e}", item.key)))?;
+                items.insert(item.key, value);
+            }
+        }
+        Ok(Backup {
+            format: FORMAT,
+            items,
+        })
+    }
+
+    /// Replaces the content of a store that no control plane is using, and gives it the identity `id`. Not atomic, but
+    /// it can be repeated.
+    pub(crate) async fn restore(&self, backup: Backup, id: u64) -> Result<(), StoreError> {
+        let mut items = backup.renewed(id).ok_or_else(|| {
+            StoreError::Refused("the backup is damaged, or from a newer version".to_owned())
+        })?;
+        // The identity comes first, so that an incomplete store removes nothing from edges.
+        let first = items.remove_entry(TRUST_KEY);
+        let mut changes = Vec::from_iter(first.map(|(key, value)| Change::put(key, value)));
+        for (prefix, _) in &PREFIXES[1..] {
+            let keys = self
+                .list_all(prefix)
+                .await?
+                .0
+                .into_iter()
+                .map(|item| item.key);
+            changes.extend(
+                keys.filter(|key| !items.contains_key(key))
+                    .map(Change::delete),
+            );
+        }
+        changes.extend(
+            items
+                .into_iter()
+                .map(|(key, value)| Change::put(key, value)),
+        );
+        let mut batch: Vec<Change> = Vec::new();
+        for change in changes {
+            let bytes: usize = batch.iter().map(Change::bytes).sum();
+            if batch.len() == COMMIT_MAX || bytes + change.bytes() > COMMIT_BYTES_MAX {
+                self.commit(Vec::new(), std::mem::take(&mut batch)).await?;
+            }
+            batch.push(change);
+        }
+        self.commit(Vec::new(), batch).await.map(drop)
+    }
+}
+
+impl Backup {
+    /// Returns the items with the identity `id`, and with other versions, so that edges pull them and learn it.
+    fn renewed(mut self, id: u64) -> Option<BTreeMap<String, String>> {
+        for (_, head) in &PREFIXES[..3] {
+            let Some(text) = self.items.get_mut(*head) else {
+                continue;
+            };
+            let mut value: Value = serde_json::from_str(text).ok()?;
+            value["version"] = value["version"].as_u64()?.checked_add(1)?.into();
+            if *head == TRUST_KEY {
+                value["store"] = id.into();
+            }
+            *text = value.to_string();
+        }
+        (self.format == FORMAT && self.items.contains_key(TRUST_KEY)).then_some(self.items)
+    }
+}

@@ -1,0 +1,45 @@
+//! This node's copies of a control plane's store, from which a lost store is recovered.
+
+use cluster::{
+    crypto::sealed,
+    wire::{Copies, SealedCertificate, StoreId},
+};
+
+use super::Admin;
+
+impl Admin {
+    /// Returns the copies, with encrypted private keys; `None` on a standalone node. Slow with thousands of sites.
+    pub(crate) fn copies(&self) -> Option<Copies> {
+        let (trust, sites) = (self.trust.as_ref()?, self.sites.load_full());
+        let (version, zone) = self.certificates.zone();
+        let certificates = self.certificates.distributed().into_iter();
+        let certificates = certificates.map(|(id, certificate)| SealedCertificate {
+            key: sealed::seal(trust.secret(), &id, certificate.key().as_bytes()),
+            chain: certificate.chain().to_owned(),
+            version,
+            id,
+        });
+        Some(Copies {
+            stores: self.stores(),
+            sites: sites
+                .all()
+                .filter(|_| sites.version() > 0)
+                .cloned()
+                .collect(),
+            certificates: certificates.collect(),
+            zone: zone.as_deref().cloned(),
+            trust: trust.current().as_ref().clone(),
+        })
+    }
+
+    /// Returns the sources of the copies that are not empty.
+    pub(super) fn stores(&self) -> Vec<StoreId> {
+        let sites = self.sites.load();
+        let sites = (sites.version() > 0 && !sites.is_empty()).then_some(sites.store);
+        let list = self.trust.as_ref().map(|trust| trust.current());
+        let list = list.filter(|list| list.untrusted().count() + list.readmitted.len() > 0);
+        let certificates = self.certificates.distributed_store();
+        let all = [sites, certificates, list.map(|list| list.store)];
+        all.into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,264 @@
+//! A control plane that has lost its disk: what edges keep, and how the store is restored.
+
+use std::{fs, os::unix::fs::PermissionsExt as _};
+
+use anyhow::{Result, ensure};
+use cluster::certificate::authority::Authority;
+use harness::{
+    doubles::origin::{MockResponse, Origin},
+    nodes::{
+        cluster::{Cluster, Node, Plan},
+        process::eventually,
+    },
+};
+use http::Method;
+use runtime::clock::Clock;
+use serde_json::{Value, json};
+
+use crate::{
+    security::tokens::{call, command, create_token},
+    started, text,
+};
+
+/// The doctor's finding about a lost store.
+const LOST: &str = "the store is new";
+
+async fn cluster(edges: usize) -> (Origin, Cluster) {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a", MockResponse::bytes("a").max_age(600));
+    let plan = Plan::new(edges, &origin.url()).control_setting("origins", "allow_private", true);
+    let cluster = started(plan).await;
+    cluster.settled().await.unwrap();
+    (origin, cluster)
+}
+
+async fn change(control: &Node, method: Method, path: &str, token: Option<&str>, body: Value) {
+    let response = call(control, method, path, token, &body).await;
+    assert!(response.status < 300, "{path}: {}", response.text());
+}
+
+async fn add_site(control: &Node, origin: &Origin, name: &str, token: Option<&str>) {
+    let site = json!({"hosts": [format!("{name}.test")], "origins": [origin.url()]});
+    change(
+        control,
+        Method::PUT,
+        &format!("/v1/sites/{name}"),
+        token,
+        site,
+    )
+    .await;
+}
+
+async fn add_certificate(control: &Node, name: &str) {
+    let now = Clock::system().now();
+    let issued = Authority::generate("x", now)
+        .issue(&[format!("{name}.test")], now)
+        .unwrap();
+    let body = json!({"certificate": issued.chain(), "key": issued.key()});
+    change(
+        control,
+        Method::PUT,
+        &format!("/v1/certificates/{name}"),
+        None,
+        body,
+    )
+    .await;
+}
+
+async fn status(edge: &Node, site: &str) -> Result<u16> {
+    Ok(edge
+        .get_with("/a", &[("host", &format!("{site}.test"))])
+        .await?
+        .status)
+}
+
+async fn wait_for_site(edge: &Node, site: &str, is_served: bool) {
+    eventually(&format!("{site} is served: {is_served}"), async || {
+        ensure!((status(edge, site).await? == 200) == is_served);
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+/// Waits until a file in the edge's data directory contains `part`, and returns the file.
+async fn wait_for_file(edge: &Node, name: &str, part: &str) -> String {
+    eventually(&format!("{name} has {part}"), async || {
+        let content = fs::read_to_string(edge.data_dir.join(name))?;
+        ensure!(content.contains(part), "{content}");
+        Ok(content)
+    })
+    .await
+    .unwrap()
+}
+
+/// Waits until the edge has stored the control plane's version of the certificates, and returns that record.
+async fn wait_for_certificates(control: &Node, edge: &Node) -> String {
+    let all = control
+        .get_admin("/v1/certificates")
+        .await
+        .unwrap()
+        .json()
+        .unwrap();
+    wait_for_file(
+        edge,
+        "certificates/handed-out.json",
+        &format!("\"version\":{}", all["version"]),
+    )
+    .await
+}
+
+async fn wait_for_finding(control: &Node, is_found: bool) {
+    eventually(
+        &format!("the doctor reports the lost store: {is_found}"),
+        async || {
+            let (_, report) = command(control, &["doctor"], None).await;
+            ensure!(report.contains(LOST) == is_found, "{report}");
+            Ok(())
+        },
+    )
+    .await
+    .unwrap();
+}
+
+async fn lose_disk(control: &mut Node) {
+    control.kill9().await.unwrap();
+    fs::remove_dir_all(&control.data_dir).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_store_removes_nothing_and_is_recovered_from_an_edge() {
+    let (origin, mut cluster) = cluster(2).await;
+    let without_zone = cluster.control().read_config().unwrap();
+    let control = cluster.control();
+    control.configure("dns", "zone", "cdn.test").unwrap();
+    control
+        .configure("dns", "name_servers", vec!["ns.test"])
+        .unwrap();
+    let resolver = format!("127.0.0.1:{}", harness::nodes::process::free_port());
+    control.configure("dns", "resolver", resolver).unwrap();
+    let with_zone = control.read_config().unwrap();
+    control.terminate().await.unwrap();
+    control.start().await.unwrap();
+    cluster.settled().await.unwrap();
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    let (code, output) = command(control, &["nodes", "revoke", "edge-2", "--yes"], None).await;
+    assert_eq!(code, 0, "{output}");
+    add_site(control, &origin, "shop", None).await;
+    add_certificate(control, "shop").await;
+    wait_for_file(edge, "sites.json", "shop.test").await;
+    wait_for_file(edge, "trust.json", "edge-2").await;
+    wait_for_certificates(control, edge).await;
+
+    // The new machine has the current secret, and a configuration without the zone.
+    let secret = fs::read(edge.data_dir.join("secret")).unwrap();
+    cluster.edges[1].kill9().await.unwrap();
+    lose_disk(cluster.control()).await;
+    fs::write(&cluster.secret, secret).unwrap();
+    cluster.control().write_config(&without_zone).unwrap();
+    cluster.control().start().await.unwrap();
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    add_site(control, &origin, "blog", None).await;
+    add_certificate(control, "blog").await;
+    wait_for_site(edge, "blog", true).await;
+    assert_eq!(status(edge, "shop").await.unwrap(), 200);
+    assert!(
+        wait_for_certificates(control, edge)
+            .await
+            .contains("cdn.test")
+    );
+    let list = control
+        .get_admin("/v1/trust")
+        .await
+        .unwrap()
+        .json()
+        .unwrap();
+    let list = wait_for_file(
+        edge,
+        "trust.json",
+        &list["control_planes"][0]["key"].to_string(),
+    )
+    .await;
+    assert!(list.contains("edge-2"), "{list}");
+    wait_for_finding(control, true).await;
+    let restore = ["restore", "--from-edge", "edge-1"];
+    let (code, output) = command(control, &restore, None).await;
+    assert!(
+        code == 1 && output.contains("dns.zone = \"cdn.test\""),
+        "{output}"
+    );
+
+    cluster.control().terminate().await.unwrap();
+    cluster.control().write_config(&with_zone).unwrap();
+    cluster.control().start().await.unwrap();
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    control.wait_for_edges(1).await.unwrap();
+    let (_, output) = command(control, &restore, None).await;
+    assert!(
+        output.contains("sites: 1, certificates: 1, untrusted nodes: 1"),
+        "{output}"
+    );
+    wait_for_finding(control, false).await;
+    change(control, Method::DELETE, "/v1/sites/shop", None, Value::Null).await;
+    wait_for_site(edge, "shop", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_restored_and_edges_keep_later_sites_until_they_are_discarded() {
+    let (origin, mut cluster) = cluster(1).await;
+    let file = cluster.root.join("backup.json");
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    add_site(control, &origin, "shop", None).await;
+    add_certificate(control, "shop").await;
+    let token = create_token(control, &["--name", "ops", "--role", "admin"], None).await;
+    let token = Some(token.as_str());
+    let (code, output) = command(control, &["backup", text(&file)], None).await;
+    assert!(
+        code == 1 && output.contains("a token is needed"),
+        "{output}"
+    );
+    let (code, output) = command(control, &["backup", text(&file)], token).await;
+    assert_eq!(code, 0, "{output}");
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
+    assert!(!fs::read_to_string(&file).unwrap().contains("PRIVATE KEY"));
+    add_site(control, &origin, "later", token).await;
+    wait_for_site(edge, "later", true).await;
+
+    let config = control.config.clone();
+    let restore = ["restore", text(&file), "--config", text(&config)];
+    let (code, output) = command(control, &restore, None).await;
+    assert!(
+        code == 1 && output.contains("used by another process"),
+        "{output}"
+    );
+    // The control plane has already started once on the empty disk.
+    lose_disk(cluster.control()).await;
+    cluster.control().start().await.unwrap();
+    cluster.control().terminate().await.unwrap();
+    let (code, output) = command(cluster.control(), &restore, None).await;
+    assert!(code == 1 && output.contains("--replace"), "{output}");
+    let (code, output) = command(
+        cluster.control(),
+        &[&restore[..], &["--replace"]].concat(),
+        None,
+    )
+    .await;
+    assert_eq!(code, 0, "{output}");
+    cluster.control().start().await.unwrap();
+
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    for path in ["/v1/sites/shop", "/v1/certificates/shop"] {
+        assert_eq!(control.get_admin(path).await.unwrap().status, 200, "{path}");
+    }
+    add_site(control, &origin, "blog", token).await;
+    wait_for_site(edge, "blog", true).await;
+    assert_eq!(status(edge, "later").await.unwrap(), 200);
+    wait_for_finding(control, true).await;
+    let (code, output) = command(control, &["restore", "--discard"], token).await;
+    assert_eq!(code, 0, "{output}");
+    wait_for_site(edge, "later", false).await;
+    assert_eq!(status(edge, "shop").await.unwrap(), 200);
+}
