@@ -109,7 +109,7 @@ impl Dns {
     pub(crate) async fn open(parts: DnsParts) -> Self {
         let config = parts.config.load_full();
         let saved: SavedState = read(config.data_dir.join(FILE)).await;
-        let mut samples = Samples::default();
+        let mut samples = Samples::new(rand::random());
         samples
             .measurements
             .extend(read::<Vec<_>>(config.data_dir.join(MEASUREMENTS_FILE)).await);

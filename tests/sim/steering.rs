@@ -95,7 +95,7 @@ fn simulate(matrix: &Matrix, size: usize, seed: u64, totals: &mut Totals) {
         .map(|(region, _)| fastest(*region))
         .sum::<f64>();
 
-    let mut samples: Vec<_> = (0..size).map(|_| Samples::default()).collect();
+    let mut samples: Vec<_> = (0..size).map(|_| Samples::new(random.random())).collect();
     for slot in 0..SLOTS {
         let now_ms = slot * 1000 * TTL.as_secs();
         if slot % SLOTS_PER_PULL == 0 {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    hash::{BuildHasher, RandomState},
+    hash::{DefaultHasher, Hash, Hasher},
     net::IpAddr,
 };
 
@@ -27,8 +27,8 @@ const REFRESH_MS: u64 = 86_400_000;
 pub struct Samples {
     /// The samples of each group, oldest first.
     groups: HashMap<Group, Vec<Sample>>,
-    /// The key for the tags of samples. It is random, and never leaves the process.
-    tags: RandomState,
+    /// The key for the tags of samples. It never leaves the process.
+    tag_key: u128,
     /// The measurements.
     pub measurements: Measurements,
 }
@@ -44,12 +44,20 @@ struct Sample {
 }
 
 impl Samples {
+    /// Creates an empty set of samples. With a random `tag_key`, visitors cannot choose their tags.
+    pub fn new(tag_key: u128) -> Self {
+        Self {
+            tag_key,
+            ..Self::default()
+        }
+    }
+
     /// Records the round-trip time of a visitor at `point`.
     pub fn add(&mut self, visitor: IpAddr, point: GeoPoint, ms: f32, now_ms: u64) {
         let network = ranges::network(ranges::key(visitor)).start;
         let sample = Sample {
-            visitor: self.tags.hash_one(client(visitor)) as u8,
-            network: self.tags.hash_one(network) as u8,
+            visitor: self.tag(client(visitor)),
+            network: self.tag(network),
             ms,
             at_ms: now_ms,
         };
@@ -67,6 +75,12 @@ impl Samples {
                 self.publish(group, ms, now_ms);
             }
         }
+    }
+
+    fn tag(&self, value: impl Hash) -> u8 {
+        let mut hasher = DefaultHasher::new();
+        (self.tag_key, value).hash(&mut hasher);
+        hasher.finish() as u8
     }
 
     fn publish(&mut self, group: Group, ms: f32, now_ms: u64) {

@@ -23,10 +23,10 @@ const CANDIDATES_MAX: usize = 32;
 /// The distance assumed for an edge without a location: more than any real one.
 const UNKNOWN_KM: f64 = 25_000.0;
 /// Number of the nearest tiers that are compared by measurement. They include the fastest in over 97 % of cases.
-const RIVALS_MAX: usize = 3;
+const RIVALS_MAX: usize = 4;
 /// A farther edge is preferred if it is faster by both of these.
 const MARGIN_MS: f64 = 5.0;
-const MARGIN: f64 = 0.1;
+const MARGIN: f64 = 0.05;
 /// Visitors who lose this much by moving are shed at an edge's announced share; others earlier or later.
 const TYPICAL_LOSS_MS: f64 = 30.0;
 

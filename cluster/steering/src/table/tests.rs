@@ -142,7 +142,8 @@ fn a_network_follows_its_own_measurements_before_those_of_its_city() {
     for (of_city, of_network, expected) in [
         ([Some(90.0), None], [None, None], [1, 1]),
         ([None, Some(10.0)], [None, None], [1, 1]),
-        ([Some(90.0), Some(84.0)], [None, None], [1, 1]),
+        ([Some(90.0), Some(86.0)], [None, None], [1, 1]),
+        ([Some(200.0), Some(192.0)], [None, None], [1, 1]),
         ([Some(90.0), Some(70.0)], [Some(10.0), None], [2, 2]),
         ([Some(90.0), Some(70.0)], [Some(10.0), Some(70.0)], [2, 1]),
         ([Some(10.0), Some(70.0)], [Some(90.0), Some(70.0)], [1, 2]),
