@@ -175,6 +175,7 @@ async fn a_file_without_an_end_is_rejected() {
         "ca_file = '/dev/zero'",
         "origin_header = { name = 'X-Secret', value_file = '/dev/zero' }",
         "[cluster]\nsecret_file = '/dev/zero'",
+        "[acme]\ndirectories = [{ url = 'https://ca.test/directory', ca_file = '/dev/zero' }]",
     ] {
         let result = fixture.edge(format!("{secure}{setting}"), &[]).await;
         assert!(result.output.contains("larger than"), "{}", result.output);

@@ -1,7 +1,7 @@
 //! The `[acme]` section of a configuration file, and its validated form.
 
 use std::{
-    fmt, fs,
+    fmt,
     path::{Path, PathBuf},
 };
 
@@ -237,12 +237,7 @@ fn at(file: &Path, reason: impl fmt::Display) -> String {
 }
 
 fn read_file(key: &'static str, file: &Path) -> Result<Vec<u8>, BadAcme> {
-    let fail = |reason: String| bad(key, at(file, reason));
-    let length = fs::metadata(file).map_err(|error| fail(error.to_string()))?;
-    if length.len() > PEM_BYTES_MAX as u64 {
-        return Err(fail(format!("is larger than {PEM_BYTES_MAX} bytes")));
-    }
-    fs::read(file).map_err(|error| fail(error.to_string()))
+    text::read_bytes(file, PEM_BYTES_MAX as u64).map_err(|error| bad(key, at(file, error)))
 }
 
 fn read_binding_key(file: &Path) -> Result<Vec<u8>, BadAcme> {
@@ -277,7 +272,7 @@ mod tests {
     fn both_forms_of_a_directory_are_read_in_their_order() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key");
-        fs::write(&file, "-_8=\n").unwrap();
+        std::fs::write(&file, "-_8=\n").unwrap();
         let acme = read(&format!(
             "contact = ['you@example.com']\ndirectories = ['https://a.test/dir', \
              {{ url = 'https://b.test/dir', eab_key_id = 'kid', eab_key_file = '{}' }}]",
