@@ -42,7 +42,10 @@ pub(crate) async fn follow(
                 }
                 (current_version, since, last_pulled) = (version, version, version);
                 membership.update(|me| me.certificates_version = current_version);
-                follower.pause(version == newest).await;
+                if version > newest {
+                    follower.wait_for_gossip(version).await;
+                }
+                follower.pause(version >= newest).await;
             }
             Err(reason) => {
                 let log = |failures| match failures {

@@ -7,7 +7,10 @@ use cluster::membership::{
     node::{NodeInfo, Role},
     view::ClusterView,
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 use upstream::control_plane::retry_after;
 
 /// Minimum interval between pulls, so that a burst of changes is pulled together.
@@ -38,14 +41,18 @@ impl Follower {
     /// Waits until the newest version of all control planes is neither 0 nor `current`, and returns it. An older one
     /// means that an operator has restored a backup. Returns `None` when gossip has ended, because the node stops.
     pub(super) async fn wait_for_version(&mut self, current: u64) -> Option<u64> {
-        let newest = |view: &ClusterView| {
-            let planes = view.nodes().filter(|node| node.role == Role::Control);
-            let versions = planes.map(|node| (self.version_of)(node));
-            versions.max().unwrap_or(0)
-        };
+        let newest = |view: &ClusterView| newest_version(view, self.version_of);
         let differs = |view: &Arc<ClusterView>| ![0, current].contains(&newest(view));
         let view = self.view.wait_for(differs).await.ok()?;
         Some(newest(&view))
+    }
+
+    /// Waits until gossip has caught up with a pulled version, for at most [`INTERVAL_IDLE`]. Until then, the announced
+    /// version looks like that of a restored backup.
+    pub(super) async fn wait_for_gossip(&mut self, pulled: u64) {
+        let has_caught_up =
+            |view: &Arc<ClusterView>| newest_version(view, self.version_of) >= pulled;
+        let _ = timeout(INTERVAL_IDLE, self.view.wait_for(has_caught_up)).await;
     }
 
     /// Pauses after a successful pull; for longer unless it returned the expected version.
@@ -62,5 +69,35 @@ impl Follower {
         self.failures += 1;
         log(self.failures);
         sleep(retry_after(self.failures)).await;
+    }
+}
+
+/// Returns the newest version that a control plane announces, or 0.
+fn newest_version(view: &ClusterView, version_of: fn(&NodeInfo) -> u64) -> u64 {
+    let planes = view.nodes().filter(|node| node.role == Role::Control);
+    planes.map(|node| version_of(node)).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_gossip_ends_when_it_announces_the_pulled_version() {
+        let announcing = |certificates_version| {
+            let control = NodeInfo::new("control".parse().unwrap(), Role::Control);
+            Arc::new(ClusterView::new([NodeInfo {
+                certificates_version,
+                ..control
+            }]))
+        };
+        let (gossip, view) = watch::channel(announcing(1));
+        let mut follower = Follower::new(view, |node| node.certificates_version);
+        let started = tokio::time::Instant::now();
+        follower.wait_for_gossip(2).await;
+        assert_eq!(started.elapsed(), INTERVAL_IDLE);
+        gossip.send_replace(announcing(2));
+        follower.wait_for_gossip(2).await;
+        assert_eq!(started.elapsed(), INTERVAL_IDLE);
     }
 }
