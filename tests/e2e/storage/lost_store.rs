@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The doctor's finding about a lost store.
-const LOST: &str = "the store is new";
+const LOST: &str = "The store is new";
 
 async fn cluster(edges: usize) -> (Origin, Cluster) {
     let origin = Origin::start().await.unwrap();
