@@ -41,6 +41,8 @@ pub(crate) struct Payload {
     response_guard: Option<ResponseGuard>,
     /// Bytes of body sent so far.
     sent: u64,
+    /// The source's error, which the next poll returns.
+    error: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
 enum Content {
@@ -172,6 +174,7 @@ impl Payload {
             trace: trace.map(Box::new),
             response_guard: None,
             sent: 0,
+            error: None,
         }
     }
 }
@@ -206,8 +209,11 @@ impl Body for Payload {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = &mut *self;
+        if let Some(error) = this.error.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
         this.set_waiting(true);
-        let frame = match &mut this.bytes {
+        let frame: Option<Result<_, Self::Error>> = match &mut this.bytes {
             Content::Empty => None,
             Content::Whole(bytes) => {
                 let bytes = std::mem::take(bytes);
@@ -235,16 +241,20 @@ impl Body for Payload {
         if let Some(Ok(data)) = frame.as_ref().map(|f| f.as_ref().map(Frame::data_ref)) {
             this.sent += data.map_or(0, |bytes| bytes.len() as u64);
         }
-        if let Some(Err(error)) = &frame {
-            let error: &Self::Error = error;
+        if let Some(Err(error)) = frame {
             let what = this.trace.as_ref().map_or("", |trace| &trace.request_line);
             debug!(what, %error, "response ended early");
+            // On an error, hyper discards its write buffer. Let it flush first, so that the client gets the headers.
+            this.error = Some(error);
+            context.waker().wake_by_ref();
+            return Poll::Pending;
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.bytes {
+            _ if self.error.is_some() => false,
             Content::Empty => true,
             Content::Whole(bytes) => bytes.is_empty(),
             Content::Stream(_) => self.length == Some(0),
@@ -273,5 +283,20 @@ fn without_hop_by_hop(frame: Frame<Bytes>) -> Frame<Bytes> {
             Frame::trailers(trailers)
         }
         Err(frame) => frame,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_waits_until_the_connection_has_flushed() {
+        let failing = futures_util::stream::iter([Err(BodyError::Source("cut".to_owned()))]);
+        let mut payload = Payload::new(Content::Stream(Box::pin(failing)), Some(1), None);
+        let mut context = Context::from_waker(std::task::Waker::noop());
+        let mut poll = || Pin::new(&mut payload).poll_frame(&mut context);
+        assert!(poll().is_pending());
+        assert!(matches!(poll(), Poll::Ready(Some(Err(_)))));
     }
 }
