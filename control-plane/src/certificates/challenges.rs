@@ -16,7 +16,7 @@ use cluster::{
 use runtime::{net::Net, sync::locked};
 use tokio::{
     sync::{Semaphore, watch},
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tracing::warn;
 
@@ -34,6 +34,9 @@ use crate::{
 
 /// How long an order waits for all live name servers to serve its challenge.
 const NAME_SERVERS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a resolver may reuse a response with TTL 0. A name and its wildcard share a TXT record, so the CA's resolver
+/// may have just fetched it for the other order.
+const RESOLVER_REUSE_MAX: Duration = Duration::from_secs(1);
 /// How long an order waits for all live nodes to have its HTTP token.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -205,6 +208,9 @@ impl Challenges for ClusterChallenges {
                 name,
                 "some nodes lack the ACME challenge, so the order may fail; `control-plane nodes` shows them"
             );
+        }
+        if kind == ChallengeKind::Dns {
+            sleep(RESOLVER_REUSE_MAX).await;
         }
         Ok(())
     }
