@@ -38,15 +38,21 @@ export const history = (name) => ask('GET', `/v1/sites/${part(name)}/history`);
 /** Precondition headers: an update must match the version that was read; without a version, the site must not exist. */
 const seen = (version) => (version ? { 'If-Match': `"${version}"` } : { 'If-None-Match': '*' });
 /** POST /v1/sites/{name}/check: `diff`, `means` and `warnings`; a validation error has a `line` */
-export const check = (name, toml, signal, headers) => ask('POST', `/v1/sites/${part(name)}/check`, { body: toml, type: 'application/toml', headers, signal });
-/** Like `check`, for a site that must not exist yet */
-export const checkNew = (name, toml, signal) => check(name, toml, signal, seen(0));
+export const check = (name, toml, signal) => ask('POST', `/v1/sites/${part(name)}/check`, { body: toml, type: 'application/toml', signal });
 /** PUT /v1/sites/{name} */
 export const save = (name, toml, version) => ask('PUT', `/v1/sites/${part(name)}`, { body: toml, type: 'application/toml', headers: seen(version) });
 /** POST /v1/sites/{name}/rollback */
 export const rollBack = (name, to, version) => ask('POST', `/v1/sites/${part(name)}/rollback`, { body: { version: to }, headers: seen(version) });
 /** DELETE /v1/sites/{name} */
 export const remove = (name, version) => ask('DELETE', `/v1/sites/${part(name)}`, { headers: seen(version) });
+/** GET /v1/sites/{name}/switches: `maintenance` and `develop_until_ms` */
+export const switches = (name) => ask('GET', `/v1/sites/${part(name)}/switches`);
+/** PUT /v1/sites/{name}/maintenance with the networks that are still served, or DELETE for `false`; returns the switches */
+export const maintenance = (name, except) => ask(except ? 'PUT' : 'DELETE', `/v1/sites/${part(name)}/maintenance`, except ? { body: { except } } : {});
+/** PUT or DELETE /v1/sites/{name}/develop; returns the switches */
+export const develop = (name, isOn) => ask(isOn ? 'PUT' : 'DELETE', `/v1/sites/${part(name)}/develop`, isOn ? { body: {} } : {});
+/** GET /v1/openapi.json, only the schemas */
+export const schemas = async () => (await ask('GET', '/v1/openapi.json')).components.schemas;
 /** GET /v1/usage?site={name}&month=2026-12, by day */
 export const usage = (name, month) => ask('GET', query('/v1/usage', { site: name, month, by: 'day' }));
 export const usageCsv = (name, month) => query('/v1/usage', { site: name, month, by: 'day', format: 'csv' });

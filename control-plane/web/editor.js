@@ -1,9 +1,10 @@
 // The site config editor, with the control plane's validation result beside it: a summary, the diff, or the error and
 // its line.
 
+import { perhaps, schemas } from './api-sites.js';
 import { lines } from './differences.js';
-import { pieces } from './toml.js';
-import { asSentence, coded, h, press, put, state, vars } from './ui.js';
+import { completions, highlighted } from './toml.js';
+import { asSentence, coded, h, press, put, say, state, vars } from './ui.js';
 
 /** Debounce delay between the last keystroke and validation. */
 const PAUSE_MS = 250;
@@ -11,6 +12,8 @@ const PAUSE_MS = 250;
 const AGAIN_MS = 5000;
 /** Longer configs are not highlighted: a site may have 5,000 takedowns. */
 const COLOURED_LINES_MAX = 1500;
+/** Maximum number of completions shown. */
+const COMPLETIONS_MAX = 6;
 
 /** Renders a diff as items for a list with the class `differs`. */
 export const differences = (diff) => lines(diff).map(({ field, removed, added }) => h('li', h('b', field),
@@ -18,14 +21,14 @@ export const differences = (diff) => lines(diff).map(({ field, removed, added })
   added !== undefined && h('ins', h('span', { class: 'unseen' }, 'added '), added)));
 
 /**
- * `check(text, signal)` validates the text. `heard(answer)` receives the result, or `null` while the text is invalid or
- * not yet validated. A result with `lacks` names the required settings that are missing. `fixed` is the reason why the
- * editor is read-only. `write(text)` replaces the text, and `look()` validates it again.
+ * `check(text, signal)` validates the text. `heard(answer, error)` receives the result, or `null` while the text is
+ * invalid or not yet validated. `fixed` is the reason why the editor is read-only. `write(text)` replaces the text, and
+ * `look()` validates it again.
  */
 export function ruleEditor({ check, heard, until, fixed = null }) {
   const field = h('textarea', { id: 'rules', spellcheck: 'false', autocapitalize: 'off', autocomplete: 'off', wrap: 'off', 'aria-describedby': 'judged', readonly: fixed !== null });
   const mirror = h('pre', { 'aria-hidden': 'true' });
-  const element = h('div', { class: 'editor' }, mirror, field);
+  const element = h('div', { class: 'editor' }, mirror, field, completer(field));
   const judged = h('div', { id: 'judged', role: 'status' }), meaning = h('div');
   const verdict = h('div', { class: 'verdict' }, judged, meaning);
   let drawn = [], wrong = null, timer = 0, asked = new AbortController();
@@ -42,12 +45,13 @@ export function ruleEditor({ check, heard, until, fixed = null }) {
       return;
     }
     while (mirror.children.length > rows.length) mirror.lastChild.remove();
-    rows.forEach((row, i) => {
+    const next = highlighted(field.value);
+    next.forEach((pieces, i) => {
       const line = mirror.children[i] ?? mirror.appendChild(h('span', { class: 'line' }));
-      if (drawn[i] !== row) put(line, pieces(row).map(([kind, text]) => (kind ? h('span', { class: `t-${kind}` }, text) : text)), '\n');
+      if (String(drawn[i]) !== String(pieces)) put(line, pieces.map(([kind, text]) => (kind ? h('span', { class: `t-${kind}` }, text) : text)), '\n');
       line.classList.toggle('is-wrong', wrong === i + 1);
     });
-    drawn = rows;
+    drawn = next;
   }
   /** Selects the line that an error refers to. */
   function select(line) {
@@ -67,12 +71,12 @@ export function ruleEditor({ check, heard, until, fixed = null }) {
     asked.abort();
     const { signal } = asked = new AbortController();
     try {
-      const { means = [], warnings = [], lacks, ...more } = await check(field.value, signal);
+      const { means = [], warnings = [], ...more } = await check(field.value, signal);
       if (signal.aborted) return;
       wrong = null;
-      if (lacks) tell(h('p', lacks)); else tell(fixed ? h('p', fixed) : h('h3', state(warnings.length ? 'warn' : 'good', warnings.length ? 'Valid, with warnings:' : 'Valid')), warnings.map((warning) => h('p', coded(asSentence(warning)))));
+      tell(fixed ? h('p', fixed) : h('h3', state(warnings.length ? 'warn' : 'good', warnings.length ? 'Valid, with warnings:' : 'Valid')), warnings.map((warning) => h('p', coded(asSentence(warning)))));
       put(meaning, means.length > 0 && [h('h3', 'Summary'), h('ul', means.map((words) => h('li', coded(asSentence(words)))))]);
-      heard(lacks ? null : { means, warnings, ...more });
+      heard({ means, warnings, ...more });
     } catch (error) {
       if (signal.aborted) return;
       if (error.status === undefined) throw error;
@@ -81,13 +85,14 @@ export function ruleEditor({ check, heard, until, fixed = null }) {
       const place = wrong ? press('link', `Line ${wrong}${error.field ? `, ${error.field}` : ''}`, () => select(wrong)) : ['Invalid', error.field].filter(Boolean).join(': ');
       tell(fixed ? h('p', fixed) : [h('h3', isAway ? state('wait', 'Not checked') : state('bad', place)), h('p', coded(error.message))]);
       put(meaning);
-      heard(null);
+      heard(null, error);
       if (isAway) timer = setTimeout(look, AGAIN_MS);
     }
     draw();
   }
 
   function typed() {
+    asked.abort();
     wrong = null;
     draw();
     heard(null);
@@ -108,4 +113,54 @@ export function ruleEditor({ check, heard, until, fixed = null }) {
       if (!isTyped) look();
     },
   };
+}
+
+/** Returns a list of completions that opens below the cursor. Tab accepts one, and Escape closes the list. */
+function completer(field) {
+  const list = h('div', { id: 'completions', class: 'completions', role: 'listbox', 'aria-label': 'Completions', hidden: true });
+  let known = null, found = { word: '', items: [] }, chosen = 0;
+  const close = () => {
+    list.hidden = true;
+    field.removeAttribute('aria-activedescendant');
+  };
+  function choose(next) {
+    chosen = (next + list.children.length) % list.children.length;
+    [...list.children].forEach((option, i) => option.setAttribute('aria-selected', String(i === chosen)));
+    field.setAttribute('aria-activedescendant', list.children[chosen].id);
+  }
+  function accept({ text }) {
+    // Unlike `setRangeText`, this keeps the browser's undo history.
+    field.setSelectionRange(field.selectionStart - found.word.length, field.selectionEnd);
+    document.execCommand('insertText', false, text);
+    close();
+  }
+  function suggest() {
+    const before = field.value.slice(0, field.selectionStart), rows = before.split('\n');
+    const isInsideWord = /[\w"-]/.test(field.value[field.selectionEnd] ?? '');
+    found = known && !isInsideWord && rows.length <= COLOURED_LINES_MAX ? completions(before, known) : { items: [] };
+    if (!found.items.length) return close();
+    put(list, found.items.slice(0, COMPLETIONS_MAX).map((item, i) => h('div', { role: 'option', id: `completion-${i}`, onpointerdown: (event) => event.preventDefault(), onclick: () => accept(item) },
+      h('code', item.name), h('small', item.note.replaceAll('`', '')))));
+    vars(list, { '--row': String(rows.length), '--column': String(rows.at(-1).length - found.word.length) });
+    if (list.hidden) say('Press Tab to complete.');
+    list.hidden = false;
+    return choose(0);
+  }
+  field.setAttribute('aria-autocomplete', 'list');
+  field.setAttribute('aria-controls', list.id);
+  field.addEventListener('focus', async () => {
+    if (known || field.readOnly) return;
+    const before = field.value;
+    known = await perhaps(schemas(), null);
+    if (field.value !== before && document.activeElement === field) suggest();
+  });
+  field.addEventListener('input', suggest);
+  for (const event of ['blur', 'click']) field.addEventListener(event, close);
+  field.addEventListener('keydown', (event) => {
+    if (list.hidden) return;
+    const by = { ArrowDown: 1, ArrowUp: -1 }[event.key], accepts = event.key === 'Tab' && !event.shiftKey;
+    if (by || accepts) event.preventDefault();
+    if (by) choose(chosen + by); else if (accepts) accept(found.items[chosen]); else close();
+  });
+  return list;
 }

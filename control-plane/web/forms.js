@@ -11,11 +11,34 @@ export function field(name, control, note) {
   return h('div', { class: 'field' }, h('label', { for: control.id }, name), control, hint);
 }
 
+/** A text input for names and addresses. */
+export const input = (name, placeholder, more) => h('input', { type: 'text', name, placeholder, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', ...more });
+
+/** A labelled switch. `flipped` is called with its new state. */
+export function toggle(name, note, checked, flipped) {
+  const box = h('input', { type: 'checkbox', role: 'switch', checked, onchange: () => flipped(box.checked) });
+  const element = field(name, box, note);
+  element.className = 'toggle';
+  return { element, box };
+}
+
+/** A button that copies `text`. The clipboard API needs HTTPS or localhost; without it, the button selects `shown`. */
+export const copy = (kind, label, text, shown, more) => press(kind, label, async ({ currentTarget: button }) => {
+  try {
+    await navigator.clipboard.writeText(text);
+    button.textContent = 'Copied';
+  } catch {
+    getSelection().selectAllChildren(shown);
+    button.textContent = 'Selected: press Ctrl-C';
+  }
+  say(button.textContent);
+}, more);
+
 export const select = (name, options, chosen) => h('select', { name }, Object.entries(options).map(([value, text]) => h('option', { value, selected: value === chosen }, text)));
 
 /**
- * A form with a submit button that runs `act`. An API error from `act` is shown above the button, and the control whose
- * `name` matches the error's field gets the focus.
+ * A form with a submit button that runs `act`. An API error from `act` is shown below the control whose `name` matches
+ * the error's field, which gets the focus, or else above the button.
  */
 export function form(kind, label, act, ...content) {
   const trouble = h('p', { class: 'trouble', role: 'alert', hidden: true });
@@ -34,9 +57,12 @@ export function form(kind, label, act, ...content) {
     } catch (error) {
       if (error.status === undefined) throw error;
       put(trouble, coded(error.message));
-      trouble.hidden = false;
       wrong = element.elements.namedItem(String(error.field ?? '').split(/[.[]/)[0]);
       wrong?.setAttribute?.('aria-invalid', 'true');
+      wrong?.closest?.('form details')?.setAttribute('open', '');
+      const place = wrong?.closest?.('.field:not([hidden])');
+      if (place) place.append(trouble); else button.parentElement.before(trouble);
+      trouble.hidden = false;
     } finally {
       button.disabled = false;
     }

@@ -8,7 +8,7 @@ export function judged(node, problems) {
 }
 
 /** Accessible text for each marker style, most severe first. */
-export const KINDS = { bad: 'failing', off: 'gone', warn: 'needs attention', wait: 'waiting', good: '', origin: '' };
+export const KINDS = { down: 'down', bad: 'failing', off: 'no receipt', warn: 'needs attention', wait: 'waiting', good: '', origin: '' };
 /** Returns the worst style in a marker group. If the group has edges, only they count, because it has their name. */
 export function kindOf(members) {
   const edges = members.filter((one) => one.isEdge), named = edges.length ? edges : members;

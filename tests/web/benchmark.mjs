@@ -37,7 +37,7 @@ export default async function measuring(room) {
 
   test('a marker group with edges shows their state, even if an origin in it fails', () => {
     const [edge, behind, origin, failing] = [{ isEdge: true, kind: 'good' }, { isEdge: true, kind: 'warn' }, { kind: 'origin' }, { kind: 'bad' }];
-    for (const [members, expected] of [[[edge, failing], 'good'], [[failing, edge, behind], 'warn'], [[origin, failing], 'bad'], [[origin], 'origin'], [[{}], 'good']]) {
+    for (const [members, expected] of [[[edge, failing], 'good'], [[edge, { isEdge: true, kind: 'bad' }, { isEdge: true, kind: 'down' }], 'down'], [[failing, edge, behind], 'warn'], [[origin, failing], 'bad'], [[origin], 'origin'], [[{}], 'good']]) {
       assert.equal(kindOf(members), expected);
     }
   });

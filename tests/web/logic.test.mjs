@@ -18,7 +18,8 @@ const { lines } = await room('differences');
 const { sorted } = await room('pem');
 const { headline, rows } = await room('receipts');
 const { named, purgeOf, siteOf, understand, words } = await room('scopes');
-const { pieces, texts, withValue, written } = await room('toml');
+const { SETTINGS, edited, fitsForm, nameFor } = await room('settings');
+const { completions, highlighted, parsed, written } = await room('toml');
 
 const SITES = [
   { name: 'shop', hosts: ['shop.test', '*.shop.test'] },
@@ -73,26 +74,92 @@ status = [404]
 ttl = "1s"
 
 [[takedown]]
-url = "/a\\"\\n<b>"
+url = """
+/a"
+<b>"""
 reason = "é\\u007f"
 by = "x"
 `;
 
-test('a site is serialized as TOML, and highlighting preserves the text', () => {
+/** Drops undefined values and prototypes, for comparisons. */
+const plain = (value) => JSON.parse(JSON.stringify(value));
+
+const RULES = {
+  ...SITE, preset: 'static', access_log: 0.25, redirects: '/a /b\n"/c,d","/e"\n', headers: { 'X-Frame-Options': 'DENY', Server: false },
+  origins: [{ url: 'https://s3', s3: { bucket: 'b', secret: { sealed: 'x' } } }],
+  rule: [{ path: '*.css', origins: [{ url: 'http://o', weight: 2 }], headers: { 'X-A.b': '{country}' }, errors: { '5xx': '<p>\n' }, request_headers: {} }],
+  access: [{ action: 'signed', keys: [{ sealed: 'k' }] }],
+};
+
+test('a site is serialized as TOML and parsed back', () => {
   assert.equal(written(SITE), TOML);
-  for (const line of [...TOML.split('\n'), 'a = "x # y" # z', "b = 'q", '  ["a", \'b\'],', '"q k" = 1', '[[', '']) {
-    assert.equal(pieces(line).map(([, text]) => text).join(''), line);
-  }
-  assert.deepEqual(pieces('a = "x # y" # z').map(([kind]) => kind), ['name', null, 'text', null, 'note']);
-  assert.equal(pieces('[[rule]] # x')[0][0], 'table');
+  assert.match(written(RULES), /^redirects = """\n\/a \/b\n"\/c,d","\/e"\n"""$/m);
+  assert.match(written(RULES), /^headers = \{ "X-A.b" = "\{country\}" \}$/m);
+  const awkward = ['\n', '\n"', '\n"""\n""""', 'a\\\nb\\', '\n\\"', '\r\n\t\u007f', '# [x]\n\'\'\'', '😀\n'].map((redirects) => ({ redirects }));
+  for (const site of [SITE, RULES, JSON.parse('{"headers": {"__proto__": "x"}}'), ...awkward]) assert.deepEqual(plain(parsed(written(site))), site);
 });
 
-test('top-level settings are read and replaced', () => {
-  assert.deepEqual(texts(TOML, 'hosts'), ['a.test', 'b.test']);
-  assert.deepEqual(texts(TOML, 'path'), []);
-  assert.equal(withValue('a = 1\nhosts = [\n  "x",\n]\n\n[query]\nhosts = 2\n', 'hosts', ['y']), 'a = 1\nhosts = ["y"]\n\n[query]\nhosts = 2\n');
-  assert.equal(withValue('a = 1\ntls = "auto"\nb = 2\n', 'tls', null), 'a = 1\nb = 2\n');
-  assert.equal(withValue('a = 1\n\n[query]\n', 'tls', 'auto'), 'a = 1\ntls = "auto"\n\n[query]\n');
+test('TOML is parsed as people write it, and a syntax error is not guessed at', () => {
+  for (const [toml, site] of [
+    ['a.b = \'c:\\d\' # note\r\n"a".\'e f\' = [1_000, -2.5,\n  true, # x\n]', { a: { b: 'c:\\d', 'e f': [1000, -2.5, true] } }],
+    ['[[site]]\nname = "a"\n[[site.rule]]\n[site.rule.headers]\nA = "\\u00e9"\n[[site.rule]]', { name: 'a', rule: [{ headers: { A: 'é' } }, {}] }],
+    ['name = "a"\n[site.bypass]\npaths = []', { name: 'a', bypass: { paths: [] } }],
+    ['a = """\\\n  b"""\nc = \'\'\'\n\\n\'\'\'', { a: 'b', c: '\\n' }],
+    ...['a = "b', 'a = """b', 'a = "\\q"', 'a = b', 'a =', 'a = 1 b = 2', 'a = 1\na = 2', 'a = 1\n[a]', 'a = [1 2]', 'a = {', '[[a]', '[a]\n[[a]]'].map((text) => [text, null]),
+  ]) assert.deepEqual(plain(parsed(toml)), site, toml);
+});
+
+test('highlighting preserves the text, and knows inline tables and multi-line strings', () => {
+  for (const toml of [TOML, written(RULES), 'a = "x # y" # z', "b = 'q", 'c = """\n\\', '"q k" = 1', '[[', '']) {
+    assert.equal(highlighted(toml).map((line) => line.map(([, text]) => text).join('')).join('\n'), toml);
+  }
+  const kinds = (toml) => highlighted(toml).map((line) => line.filter(([kind]) => kind).map((piece) => piece.join(' ')));
+  assert.deepEqual(kinds('[[rule]] # x\na = { b = "#", "c" = 1 }\nd = """\n[e] # f\n"""\ng = [\n  [1],\n]'), [
+    ['table [[rule]] ', 'note # x'], ['name a', 'name b', 'text "#"', 'name "c"'], ['name d', 'text """'], ['text [e] # f'], ['text """'], ['name g'], [], [],
+  ]);
+});
+
+test('keys and values are completed from the schema of the table that the cursor is in', () => {
+  const table = (properties) => ({ type: 'object', properties });
+  const origins = { items: { oneOf: [{ type: 'string' }, { $ref: '#/components/schemas/Origin' }] } };
+  const schemas = {
+    Site: table({ preset: { enum: ['static', 'apt'] }, redirects: {}, origins, rule: { items: table({ rewrite: {}, origins }) } }),
+    Origin: table({ url: {}, s3: table({ region: {} }) }),
+  };
+  for (const [before, texts] of [
+    ['r', ['redirects = ', 'rule = ']], ['[[r', ['rule']], ['[[site.rule]]\nr', ['rewrite = ']], ['preset = "', ['"static"', '"apt"']], ['preset = "a', ['"apt"']],
+    ['origins = ["a",\n { u', ['url = ']], ['[[rule]]\norigins = [{ url = "}", s3 = { r', ['region = ']], ['origins = [{ s3 = {} }]\np', ['preset = ']],
+    ['origins = [{ s3 = {} }, { s3.r', ['region = ']], ['', []], ['# r', []], ['redirects = """\nr', []], ['redirects = "r', []], ['[nothing]\nr', []],
+  ]) assert.deepEqual(completions(before, schemas).items.map((one) => one.text), texts, before);
+});
+
+test('the form changes only what it shows', () => {
+  const [ai, challenge, office] = [{ action: 'deny', agents: ['@ai'] }, { action: 'challenge' }, { action: 'allow', addresses: ['10.0.0.0/8'] }];
+  const limit = { action: 'limit', rate: '5/s', burst: 9 }, heavy = { url: 'https://p', weight: 3 };
+  // These rules are narrower than the switches, so they are left alone.
+  const own = [{ ...ai, paths: ['/a'] }, { ...ai, agents: ['@ai', 'x'] }, { ...limit, paths: ['/login'] }, { ...limit, per: 'site' }, { ...challenge, hosts: ['a.test'] }];
+  for (const [before, values, after] of [
+    [{}, { hosts: ' c.test,d.test ', preset: 'apt', cors: '*' }, { hosts: ['c.test', 'd.test'], preset: 'apt', cors: ['*'] }],
+    [{ tls: 'auto', cors: ['*'], redirects: '/a /b', headers: { A: 'b' } }, { tls: '', cors: ' ', redirects: '\n', headers: [['', '']] }, {}],
+    [{}, { headers: [['A', ''], ['Server', false]] }, { headers: { A: '', Server: false } }],
+    [{}, { origins: 'https://p https://n https://o' }, { origins: [heavy, 'https://n', 'https://o'] }],
+    [{}, { origins: 'https://o, https://q' }, { origins: ['https://o', { ...heavy, url: 'https://q' }] }],
+    [{}, { origins: 'https://p, https://q' }, { origins: [heavy, 'https://q'] }],
+    [{ access: [office, ...own] }, { crawlers: {}, limit: { rate: '1/s' }, challenge: {} }, { access: [office, ai, { action: 'limit', rate: '1/s' }, challenge, ...own] }],
+    [{ access: [office, { action: 'deny' }] }, { crawlers: {} }, { access: [ai, office, { action: 'deny' }] }],
+    [{ access: [...own, limit] }, { limit: { rate: '1/m', count: 'misses' } }, { access: [...own, { ...limit, rate: '1/m', count: 'misses' }] }],
+    [{ access: [ai, ...own, limit, challenge] }, { crawlers: null, limit: null, challenge: null }, { access: own }],
+  ]) assert.deepEqual(plain(edited({ ...SITE, ...before }, values)), { ...SITE, ...after }, JSON.stringify(values));
+
+  const site = { ...RULES, access: [office, ai, ...own, limit] };
+  assert.deepEqual(plain(edited(site, Object.fromEntries(Object.entries(SETTINGS).map(([name, { read }]) => [name, read(site)])))), site);
+  assert.deepEqual([site, { origins: 'a' }, { access: {} }, { redirects: { file: 'a' } }].map(fitsForm), [true, false, false, false]);
+});
+
+test('a new site is named after its first host', () => {
+  for (const [hosts, name] of [['www.Example.com, a.test', 'example.com'], ['*.a.test', 'a.test'], ['www.test', 'www.test'], ['https://a.test:8443/x', 'a.test'], ['*', '']]) {
+    assert.equal(nameFor(hosts), name, hosts);
+  }
 });
 
 test('a changed list item is one difference, not a removal and an addition', () => {

@@ -99,14 +99,14 @@ export default async function certificates({ query, signal, until }) {
     draw(members, typed) {
       put(list, members.length ? table('cards roomy', ['Certificate', 'Sites', 'State', 'Expiry', ['Edges', 'n'], 'Problem', h('span', { class: 'unseen' }, 'Actions')], members.map(row))
         : h('div', { class: 'none' }, h('h2', all.length ? 'No matches' : 'No certificates yet'),
-          h('p', all.length ? 'No certificate matches the filter.' : ['With ', h('code', 'tls = "auto"'), ' in its config, a site gets one automatically. You can also upload one.'], typed && press('quiet', 'Show all', () => found.clear()))));
+          h('p', all.length ? 'No certificate matches the filter.' : 'A site orders one automatically if its settings say so. You can also upload one.', typed && press('quiet', 'Show all', () => found.clear()))));
     },
   });
   const row = (one) => h('tr',
     h('th', { scope: 'row' }, h('b', one.names.join(', ') || one.id.replace(/^\w+:/, '')), h('small', [one.id, issuerOf(one)].filter(Boolean).join(', '))),
     td('Sites', '', one.sites.map((site, i) => [i > 0 && ', ', h('a', { href: `#/sites/${site}` }, site)])),
     td('State', 'top firm', term(one)),
-    td('Expiry', 'firm', ends(one) || '–', h('small', renews(one))),
+    td('Expiry', 'firm value', ends(one) || '–', h('small', renews(one))),
     td('Edges', 'n', one.missing_at?.length ? `${one.served_by.length} of ${one.served_by.length + one.missing_at.length}` : String(one.served_by.length)),
     h('td', { class: 'then' }, trouble(one)),
     h('td', { class: 'does' }, api.mayCertify() && h('p', { class: 'row' }, renewal(one, again),

@@ -1,7 +1,8 @@
 // DNS: where a visitor is sent and why, the countries of each edge, and the records to create.
 
 import * as api from '../api.js';
-import { asSentence, band, coded, count, h, ms, press, put, say, state, table, td, toast } from '../ui.js';
+import { copy } from '../forms.js';
+import { asSentence, band, coded, count, h, ms, press, put, say, state, table, td } from '../ui.js';
 
 const RECORDS = { in_place: ['good', 'in place'], missing: ['warn', 'add now'], wait: ['wait', 'wait'], unknown: ['off', 'lookup failed'] };
 const EDGES = { serving: ['good', 'serving'], spent: ['warn', 'allowance used up'], draining: ['off', 'draining'], starting: ['wait', 'starting'], down: ['bad', 'down'] };
@@ -18,14 +19,14 @@ export default async function dns({ signal, again }) {
   const status = await api.ask('GET', '/v1/dns', { signal });
   if (!status.zone) {
     return [band('DNS', 'Send each visitor to the nearest healthy edge.'), h('div', { class: 'wrap lifted' }, h('div', { class: 'card' },
-      h('p', coded('No zone is configured. Set `listen.dns = ":53"` on two to four edges, and give each a host name. Then add this to the configuration of the control plane, and restart it:')),
+      h('h2', 'No zone is configured'), h('p', coded('Set `listen.dns = ":53"` on two to four edges, and give each a host name. Then add this to the configuration of the control plane, and restart it:')),
       h('pre', SETUP)))];
   }
   return [
     band('DNS', `Edges serve ${status.zone}, and send each visitor to the nearest healthy one.`),
     lookup(signal),
     status.problems.length > 0 && h('section', { class: 'wrap' }, h('div', { class: 'card' }, h('header', h('h2', 'Problems')),
-      status.problems.map((text) => h('p', { class: 'advice' }, coded(text))))),
+      problemList(status.problems))),
     records(status.records, again),
     status.steering && edges(status.steering.edges),
   ];
@@ -51,38 +52,42 @@ function lookup(signal) {
 
 function explanation({ client, city, country: code, edges: chosen, why, candidates }) {
   const place = [city, code && country(code)].filter(Boolean).join(', ');
-  const row = (edge) => h('tr', td('Edge', '', edgeLink(edge.id)), td('State', '', state(...EDGES[edge.state])),
+  const row = (edge) => h('tr', h('th', { scope: 'row' }, edgeLink(edge.id)), td('State', 'top', state(...EDGES[edge.state])),
     td('Distance', '', edge.distance_km === null ? 'unknown' : `${count(edge.distance_km)} km`),
-    td('Measured round trip', '', edge.measured_ms === null ? 'not measured' : ms(edge.measured_ms)));
+    td('Measured round trip', 'value', edge.measured_ms === null ? 'not measured' : ms(edge.measured_ms)));
   return h('section', { class: 'wrap' }, h('div', { class: 'card' },
     h('header', h('h2', `${client}${place && ` (${place})`} goes to ${chosen.join(' and ')}`)),
-    why.map((reason) => h('p', asSentence(reason))),
-    table('', ['Edge', 'State', 'Distance', 'Measured round trip'], candidates.map(row))));
+    why.map((reason) => h('p', { class: 'reason' }, asSentence(reason))),
+    table('cards', ['Edge', 'State', 'Distance', 'Measured round trip'], candidates.map(row))));
+}
+
+export const problemList = (problems) => h('ul', { class: 'warnings' }, problems.map((text) => h('li', state('warn', h('span', coded(asSentence(text)))))));
+
+/** Formats records as lines of a zone file. */
+export const zoneFile = (all) => all.map((record) => `${record.name}. ${record.type} ${value(record)}\n`).join('');
+
+/** A table of records, with their states if they were checked. */
+export function recordTable(all) {
+  const isChecked = all.some((record) => record.state);
+  const row = (record) => h('tr', h('th', { scope: 'row', class: 'long' }, h('code', `${record.name}.`)), td('Type', '', record.type), td('Value', 'long value', h('code', value(record))),
+    isChecked && td('State', 'top', state(...RECORDS[record.state]), record.note && h('small', { class: 'less' }, record.note)),
+    record.note && h('td', { class: 'narrow then' }, h('small', asSentence(record.note))));
+  return table('cards records', ['Name', 'Type', 'Value', ...(isChecked ? ['State'] : [])], all.map(row));
 }
 
 function records(all, again) {
-  async function copy() {
-    try {
-      await navigator.clipboard.writeText(all.map((record) => `${record.name}. ${record.type} ${value(record)}\n`).join(''));
-      toast('Records copied');
-    } catch {
-      toast('Copying needs HTTPS. Select the records instead.');
-    }
-  }
-  const row = (record) => h('tr', td('Name', 'long', h('code', `${record.name}.`)), td('Type', '', record.type), td('Value', 'long', h('code', value(record))),
-    td('State', '', state(...RECORDS[record.state]), record.note && h('small', ` ${record.note}`)));
+  const list = recordTable(all);
   return h('section', { class: 'wrap' }, h('div', { class: 'card' },
-    h('header', { class: 'apart' }, h('h2', 'Records to create, in this order'), h('p', { class: 'row' }, press('quiet', 'Copy', copy), press('quiet', 'Check again', again))),
-    table('', ['Name', 'Type', 'Value', 'State'], all.map(row))));
+    h('header', { class: 'apart' }, h('h2', 'Records to create, in this order'), h('p', { class: 'row' }, copy('quiet', 'Copy', zoneFile(all), list), press('quiet', 'Check again', again))), list));
 }
 
 function edges(all) {
-  const row = (edge) => h('tr', td('Edge', '', edgeLink(edge.id)),
-    td('State', '', state(...EDGES[edge.state]), edge.shed_percent > 0 && h('small', ` sheds ${edge.shed_percent} %`)),
-    td('Addresses', '', edge.addresses.map((address) => h('div', h('code', address), edge.down.includes(address) && ' down'))),
-    td('Countries', 'long', countries(edge.countries)));
+  const row = (edge) => h('tr', h('th', { scope: 'row' }, edgeLink(edge.id)),
+    td('State', 'top firm', state(...EDGES[edge.state]), edge.shed_percent > 0 && h('small', ` sheds ${edge.shed_percent} %`)),
+    td('Addresses', 'then', edge.addresses.map((address) => h('div', h('code', address), edge.down.includes(address) && ' down'))),
+    td('Countries', 'long then', countries(edge.countries)));
   return h('section', { class: 'wrap' }, h('div', { class: 'card' }, h('header', h('h2', 'Countries by edge')),
-    table('', ['Edge', 'State', 'Addresses', 'Countries'], all.map(row))));
+    table('cards', ['Edge', 'State', 'Addresses', 'Countries'], all.map(row))));
 }
 
 /** Lists countries, largest first. A country that is split between edges has its share. */

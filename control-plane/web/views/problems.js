@@ -57,4 +57,4 @@ const finding = (one) => h('li', { class: 'finding' },
   h('h3', state(one.kind, h('span', coded(one.what)))), one.since > 0 && h('time', `for ${span((Date.now() - one.since) / 1000)}`), h('p', coded(one.then)),
   one.href && one.href !== '#/problems' && h('a', { href: one.href }, `Open ${placeOf(one.href)}`));
 /** Returns the last path segment of a link: the name of a site, an edge or a page. */
-const placeOf = (href) => decodeURIComponent(href.split('?')[0].split('/').at(-1));
+const placeOf = (href) => decodeURIComponent(href.split('?')[0].split('/').at(-1)).replace(/^dns$/, 'DNS');

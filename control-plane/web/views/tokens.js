@@ -2,7 +2,7 @@
 
 import { ask, me, session } from '../api.js';
 import * as api from '../api-sites.js';
-import { attempt, field, form, select, twice } from '../forms.js';
+import { attempt, copy, field, form, select, twice } from '../forms.js';
 import { start, stop } from '../live.js';
 import { ago, band, day, h, plural, press, put, say, span, state, table, td } from '../ui.js';
 
@@ -22,20 +22,9 @@ export default async function tokens() {
   /** Shows a new secret until the user dismisses it. */
   function reveal({ token, name }, text) {
     const secret = h('code', { class: 'secret', tabindex: '0' }, token);
-    const copy = press('button', 'Copy', async () => {
-      try {
-        await navigator.clipboard.writeText(token);
-        copy.textContent = 'Copied';
-      } catch {
-        // The clipboard API is only available over HTTPS and on localhost.
-        getSelection().selectAllChildren(secret);
-        copy.textContent = 'Selected: press Ctrl-C';
-      }
-      say(copy.textContent);
-    });
     const title = h('h2', { tabindex: '-1' }, `Secret for ${name}`);
     put(shown, h('div', { class: 'card advice-card' }, title, h('p', text), secret,
-      h('p', { class: 'row' }, copy, press('quiet', 'Done', () => { put(shown); shown.hidden = true; }))));
+      h('p', { class: 'row' }, copy('button', 'Copy', token, secret), press('quiet', 'Done', () => { put(shown); shown.hidden = true; }))));
     shown.hidden = false;
     title.focus();
     shown.scrollIntoView({ block: 'nearest' });

@@ -2,6 +2,7 @@
 
 mod edges;
 mod sessions;
+mod settings;
 mod sites;
 mod views;
 

@@ -3,7 +3,8 @@
 use anyhow::{Context, Result, bail, ensure};
 use harness::{
     doubles::origin::{MockResponse, Origin},
-    nodes::process::eventually,
+    external::browser::Page,
+    nodes::process::{eventually, free_port, run},
 };
 use http::Method;
 use serde_json::json;
@@ -47,7 +48,7 @@ async fn a_purge_shows_the_receipt_of_each_edge() {
         .unwrap();
 
     // Purging a whole site requires typing its name.
-    page.fill("URLs, prefixes or tags", "all").await.unwrap();
+    page.click("Purge everything").await.unwrap();
     page.wait_for_text(&["Type site to confirm"]).await.unwrap();
     let last = async || -> Result<u64> {
         let log = control.get_admin("/v1/purges").await?.json()?;
@@ -93,7 +94,7 @@ async fn a_purge_shows_the_receipt_of_each_edge() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a browser"]
-async fn the_edge_list_shows_a_crash_and_a_restart() {
+async fn the_edge_list_and_the_map_show_a_crash_and_a_restart() {
     let chromium = installed("chromium");
     let origin = Origin::start().await.unwrap();
     origin.route("/page", MockResponse::bytes("a").max_age(600));
@@ -111,20 +112,92 @@ async fn the_edge_list_shows_a_crash_and_a_restart() {
         .unwrap();
 
     page.click("Edges").await.unwrap();
-    page.wait_for_text(&["edge-1", "edge-2", "ready"])
+    page.wait_for_text(&["edge-1", "edge-2", "ready", "127.0.0.1"])
         .await
         .unwrap();
-    page.wait_for_no_text(&["gone"]).await.unwrap();
+    page.wait_for_no_text(&["down"]).await.unwrap();
+    let rate =
+        "document.querySelector('[href$=\"edge-2\"]').closest('tr').innerText.includes('/s')";
+    eventually("it has traffic", async || {
+        cluster.edges[1].get("/page").await?;
+        ensure!(page.evaluate(rate).await? == true);
+        Ok(())
+    })
+    .await
+    .unwrap();
     cluster.edges[1].kill9().await.unwrap();
-    page.wait_for_text(&["gone"]).await.unwrap();
+    page.wait_for_text(&["down"]).await.unwrap();
+    assert_eq!(page.evaluate(rate).await.unwrap(), false);
+
+    // The map's largest marker is the edge that is down.
+    page.click("Overview").await.unwrap();
+    let largest = "{ const size = (spot) => spot.querySelector('.dot').offsetWidth;
+        const [first, second] = [...document.querySelectorAll('.spot')].sort((a, b) => size(b) - size(a));
+        second && size(first) > size(second) ? first.ariaLabel : null }";
+    eventually("the map marks it", async || {
+        let label = page.evaluate(largest).await?;
+        ensure!(label == "edge-2, down", "{label}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+    page.click("Edges").await.unwrap();
+    page.wait_for_text(&["Local time"]).await.unwrap();
     page.click("edge-2").await.unwrap();
     page.wait_for_text(&["Peers are unavailable while this edge is down."])
         .await
         .unwrap();
     page.click("Edges").await.unwrap();
     cluster.edges[1].start().await.unwrap();
-    page.wait_for_no_text(&["gone"]).await.unwrap();
+    page.wait_for_no_text(&["down"]).await.unwrap();
     page.wait_for_text(&["edge-2"]).await.unwrap();
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn a_machine_joins_with_an_invitation_from_the_page() {
+    let chromium = installed("chromium");
+    let origin = Origin::start().await.unwrap();
+    let cluster = registry::cluster(1, &origin).await;
+    let (mut page, _) = signed_in(cluster.control.as_ref().unwrap(), &chromium).await;
+    let dir = tempfile::tempdir().unwrap();
+    let join = async |command: &str| {
+        let ports = ["http", "peer", "gossip", "admin"]
+            .map(|listener| format!("--{listener} 127.0.0.1:{}", free_port()));
+        let line = format!(
+            "{command} --id fra-9 --config {0}/edge.toml --data-dir {0}/data --no-start {1}",
+            dir.path().display(),
+            ports.join(" ")
+        );
+        let args: Vec<_> = line.split(' ').skip(1).collect();
+        run(&cluster.edges[0].binary, &args, &[]).await.unwrap()
+    };
+    let invite = async |page: &mut Page| {
+        page.click("Create the invitation").await.unwrap();
+        page.wait_for_text(&["edge-node join cdnjoin_", "Waiting for 1 machine"])
+            .await
+            .unwrap();
+        let command = page.evaluate("document.querySelector('.secret').textContent");
+        command.await.unwrap().as_str().unwrap().to_owned()
+    };
+
+    page.click("Edges").await.unwrap();
+    page.click("Invite an edge").await.unwrap();
+    let withdrawn = invite(&mut page).await;
+    page.click("Withdraw").await.unwrap();
+    let command = invite(&mut page).await;
+    let (status, output) = join(&withdrawn).await;
+    assert!(
+        !status.success() && output.contains("withdrawn"),
+        "{output}"
+    );
+    let (status, output) = join(&command).await;
+    assert!(status.success(), "{output}");
+    page.wait_for_text(&["fra-9 has joined from 127.0.0.1"])
+        .await
+        .unwrap();
     assert_page_clean(&mut page).await;
     page.close().await.unwrap();
 }

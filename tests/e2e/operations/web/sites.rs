@@ -59,23 +59,21 @@ async fn a_site_is_created_changed_and_rolled_back() {
     // Open the sites page by shortcut, then create a site.
     go(&mut page, "gs").await;
     page.click("New site").await.unwrap();
-    page.wait_for_text(&["Enter a name, a host and an origin"])
+    page.click("Create the site").await.unwrap();
+    page.wait_for_text(&["Enter a host"]).await.unwrap();
+    page.fill("Host", registry::HOST).await.unwrap();
+    page.fill("Origin", &old.url()).await.unwrap();
+    page.click("More options").await.unwrap();
+    page.fill("Name", "api").await.unwrap();
+    page.select_option("Certificate", "Do not order a certificate")
         .await
         .unwrap();
-    // A form field changes only its own setting in the config.
-    let weighted = format!("origins = [{{ url = \"{}\", weight = 3 }}]\n", old.url());
-    page.fill("Config", &weighted).await.unwrap();
-    page.fill("Name", "api").await.unwrap();
-    page.fill("Hosts", registry::HOST).await.unwrap();
-    page.wait_for_text(&["weight = 3"]).await.unwrap();
-    page.fill("Origin", &old.url()).await.unwrap();
-    page.select_option("HTTPS", "Not yet").await.unwrap();
-    page.wait_for_text(&["Valid", "Summary"]).await.unwrap();
     page.click("Create the site").await.unwrap();
-    page.wait_for_text(&["Site api created", "History"])
+    page.wait_for_text(&["served over plain HTTP", "History"])
         .await
         .unwrap();
     all_serve(&cluster, "old").await;
+    page.click("Editor").await.unwrap();
     assert_page_clean(&mut page).await;
 
     // A mistake is shown with its line, and cannot be saved.
@@ -112,6 +110,7 @@ async fn a_site_is_created_changed_and_rolled_back() {
         .await
         .unwrap();
     page.click("Undo all").await.unwrap();
+    page.click("Editor").await.unwrap();
     page.wait_for_no_text(&["Pending changes", "3m"])
         .await
         .unwrap();

@@ -8,7 +8,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{Cluster, Plan},
-        process::{checkout, eventually, run},
+        process::{checkout, eventually, free_port, run},
     },
 };
 use http::Method;
@@ -20,18 +20,20 @@ use crate::{
     installed,
     security::tokens::{call, create_token},
     sites::registry,
-    started,
 };
 
 /// The screenshot name and the route of each view.
-const VIEWS: [(&str, &str); 16] = [
+const VIEWS: [(&str, &str); 19] = [
     ("overview", "#/"),
     ("purge", "#/purge"),
     ("sites", "#/sites"),
     ("site", "#/sites/shop"),
+    ("site-editor", "#/sites/shop?tab=editor"),
+    ("site-setup", "#/sites/shop?tab=setup"),
     ("new-site", "#/sites/new"),
     ("explain", "#/explain?url=http://site.test/page"),
     ("edges", "#/edges"),
+    ("invitation", "#/edges?invite"),
     ("edge", "#/edges/edge-1"),
     ("changes", "#/changes"),
     ("problems", "#/problems"),
@@ -136,11 +138,20 @@ async fn the_javascript_unit_tests_pass() {
     assert!(status.success(), "{output}");
 }
 
-/// Starts a cluster with data for every view: traffic, sites, tokens, purges and a warming job.
+/// Starts a cluster with data for every view: traffic, sites, a zone, tokens, purges and a warming job.
 async fn busy(origin: &Origin) -> (Cluster, String) {
     let private = vec!["127.0.0.0/8"];
-    let plan = Plan::new(4, &origin.url()).control_setting("origins", "allow_private", private);
-    let cluster = started(plan).await;
+    let plan = Plan::new(4, &origin.url())
+        .control_setting("origins", "allow_private", private)
+        .control_setting("dns", "zone", "cdn.test")
+        .control_setting("dns", "name_servers", vec!["ns.example.test"])
+        .control_setting("dns", "resolver", format!("127.0.0.1:{}", free_port()));
+    let mut cluster = plan.prepare().await.unwrap();
+    let name_server = format!("127.0.0.1:{}", free_port());
+    cluster.edges[0]
+        .configure("listen", "dns", name_server)
+        .unwrap();
+    cluster.start().await.unwrap();
     cluster.settled().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
     let token = create_token(control, &["--name", "ops", "--role", "admin"], None).await;
@@ -157,6 +168,8 @@ async fn busy(origin: &Origin) -> (Cluster, String) {
     ] {
         let site = json!({"hosts": [format!("{name}.test"), format!("www.{name}.test")], "origins": [origin.url()],
             "default_ttl": ttl, "rule": [{"path": "/static/", "ttl_override": "1h"}],
+            "headers": {"X-Note": HOSTILE, "Server": false}, "redirects": "/old /new\n/a /b 308\n",
+            "access": [{"action": "limit", "rate": "1000/s"}], "tls": "internal", "http": "allow",
             "takedown": [{"url": "/gone", "reason": HOSTILE, "by": "legal"}]});
         change(Method::PUT, &format!("/v1/sites/{name}"), site).await;
     }

@@ -1,0 +1,84 @@
+// The common settings of a site, as the form shows them. Each reads its value from a site, and writes a new value to one
+// key; everything else in the site stays as it is. This module does not use the DOM.
+
+/** Splits `example.com, www.example.com` into a list. */
+export const list = (text) => text.split(/[\s,]+/).filter(Boolean);
+const unlessEmpty = (value) => (Object.keys(value).length ? value : undefined);
+
+/** The presets, each with a title and a description. */
+export const PRESETS = {
+  '': ['None', 'Caches what the origin’s headers allow.'],
+  wordpress: ['WordPress', 'Caches pages for anonymous visitors. Logins and carts bypass the cache.'],
+  static: ['Static files', 'Serves index files, and ignores tracking parameters.'],
+  nextjs: ['Next.js', 'Keeps build assets, and refreshes pages every minute.'],
+  apt: ['APT mirror', 'Keeps packages, and revalidates package indexes.'],
+};
+export const HTTPS = { auto: 'Order a certificate automatically', internal: 'Use the cluster’s own CA', '': 'Do not order a certificate' };
+
+/** Derives a site's name from its first host: `example.com` for `www.example.com`. */
+export const nameFor = (hosts) => (list(hosts)[0] ?? '').toLowerCase().replace(/^\w+:\/\//, '').replace(/[:/].*/, '')
+  .replace(/^(www|\*)\.(?=.*\.)/, '').replace(/[^a-z0-9._-]+/g, '-').replace(/^[.-]+|[.-]+$/g, '').slice(0, 64);
+
+const text = (key) => ({ key, read: (site) => String(site[key] ?? ''), write: (_, value) => (value.trim() ? value.trim() : undefined) });
+const texts = (key) => ({ key, read: (site) => [site[key] ?? []].flat().join(', '), write: (_, value) => unlessEmpty(list(value)) });
+
+const urlOf = (origin) => origin.url ?? origin;
+/** An origin keeps its other keys, such as its weight, if it is moved or its URL is edited in place. */
+function origins(site, value) {
+  const before = site.origins ?? [], urls = list(value);
+  const replaced = (i) => urls.length === before.length && before[i].url !== undefined && !urls.includes(before[i].url);
+  return urls.map((url, i) => before.find((one) => urlOf(one) === url) ?? (replaced(i) ? { ...before[i], url } : url));
+}
+
+/**
+ * Adds an access rule below the leading `allow` rules, which are exemptions. If the site denies everybody else, they are
+ * the only way in, and a rule below them would have no effect.
+ */
+function inserted(access, fresh) {
+  const isClosed = access.some((one) => one.action === 'deny' && Object.keys(one).every((key) => ['action', 'status'].includes(key)));
+  const at = isClosed ? 0 : [...access, {}].findIndex((one) => one.action !== 'allow');
+  return [...access.slice(0, at), fresh, ...access.slice(at)];
+}
+
+/** An access rule for the whole site. Its value is `null` if there is none, and otherwise holds the `shown` keys. */
+function rule(fresh, others, shown = [], fits = () => true) {
+  const isIt = (one) => Object.entries(fresh).every(([key, value]) => String(one[key]) === String(value))
+    && Object.keys(one).every((key) => key in fresh || others.includes(key) || shown.includes(key)) && fits(one);
+  return {
+    key: 'access',
+    read(site) {
+      const found = site.access?.find(isIt);
+      return found ? Object.fromEntries(shown.map((key) => [key, found[key]])) : null;
+    },
+    write({ access = [] }, value) {
+      if (!value) return unlessEmpty(access.filter((one) => !isIt(one)));
+      const found = access.find(isIt);
+      return found ? access.map((one) => (one === found ? { ...one, ...value } : one)) : inserted(access, { ...fresh, ...value });
+    },
+  };
+}
+
+/** The settings by name. They are written in this order, so new access rules end up as crawlers, limit, challenge. */
+export const SETTINGS = {
+  hosts: { ...texts('hosts'), write: (_, value) => list(value) },
+  origins: { key: 'origins', read: (site) => (site.origins ?? []).map(urlOf).join(', '), write: origins },
+  preset: text('preset'),
+  tls: text('tls'),
+  http: text('http'),
+  default_ttl: { ...text('default_ttl'), read: (site) => String(site.default_ttl ?? '').replace(/^0[a-z]+$/, '') },
+  // Rows of name and value. `false` removes the header.
+  headers: { key: 'headers', read: (site) => Object.entries(site.headers ?? {}), write: (_, rows) => unlessEmpty(Object.fromEntries(rows.filter(([name, value]) => name || value))) },
+  cors: texts('cors'),
+  redirects: { ...text('redirects'), write: (_, value) => (value.trim() ? value : undefined) },
+  challenge: rule({ action: 'challenge' }, []),
+  limit: rule({ action: 'limit' }, ['burst', 'per'], ['rate', 'count'], ({ per = 'address' }) => per === 'address'),
+  crawlers: rule({ action: 'deny', agents: ['@ai'] }, ['status']),
+};
+
+/** Returns the site with the edited values, given by setting name. */
+export const edited = (site, values) => Object.entries(SETTINGS).filter(([name]) => name in values)
+  .reduce((now, [name, { key, write }]) => ({ ...now, [key]: write(now, values[name]) }), site);
+
+/** Checks whether a draft from the editor has the types that the form expects. */
+export const fitsForm = ({ origins: from = [], access = [], headers = {}, redirects = '' }) => Array.isArray(from) && Array.isArray(access)
+  && typeof headers === 'object' && typeof redirects === 'string';

@@ -1,0 +1,110 @@
+// The form for the common settings of a site. It edits the same draft as the config editor.
+
+import { field, input, select, toggle } from './forms.js';
+import { HTTPS, PRESETS, SETTINGS, edited } from './settings.js';
+import { coded, h, press, put } from './ui.js';
+
+const PLAIN_HTTP = { '': 'Redirect once there is a certificate', redirect: 'Always redirect to HTTPS', allow: 'Serve', refuse: 'Refuse' };
+const UNITS = { s: 'second', m: 'minute', h: 'hour' };
+const RATE = '20/s';
+
+/** Returns a setting's options, and its current value if that is not among them. */
+const including = (options, value) => (value in options ? options : { ...options, [value]: value });
+
+/**
+ * `changed(site)` receives the whole site after each edit. `show(site)` fills the form, and `mark(error)` highlights the
+ * field that a validation error refers to, and returns its label.
+ */
+export function siteForm({ changed, isFixed }) {
+  const element = h('fieldset', { class: 'settings', disabled: isFixed });
+
+  function show(site) {
+    // Edits are applied to the site as it was shown, so that a half-typed value cannot drop any of its keys.
+    const values = {};
+    const read = (name) => SETTINGS[name].read(site);
+    const set = (name, value) => {
+      values[name] = value;
+      changed(edited(site, values));
+    };
+    const bound = (control) => {
+      control.value = read(control.name);
+      control.addEventListener('input', () => set(control.name, control.value));
+      return control;
+    };
+    const list = (name, options) => bound(select(name, including(options, read(name))));
+    const flag = (name, label, note) => toggle(label, note, read(name) !== null, (isOn) => set(name, isOn ? {} : null)).element;
+    const group = (title, ...content) => h('section', h('h3', title), h('div', content));
+
+    const preset = list('preset', Object.fromEntries(Object.entries(PRESETS).map(([key, [title]]) => [key, title])));
+    const about = h('span'), describe = () => { about.textContent = PRESETS[preset.value]?.[1] ?? ''; };
+    preset.addEventListener('input', describe);
+    describe();
+
+    const focused = element.contains(document.activeElement) && document.activeElement.name;
+    put(element,
+      group('Hosts and origins', h('div', { class: 'fields' },
+        field('Hosts', bound(input('hosts')), 'The domain names that visitors use, separated by commas.'),
+        field('Origins', bound(input('origins')), 'The servers that edges fetch from, separated by commas.'))),
+      group('Caching', h('div', { class: 'fields' },
+        field('Preset', preset, about),
+        field('Cache lifetime', bound(input('default_ttl', 'such as 10m or 1d')), 'For responses without one from the origin, the preset or a rule.'))),
+      group('HTTPS', h('div', { class: 'fields' }, field('Certificate', list('tls', HTTPS)), field('Plain HTTP', list('http', PLAIN_HTTP)))),
+      group('Protection',
+        flag('crawlers', 'Block AI crawlers', 'Refuses known crawlers by user agent. Search engines are not affected.'),
+        limit(read('limit'), (value) => set('limit', value)),
+        flag('challenge', 'Browser challenge', 'Browsers solve a short proof of work first. Scripts, apps and search engines cannot.')),
+      group('Headers', headers(read('headers'), (rows) => set('headers', rows)),
+        field('CORS origins', bound(input('cors', 'https://app.example.com')), 'Other sites whose scripts may read responses, or * for all.')),
+      group('Redirects', field('Redirect rules', bound(h('textarea', { name: 'redirects', rows: '4', wrap: 'off', spellcheck: 'false', autocapitalize: 'off', placeholder: '/old  /new\n/blog/*  /posts/:splat  308' })),
+        coded('One per line: from, to, and a status unless it is 301. You can paste a `_redirects` file or CSV.'))));
+    if (focused) element.querySelector(`[name="${focused}"]`)?.focus({ preventScroll: true });
+  }
+
+  function mark(error) {
+    for (const control of element.querySelectorAll('[name]')) {
+      const isWrong = `${error?.field}.`.replace(/\[\d+\]/g, '').startsWith(`${control.name}.`);
+      if (isWrong) control.setAttribute('aria-invalid', 'true'); else control.removeAttribute('aria-invalid');
+    }
+    return element.querySelector('[aria-invalid]')?.closest('.field').firstChild.textContent;
+  }
+  return { element, show, mark };
+}
+
+/** The rate limit: a switch, and the rate while it is on. */
+function limit(value, set) {
+  const [amount, unit = 's'] = String(value?.rate ?? RATE).split('/');
+  const number = h('input', { type: 'number', name: 'access.rate', min: '1', value: amount });
+  const period = select('period', including(UNITS, unit), unit), counted = select('access.count', { all: 'All requests', misses: 'Cache misses' }, value?.count);
+  const write = () => set(box.checked ? { rate: `${number.value}/${period.value}`, count: counted.value === 'all' ? undefined : counted.value } : null);
+  const more = h('div', { class: 'fields rate', hidden: !value, oninput: write }, field('Requests', number), field('Per', period), field('Count', counted));
+  const { element, box } = toggle('Rate limit', 'Responds with 429 to an address that sends too many requests to an edge.', value !== null, (isOn) => {
+    more.hidden = !isOn;
+    write();
+  });
+  return [element, more];
+}
+
+/** The response headers, one row each. */
+function headers(first, set) {
+  const rows = h('div'), readers = new Map();
+  const write = () => set([...readers.values()].map((read) => read()));
+  function append([name, value]) {
+    const action = select('action', { set: 'Set', remove: 'Remove' }, value === false ? 'remove' : 'set');
+    const header = input('headers', 'Name', { value: name, 'aria-label': 'Header name' });
+    const content = input('value', 'Value', { value: value || '', 'aria-label': 'Header value', disabled: value === false });
+    action.ariaLabel = 'Header action';
+    action.addEventListener('input', () => { content.disabled = action.value === 'remove'; });
+    const row = h('p', { class: 'header-row', oninput: write }, action, header, content, press('quiet', '×', () => {
+      readers.delete(row);
+      row.remove();
+      add.focus();
+      write();
+    }, { 'aria-label': 'Delete this row' }));
+    readers.set(row, () => [header.value.trim(), action.value === 'set' && content.value]);
+    rows.append(row);
+    return header;
+  }
+  first.forEach(append);
+  const add = press('quiet', 'Add a header', () => append(['', '']).focus());
+  return h('fieldset', { class: 'field' }, h('legend', 'Response headers'), rows, h('p', add));
+}

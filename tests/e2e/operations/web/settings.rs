@@ -1,0 +1,299 @@
+//! A site without TOML: adding it, the settings form, the switches, and the editor beside them.
+
+use anyhow::ensure;
+use harness::{
+    clients::client::Response,
+    doubles::origin::{MockResponse, Origin},
+    external::browser::Page,
+    nodes::{
+        cluster::{Cluster, Node, Plan},
+        process::{eventually, free_port},
+    },
+};
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{assert_page_clean, show, signed_in};
+use crate::{
+    installed,
+    security::tokens::call,
+    sites::registry::{self, HOST},
+    started,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn a_new_site_shows_its_dns_records_and_its_certificate() {
+    let chromium = installed("chromium");
+    let origin = Origin::start().await.unwrap();
+    for (zone, record) in [
+        (None, "www.shop.test.\tA\t127.0.0.1"),
+        (Some("cdn.test"), "www.shop.test.\tCNAME\tcdn.test."),
+    ] {
+        let mut plan =
+            Plan::new(2, &origin.url()).control_setting("origins", "allow_private", true);
+        if let Some(zone) = zone {
+            plan = plan.control_setting("dns", "resolver", format!("127.0.0.1:{}", free_port()));
+            plan = plan.control_setting("dns", "zone", zone);
+            plan = plan.control_setting("dns", "name_servers", vec!["ns.example.test"]);
+        }
+        let cluster = started(plan).await;
+        let control = cluster.control.as_ref().unwrap();
+        control.wait_for_edges(2).await.unwrap();
+        let (mut page, token) = signed_in(control, &chromium).await;
+
+        show(&mut page, control, "#/sites/new").await.unwrap();
+        page.fill("Host", "www.shop.test").await.unwrap();
+        page.fill("Origin", &origin.url()).await.unwrap();
+        page.click("WordPress").await.unwrap();
+        page.click("More options").await.unwrap();
+        page.select_option("Certificate", "Use the cluster’s own CA")
+            .await
+            .unwrap();
+        page.click("Create the site").await.unwrap();
+        page.wait_for_text(&[record, "valid", "On 2 of 2 edges"])
+            .await
+            .unwrap();
+        let site = saved(control, &token, "shop.test").await;
+        assert_eq!([&site["preset"], &site["tls"]], ["wordpress", "internal"]);
+        assert_page_clean(&mut page).await;
+        page.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn the_form_changes_what_edges_do_and_keeps_the_other_keys() {
+    let (_origin, cluster, mut page, token) = site_page().await;
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    let before = saved(control, &token, "api").await;
+
+    // An invalid value is named, and cannot be saved.
+    page.fill("Cache lifetime", "soon").await.unwrap();
+    page.wait_for_text(&["Cache lifetime: "]).await.unwrap();
+    assert_eq!(page.evaluate(SAVE).await.unwrap(), "disabled");
+    page.fill("Cache lifetime", "10m").await.unwrap();
+    page.click("Block AI crawlers").await.unwrap();
+    page.click("Add a header").await.unwrap();
+    page.type_text("X-Frame-Options").await.unwrap();
+    page.fill("Header value", "DENY").await.unwrap();
+    page.fill("CORS origins", "*").await.unwrap();
+    page.fill("Redirect rules", "/old /new\n/a /b 308\n")
+        .await
+        .unwrap();
+    page.wait_for_text(&["/b 308", "Save 5 changes"])
+        .await
+        .unwrap();
+    for width in [390, 1440] {
+        page.set_viewport(width, false).await.unwrap();
+        for top in [0, 600] {
+            let found = page.evaluate(&format!("scrollTo(0, {top}); {SAVE}")).await;
+            assert_eq!(found.unwrap(), "in view", "{width} wide, at {top}");
+        }
+    }
+    save(&mut page).await;
+
+    let response = responds(edge, "/a", &[], 308).await;
+    assert_eq!(response.header("location"), Some("/b"));
+    let response = responds(edge, "/page", &[("origin", "https://app.test")], 200).await;
+    assert_eq!(response.header("x-frame-options"), Some("DENY"));
+    assert_eq!(response.header("access-control-allow-origin"), Some("*"));
+    responds(edge, "/page", &[("user-agent", "GPTBot/1.2")], 403).await;
+    let after = saved(control, &token, "api").await;
+    assert_eq!(after["default_ttl"], "10m");
+    assert_eq!(after["access"][1], before["access"][0]);
+    for (key, value) in before.as_object().unwrap() {
+        let is_edited = ["access", "default_ttl"].contains(&key.as_str());
+        assert!(is_edited || after[key] == *value, "{key} in {after}");
+    }
+
+    page.click("Block AI crawlers").await.unwrap();
+    page.click("Browser challenge").await.unwrap();
+    page.wait_for_text(&["action challenge"]).await.unwrap();
+    save(&mut page).await;
+    eventually("the edge challenges browsers", async || {
+        let headers = [("host", HOST), ("accept", "text/html")];
+        let response = edge.get_with("/page", &headers).await?;
+        ensure!(response.text().contains("<script"), "{}", response.text());
+        Ok(())
+    })
+    .await
+    .unwrap();
+
+    page.click("Browser challenge").await.unwrap();
+    page.click("Rate limit").await.unwrap();
+    page.fill("Requests", "2").await.unwrap();
+    page.select_option("Per", "hour").await.unwrap();
+    page.wait_for_text(&["rate 2/h"]).await.unwrap();
+    save(&mut page).await;
+    responds(edge, "/page", &[], 429).await;
+
+    page.click("Rate limit").await.unwrap();
+    save(&mut page).await;
+    assert_eq!(
+        saved(control, &token, "api").await["access"],
+        before["access"]
+    );
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn the_editor_completes_keys_and_shares_its_draft_with_the_form() {
+    let (origin, cluster, mut page, token) = site_page().await;
+    page.click("Editor").await.unwrap();
+    let start = format!("hosts = ['{HOST}']\norigins = ['{}']\npres", origin.url());
+    page.fill("Config", &start).await.unwrap();
+    complete(&mut page, "preset").await;
+    page.type_text("\"st").await.unwrap();
+    complete(&mut page, "static").await;
+    page.type_text("\nrule = [{ path = '/a/', request_h")
+        .await
+        .unwrap();
+    complete(&mut page, "request_headers").await;
+
+    page.click("Settings").await.unwrap();
+    page.click("Fix it in the editor").await.unwrap();
+    page.evaluate("document.getElementById('rules').focus()")
+        .await
+        .unwrap();
+    page.type_text("{ X-Country = '{country}' } }]")
+        .await
+        .unwrap();
+    page.click("Settings").await.unwrap();
+    page.wait_for_text(&["Serves index files"]).await.unwrap();
+    page.fill("Cache lifetime", "7m").await.unwrap();
+    page.wait_for_text(&["7m"]).await.unwrap();
+    save(&mut page).await;
+
+    let site = saved(cluster.control.as_ref().unwrap(), &token, "api").await;
+    assert_eq!([&site["preset"], &site["default_ttl"]], ["static", "7m"]);
+    let rule = json!([{"path": "/a/", "request_headers": {"X-Country": "{country}"}}]);
+    assert_eq!(site["rule"], rule);
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn maintenance_development_mode_and_a_full_purge_need_no_saving() {
+    let (_origin, cluster, mut page, token) = site_page().await;
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    // This site is in the control plane's file: its settings are read-only, but its switches work.
+    show(&mut page, control, "#/sites/site").await.unwrap();
+    page.wait_for_text(&["defined in the configuration file"])
+        .await
+        .unwrap();
+    let status_is = async |status: u16| {
+        eventually(&format!("the edge responds with {status}"), async || {
+            let response = edge.get("/page").await?;
+            ensure!(response.status == status, "{}", response.status);
+            Ok(())
+        })
+        .await
+        .unwrap();
+    };
+
+    crate::stored(edge, "/page").await;
+    page.click("Purge everything").await.unwrap();
+    page.click("Empty the cache of this site?").await.unwrap();
+    page.wait_for_text(&["Purged everywhere"]).await.unwrap();
+    assert!(!edge.get("/page").await.unwrap().cache_status().hit);
+
+    page.click("Maintenance").await.unwrap();
+    page.wait_for_text(&["in maintenance"]).await.unwrap();
+    status_is(503).await;
+    page.click("Exceptions").await.unwrap();
+    page.fill("Addresses that are still served", "127.0.0.0/8")
+        .await
+        .unwrap();
+    page.click("Apply").await.unwrap();
+    status_is(200).await;
+    // The page follows a change that was made elsewhere.
+    let path = "/v1/sites/site/maintenance";
+    let ended = call(control, Method::DELETE, path, Some(&token), &Value::Null).await;
+    assert_eq!(ended.status, 200);
+    page.wait_for_no_text(&["in maintenance"]).await.unwrap();
+
+    crate::stored(edge, "/page").await;
+    page.click("Development mode").await.unwrap();
+    page.wait_for_text(&["Bypasses the cache until"])
+        .await
+        .unwrap();
+    eventually("the edge bypasses its cache", async || {
+        for _ in 0..3 {
+            ensure!(!edge.get("/page").await?.cache_status().hit);
+        }
+        Ok(())
+    })
+    .await
+    .unwrap();
+    page.click("Development mode").await.unwrap();
+    page.wait_for_text(&["for three hours"]).await.unwrap();
+    crate::stored(edge, "/page").await;
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
+}
+
+/// Evaluates to the state of the Save button, without scrolling to it.
+const SAVE: &str = "{ const button = document.querySelector('.save-bar .button');
+    const {left, top, width, height} = button.getBoundingClientRect();
+    button.disabled ? 'disabled' : document.elementFromPoint(left + width / 2, top + height / 2) === button ? 'in view' : 'covered' }";
+
+/// Opens the page of a site that has settings which the form does not show.
+async fn site_page() -> (Origin, Cluster, Page, String) {
+    let chromium = installed("chromium");
+    let origin = Origin::start().await.unwrap();
+    origin.route("/page", MockResponse::bytes("a").max_age(600));
+    let cluster = registry::cluster(1, &origin).await;
+    let control = cluster.control.as_ref().unwrap();
+    let site = json!({
+        "hosts": [HOST],
+        "origins": [{"url": origin.url(), "weight": 3}],
+        "origin_header": {"name": "X-Secret", "value": "hush"},
+        "errors": {"404": "<p class=\"a\">\n\tC:\\ \"\"\"\r\n\""},
+        "rule": [{"path": "*.css", "ttl": "1h", "headers": {"Server": false}}],
+        "access": [{"action": "limit", "paths": ["/login"], "rate": "5/m"}],
+    });
+    registry::put(control, "api", &site).await;
+    let (mut page, token) = signed_in(control, &chromium).await;
+    show(&mut page, control, "#/sites/api").await.unwrap();
+    (origin, cluster, page, token)
+}
+
+async fn save(page: &mut Page) {
+    page.click("Save").await.unwrap();
+    page.wait_for_text(&["No unsaved changes"]).await.unwrap();
+}
+
+async fn saved(control: &Node, token: &str, name: &str) -> Value {
+    let path = format!("/v1/sites/{name}");
+    let response = call(control, Method::GET, &path, Some(token), &Value::Null).await;
+    response.json().unwrap()
+}
+
+/// Accepts the editor's completion once it is `name`.
+async fn complete(page: &mut Page, name: &str) {
+    let offered = "document.querySelector('.completions:not([hidden]) [aria-selected=true] code')?.textContent";
+    eventually(&format!("{name} is offered"), async || {
+        let offered = page.evaluate(offered).await?;
+        ensure!(offered == name, "{offered}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+    page.press("Tab").await.unwrap();
+}
+
+/// Waits until `edge` responds to a request for the site with `status`.
+async fn responds(edge: &Node, path: &str, headers: &[(&str, &str)], status: u16) -> Response {
+    let headers = [&[("host", HOST)], headers].concat();
+    eventually(&format!("{path} gets {status}"), async || {
+        let response = edge.get_with(path, &headers).await?;
+        ensure!(response.status == status, "{}", response.status);
+        Ok(response)
+    })
+    .await
+    .unwrap()
+}
