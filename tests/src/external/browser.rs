@@ -84,9 +84,19 @@ impl Page {
     ///
     /// Fails if Chromium cannot be started, or does not accept commands within a minute.
     pub async fn start(chromium: &Path) -> Result<Self> {
+        Self::start_with(chromium, &[]).await
+    }
+
+    /// Like [`Page::start`], with arguments that override those of [`headless`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Page::start`].
+    pub async fn start_with(chromium: &Path, extra_args: &[&str]) -> Result<Self> {
         let profile = tempfile::tempdir()?;
         let user_data = format!("--user-data-dir={}", profile.path().display());
         let mut args = headless();
+        args.extend(extra_args);
         args.extend(["--remote-debugging-port=0", &user_data, "about:blank"]);
         let browser = Process::start("chromium", chromium, &args, &[])?;
         let log = browser.log().clone();
