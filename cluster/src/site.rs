@@ -1,7 +1,10 @@
 //! A site: a set of hosts that is served from a set of origins under one cache policy.
 //!
 //! - [`origin`]: where its objects come from; [`credentials`]: the secret that edges send to origins;
-//! - [`rules`]: TTLs, cache keys, and access; [`takedown`]: content that is blocked with 451;
+//! - [`rules`]: settings by path, and cache keys; [`path_pattern`]: how they select paths; [`preset`]: ready-made
+//!   rules; [`headers`]: changes to headers, and CORS; [`redirects`]; [`content`]: text from files;
+//! - [`access`]: which requests are served, with [`htpasswd`] and [`signed`] links; [`takedown`]: content that is
+//!   blocked with 451; [`switches`]: maintenance;
 //! - [`https`]: HTTPS and plain HTTP settings;
 //! - [`privacy`]: which client data origins get;
 //! - [`compression`]: which responses edges compress;
@@ -11,25 +14,36 @@
 //! - `warnings`: settings that are valid but probably unintended;
 //! - [`keys`]: which config keys are newer than the first preview release.
 
+pub mod access;
 pub mod compression;
+pub mod content;
 pub mod credentials;
+pub mod headers;
+pub mod htpasswd;
 pub mod https;
 pub mod origin;
+pub mod path_pattern;
+pub mod preset;
 pub mod privacy;
 pub mod private_origins;
+pub mod redirects;
 pub mod rules;
+pub mod signed;
+pub mod switches;
 pub mod takedown;
 
 mod countries;
 mod description;
+mod expansion;
 mod field_error;
 pub mod keys;
 mod map;
 mod names;
 mod normalize;
+mod statuses;
 mod warnings;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use http::{Uri, uri::Authority};
 use schemars::{JsonSchema, Schema, json_schema};
@@ -42,20 +56,26 @@ use settings::{
 };
 
 use self::{
+    access::{Access, Action},
     compression::Compression,
+    content::Content,
     credentials::OriginHeader,
     field_error::{FieldError, LIST_MAX, each, header_names, is_name, span},
+    headers::HeaderSettings,
     https::{Hsts, PlainHttp},
     origin::{HealthRule, Origin},
+    path_pattern::PathPattern,
+    preset::Preset,
     privacy::Privacy,
     private_origins::PrivateOrigins,
-    rules::{
-        Access, BypassRule, KeyRule, PathRule, QueryRule, RULES_MAX, RangeMiss, STATUSES_MAX,
-        Shield, Statuses,
-    },
+    redirects::Redirects,
+    rules::{BypassRule, KeyRule, PathRule, QueryRule, RULES_MAX, RangeMiss, Shield, Statuses},
+    statuses::STATUSES_MAX,
+    switches::Maintenance,
     takedown::{TAKEDOWNS_MAX, Takedown},
 };
 pub use self::{
+    expansion::RuleSource,
     field_error::BadSite,
     map::{SITES_MAX, SiteMap, SiteMatch, SiteSet},
 };
@@ -97,6 +117,12 @@ pub struct Site {
     /// The origin servers, as URLs or tables. Each object is fetched from one healthy origin, chosen by the object's
     /// key and the weights, and from the next if that fails.
     pub origins: Vec<Origin>,
+    /// Settings for a well-known application. The site's own keys take precedence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preset: Option<Preset>,
+    /// Hosts to which edges follow an origin's redirects, to cache the body under the visitor's URL.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub follow_redirects: Vec<String>,
     /// `Host` to send to the origin; the client's own when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin_host: Option<String>,
@@ -214,6 +240,40 @@ pub struct Site {
     /// Which requests bypass the cache.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bypass: BypassRule,
+    /// Upper limit for the TTL and for `stale-while-revalidate`, whoever sets them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_max: Option<Span>,
+    /// The path that the origin gets instead of the visitor's; may use `:name` and `:splat` of the pattern.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewrite: Option<String>,
+    /// The file name that the origin gets appended to a path that ends with a slash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<String>,
+    /// The origin path whose response replaces a 404, as single-page applications need.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<String>,
+    /// Request headers to set, or to remove with `false`. Values may use `{country}`, `{address}`, `{scheme}` and
+    /// `{request_id}`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub request_headers: HeaderSettings,
+    /// Response headers to set, or to remove with `false`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: HeaderSettings,
+    /// The web origins whose pages may read the responses, or `["*"]` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cors: Option<Vec<String>>,
+    /// HTML pages for error statuses, such as `404` or `5xx`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub errors: BTreeMap<String, Content>,
+    /// Redirects, in the form of a `_redirects` file or as CSV.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redirects: Option<Content>,
+    /// Makes edges respond with 503. In a cluster, `control-plane sites maintenance` sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<Maintenance>,
+    /// The Unix time in milliseconds until which all requests bypass the cache. `control-plane sites develop` sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub develop_until_ms: Option<u64>,
     /// Rules for parts of the site, by path.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rule: Vec<PathRule>,
@@ -302,13 +362,47 @@ impl Site {
 
     /// Checks whether access or purge permissions depend on the visitor's address.
     pub fn uses_client_address(&self) -> bool {
-        let is_about = |rule: &Access| !rule.addresses.is_empty() || !rule.countries.is_empty();
+        let is_about = |rule: &Access| {
+            rule.selects_by_address() || matches!(rule.action, Action::Limit | Action::Challenge)
+        };
         !self.purge_from.is_empty() || self.access.iter().any(is_about)
     }
 
-    /// Checks whether access depends on the visitor's country, so that a geo database is needed.
+    /// Checks whether access or a header may depend on the visitor's country, so that a geo database is needed.
     pub fn uses_countries(&self) -> bool {
-        self.access.iter().any(|rule| !rule.countries.is_empty())
+        let of_rules = self
+            .rule
+            .iter()
+            .flat_map(|rule| [&rule.headers, &rule.request_headers]);
+        let mut values = of_rules
+            .chain([&self.headers, &self.request_headers])
+            .flat_map(BTreeMap::values);
+        (self.access.iter()).any(|rule| !rule.countries.is_empty() || rule.action == Action::Signed)
+            || values.any(|value| value.to_string().contains("{country}"))
+    }
+
+    /// Returns the site's origins, followed by those of its rules.
+    pub fn all_origins(&self) -> impl Iterator<Item = &Origin> {
+        let of_rules = self.rule.iter().flat_map(|rule| &rule.origins);
+        self.origins.iter().chain(of_rules)
+    }
+
+    /// Checks whether a path of a rule is more than a prefix.
+    pub fn has_patterns(&self) -> bool {
+        let of_access = self.access.iter().flat_map(|rule| &rule.paths);
+        let of_rules = self.rule.iter().map(|rule| &rule.path);
+        let mut paths = of_access.chain(of_rules).chain(&self.bypass.paths);
+        paths.any(|path| !PathPattern::new(path).is_prefix())
+    }
+
+    /// Parses the site's redirects.
+    ///
+    /// # Errors
+    ///
+    /// A line is invalid.
+    pub fn parse_redirects(&self) -> Result<Redirects, String> {
+        let text = self.redirects.as_ref().and_then(Content::text);
+        Redirects::parse(text.unwrap_or_default(), |host| self.has_host(host))
     }
 }
 
@@ -326,7 +420,8 @@ impl Site {
             self.check_origins()?;
             self.check_certificates()?;
             self.check_origin_requests()?;
-            self.check_rules()
+            self.check_rules()?;
+            self.check_redirects()
         };
         check().map_err(|problem| {
             // Prefer the normalisation error for this field, which says what to write instead.
@@ -365,21 +460,22 @@ impl Site {
     }
 
     fn check_origins(&self) -> Result<(), FieldError> {
-        if !(1..=ORIGINS_MAX).contains(&self.origins.len()) {
-            let reason = format!("needs 1 to {ORIGINS_MAX}, has {}", self.origins.len());
-            return Err(("origins", reason));
-        }
-        self.origins.iter().try_for_each(Origin::check)?;
-        for (n, origin) in self.origins.iter().enumerate() {
-            let mut others = self.origins[..n].iter();
-            if others.any(|other| other.url == origin.url) {
-                return Err(("origins", format!("{:?} is listed twice", origin.url)));
-            }
-        }
-        if self.origins.iter().all(|origin| origin.backup) {
-            return Err(("origins.backup", "all origins are backups".to_owned()));
-        }
-        Ok(())
+        let of_rules = self.rule.iter().map(|rule| &rule.origins);
+        let mut of_rules = of_rules.filter(|origins| !origins.is_empty());
+        check_origin_list(&self.origins)?;
+        of_rules.try_for_each(|origins| check_origin_list(origins))?;
+        origin::check_follow_redirects(&self.follow_redirects)
+    }
+
+    fn check_redirects(&self) -> Result<(), FieldError> {
+        let Some(list) = &self.redirects else {
+            return Ok(());
+        };
+        list.public("redirects")?;
+        let parsed = self.parse_redirects();
+        let checked =
+            parsed.and_then(|list| list.check_loops(&self.hosts, |host| self.has_host(host)));
+        checked.map_err(|reason| ("redirects", reason))
     }
 
     /// Checks the certificate settings for visitors and origins, and the secret header.
@@ -410,7 +506,7 @@ impl Site {
             ("ca_file", self.ca_file.is_some()),
             ("client_certificate", self.client_certificate.is_some()),
         ] {
-            if is_set && !self.origins.iter().any(is_secure) {
+            if is_set && !self.all_origins().any(is_secure) {
                 let reason = "requires TLS, but no origin is https://".to_owned();
                 return Err((field, reason));
             }
@@ -482,7 +578,12 @@ impl Site {
         self.bypass.check()?;
         self.rule.iter().try_for_each(PathRule::check)?;
         self.access.iter().try_for_each(Access::check)?;
-        self.health.iter().try_for_each(HealthRule::check)?;
+        self.own_rule().check_shared_keys()?;
+        self.maintenance.iter().try_for_each(Maintenance::check)?;
+        if let Some(health) = &self.health {
+            health.check()?;
+            health.check_buckets(&self.origins)?;
+        }
         self.compression.find_error().map_or(Ok(()), Err)?;
         let is_own = |host: &str| self.has_host(host);
         let mut takedowns = self.takedown.iter();
@@ -504,6 +605,24 @@ impl Site {
         let wanted = "a header such as \"CDN-Cache-Control\"";
         each("targets", targets, wanted, is_target)
     }
+}
+
+fn check_origin_list(origins: &[Origin]) -> Result<(), FieldError> {
+    if !(1..=ORIGINS_MAX).contains(&origins.len()) {
+        let reason = format!("needs 1 to {ORIGINS_MAX}, has {}", origins.len());
+        return Err(("origins", reason));
+    }
+    origins.iter().try_for_each(Origin::check)?;
+    for (n, origin) in origins.iter().enumerate() {
+        let mut others = origins[..n].iter();
+        if others.any(|other| other.url == origin.url) {
+            return Err(("origins", format!("{:?} is listed twice", origin.url)));
+        }
+    }
+    if origins.iter().all(|origin| origin.backup) {
+        return Err(("origins.backup", "all origins are backups".to_owned()));
+    }
+    Ok(())
 }
 
 /// Checks whether `url` can be used in a `Link` header: an absolute ASCII URL without `>`.

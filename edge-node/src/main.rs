@@ -7,7 +7,7 @@ mod cli;
 use std::{
     io::{self, Write},
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
 };
@@ -17,7 +17,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use cluster::{
     crypto::secret::{self, ClusterSecret},
     geo::Database,
-    site::{Site, credentials::OriginHeader},
+    site::{Site, preset::Preset},
 };
 use edge_node::{
     config::{CertificateSection, ConfigFile},
@@ -93,6 +93,9 @@ struct ServeArgs {
     /// Origin to cache, for requests to every host: http://host:port or https://host:port.
     #[arg(long, value_name = "URL")]
     origin: Option<String>,
+    /// Settings for a well-known application at --origin: static, wordpress, nextjs or apt.
+    #[arg(long, value_name = "NAME", requires = "origin")]
+    preset: Option<Preset>,
     #[command(flatten)]
     timeouts: TimeoutArgs,
     /// Address for visitors over HTTP; ":80" means port 80 on all addresses. Default: ":8080"; without --config
@@ -148,6 +151,10 @@ impl ServeArgs {
         let flags = self.settings();
         let mut file: ConfigFile =
             settings::load(self.config.as_deref(), ENV_PREFIX, variables(), flags)?;
+        let dir = self.config.as_deref().and_then(Path::parent);
+        for site in &mut file.site {
+            site.read_files(dir.unwrap_or_else(|| Path::new("")))?;
+        }
         let listen = &mut file.listen;
         if !self.trusted_proxies.is_empty() {
             listen.trusted_proxies.clone_from(&self.trusted_proxies);
@@ -208,6 +215,7 @@ impl ServeArgs {
             site.hosts.clone_from(&self.certificates.hosts);
         }
         site.tls = CertificateArgs::tls(file);
+        site.preset = self.preset;
         self.timeouts.apply(&mut site);
         site.validated().context("--origin")
     }
@@ -330,10 +338,7 @@ fn check(args: &ServeArgs) -> anyhow::Result<()> {
     let LoadedConfig { mut file, config } = load_strictly(args)?;
     file.site.clone_from(&config.sites.sites);
     // Hide secrets, because operators share this output.
-    let headers = file.site.iter_mut();
-    headers
-        .filter_map(|site| site.origin_header.as_mut())
-        .for_each(OriginHeader::hide);
+    file.site.iter_mut().for_each(Site::hide_secrets);
     if let Database::File(_) = &config.database {
         config.database.open().context("geo.database")?;
     }

@@ -15,12 +15,14 @@
 //! 5. [`invalidation`]: removes changed objects, here and on other nodes.
 //! 6. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
 //! 7. [`services`]: the cache, the upstream clients and the other [`Services`] that every layer uses.
+//! 8. [`guard`]: rate limits, logins, signed links and the browser challenge.
 
 mod audit;
 mod cached;
 mod fast;
 mod fill;
 mod for_peers;
+mod guard;
 mod invalidation;
 mod lookup;
 mod pass;
@@ -54,6 +56,7 @@ pub(crate) use self::{
         shield::{Relay, RelayRequest},
         swarm::SwarmBody,
     },
+    guard::AccessGuard,
     pass::upload::UploadLimits,
     prefetch::{PrefetchError, Prefetcher, RetryAdvice},
     receive::purge_methods::is_purge,
@@ -219,27 +222,24 @@ impl Proxy {
         // cannot be found. No further request is read after a malformed header block either.
         let closes = flaw.is_some()
             || request.version() < Version::HTTP_2 && !request.body().is_end_stream();
-        let (site_request, upgrade, body) = match self.receive(request, connection, flaw) {
-            Ok(received) => received,
-            Err(error) => return self.error_response(None, request_line, &error, closes),
-        };
+        let (site_request, upgrade, body) =
+            match self.receive(request, connection, flaw, in_flight.identity()) {
+                Ok(received) => received,
+                Err(error) => return self.error_response(None, request_line, &error, closes),
+            };
         in_flight.belongs_to(
             &site_request.metrics,
             &site_request.site().privacy,
             &site_request.object.host,
         );
-        if let Some(identity) = in_flight.identity() {
-            let _ = site_request.progress.identity.set(identity.clone());
-        }
+        in_flight.hide_token(&site_request);
         let site_request = Arc::new(site_request);
         let origin_response = self.serve(&site_request, upgrade, Some(body)).await;
-        let response = origin_response.unwrap_or_else(|error| {
-            self.error_response(Some(&site_request), request_line, &error, closes)
-        });
+        let response = self.finish(&site_request, origin_response, closes).await;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             connection.set_tunnel();
         }
-        self.finish(&site_request, response).await
+        response
     }
 
     /// Responds to a request that has no body and no upgrade. Errors are turned into responses. If `filler` is given,
@@ -253,28 +253,31 @@ impl Proxy {
             None => self.serve(request, None, None).await,
             filler => self.serve_from_cache(request, filler).await,
         };
-        let response = origin_response.unwrap_or_else(|error| {
-            let request_line = format!("{} {}", request.head.method, request.head.uri);
-            self.error_response(Some(request), request_line, &error, false)
-        });
-        self.finish(request, response).await
+        self.finish(request, origin_response, false).await
     }
 
-    /// Stops interim responses and applies the site's header edits to the final response.
+    /// Stops interim responses, and returns the final response with the site's changes. An error `closes` the
+    /// connection.
     async fn finish(
         &self,
         request: &SiteRequest,
-        mut response: Response<Payload>,
+        result: Result<Response<Payload>, ServeError>,
+        closes: bool,
     ) -> Response<Payload> {
         if let Some(interim) = &request.client.interim {
             interim.end().await;
         }
-        if request.rules.strip_cookies {
-            // The origin saw no cookies, so it may start a new session, which would replace the visitor's.
-            response.headers_mut().remove(header::SET_COOKIE);
-        }
-        let (edits, via) = (&request.site.edits, &self.state.via);
-        edits.apply(response.headers_mut(), request.visited_url(), via);
+        let (mut response, error) = match result {
+            Ok(response) => (response, None),
+            Err(error) => {
+                let request_line = format!("{} {}", request.head.method, request.head.uri);
+                (
+                    self.error_response(Some(request), request_line, &error, closes),
+                    Some(error),
+                )
+            }
+        };
+        self.edit_response(request, &mut response, error.as_ref());
         let started_ms = request.validity.now_ms;
         server_timing::finish(
             self.services(),
@@ -292,18 +295,23 @@ impl Proxy {
         upgrade: Option<hyper::upgrade::OnUpgrade>,
         body: Option<RequestBody>,
     ) -> Result<Response<Payload>, ServeError> {
-        if let Some(response) = self.enforce_https(request, body.as_ref()) {
-            return response;
+        let has_body = body.as_ref().is_some_and(|body| !body.is_end_stream());
+        if let Some(mut response) = self.apply_rules(request).await? {
+            // On HTTP/1.1, the next request cannot be found if this body is not read.
+            if has_body && request.head.version < Version::HTTP_2 {
+                (response.headers_mut())
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            return Ok(response);
         }
-        self.fetcher().takedowns.check_request(request)?;
         if let Some(last) = self.max_forwards_response(request) {
             return last;
         }
         if let Some(upgrade) = upgrade {
+            self.count_miss(request)?;
             return self.tunnel(request, upgrade).await;
         }
         let cacheable_method = matches!(request.head.method, Method::GET | Method::HEAD);
-        let has_body = body.as_ref().is_some_and(|body| !body.is_end_stream());
         if !cacheable_method || has_body {
             let fwd = if cacheable_method {
                 Fwd::Bypass

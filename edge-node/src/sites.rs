@@ -22,6 +22,7 @@ use http::HeaderMap;
 use serve::visitor::Scheme;
 use settings::quantity::Share;
 
+use self::rules::access::address_file::AddressFile;
 use crate::sites::rules::CompiledSite;
 
 /// All sites in one version of the site registry.
@@ -35,6 +36,8 @@ pub(crate) struct Sites {
     geo: Option<Arc<GeoDb>>,
     /// Whether any site sets its own access log sample.
     has_site_log_shares: bool,
+    /// Whether any site has an address list in a file.
+    pub has_address_files: bool,
     /// The strictest client address privacy setting of all sites.
     strictest_address: ClientAddress,
     /// The store that the sites come from.
@@ -79,7 +82,7 @@ impl Sites {
     ) -> Self {
         let compiled = |site: &Arc<Site>| {
             let compiled_site = match self.compiled.get(&site.name) {
-                Some(old) if old.config == *site && self.honour_client == honour_client => {
+                Some(old) if old.written == *site && self.honour_client == honour_client => {
                     old.clone()
                 }
                 _ => Arc::new(CompiledSite::new(site.clone(), honour_client)),
@@ -94,6 +97,8 @@ impl Sites {
                 .unwrap_or_default(),
             compiled: map.sites().iter().map(compiled).collect(),
             has_site_log_shares: map.sites().iter().any(has_log_share),
+            has_address_files: (map.sites().iter().flat_map(|site| &site.access))
+                .any(|rule| rule.addresses_file.is_some()),
             store: self.store,
             honour_client,
             map,
@@ -108,6 +113,12 @@ impl Sites {
         let named = urls.into_iter().filter(|url| !url.is_empty());
         let map = named.fold(self.map, |map, url| map.with_own_name(url));
         Self { map, ..self }
+    }
+
+    /// Reads the address lists whose files have changed. Blocks.
+    pub(crate) fn refresh_address_files(&self) {
+        let files = self.compiled.values().flat_map(|site| site.access.files());
+        files.for_each(AddressFile::refresh);
     }
 
     /// Returns a copy that uses another geo database.
@@ -175,6 +186,11 @@ impl Sites {
     /// Returns the country of an address, if known.
     pub(crate) fn country(&self, address: IpAddr) -> Option<&str> {
         self.geo.as_ref()?.country(address)
+    }
+
+    /// Returns the country of an address, if it is known and a rule of `site` may need it.
+    pub(crate) fn country_for(&self, site: &CompiledSite, address: IpAddr) -> Option<&str> {
+        site.uses_countries.then(|| self.country(address))?
     }
 
     /// Checks whether a geo database is loaded.

@@ -1,5 +1,6 @@
 //! Background jobs, each with one small task.
 
+pub(crate) mod address_files;
 pub(crate) mod certificates;
 pub(crate) mod checks;
 pub(crate) mod copies;

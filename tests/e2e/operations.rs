@@ -1,6 +1,6 @@
 //! Running a cluster: configuration, reloads, upgrades, metrics, logs, `doctor` and the control room.
 
-mod access_log;
+pub(crate) mod access_log;
 mod command_line;
 mod config_errors;
 mod config_input;

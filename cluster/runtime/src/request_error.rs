@@ -78,6 +78,19 @@ kinds! {
     /// A site rule denies the request for legal reasons (RFC 7725).
     Blocked: Client, UNAVAILABLE_FOR_LEGAL_REASONS, "blocked",
         "This content is unavailable for legal reasons.";
+    /// The request is over a rate limit (RFC 6585 §4).
+    RateLimited: Client, TOO_MANY_REQUESTS, "rate-limited", "The request rate is over this site's limit.";
+    /// The request has no valid user name and password.
+    Login: Client, UNAUTHORIZED, "login", "This page needs a user name and a password.";
+    /// The request has no valid signed link.
+    BadLink: Client, FORBIDDEN, "bad-link", "This address needs a valid signed link.";
+    /// The signed link was valid, but has expired.
+    ExpiredLink: Client, FORBIDDEN, "expired-link", "This link has expired.";
+    /// The browser has not solved the site's challenge.
+    Challenge: Client, FORBIDDEN, "challenge", "This page needs a browser with JavaScript and cookies.";
+    /// Servers may read the path in ways that select different origins or rewrites.
+    AmbiguousPath: Client, BAD_REQUEST, "ambiguous-path",
+        "The path is ambiguous: remove dot segments, repeated slashes and encoded slashes.";
     /// The request used plain HTTP, which the site refuses.
     // 403, because it is refused for every client (RFC 9110 §15.5.4). 426 would need an upgrade within the connection,
     // which no browser supports.
@@ -107,6 +120,8 @@ kinds! {
         "The origin's response has invalid or conflicting Content-Length or Transfer-Encoding headers.";
     /// The origin did not respond in time.
     Timeout: Origin, GATEWAY_TIMEOUT, "origin-timeout", "The origin did not respond in time.";
+    /// The site is in maintenance.
+    Maintenance: Node, SERVICE_UNAVAILABLE, "maintenance", "The site is down for maintenance.";
     /// This node has reached its limit of concurrent requests.
     Overloaded: Node, SERVICE_UNAVAILABLE, "overloaded", "There are too many requests right now.";
     /// The limit of concurrent requests to the origin is reached, on this node or on the object's shield.

@@ -169,7 +169,7 @@ fn single_column(lines: &[Line<'_>]) -> Vec<ListedUrl> {
 }
 
 /// Splits a row into trimmed cells, without their quotes (RFC 4180).
-fn cells(line: &str, separator: char) -> Vec<String> {
+pub fn cells(line: &str, separator: char) -> Vec<String> {
     let mut is_quoted = false;
     let cells = line.split(|c| {
         is_quoted ^= c == '"';

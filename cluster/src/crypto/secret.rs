@@ -137,6 +137,12 @@ impl ClusterSecret {
         u64::from_le_bytes(*key.first_chunk().expect("a key has 32 bytes"))
     }
 
+    /// Returns the keys for the cookies of browser challenges, starting with the one that signs.
+    pub fn challenge_keys(&self) -> Vec<[u8; 32]> {
+        let derive = |keys: &Arc<Keys>| blake3::derive_key("cdn browser challenge", &keys.request);
+        self.accepted().iter().map(derive).collect()
+    }
+
     /// Returns the keys for sending.
     pub(crate) fn sending(&self) -> Arc<Keys> {
         let sets = self.0.keys.load();

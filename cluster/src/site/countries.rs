@@ -2,7 +2,7 @@
 
 use settings::pattern::quote_for_error;
 
-use super::rules::UNKNOWN_COUNTRY;
+use super::access::UNKNOWN_COUNTRY;
 
 /// CSV of `alpha2,alpha3,name`, with a header row. Source: see `data/README.md`.
 const COUNTRIES: &str = include_str!("../../data/iso3166.csv");

@@ -117,13 +117,8 @@ pub fn header_value(text: &str) -> Result<HeaderValue, String> {
 }
 
 impl Site {
-    /// Encrypts the secret of [`OriginHeader`], so that it can be stored, shown and sent. The same value always gives
-    /// the same ciphertext, so that an unchanged site compares equal.
-    ///
-    /// # Errors
-    ///
-    /// The value is already encrypted, and cannot be decrypted with this secret.
-    pub fn seal(&mut self, secret: &ClusterSecret) -> Result<(), UnsealError> {
+    /// Encrypts the secret of [`OriginHeader`], as a part of [`Site::seal`].
+    pub(super) fn seal_origin_header(&mut self, secret: &ClusterSecret) -> Result<(), UnsealError> {
         let context = self.header_context();
         let Some(header) = &mut self.origin_header else {
             return Ok(());

@@ -1,5 +1,8 @@
 //! Describes a site's configuration in sentences for its operator.
 
+mod access;
+mod rule;
+
 use std::fmt::Display;
 
 use settings::quantity::{Bytes, Span};
@@ -7,12 +10,12 @@ use settings::quantity::{Bytes, Span};
 use super::{
     ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT,
     STALE_IF_ERROR_DEFAULT, Site,
+    access::{Access, Action},
     compression::{Compression, MIN_SIZE_DEFAULT},
-    countries,
     https::{AUTO, INTERNAL, PlainHttp},
     privacy::ClientAddress,
     private_origins::PrivateOrigins,
-    rules::{Access, Action, PathRule, Pattern, RangeMiss, Shield, Statuses, UNKNOWN_COUNTRY},
+    rules::{Pattern, RangeMiss, Shield},
     takedown::Takedown,
 };
 
@@ -22,8 +25,17 @@ impl Site {
         let mut text = format!("\n# Site {}:\n", self.name);
         for sentence in self.describe() {
             text.push_str("# - ");
-            text.push_str(&sentence);
+            text.push_str(&sentence.replace(char::is_control, " "));
             text.push('\n');
+        }
+        if let Some(preset) = self.preset {
+            text.push_str(&format!("#\n# preset = \"{preset}\" stands for:\n"));
+            text.extend(
+                preset
+                    .text()
+                    .lines()
+                    .map(|line| format!("#   {line}").trim_end().to_owned() + "\n"),
+            );
         }
         text
     }
@@ -35,12 +47,7 @@ impl Site {
         sentences.extend(self.describe_origins());
         sentences.extend(self.describe_credentials());
         sentences.push(self.describe_freshness());
-        sentences.extend(self.rule.iter().flat_map(PathRule::describe));
-        if !self.rule.is_empty() {
-            let order = "if several of these paths match, the longest takes precedence; unset keys come from the next \
-                longest, and finally from the site";
-            sentences.push(order.to_owned());
-        }
+        sentences.extend(self.describe_rules());
         sentences.extend(self.shadowed_keys());
         sentences.extend(self.describe_cookies());
         sentences.extend(self.describe_origin_limits());
@@ -63,8 +70,9 @@ impl Site {
         });
         sentences.extend(self.range_miss.map(|miss| ranges(miss).to_owned()));
         sentences.extend(self.object_max.map(size_limit));
-        sentences.extend(self.describe_key());
-        sentences.extend(self.describe_bypass());
+        let with_preset = self.with_preset_lists();
+        sentences.extend(with_preset.describe_key());
+        sentences.extend(with_preset.describe_bypass());
         sentences.extend(self.describe_access());
         sentences.extend(self.describe_privacy());
         sentences.extend(self.access_log.map(|share| {
@@ -172,7 +180,16 @@ impl Site {
                 "the next origin is tried if one is unreachable, or fails a safe request{when}"
             ));
         }
-        for origin in &self.origins {
+        if !self.follow_redirects.is_empty() {
+            let hosts = or(&self.follow_redirects);
+            sentences.push(format!("edges follow an origin's redirects to {hosts}"));
+        }
+        for origin in self.all_origins() {
+            sentences.extend(
+                origin
+                    .describe_bucket()
+                    .map(|bucket| format!("{origin} serves {bucket}")),
+            );
             if let Some(host) = &origin.host {
                 sentences.push(format!("requests to {origin} are sent with Host {host}"));
             }
@@ -327,7 +344,7 @@ impl Site {
         let bypass = &self.bypass;
         let mut sentences = Vec::new();
         for (what, names) in [
-            ("for a path that begins with", or(&bypass.paths)),
+            (access::path_words(&bypass.paths), or(&bypass.paths)),
             ("with a header", or(&patterns(&bypass.headers))),
             ("with a cookie", or(&patterns(&bypass.cookies))),
         ] {
@@ -341,7 +358,9 @@ impl Site {
     }
 
     fn describe_access(&self) -> Vec<String> {
-        let decides = |rule: &Access| rule.conditions().is_empty();
+        let decides = |rule: &Access| {
+            matches!(rule.action, Action::Allow | Action::Deny) && rule.conditions().is_empty()
+        };
         let last = self.access.iter().position(decides).map(|at| at + 1);
         let rules = self.access.iter().zip(1..);
         let mut sentences: Vec<_> = rules
@@ -394,72 +413,6 @@ impl Takedown {
             _ => String::new(),
         };
         format!("{what}: {} ({})", self.reason, self.by)
-    }
-}
-
-impl PathRule {
-    fn describe(&self) -> Vec<String> {
-        let mut sentences = Vec::new();
-        let statuses = || match &self.status[..] {
-            [] => Statuses::SUCCESS.to_string(),
-            some => and(some),
-        };
-        if let Some(ttl) = self.ttl {
-            sentences.push(format!(
-                "responses with status {} are fresh for {ttl} unless the origin specifies otherwise",
-                statuses()
-            ));
-        }
-        if let Some(ttl) = self.ttl_override {
-            sentences.push(format!(
-                "responses with status {} are fresh for {ttl} regardless of the origin's TTL; \
-                 private and no-store responses are still not stored",
-                statuses()
-            ));
-        }
-        sentences.extend(stale(self.stale_while_revalidate, self.stale_if_error));
-        sentences.extend(self.honour_client_reload.map(|h| reloads(h).to_owned()));
-        sentences.extend(self.range_miss.map(|miss| ranges(miss).to_owned()));
-        sentences.extend(self.object_max.map(size_limit));
-        sentences.extend(self.strip_cookies.map(|strips| match strips {
-            true => "Cookie is removed from requests, and Set-Cookie from responses".to_owned(),
-            false => "cookies are not removed".to_owned(),
-        }));
-        let under = |sentences| format!("under {}: {sentences}", self.path);
-        sentences.into_iter().map(under).collect()
-    }
-}
-
-impl Access {
-    /// Describes the rule in a sentence.
-    pub fn describe(&self) -> String {
-        let requests = match &self.conditions()[..] {
-            [] => "every request".to_owned(),
-            conditions => format!("a request {}", conditions.join(" ")),
-        };
-        match self.action {
-            Action::Allow => format!("{requests} is served"),
-            Action::Deny => format!("{requests} is denied with {}", self.denied_with()),
-        }
-    }
-
-    fn conditions(&self) -> Vec<String> {
-        let place = |code: &String| match countries::name(code) {
-            _ if code == UNKNOWN_COUNTRY => "an unknown country".to_owned(),
-            Some(name) => format!("{name} ({code})"),
-            None => code.clone(),
-        };
-        let countries: Vec<_> = self.countries.iter().map(place).collect();
-        [
-            ("by", or(&self.methods)),
-            ("for a path that begins with", or(&self.paths)),
-            ("from", or(&self.addresses)),
-            ("from", or(&countries)),
-        ]
-        .into_iter()
-        .filter(|(_, list)| !list.is_empty())
-        .map(|(what, list)| format!("{what} {list}"))
-        .collect()
     }
 }
 

@@ -79,6 +79,12 @@ pub(super) fn span(field: &'static str, span: Option<Span>) -> Result<(), FieldE
     }
 }
 
+/// Checks a list of path prefixes and patterns.
+pub(super) fn patterns(field: &'static str, patterns: &[String]) -> Result<(), FieldError> {
+    let literal = |pattern: &String| pattern.replace('*', "/");
+    paths(field, &patterns.iter().map(literal).collect::<Vec<_>>())
+}
+
 pub(super) fn paths(field: &'static str, paths: &[String]) -> Result<(), FieldError> {
     bounded(field, paths)?;
     let fits = |path: &str| {

@@ -10,18 +10,23 @@ use http::Method;
 use settings::{
     closest_match,
     host::{matches_any, parse_authority_input, parse_host_input},
-    pattern::{BadPattern, UrlPattern, quote_for_error, trim_quotes, without_invisible},
+    pattern::{
+        BadPattern, REGEX_FRAGMENTS, UrlPattern, quote_for_error, trim_quotes, without_invisible,
+    },
     tolerable,
 };
 
 use super::{
-    Site, countries,
+    Site,
+    access::{Access, Action},
+    countries,
     field_error::{BadSite, FieldError},
+    headers::normalize_cors,
     https::{AUTO, INTERNAL},
     map::{SiteMap, SiteSet},
     names::{Kind, Pattern, names},
     origin::Origin,
-    rules::{Access, Action},
+    path_pattern::PathPattern,
     takedown::Takedown,
 };
 
@@ -119,7 +124,19 @@ impl Site {
     fn normalize_entries(&self) -> (Self, Vec<FieldError>) {
         let mut site = self.clone();
         site.hosts = hosts(&self.hosts);
-        site.origins.iter_mut().for_each(Origin::normalise);
+        let of_rules = site.rule.iter_mut().flat_map(|rule| &mut rule.origins);
+        of_rules
+            .chain(&mut site.origins)
+            .for_each(Origin::normalise);
+        let of_rules = site.rule.iter_mut().flat_map(|rule| &mut rule.cors);
+        of_rules
+            .chain(&mut site.cors)
+            .flatten()
+            .for_each(normalize_cors);
+        site.follow_redirects = hosts(&self.follow_redirects);
+        for rule in &mut site.access {
+            rule.hosts = hosts(&rule.hosts);
+        }
         site.origin_host = site.origin_host.as_deref().map(parse_authority_input);
         if let Some(tls) = &mut site.tls
             && [AUTO, INTERNAL].contains(&&*tls.trim().to_ascii_lowercase())
@@ -130,7 +147,7 @@ impl Site {
             header.name = trim_quotes(&header.name).trim_end_matches(':').to_owned();
         }
         let mut flaws = site.foreign_host_errors();
-        let misread = self.origins.iter().filter_map(Origin::likely_mistake);
+        let misread = self.all_origins().filter_map(Origin::likely_mistake);
         flaws.extend(misread.map(|reason| ("origins", reason)));
         site.normalize_rules(&mut flaws);
         let own = self.object_max.map(|size| ("object_max", size));
@@ -151,10 +168,14 @@ impl Site {
             let reason = format!("{host:?} is not a host; write \"*\" for every host");
             flaws.push(("hosts", reason));
         }
-        let own = self
-            .origins
-            .iter()
-            .filter_map(|origin| origin.host.as_ref());
+        let mut of_access = self.access.iter().flat_map(|rule| &rule.hosts);
+        if let Some(host) = of_access.find(|host| !host.starts_with('*') && !self.has_host(host)) {
+            flaws.push((
+                "access.hosts",
+                format!("{host:?} is not a host of the site; add it to `hosts`"),
+            ));
+        }
+        let own = self.all_origins().filter_map(|origin| origin.host.as_ref());
         let sent = (self.origin_host.iter().map(|host| ("origin_host", host)))
             .chain(own.map(|host| ("origins.host", host)));
         let variables = sent.filter(|(_, host)| host.contains(['$', '{', '%', '*']));
@@ -172,7 +193,7 @@ impl Site {
         let hosts = &self.hosts;
         let header = |text: &String| exact_names(text, Kind::Header);
         let cookie = |text: &String| exact_names(text, Kind::Cookie);
-        let path = |text: &String| path_prefix(text, hosts).map(|path| vec![path]);
+        let path = |text: &String| path_pattern(text, hosts).map(|path| vec![path]);
         let mut note = |field, list: &mut Vec<String>, read: &dyn Fn(&String) -> Read<String>| {
             each(field, list, read, flaws);
         };
@@ -296,6 +317,42 @@ fn add_parts(only: &mut Vec<Pattern>) {
 /// Parses a URL or URL prefix of the site.
 fn url<'t>(text: &'t str, hosts: &[String]) -> Result<UrlPattern<'t>, BadPattern> {
     UrlPattern::read(text, |host| matches_any(&parse_host_input(host), hosts))
+}
+
+/// Normalises a text to a path prefix, or to a pattern with `*`, `:name` or `$`.
+fn path_pattern(text: &str, hosts: &[String]) -> Result<String, String> {
+    let visible = without_invisible(text);
+    let pattern = trim_quotes(&visible);
+    let prefix = pattern.trim_end_matches('*');
+    if !prefix.starts_with(['/', '*']) || PathPattern::new(prefix).is_prefix() {
+        return path_prefix(text, hosts);
+    }
+    let inner = pattern.strip_suffix('$').unwrap_or(pattern);
+    let is_expression = REGEX_FRAGMENTS.iter().any(|part| pattern.contains(part))
+        || inner.contains(['?', '#', '{', '<', '|', '^'])
+        || [".*/", "/.*", ",*", " *"]
+            .iter()
+            .any(|part| pattern.contains(part));
+    if is_expression {
+        return Err(format!(
+            "{} is not a path pattern: only *, :name and a final $ are special; write one pattern per entry, such \
+             as \"*.css\" or \"/blog/:year/*\"",
+            quote_for_error(text)
+        ));
+    }
+    one_path(text, pattern)?;
+    let has_suffix = |segment: &&str| {
+        segment.starts_with(':')
+            && !segment[1..]
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b == b'_')
+    };
+    match inner.split('/').find(has_suffix) {
+        Some(segment) => Err(format!(
+            "{segment:?} is not a :name, which stands for a whole segment; use * instead"
+        )),
+        None => Ok(pattern.to_owned()),
+    }
 }
 
 /// Normalises a text to a path prefix that applies to all `hosts`.
@@ -426,8 +483,11 @@ fn ineffective_allow_rules(rules: &[Access]) -> Option<FieldError> {
             !addresses.is_empty() && addresses.iter().all(|network| network.prefix() > 0);
         has_some_paths
             || has_some_addresses
-            || !rule.methods.is_empty()
-            || !rule.countries.is_empty()
+            || rule.addresses_file.is_some()
+            || !rule.headers.is_empty()
+            || [&rule.methods, &rule.countries, &rule.hosts, &rule.agents]
+                .iter()
+                .any(|list| !list.is_empty())
     };
     let allows = |rule: &Access| rule.action == Action::Allow;
     (rules.iter().all(allows) && rules.iter().any(is_for_some)).then(|| {

@@ -1,25 +1,30 @@
-//! Rules of a site: TTLs by path and status, which parts of a request are in the cache key, which requests bypass the
-//! cache, and which are served at all. No I/O.
+//! Rules of a site: settings by path, which parts of a request are in the cache key, and which requests bypass the cache.
+//! No I/O.
 
-use std::fmt;
+use std::collections::BTreeMap;
 
-use http::Method;
+use http::uri::PathAndQuery;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use settings::{
-    network::Network,
-    quantity::{Bytes, Span},
+use settings::quantity::{Bytes, Span};
+
+use super::{
+    content::Content,
+    field_error::{FieldError, bounded, each, header_names, is_token, patterns, span},
+    headers::{self, HeaderSettings},
+    origin::Origin,
+    path_pattern::PathPattern,
+    statuses::STATUSES_MAX,
+};
+pub use super::{
+    names::{BadPattern, Pattern},
+    statuses::{BadStatuses, Statuses},
 };
 
-use super::field_error::{FieldError, bounded, each, header_names, is_token, paths, span};
-pub use super::names::{BadPattern, Pattern};
-
 /// Maximum number of `[[site.rule]]` and of `[[site.access]]` entries, because every request is compared with them.
-pub(super) const RULES_MAX: usize = 100;
-/// Maximum number of members of [`PathRule::status`]. Every rule repeats those of the shorter paths around it.
-pub(super) const STATUSES_MAX: usize = 20;
-/// The value in [`Access::countries`] for addresses with an unknown country.
-pub const UNKNOWN_COUNTRY: &str = "??";
+pub const RULES_MAX: usize = 100;
+/// Maximum size of an error page, in bytes.
+const PAGE_BYTES_MAX: usize = 64 << 10;
 
 /// `[site.query]`: which query parameters are part of the cache key. The origin gets all of them, as sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -55,7 +60,7 @@ pub struct KeyRule {
 #[serde(deny_unknown_fields, default)]
 #[schemars(inline)]
 pub struct BypassRule {
-    /// Path prefixes.
+    /// Path prefixes or patterns.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<String>,
     /// Names of request headers.
@@ -66,13 +71,13 @@ pub struct BypassRule {
     pub cookies: Vec<Pattern>,
 }
 
-/// `[[site.rule]]`: settings for a path prefix, which override the site's. If several rules match a path, each setting
-/// comes from the longest prefix that sets it.
+/// `[[site.rule]]`: settings for some paths, which override the site's. If several rules match a path, each setting
+/// comes from the most specific one that sets it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct PathRule {
-    /// The path prefix.
+    /// The path prefix or pattern.
     #[serde(default = "root")]
     pub path: String,
     /// The statuses that `ttl` or `ttl_override` is for: `404`, `"500-599"`. Absent: 200 to 299.
@@ -104,42 +109,40 @@ pub struct PathRule {
     /// from responses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub strip_cookies: Option<bool>,
-}
-
-/// `[[site.access]]`: which requests are served. A rule applies to requests that match all of its lists; an absent list
-/// matches every request. The first matching rule decides; if none matches, the request is served.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-#[schemars(inline)]
-pub struct Access {
-    /// Whether the request is served.
-    pub action: Action,
-    /// Response status for a denied request: 403 or 451. Absent: 403.
+    /// Whether cookies outside the cache key are removed from requests that do not bypass the cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub status: Option<u16>,
-    /// Path prefixes. The path is normalised before it is compared.
+    pub withhold_cookies: Option<bool>,
+    /// Whether a successful write to this path by a visitor with a session purges the site's pages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub purge_on_write: Option<bool>,
+    /// Overrides the site's `origins`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub paths: Vec<String>,
-    /// Methods.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub methods: Vec<String>,
-    /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, or one address.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub addresses: Vec<Network>,
-    /// Countries of the client's address (ISO 3166-1 alpha-2); `??` if the geo database has none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub countries: Vec<String>,
-}
-
-/// The action of an access rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(inline)]
-pub enum Action {
-    /// The request is served.
-    Allow,
-    /// The request is refused.
-    Deny,
+    pub origins: Vec<Origin>,
+    /// Upper limit for the TTL and for `stale-while-revalidate`, whoever sets them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_max: Option<Span>,
+    /// The path that the origin gets instead of the visitor's; may use `:name` and `:splat` of the pattern.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewrite: Option<String>,
+    /// The file name that the origin gets appended to a path that ends with a slash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<String>,
+    /// The origin path whose response replaces a 404, as single-page applications need.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<String>,
+    /// Request headers to set, or to remove with `false`. Values may use `{country}`, `{address}`, `{scheme}` and
+    /// `{request_id}`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub request_headers: HeaderSettings,
+    /// Response headers to set, or to remove with `false`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: HeaderSettings,
+    /// The web origins whose pages may read the responses, or `["*"]` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cors: Option<Vec<String>>,
+    /// HTML pages for error statuses, such as `404` or `5xx`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub errors: BTreeMap<String, Content>,
 }
 
 /// Which part of an object is fetched for a range that is not stored.
@@ -175,91 +178,6 @@ fn root() -> String {
     "/".to_owned()
 }
 
-/// A status code, or a range of them: `404`, `"404"`, `"500-599"`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(try_from = "StatusesRepr", into = "StatusesRepr")]
-#[schemars(inline, with = "String", extend("type" = ["integer", "string"]))]
-pub struct Statuses {
-    /// The first status of the range.
-    pub first: u16,
-    /// The last status of the range, inclusive.
-    pub last: u16,
-}
-
-impl Statuses {
-    /// The default of [`PathRule::status`].
-    pub const SUCCESS: Self = Self {
-        first: 200,
-        last: 299,
-    };
-}
-
-/// The error for a text that is not a valid [`Statuses`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is not a status of 200 to 599, nor a range of them such as \"500-599\"")]
-pub struct BadStatuses(String);
-
-#[derive(Serialize, Deserialize)]
-#[serde(
-    untagged,
-    expecting = "not a status such as 404, nor a range of them such as \"500-599\""
-)]
-enum StatusesRepr {
-    Number(u16),
-    Text(String),
-}
-
-impl TryFrom<StatusesRepr> for Statuses {
-    type Error = BadStatuses;
-
-    fn try_from(written: StatusesRepr) -> Result<Self, BadStatuses> {
-        let (read, input) = match written {
-            StatusesRepr::Number(code) => (Some((code, code)), code.to_string()),
-            StatusesRepr::Text(text) => {
-                let word = text.trim().to_ascii_lowercase();
-                let read = match word.strip_suffix("xx").map(str::parse::<u16>) {
-                    Some(Ok(class @ 2..=5)) => Some((class * 100, class * 100 + 99)),
-                    _ => {
-                        let (first, last) = word.split_once('-').unwrap_or((&word, &word));
-                        first.trim().parse().ok().zip(last.trim().parse().ok())
-                    }
-                };
-                (
-                    read,
-                    format!("{:?}", text.chars().take(80).collect::<String>()),
-                )
-            }
-        };
-        match read {
-            Some((first, last)) if 200 <= first && first <= last && last <= 599 => {
-                Ok(Self { first, last })
-            }
-            _ => Err(BadStatuses(input)),
-        }
-    }
-}
-
-impl From<Statuses> for StatusesRepr {
-    fn from(statuses: Statuses) -> Self {
-        if statuses.first == statuses.last {
-            Self::Number(statuses.first)
-        } else {
-            Self::Text(statuses.to_string())
-        }
-    }
-}
-
-impl fmt::Display for Statuses {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { first, last } = self;
-        if first == last {
-            write!(f, "{first}")
-        } else {
-            write!(f, "{first}-{last}")
-        }
-    }
-}
-
 impl QueryRule {
     pub(super) fn check(&self) -> Result<(), FieldError> {
         bounded("query.ignore", &self.ignore)?;
@@ -285,7 +203,7 @@ impl BypassRule {
     pub(super) fn check(&self) -> Result<(), FieldError> {
         bounded("bypass.headers", &self.headers)?;
         bounded("bypass.cookies", &self.cookies)?;
-        paths("bypass.paths", &self.paths)
+        patterns("bypass.paths", &self.paths)
     }
 }
 
@@ -296,7 +214,7 @@ impl PathRule {
     }
 
     pub(super) fn check(&self) -> Result<(), FieldError> {
-        paths("rule.path", std::slice::from_ref(&self.path))?;
+        patterns("rule.path", std::slice::from_ref(&self.path))?;
         let here = |reason: &str| format!("for path {:?}: {reason}", self.path);
         if self.status.len() > STATUSES_MAX {
             let reason = format!("{} entries, at most {STATUSES_MAX}", self.status.len());
@@ -321,43 +239,71 @@ impl PathRule {
         span("rule.ttl", self.ttl)?;
         span("rule.ttl_override", self.ttl_override)?;
         span("rule.stale_while_revalidate", self.stale_while_revalidate)?;
-        span("rule.stale_if_error", self.stale_if_error)
-    }
-}
-
-impl Access {
-    /// Returns the response status for a denied request.
-    pub fn denied_with(&self) -> u16 {
-        self.status.unwrap_or(403)
+        span("rule.stale_if_error", self.stale_if_error)?;
+        let shared = self.check_shared_keys();
+        shared.map_err(|(field, reason)| ("rule", here(&format!("{field}: {reason}"))))
     }
 
-    pub(super) fn check(&self) -> Result<(), FieldError> {
-        match (self.action, self.status) {
-            (Action::Deny, None | Some(403 | 451)) | (Action::Allow, None) => {}
-            (Action::Deny, Some(status)) => {
-                return Err(("access.status", format!("must be 403 or 451, not {status}")));
+    /// Checks the keys that the site has too.
+    pub(super) fn check_shared_keys(&self) -> Result<(), FieldError> {
+        span("ttl_max", self.ttl_max)?;
+        headers::check_edits(&self.headers, &self.request_headers)?;
+        headers::check_cors(self.cors.as_deref().unwrap_or_default())?;
+        self.check_origin_paths()?;
+        if self.errors.len() > STATUSES_MAX {
+            return Err((
+                "errors",
+                format!("{} pages, at most {STATUSES_MAX}", self.errors.len()),
+            ));
+        }
+        for (statuses, page) in &self.errors {
+            let bytes = page.public("errors")?.len();
+            let reason = if !statuses
+                .parse()
+                .is_ok_and(|statuses: Statuses| statuses.first >= 400)
+            {
+                "is not an error status such as \"404\" or \"5xx\""
+            } else if bytes > PAGE_BYTES_MAX {
+                "has a page of more than 64 KiB; link to images and styles instead of embedding them"
+            } else if page
+                .text()
+                .is_some_and(|text| text.ends_with(".html") && !text.contains(['<', ' ']))
+            {
+                "has a file name instead of a page; write { file = \"…\" }"
+            } else {
+                continue;
+            };
+            return Err(("errors", format!("{statuses:?} {reason}")));
+        }
+        Ok(())
+    }
+
+    fn check_origin_paths(&self) -> Result<(), FieldError> {
+        let pattern = PathPattern::new(&self.path);
+        for (field, target) in [("rewrite", &self.rewrite), ("fallback", &self.fallback)] {
+            let Some(target) = target else { continue };
+            let example = pattern.fill(&pattern.example(), target).unwrap_or_default();
+            if !target.starts_with('/')
+                || target.contains(['#', '*'])
+                || example.parse::<PathAndQuery>().is_err()
+            {
+                let reason =
+                    format!("{target:?} is not a path such as \"/index.html\" or \"/v2/:splat\"");
+                return Err((field, reason));
             }
-            (Action::Allow, Some(_)) => {
-                let reason = "only possible with action = \"deny\"";
-                return Err(("access.status", reason.to_owned()));
+            if let Some(name) = pattern.undefined_in(target) {
+                return Err((
+                    field,
+                    format!("{target:?} has :{name}, which the rule's path does not define"),
+                ));
             }
         }
-        paths("access.paths", &self.paths)?;
-        bounded("access.methods", &self.methods)?;
-        bounded("access.addresses", &self.addresses)?;
-        bounded("access.countries", &self.countries)?;
-        let is_method = |name: &str| {
-            Method::from_bytes(name.as_bytes()).is_ok()
-                && !name.bytes().any(|b| b.is_ascii_lowercase())
+        let is_name = |name: &str| {
+            let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
+            !name.starts_with('.') && name.bytes().all(is_plain)
         };
-        let wanted = "a method such as \"POST\" (in upper case)";
-        each("access.methods", &self.methods, wanted, is_method)?;
-        let is_country = |code: &str| {
-            code == UNKNOWN_COUNTRY
-                || (code.len() == 2 && code.bytes().all(|b| b.is_ascii_uppercase()))
-        };
-        let wanted = "a country such as \"FR\", nor \"??\" for unknown";
-        each("access.countries", &self.countries, wanted, is_country)
+        let wanted = "a file name such as \"index.html\", nor \"\" for none";
+        each("index", self.index.as_slice(), wanted, is_name)
     }
 }
 

@@ -11,6 +11,8 @@ use super::{
 
 /// The rule keys that select requests or set a TTL. All others apply regardless of status.
 const PATH_AND_TTL_KEYS: [&str; 4] = ["path", "status", "ttl", "ttl_override"];
+/// The rule keys whose entries are merged by name.
+const MERGED_KEYS: [&str; 3] = ["headers", "request_headers", "errors"];
 
 impl Site {
     /// Returns warnings for the operator, each with its fix.
@@ -27,7 +29,7 @@ impl Site {
         let is_cookie = |name: &String| name.eq_ignore_ascii_case("cookie");
         let mut bypassed = self.bypass.headers.iter();
         if !self.privacy.cookies
-            || !self.bypass.cookies.is_empty()
+            || !self.with_preset_lists().bypass.cookies.is_empty()
             || bypassed.any(|name| name.matches_ignore_case(b"cookie"))
             || self.key.headers.iter().any(is_cookie)
         {
@@ -45,6 +47,7 @@ impl Site {
             let ttl = overriding.and_then(|r| r.ttl_override);
             ttl.is_some_and(|ttl| !ttl.0.is_zero())
                 && around.iter().find_map(|r| r.strip_cookies) != Some(true)
+                && around.iter().find_map(|r| r.withhold_cookies) != Some(true)
                 && !self.bypass.paths.iter().any(covers)
         };
         let warning = |rule: &PathRule| {
@@ -59,7 +62,7 @@ impl Site {
 
     /// Returns warnings about origins that use one of the site's own hosts, which usually resolves to the edges.
     pub(super) fn looping_origins(&self) -> Vec<String> {
-        let own = self.origins.iter().filter(|origin| {
+        let own = self.all_origins().filter(|origin| {
             origin.address().is_some_and(|(host, port)| {
                 // Only ports 80 and 443 can lead back to the edges; another port on the same host is a different
                 // server.
@@ -78,7 +81,7 @@ impl Site {
 
     /// Returns warnings about origins with `http://` on the HTTPS port, or the reverse.
     pub(super) fn origins_on_wrong_port(&self) -> Vec<String> {
-        let warnings = self.origins.iter().filter_map(|origin| {
+        let warnings = self.all_origins().filter_map(|origin| {
             let (host, port) = origin.address()?;
             let (spoken, usual, intended) = match (origin.url.starts_with("https://"), port) {
                 (false, 443) => ("plain HTTP", "HTTPS", format!("https://{host}")),
@@ -132,12 +135,17 @@ impl Site {
     }
 }
 
-/// Returns the keys that a rule sets besides [`PATH_AND_TTL_KEYS`], in the order of its fields.
+/// Returns the keys that a rule sets besides [`PATH_AND_TTL_KEYS`] and [`MERGED_KEYS`], in the order of its fields.
 fn other_keys(rule: &PathRule) -> Vec<String> {
     let json = serde_json::to_string(rule).unwrap_or_default();
     let table: Map<String, Value> = serde_json::from_str(&json).unwrap_or_default();
     let mut keys: Vec<_> = table.into_iter().map(|(key, _)| key).collect();
-    keys.retain(|key| !PATH_AND_TTL_KEYS.contains(&key.as_str()));
+    keys.retain(|key| {
+        !PATH_AND_TTL_KEYS
+            .iter()
+            .chain(&MERGED_KEYS)
+            .any(|other| other == key)
+    });
     keys.sort_by_key(|key| json.find(&format!("{key:?}:")));
     keys
 }

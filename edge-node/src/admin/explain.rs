@@ -3,6 +3,8 @@
 //! The explained request is a GET with the headers of the `/explain` request itself. `&method=`, `&client=ADDRESS` and
 //! any number of `&header=Name:value` modify it.
 
+mod rules;
+
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
@@ -48,6 +50,7 @@ use crate::{
         rules::{
             CompiledSite,
             access::{self, AccessRequest},
+            headers::Variables,
             path::PathForms,
         },
     },
@@ -74,6 +77,8 @@ struct Explanation {
     is_never_stored: bool,
     then: String,
     why: Vec<String>,
+    /// The settings for the path in order of precedence, each with the rule that it comes from.
+    rules: Vec<String>,
 }
 
 /// A piece of a large object that is stored as an object of its own.
@@ -135,6 +140,8 @@ struct ExplainRequest {
     target: Uri,
     method: Method,
     headers: HeaderMap,
+    /// The headers before the site's rules changed them.
+    sent_headers: HeaderMap,
     client: Option<IpAddr>,
 }
 
@@ -181,9 +188,35 @@ impl ExplainRequest {
             host,
             target,
             method,
+            sent_headers: headers.clone(),
             headers,
             client,
         })
+    }
+
+    /// Changes the request as the site's rules do before the cache lookup.
+    fn apply_rules(&mut self, admin: &Admin, sites: &Sites, site: &CompiledSite) {
+        let target = self
+            .target
+            .path_and_query()
+            .map_or("/", |target| target.as_str());
+        if let Some((rest, _)) = site.split_link(target) {
+            let url = format!(
+                "{}://{}{rest}",
+                self.target.scheme_str().unwrap_or("http"),
+                self.host
+            );
+            self.target = url.parse().unwrap_or_else(|_| self.target.clone());
+        }
+        let path = site.path_forms(self.target.path().as_bytes());
+        let settings = site.settings(&path);
+        let visitor = self.visitor(&admin.public_endpoints, site.config.http);
+        let variables = Variables::new(&site.config, &visitor, sites.country(visitor.address), "");
+        let may_be_stored = site.bypass(&path, &settings.rules, &self.headers).is_none();
+        site.remove_cookies(&settings.rules, may_be_stored, &mut self.headers);
+        settings
+            .headers
+            .edit_request(&mut self.headers, &variables, false);
     }
 
     /// Returns the visitor that this node would see for the URL.
@@ -217,7 +250,7 @@ pub(super) async fn explain(
         let error = "no site matches this host";
         return error_response(StatusCode::NOT_FOUND, error, Some("url"));
     };
-    (selected.site).strip_cookies(request.target.path(), &mut request.headers);
+    request.apply_rules(&admin, &sites, &selected.site);
     Json(build_explanation(&admin, &request, &sites, &selected).await).into_response()
 }
 
@@ -244,11 +277,12 @@ async fn build_explanation(
         .decide(visitor.scheme, &visitor.host, site.config.http);
     let path = site.path_forms(explain_request.target.path().as_bytes());
     let url = SiteUrl { site, host, target };
+    let settings = site.settings(&path);
     let request = KeyedRequest {
         admin,
         request: explain_request,
         site,
-        rules: site.rules(&path),
+        rules: &settings.rules,
         path: &path,
         cache_control: CacheControl::of_request(&explain_request.headers),
         key,
@@ -274,9 +308,10 @@ async fn explain_keyed(
     let (stored, now_ms) = (sources.stored.as_deref(), admin.clock.unix_ms());
     let reasons = match decision {
         SchemeDecision::Serve => {
-            let verdict = request.check_access(url.host, sites);
+            let (verdict, checks) = request.check_access(url.host, sites);
             let reasons = request.reasons(&sources, verdict, now_ms);
-            reasons.with_trust(admin, key, stored, now_ms)
+            let reasons = reasons.with_trust(admin, key, stored, now_ms);
+            request.with_rules(reasons, (verdict, checks), now_ms)
         }
         SchemeDecision::Redirect | SchemeDecision::Refuse => without_tls(decision),
     };
@@ -284,6 +319,7 @@ async fn explain_keyed(
         is_never_stored: reasons.is_never_stored,
         then: reasons.then,
         why: reasons.why,
+        rules: request.describe_rules(),
         site: site.config.name.clone(),
         host: url.host.to_owned(),
         key: key.to_string(),
@@ -295,7 +331,7 @@ async fn explain_keyed(
         homes: sources.shields,
         order: sources.order,
         avoided: admin.upstream.peers.avoided(),
-        origins: admin.upstream.origins.report(&site.config, key),
+        origins: admin.upstream.origins.report(&request.origin_site(), key),
         url: request.request.url.clone(),
     }
 }
@@ -468,15 +504,17 @@ impl KeyedRequest<'_> {
     }
 
     /// Evaluates the site's access rules.
-    fn check_access(&self, host: &str, sites: &Sites) -> access::Verdict {
+    fn check_access(&self, host: &str, sites: &Sites) -> (access::Verdict, access::Checks) {
         let visit = AccessRequest {
             path: self.path,
             method: &self.request.method,
+            host,
+            headers: &self.request.sent_headers,
             client: self.request.client,
         };
         let query = self.request.target.query();
         let country = |address| sites.country(address);
-        self.site.check_access(visit, query, host, country)
+        self.site.check_access(visit, query, country)
     }
 
     /// Returns how the request would be handled, and why.
@@ -496,7 +534,9 @@ impl KeyedRequest<'_> {
             method: &self.request.method,
             headers: &self.request.headers,
             cache_control: &self.cache_control,
-            bypass: self.site.bypass(self.path, &self.request.headers),
+            bypass: self
+                .site
+                .bypass(self.path, self.rules, &self.request.sent_headers),
             stored: stored
                 .filter(|_| sources.validity != Validity::Gone)
                 .map(|entry| &entry.head),

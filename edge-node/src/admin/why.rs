@@ -12,7 +12,7 @@ use cache::{
         targeted::GoverningDirectives,
     },
 };
-use cluster::site::rules::Access;
+use cluster::site::access::Access;
 use http::{HeaderMap, Method, header};
 use upstream::peers::cost::{Comparison, Order};
 
@@ -112,8 +112,7 @@ pub(super) fn reasons(case: &Case<'_>) -> Vec<String> {
         )];
     }
     let mut why = Vec::new();
-    let by_client = |rule: &Access| !rule.addresses.is_empty() || !rule.countries.is_empty();
-    if case.client.is_none() && site.access.iter().any(by_client) {
+    if case.client.is_none() && site.access.iter().any(Access::selects_by_address) {
         let open =
             "access rules for addresses and countries were not evaluated: add &client=ADDRESS";
         why.push(open.to_owned());
@@ -410,11 +409,13 @@ mod tests {
         let visit = AccessRequest {
             path: &path,
             method: &method,
+            host: "a.test",
+            headers: &headers,
             client: None,
         };
+        let rules = &compiled_site.settings(&path).rules;
         let head = stored.map(|(status, fields)| {
             let (status, headers) = (StatusCode::from_u16(status).unwrap(), map(fields));
-            let rules = compiled_site.rules(&path);
             Head {
                 freshness: Freshness::of(status, &headers, rules, STORED_MS),
                 status,
@@ -431,20 +432,20 @@ mod tests {
         });
         let case = Case {
             site: &compiled_site,
-            rules: compiled_site.rules(&path),
+            rules,
             url: SpelledUrl {
                 scheme: Scheme::Http,
                 host: "a.test",
                 target: "/",
                 rules: &compiled_site.key,
             },
-            verdict: compiled_site.check_access(visit, None, "a.test", |_| None),
+            verdict: compiled_site.check_access(visit, None, |_| None).0,
             taken_down: None,
             client: None,
             method: &method,
             headers: &headers,
             cache_control: &CacheControl::of_request(&headers),
-            bypass: compiled_site.bypass(&path, &headers),
+            bypass: compiled_site.bypass(&path, rules, &headers),
             stored: head.as_ref(),
             validity: Validity::Good,
             has_requested_bytes: true,

@@ -15,7 +15,7 @@ use upstream::origin::credentials;
 
 use crate::{
     config::Config,
-    sites::{Sites, public_endpoints::PublicEndpoints},
+    sites::{Sites, public_endpoints::PublicEndpoints, rules::access::address_file::Ranges},
 };
 
 /// The file in the data directory with the local copy of the site registry.
@@ -108,7 +108,7 @@ pub(crate) fn compile(
             // Fail for sites from this node's configuration file, which the operator can fix right away.
             Err(flaw) if map.version() == 0 => return Err(flaw.into()),
             Err(flaw) => {
-                warn!(%flaw, "this node lacks the files or certificates to connect to the site's origins")
+                warn!(%flaw, "this node lacks a file or certificate that the site needs")
             }
         }
     }
@@ -116,10 +116,12 @@ pub(crate) fn compile(
         None if needed => config.database.open()?.map(Arc::new),
         open_geo => open_geo,
     };
-    Ok(before.updated(map, config.cache.honour_client_reload, geo))
+    let sites = before.updated(map, config.cache.honour_client_reload, geo);
+    sites.refresh_address_files();
+    Ok(sites)
 }
 
-/// Checks that this node has the files and certificates that a site needs for origin requests, as far as that is known
+/// Checks that this node has the files and certificates that a site needs, as far as that is known
 /// now. Blocking.
 ///
 /// # Errors
@@ -132,6 +134,13 @@ pub fn check_credentials(config: &Config, site: &Site) -> Result<(), BadSite> {
         reason,
     };
     credentials::check_files(site).map_err(bad)?;
+    for file in site
+        .access
+        .iter()
+        .filter_map(|rule| rule.addresses_file.as_ref())
+    {
+        Ranges::read(Path::new(file)).map_err(|reason| bad(("access.addresses_file", reason)))?;
+    }
     let has = |name: &String| {
         let mut own = config.certificates.iter();
         // With a control plane, the certificate need not be in the configuration: it may be delivered later.

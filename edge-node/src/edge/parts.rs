@@ -21,7 +21,7 @@ use crate::{
     dns::Dns,
     peer_api::{PeerApi, upload_limits::Uploads},
     popularity::announce::Announcer,
-    proxy::{Fetcher, Forgeries, Proxy, Services},
+    proxy::{AccessGuard, Fetcher, Forgeries, Proxy, Services},
     purges::{Checks, Purges},
     sites::{Sites, public_endpoints::PublicEndpoints},
     telemetry::{metrics::Metrics, records::Records},
@@ -70,6 +70,12 @@ impl Parts {
         let (cache, metrics) = (self.cache.clone(), self.metrics.clone());
         let services = Services {
             announcer: Announcer::new(self.upstream.clone(), cache, metrics, offers),
+            guard: AccessGuard::new(
+                config
+                    .cluster
+                    .as_ref()
+                    .map(|cluster| cluster.secret.clone()),
+            ),
             me: config.id.clone(),
             cache: self.cache.clone(),
             upstream: self.upstream.clone(),
@@ -158,6 +164,7 @@ impl Parts {
         let (sites, certificates) = (&self.sites, &self.certificates);
         let mut tasks = JoinSet::new();
         tasks.spawn(workers::checks::run(upstream.clone(), sites.clone()));
+        tasks.spawn(workers::address_files::follow(sites.clone()));
         tasks.spawn(workers::geo::follow(sites.clone()));
         tasks.spawn(self.floods.clone().run_logger());
         if let Some(membership) = membership {

@@ -11,8 +11,6 @@
 mod forgeries;
 mod probe;
 
-pub(crate) use self::forgeries::Forgeries;
-
 use std::{sync::Arc, time::Duration};
 
 use cluster::{
@@ -32,6 +30,7 @@ use upstream::{
     shield::protocol,
 };
 
+pub(crate) use self::forgeries::Forgeries;
 use self::{
     forgeries::Forgery,
     probe::{BODY_BYTES_MAX, HeaderProfile, ProbeError},
@@ -184,7 +183,7 @@ impl Auditor {
         match verdict {
             Verdict::Suspicious if mismatch.is_stored => self.drop_suspect(&mismatch).await,
             Verdict::Same | Verdict::Changed | Verdict::Inconclusive | Verdict::Suspicious => {}
-            Verdict::Forged => self.report_forgery(mismatch, forgeries).await,
+            Verdict::Forged => Box::pin(self.report_forgery(mismatch, forgeries)).await,
         }
         verdict_label(verdict)
     }

@@ -145,6 +145,17 @@ impl Proxy {
         stored: Option<Arc<Entry>>,
         fwd: Fwd,
     ) -> Result<Attempt, ServeError> {
+        if matches!(role, FillRole::Fill(_))
+            && let Err(error) = self.count_miss(request)
+        {
+            role.leave();
+            let stale =
+                stored.filter(|entry| request.may_serve_on_error(entry, self.services().now()));
+            let delivery = DeliveryInfo::hit(Outcome::Stale);
+            return stale
+                .map(|entry| Attempt::Entry(entry, delivery))
+                .ok_or(error);
+        }
         request.progress.forwarded.get_or_init(|| fwd);
         let fetcher = self.fetcher();
         let response = match fetcher.fill_or_join(request, role, stored, fwd).await {

@@ -7,6 +7,7 @@ pub(super) mod admission;
 pub(super) mod audit_queue;
 pub(super) mod detach_on_drop;
 pub(super) mod from_nodes;
+pub(super) mod last_hop;
 pub(super) mod next_source;
 pub(super) mod origin;
 pub(super) mod origin_request;

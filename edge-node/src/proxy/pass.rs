@@ -100,6 +100,7 @@ impl Proxy {
         if policy::invalidates(&request.head.method, status) {
             invalidation.invalidate_changed(request, headers).await;
         }
+        invalidation.purge_on_write(request, status, headers).await;
         // A response on a visitor's authenticated origin connection says nothing about the shared cached copy.
         if request.client.login.is_none() {
             (invalidation.withdraw(request, status, moment, None, None)).await;
@@ -172,6 +173,7 @@ impl Proxy {
         mut headers: HeaderMap,
         fwd: Fwd,
     ) -> Result<PassResponse, ServeError> {
+        self.count_miss(site_request)?;
         let body = upload::content(body, &site_request.head, &mut headers).await;
         // RFC 9110 §10.1.1: `Expect` applies only to requests with content, and not to HTTP/1.0.
         if body.is_none() || site_request.head.version == Version::HTTP_10 {

@@ -268,6 +268,7 @@ impl Prefetcher {
             foreign_port: port.filter(|_| key.is_some_and(|key| key != own_key)),
             decision: SchemeDecision::Serve,
             visitor: visitor.into_owned(),
+            identity: None,
             interim: None,
             metrics: self.services().metrics.site(site),
         };
@@ -285,6 +286,7 @@ fn check_rules(request: &SiteRequest) -> Result<(), PrefetchError> {
         Verdict::Deny { rule, .. } => {
             never(&format!("access rule {} of the site denies it", rule + 1))
         }
+        Verdict::Maintenance => never("the site is in maintenance"),
         Verdict::TakenDown { .. } => never("the site has taken it down"),
         Verdict::Serve if request.decisions.bypasses => never("the site bypasses the cache for it"),
         Verdict::Serve => Ok(()),

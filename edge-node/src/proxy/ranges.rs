@@ -182,6 +182,9 @@ impl Proxy {
         let Some(wanted) = slices_of(request.slice_inputs(), length) else {
             return Ok(None);
         };
+        if !(self.services().cache).has_page(key::slice_key(request.object.key, wanted.start)) {
+            self.count_miss(request)?;
+        }
         request.progress.forwarded.get_or_init(|| fwd);
         if let Some(stored) = stored {
             self.fetcher().record_cacheable(request, stored);

@@ -6,6 +6,7 @@ pub(super) mod challenge;
 mod login;
 mod plain_http;
 pub(super) mod purge_methods;
+mod rules;
 mod untrusted;
 
 use cache::policy;
@@ -22,15 +23,19 @@ use super::{
     pass::tunnel,
     request::{Caller, RequestHead, SiteRequest, parse},
 };
-use crate::sites::{Sites, forward};
+use crate::{
+    sites::{Sites, forward},
+    telemetry::records::identity::Identity,
+};
 
 impl Proxy {
-    /// Validates a request and resolves its site and cache key.
+    /// Validates a request and resolves its site and cache key. `identity` is that of its access record, if any.
     pub(super) fn receive(
         &self,
         mut request: Request<RequestBody>,
         connection: &Connection,
         flaw: Option<Flaw>,
+        identity: Option<&Identity>,
     ) -> Result<(SiteRequest, Option<hyper::upgrade::OnUpgrade>, RequestBody), ServeError> {
         self.check_head(&request, connection, flaw)?;
         let host = parse::host_of(&request)?;
@@ -63,6 +68,11 @@ impl Proxy {
             foreign_port: endpoints.foreign_port(&visitor),
             decision: endpoints.decide(visitor.scheme, &visitor.host, http_policy),
             visitor,
+            identity: Some(
+                identity
+                    .cloned()
+                    .unwrap_or_else(|| Identity::of(&parts.headers, !visitors.has_one_visitor())),
+            ),
             interim: connection.interim(parts.version),
             metrics: self.services().metrics.site(&site.name),
         };

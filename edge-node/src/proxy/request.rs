@@ -4,6 +4,7 @@ mod audience;
 pub(super) mod audit_item;
 pub(super) mod parse;
 pub(super) mod progress;
+mod rules;
 pub(super) mod takedown;
 pub(super) mod validity;
 
@@ -18,7 +19,6 @@ use std::{
 
 use cache::{
     Cache,
-    coding::etag,
     deliver::{
         self,
         range::{self, Ranges},
@@ -38,15 +38,16 @@ use upstream::{
 };
 
 use self::progress::RequestProgress;
-use super::services::Services;
+use super::{guard::Credentials, services::Services};
 use crate::{
     purges::Purges,
     sites::{
-        ResolvedSite, Sites, forward,
+        forward,
         public_endpoints::SchemeDecision,
         rules::{
             CompiledSite,
-            access::{AccessRequest, Verdict},
+            access::{Checks, Verdict},
+            by_path::PathSettings,
             own_names::VisitedUrl,
         },
     },
@@ -62,7 +63,10 @@ pub(in crate::proxy) struct SiteRequest {
     /// The site and its rules.
     pub(in crate::proxy) site: Arc<CompiledSite>,
     pub(in crate::proxy) metrics: Arc<SiteMetrics>,
-    /// The cache rules for the request path.
+    /// The settings for the request path.
+    pub(in crate::proxy) settings: Arc<PathSettings>,
+    pub(in crate::proxy) credentials: Credentials,
+    /// The cache rules of `settings`.
     pub(in crate::proxy) rules: Arc<Rules>,
     pub(in crate::proxy) decisions: RuleDecisions,
     pub(in crate::proxy) object: ObjectName,
@@ -80,6 +84,8 @@ pub(in crate::proxy) struct SiteRequest {
 pub(in crate::proxy) struct RuleDecisions {
     /// Whether the request is served, denied or taken down.
     pub(in crate::proxy) verdict: Verdict,
+    /// The access rules that the request must pass first.
+    pub(in crate::proxy) checks: Checks,
     /// Whether the request bypasses the cache.
     pub(in crate::proxy) bypasses: bool,
     /// Whether the request is served, redirected or refused because of its scheme.
@@ -155,6 +161,8 @@ impl RequestHead {
 /// The client of a request, and the state of its connection.
 pub(in crate::proxy) struct Client {
     pub(in crate::proxy) visitor: Visitor<'static>,
+    /// The visitor's country, if it is known and a rule may need it.
+    pub(in crate::proxy) country: Option<String>,
     /// The port used in redirects to HTTPS.
     pub(in crate::proxy) https_port: u16,
     /// The client's connection-based login at the origin. Responses within it are private to this visitor.
@@ -218,6 +226,8 @@ pub(in crate::proxy) struct Caller {
     /// The port that the visitor connected to, if it is part of the cache key.
     pub(in crate::proxy) foreign_port: Option<u16>,
     pub(in crate::proxy) decision: SchemeDecision,
+    /// The IDs of a visitor's request; `None` for a request that an edge has made or forwarded.
+    pub(in crate::proxy) identity: Option<Identity>,
     pub(in crate::proxy) interim: Option<InterimSender>,
     pub(in crate::proxy) metrics: Arc<SiteMetrics>,
 }
@@ -303,6 +313,8 @@ impl SiteRequest {
         Self {
             site: self.site.clone(),
             metrics: self.metrics.clone(),
+            settings: self.settings.clone(),
+            credentials: Credentials::default(),
             rules: self.rules.clone(),
             decisions: self.decisions,
             object: self.object.clone(),
@@ -313,6 +325,7 @@ impl SiteRequest {
             cache_control: self.cache_control.clone(),
             client: Client {
                 visitor: self.client.visitor.clone(),
+                country: None,
                 login: None,
                 interim: None,
                 has_weakened_etag: false,
@@ -387,96 +400,6 @@ impl SiteRequest {
             cookies: self.site.has_cookies(&self.rules, &self.head.headers),
             url: Some(self.spelled_url()),
             cache_control: self.cache_control.clone(),
-        }
-    }
-}
-
-/// Applies a site's rules to a request. Returns the access verdict, whether the request bypasses the cache, and its
-/// cache rules.
-pub(in crate::proxy) fn apply_rules<'r>(
-    (sites, site, host): (&Sites, &'r CompiledSite, &str),
-    visitor: &Visitor<'_>,
-    (method, path, query): (&Method, &str, Option<&str>),
-    headers: &HeaderMap,
-) -> (Verdict, bool, &'r Arc<Rules>) {
-    let path = site.path_forms(path.as_bytes());
-    let visit = AccessRequest {
-        path: &path,
-        method,
-        client: visitor.known_address(),
-    };
-    let verdict = site.check_access(visit, query, host, |address| sites.country(address));
-    let bypasses = site.bypass(&path, headers).is_some();
-    (verdict, bypasses, site.rules(&path))
-}
-
-/// Returns the request's `Cache-Control` directives that these rules honour.
-fn honoured_directives(cache_control: CacheControl, rules: &Rules) -> CacheControl {
-    match rules.honour_client {
-        true => cache_control,
-        // `only-if-cached` is always honoured, because it spares the origin.
-        false => CacheControl {
-            only_if_cached: cache_control.only_if_cached,
-            ..CacheControl::default()
-        },
-    }
-}
-
-impl SiteRequest {
-    /// Builds the request from `head`, applying the rules of the `selected` site.
-    pub(in crate::proxy) fn new(
-        services: &Services,
-        sites: &Sites,
-        selected: ResolvedSite,
-        mut head: RequestHead,
-        caller: Caller,
-    ) -> Self {
-        let ResolvedSite {
-            site: compiled_site,
-            host,
-        } = selected;
-        compiled_site.strip_cookies(head.uri.path(), &mut head.headers);
-        let request_line = (&head.method, head.uri.path(), head.uri.query());
-        let site = (sites, &*compiled_site, &*host);
-        let (verdict, bypasses, rules) =
-            apply_rules(site, &caller.visitor, request_line, &head.headers);
-        let rules = rules.clone();
-        let decisions = RuleDecisions {
-            verdict,
-            bypasses,
-            scheme: caller.decision,
-        };
-        let cache_control = honoured_directives(CacheControl::of_request(&head.headers), &rules);
-        let object = ObjectName::of(host, &compiled_site, &head, &caller);
-        if head.method == Method::HEAD && !decisions.bypasses {
-            // RFC 9110 §14.2: ranges apply only to GET.
-            for name in [header::RANGE, header::IF_RANGE] {
-                head.headers.remove(name);
-            }
-        }
-        let has_weakened_etag = etag::restore(&mut head.headers);
-        // Remove the headers that the origin must not see before anything else reads them.
-        forward::conceal(&mut head.headers, &compiled_site.config.privacy);
-        Self {
-            site: compiled_site,
-            metrics: caller.metrics,
-            rules,
-            decisions,
-            object,
-            head,
-            cache_control,
-            client: Client {
-                visitor: caller.visitor,
-                https_port: services.endpoints.https_port(),
-                login: None,
-                interim: caller.interim,
-                is_proxied: false,
-                has_many_requests: false,
-                has_weakened_etag,
-            },
-            requester: Requester::CLIENT,
-            validity: ValidityFacts::now(services),
-            progress: RequestProgress::default(),
         }
     }
 }

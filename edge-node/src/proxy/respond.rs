@@ -4,6 +4,7 @@
 pub(super) mod alt_svc;
 pub(crate) mod body;
 pub(super) mod compressor;
+mod edits;
 
 use std::sync::Arc;
 

@@ -8,6 +8,7 @@ use cluster::membership::node::NodeId;
 use runtime::clock::Clock;
 use upstream::Upstream;
 
+use super::guard::AccessGuard;
 use crate::{
     popularity::announce::Announcer,
     purges::Purges,
@@ -31,6 +32,8 @@ pub(crate) struct Services {
     pub purges: Purges,
     /// The public schemes and ports by which visitors reach this node.
     pub endpoints: PublicEndpoints,
+    /// The counters and keys of access rules.
+    pub guard: AccessGuard,
     /// Metrics of the process.
     pub metrics: Arc<Metrics>,
     /// The wall clock.

@@ -7,11 +7,15 @@ use std::{
     sync::{PoisonError, atomic::Ordering},
 };
 
-use cache::key::{KeyRules, normalized_target};
+use cache::{
+    entry::Head,
+    key::{KeyRules, normalized_target},
+};
 use cluster::purge::Scope;
+use http::HeaderMap;
 use settings::path::decode_punctuation;
 
-use super::{PurgeSubject, Purges};
+use super::{PurgeSubject, Purges, tags::tags};
 
 /// Maximum number of paths remembered per site. Beyond it, the whole site is marked as changed instead.
 const PATHS_MAX: usize = 128;
@@ -23,11 +27,12 @@ pub(crate) const MARKER_FILE: &str = "declared";
 #[derive(Debug, Default)]
 pub(super) struct DeclaredChanges(HashMap<String, SiteChanges>);
 
-/// The changed URLs and path prefixes of one site, with the time of each change in Unix milliseconds.
+/// The changed URLs, path prefixes and tags of one site, with the time of each change in Unix milliseconds.
 #[derive(Debug, Default)]
 struct SiteChanges {
     urls: HashMap<Vec<u8>, u64>,
     prefixes: HashMap<Vec<u8>, u64>,
+    tags: HashMap<Vec<u8>, u64>,
     newest_ms: u64,
 }
 
@@ -47,7 +52,8 @@ impl DeclaredChanges {
                     let prefix = decode_punctuation(&prefix).into_owned();
                     site.prefixes.insert(prefix, now_ms);
                 }
-                Scope::All | Scope::Tag(_) => {}
+                Scope::Tag(tag) => drop(site.tags.insert(tag.clone().into(), now_ms)),
+                Scope::All => {}
             }
         }
         let has_all = site.prefixes.get(&b"/"[..]) == Some(&now_ms);
@@ -55,6 +61,12 @@ impl DeclaredChanges {
             site.urls.clear();
             site.prefixes = [(b"/".to_vec(), now_ms)].into();
         }
+    }
+
+    /// Checks whether a tag of a response has been purged since it was fetched.
+    fn has_tag(&self, site: &str, response: &HeaderMap, fetched_ms: u64) -> bool {
+        let mut purged = self.0.get(site).into_iter().flat_map(|site| &site.tags);
+        purged.any(|(tag, at_ms)| fetched_ms <= *at_ms && tags(response).contains(&&tag[..]))
     }
 
     /// Checks whether a URL has changed since its object was fetched.
@@ -90,11 +102,12 @@ impl Purges {
         self.shared.marker.set(self.now_ms()).await;
     }
 
-    /// Checks whether an object fetched at `fetched_ms` predates a declared change of its URL.
-    pub(crate) fn is_declared_changed(&self, subject: PurgeSubject<'_>, fetched_ms: u64) -> bool {
+    /// Checks whether a stored response predates a declared change of its URL or of a tag.
+    pub(crate) fn is_declared_changed(&self, subject: PurgeSubject<'_>, stored: &Head) -> bool {
         let declared = self.shared.declared.read();
         let declared = declared.unwrap_or_else(PoisonError::into_inner);
-        declared.has(subject, fetched_ms)
+        declared.has(subject, stored.fetched_at)
+            || declared.has_tag(subject.site, &stored.headers, stored.fetched_at)
     }
 }
 

@@ -62,8 +62,7 @@ impl Purges {
         if entry.valid_at_generation.load(Ordering::Relaxed) != generation {
             // Makes the purge or other change that incremented the generation counter visible to this thread.
             fence(Ordering::Acquire);
-            if self.is_distrusted(entry) || self.is_declared_changed(subject, entry.head.fetched_at)
-            {
+            if self.is_distrusted(entry) || self.is_declared_changed(subject, &entry.head) {
                 return Validity::Gone;
             }
             match self.combined_verdict(subject, entry) {

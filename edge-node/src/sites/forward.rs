@@ -16,7 +16,7 @@ const CDN_ID: &str = "geo-cdn";
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Headers that make a request conditional.
@@ -174,12 +174,12 @@ pub(crate) fn accepts_trailers(headers: &HeaderMap) -> bool {
 }
 
 /// Prepares the headers of a request whose response may be stored for everybody. Removes those that name another target
-/// than the one in the cache key, and `Expect`, because there is no body.
-pub(crate) fn make_shareable(headers: &mut HeaderMap) {
+/// than the one in the cache key, and `Expect`, because there is no body. Keeps those that the site has set itself.
+pub(crate) fn make_shareable(headers: &mut HeaderMap, is_own: impl Fn(&HeaderName) -> bool) {
     policy::headers::remove(headers, |name| {
-        name == header::EXPECT
-            || OVERRIDING.contains(&name.as_str())
-            || name.as_str().starts_with("x-forwarded-")
+        let overrides =
+            OVERRIDING.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-");
+        name == header::EXPECT || overrides && !is_own(name)
     });
 }
 

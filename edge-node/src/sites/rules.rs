@@ -1,7 +1,10 @@
 //! The rules of a site, compiled once per version of the sites. No I/O.
 
 pub(crate) mod access;
+pub(crate) mod by_path;
 pub(crate) mod fast_path;
+pub(crate) mod headers;
+pub(crate) mod origin_plan;
 pub(crate) mod own_names;
 pub(crate) mod path;
 pub(crate) mod response_edits;
@@ -9,33 +12,38 @@ pub(crate) mod takedown;
 mod urls;
 pub(crate) mod webdav;
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{borrow::Cow, fmt, net::IpAddr, sync::Arc};
 
 use cache::{
     entry::Head,
-    headers::cookie::cookies,
+    headers::cookie::{self, cookies},
     key::{KeyRules, spelling::SpelledUrl},
-    policy::{self, Rules, Ttl},
+    policy::{self, Rules},
 };
 use cluster::site::{
-    Site,
-    rules::{PathRule, Pattern, RangeMiss, Statuses},
+    Site, path_pattern::PathPattern, redirects::Redirects, rules::Pattern, signed::SignedLink,
 };
 use http::{HeaderMap, header};
 use runtime::forwarded::HeaderSource;
 
 use self::{
-    access::{AccessRequest, AccessRule, Verdict},
+    access::{AccessList, AccessRequest, Checks, Verdict},
+    by_path::{PathSettings, RuleList},
     fast_path::FastPathScope,
-    path::{PathForms, Prefix},
+    path::PathForms,
     response_edits::ResponseEdits,
     takedown::Takedowns,
 };
 
+/// The purge tag of the responses that `purge_on_write` purges.
+pub(crate) const PAGE_TAG: &str = "cdn-page";
+
 /// A site and its rules.
 #[derive(Debug)]
 pub(crate) struct CompiledSite {
-    /// The site, as configured.
+    /// The site as it was written.
+    pub written: Arc<Site>,
+    /// The site with the lists of its preset.
     pub config: Arc<Site>,
     /// Rules for cache keys.
     pub key: KeyRules,
@@ -48,93 +56,99 @@ pub(crate) struct CompiledSite {
     pub edits: ResponseEdits,
     /// The requests that the fast path handles without evaluating rules.
     pub fast_path_scope: FastPathScope,
-    access: Vec<AccessRule>,
-    bypass_paths: Vec<Prefix>,
-    /// Rules by path prefix, longest first.
-    by_path: Vec<(Prefix, Arc<Rules>)>,
-    default_rules: Arc<Rules>,
+    pub access: AccessList,
+    pub redirects: Redirects,
+    /// Whether a rule may need the visitor's country.
+    pub uses_countries: bool,
+    /// Whether a rule sets `purge_on_write`.
+    pub purges_pages: bool,
+    /// The names of the request headers that rules read, besides those in `bypass.headers`.
+    read_headers: Vec<String>,
+    bypass_paths: Vec<PathPattern>,
+    by_path: RuleList,
 }
 
 impl CompiledSite {
-    /// Compiles the rules of `site`, which has been validated. `honour_client` is the node's default for
+    /// Compiles the rules of a site, which has been validated. `honour_client` is the node's default for
     /// `honour_client_reload`.
-    pub(crate) fn new(site: Arc<Site>, honour_client: bool) -> Self {
-        let exceptions = cookie_exceptions(&site);
-        let mut rules: Vec<_> = site
-            .rule
-            .iter()
-            .chain(&exceptions)
-            .map(|r| (Prefix::new(&r.path), r))
-            .collect();
-        // A stable sort keeps the order of rules for the same path.
-        rules.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.canonical().len()));
-        let mut by_path: Vec<(Prefix, Arc<Rules>)> = Vec::new();
-        for (prefix, _) in &rules {
-            if by_path.iter().any(|(known, _)| known == prefix) {
-                continue;
-            }
-            let covering = rules.iter().filter(|(p, _)| p.covers(prefix));
-            let covering: Vec<_> = covering.map(|(_, rule)| *rule).collect();
-            by_path.push((
-                prefix.clone(),
-                Arc::new(compiled(&site, &covering, honour_client)),
-            ));
-        }
-        let key = KeyRules::of(&site);
-        let default_rules = Arc::new(compiled(&site, &[], honour_client));
+    pub(crate) fn new(written: Arc<Site>, honour_client: bool) -> Self {
+        let site = match written.preset {
+            Some(_) => Arc::new(written.with_preset_lists()),
+            None => written.clone(),
+        };
+        let (key, access) = (KeyRules::of(&site), AccessList::new(&site));
+        let by_path = RuleList::new(&site, honour_client);
+        let mut read_headers = access.headers();
+        read_headers.extend(site.key.headers.iter().map(String::as_str));
+        let reads_cookies = !site.key.cookies.is_empty() || !site.bypass.cookies.is_empty();
+        read_headers.extend(reads_cookies.then_some("cookie"));
+        read_headers.extend(
+            by_path
+                .all()
+                .any(|rule| rule.written.cors.is_some())
+                .then_some("origin"),
+        );
+        let purges_pages = by_path
+            .all()
+            .any(|rule| rule.written.purge_on_write == Some(true));
         Self {
             fast_path_scope: FastPathScope::of(&site),
             whole_key: key.splits().then(|| key.unsplit()),
             takedowns: Takedowns::new(&site, &key),
-            edits: ResponseEdits::new(&site, &default_rules.targets),
+            edits: ResponseEdits::new(&site, &by_path.general.rules.targets),
+            redirects: site.parse_redirects().unwrap_or_default(),
+            uses_countries: site.uses_countries(),
+            read_headers: read_headers.into_iter().map(str::to_owned).collect(),
+            bypass_paths: site
+                .bypass
+                .paths
+                .iter()
+                .map(|path| PathPattern::new(path))
+                .collect(),
+            purges_pages,
             key,
-            access: site.access.iter().map(AccessRule::new).collect(),
-            bypass_paths: site.bypass.paths.iter().map(|p| Prefix::new(p)).collect(),
+            access,
             by_path,
-            default_rules,
             config: site,
+            written,
         }
     }
 
-    /// Returns all forms of a request's path that the rules need; only one if there are no path rules.
+    /// Returns all forms of a request's path that the rules need; only one if there are no rules.
     pub(crate) fn path_forms<'p>(&self, path: &'p [u8]) -> PathForms<'p> {
-        let matters = !self.by_path.is_empty()
-            || !self.bypass_paths.is_empty()
-            || self.takedowns.has_urls()
-            || self.access.iter().any(AccessRule::has_paths);
-        match matters {
-            true => PathForms::of(path),
-            false => PathForms::as_sent(path),
+        match self.is_plain() {
+            true => PathForms::as_sent(path),
+            false => PathForms::of(path),
         }
     }
 
-    /// Returns the rules for a path. If an origin may interpret it as a path with other rules, only the site's general
-    /// rules apply. Otherwise the origin's response for `/account` could be stored as `/static/..%2Faccount`, with the
-    /// TTL of `/static/`.
-    pub(crate) fn rules(&self, path: &PathForms<'_>) -> &Arc<Rules> {
-        let found = self.find(|prefix| path.canonical_starts_with(prefix));
-        let agrees =
-            |form: &[u8]| Arc::ptr_eq(found, self.find(|prefix| prefix.is_prefix_of(form)));
-        if path.others().all(agrees) {
-            found
-        } else {
-            &self.default_rules
-        }
+    /// Returns the settings for a path.
+    pub(crate) fn settings(&self, path: &PathForms<'_>) -> Cow<'_, Arc<PathSettings>> {
+        self.by_path.settings(path)
     }
 
-    fn find(&self, fits: impl Fn(&Prefix) -> bool) -> &Arc<Rules> {
-        let found = self.by_path.iter().find(|(prefix, _)| fits(prefix));
-        found.map_or(&self.default_rules, |(_, rules)| rules)
+    /// Returns the settings for paths without a rule of their own.
+    pub(crate) fn default_settings(&self) -> &Arc<PathSettings> {
+        &self.by_path.general
     }
 
-    /// Returns the rules for paths without a rule of their own.
+    /// Returns the cache rules for paths without a rule of their own.
     pub(crate) fn default_rules(&self) -> &Arc<Rules> {
-        &self.default_rules
+        &self.by_path.general.rules
     }
 
     /// Checks whether the rules depend only on a request's host and target.
     pub(crate) fn is_plain(&self) -> bool {
         self.fast_path_scope != FastPathScope::Nothing
+    }
+
+    /// Checks whether a rule reads the request header with this name, in any case.
+    pub(crate) fn reads_header(&self, name: &str) -> bool {
+        let mut patterns = self.config.bypass.headers.iter();
+        self.read_headers
+            .iter()
+            .any(|own| own.eq_ignore_ascii_case(name))
+            || patterns.any(|pattern| pattern.matches_ignore_case(name.as_bytes()))
     }
 
     /// Decides whether a request is served. `country` is called only if a rule needs it, and returns `None` for an
@@ -143,27 +157,78 @@ impl CompiledSite {
         &self,
         visit: AccessRequest<'_>,
         query: Option<&str>,
-        host: &str,
         country: impl Fn(IpAddr) -> Option<&'a str>,
-    ) -> Verdict {
-        match self.takedowns.of_url(visit.path, query, host, &self.key) {
-            Some(index) => Verdict::TakenDown { index },
-            None => access::evaluate(&self.access, visit, country),
+    ) -> (Verdict, Checks) {
+        if let Some(index) = self
+            .takedowns
+            .of_url(visit.path, query, visit.host, &self.key)
+        {
+            return (Verdict::TakenDown { index }, Checks::default());
         }
+        if let Some(maintenance) = &self.config.maintenance {
+            let is_exempt = |address| maintenance.except.iter().any(|own| own.contains(address));
+            if !visit.client.is_some_and(is_exempt) {
+                return (Verdict::Maintenance, Checks::default());
+            }
+        }
+        self.access.evaluate(visit, country)
     }
 
-    /// Removes the cookies of a request for `path`, if its rules say so.
-    pub(crate) fn strip_cookies(&self, path: &str, headers: &mut HeaderMap) {
-        if headers.contains_key(header::COOKIE)
-            && self.rules(&self.path_forms(path.as_bytes())).strip_cookies
-        {
+    /// Takes the token out of a request target, if its path needs signed links. Returns the target without it.
+    pub(crate) fn split_link(&self, target: &str) -> Option<(String, SignedLink)> {
+        self.access.signed().next()?;
+        let (rest, link) = SignedLink::split(target)?;
+        let path = rest.split('?').next()?;
+        // A playlist with a token in its path may link to public files.
+        let is_in_path = !target.starts_with(path);
+        let forms = PathForms::of(path.as_bytes());
+        (is_in_path || self.access.signed().any(|rule| rule.has_path(&forms)))
+            .then_some((rest, link))
+    }
+
+    /// Checks whether the site is in development mode, in which all requests bypass the cache.
+    pub(crate) fn is_in_development(&self, now_ms: u64) -> bool {
+        self.config
+            .develop_until_ms
+            .is_some_and(|until_ms| now_ms < until_ms)
+    }
+
+    /// Removes the cookies that the origin must not get under the `rules` of a request's path. `may_be_stored` tells
+    /// whether the request goes through the cache.
+    pub(crate) fn remove_cookies(
+        &self,
+        rules: &Rules,
+        may_be_stored: bool,
+        headers: &mut HeaderMap,
+    ) {
+        if rules.strip_cookies {
             policy::headers::remove(headers, |name| name == header::COOKIE);
+        } else if rules.withhold_cookies && may_be_stored {
+            cookie::retain(headers, |name| {
+                self.config
+                    .key
+                    .cookies
+                    .iter()
+                    .any(|own| own.as_bytes() == name)
+            });
+        } else if !self.is_plain() {
+            cookie::retain(headers, |name| name != cookie::CHALLENGE.as_bytes());
         }
     }
 
     /// Checks whether a request has [cookies that count](policy::RequestFacts::cookies) under the `rules` of its path.
     pub(crate) fn has_cookies(&self, rules: &Rules, request: &impl HeaderSource) -> bool {
-        self.config.privacy.cookies && !rules.strip_cookies && self.key.has_unkeyed_cookie(request)
+        let removes = rules.strip_cookies || rules.withhold_cookies;
+        self.config.privacy.cookies && !removes && self.key.has_unkeyed_cookie(request)
+    }
+
+    /// Returns the entry of `bypass.cookies` that a request matches, if any.
+    pub(crate) fn session_cookie(&self, headers: &HeaderMap) -> Option<&Pattern> {
+        let counts = |name: &[u8]| name != cookie::CHALLENGE.as_bytes();
+        let in_cookies = |pattern: &&Pattern| {
+            cookies(headers).any(|(name, _)| pattern.matches(name) && counts(name))
+        };
+        self.config.bypass.cookies.iter().find(in_cookies)
     }
 
     /// Checks whether a stored response may be served to a request. It may be unsuitable for requests with cookies, or
@@ -180,11 +245,16 @@ impl CompiledSite {
             && !(is_for_guests && self.has_cookies(rules, request))
     }
 
-    /// Returns the rule that makes a request bypass the cache, if any.
-    pub(crate) fn bypass(&self, path: &PathForms<'_>, headers: &HeaderMap) -> Option<Bypass<'_>> {
+    /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path.
+    pub(crate) fn bypass(
+        &self,
+        path: &PathForms<'_>,
+        rules: &Rules,
+        headers: &HeaderMap,
+    ) -> Option<Bypass<'_>> {
         let rule = &self.config.bypass;
         let mut prefixes = self.bypass_paths.iter().zip(&rule.paths);
-        if let Some((_, written)) = prefixes.find(|(prefix, _)| path.any_begins_with(prefix)) {
+        if let Some((_, written)) = prefixes.find(|(prefix, _)| path.any_matches(prefix)) {
             return Some(Bypass::Path(written));
         }
         let in_headers = |pattern: &&Pattern| {
@@ -194,11 +264,9 @@ impl CompiledSite {
         if let Some(pattern) = rule.headers.iter().find(in_headers) {
             return Some(Bypass::Header(pattern));
         }
-        let in_cookies =
-            |pattern: &&Pattern| cookies(headers).any(|(name, _)| pattern.matches(name));
-        let pattern = rule.cookies.iter().find(in_cookies)?;
-        // Ignore cookies that the path's rules strip: on a fast-path hit, they are still in the request.
-        (!self.rules(path).strip_cookies).then_some(Bypass::Cookie(pattern))
+        let pattern = self.session_cookie(headers)?;
+        // Ignore cookies that the path's rules strip.
+        (!rules.strip_cookies).then_some(Bypass::Cookie(pattern))
     }
 }
 
@@ -223,73 +291,6 @@ impl fmt::Display for Bypass<'_> {
     }
 }
 
-/// Returns rules that keep cookies on the site's bypass paths, which `strip_cookies` for a shorter path would break.
-fn cookie_exceptions(site: &Site) -> Vec<PathRule> {
-    let strips = site.rule.iter().any(PathRule::strips_cookies);
-    let exception = |path: &String| PathRule {
-        path: path.clone(),
-        strip_cookies: Some(false),
-        ..PathRule::default()
-    };
-    let paths = site.bypass.paths.iter().filter(|_| strips);
-    paths.map(exception).collect()
-}
-
-/// Combines `rules`: each value comes from the first rule that sets it, otherwise from `site`.
-fn compiled(site: &Site, rules: &[&PathRule], honour_client: bool) -> Rules {
-    let defaults = Rules::default();
-    let targets = site.targets.as_ref().map(|names| {
-        let names = names.iter().filter_map(|name| name.parse().ok());
-        names.collect()
-    });
-    let honour = first(rules, |r| r.honour_client_reload, site.honour_client_reload);
-    let miss = first(rules, |r| r.range_miss, site.range_miss);
-    let object_max = first(rules, |r| r.object_max, site.object_max);
-    let own = site.stale_while_revalidate;
-    let while_revalidating = first(rules, |r| r.stale_while_revalidate, own);
-    let on_error = first(rules, |r| r.stale_if_error, site.stale_if_error);
-    Rules {
-        honour_client: honour.unwrap_or(honour_client),
-        ttls: rules.iter().flat_map(|rule| ttls(rule)).collect(),
-        default_ttl: site.default_ttl.0,
-        heuristic: site.heuristic.unwrap_or(defaults.heuristic),
-        stale_while_revalidate: while_revalidating
-            .map_or(defaults.stale_while_revalidate, |span| span.0),
-        stale_if_error: on_error.map(|span| span.0),
-        strict_purges: site.purge_limit.is_some(),
-        targets: targets.unwrap_or(defaults.targets),
-        object_bytes_max: object_max.map_or(defaults.object_bytes_max, |max| max.0),
-        fill_whole: miss.map_or(defaults.fill_whole, |miss| miss == RangeMiss::Whole),
-        strip_cookies: first(rules, |r| r.strip_cookies, None).unwrap_or(defaults.strip_cookies),
-        compression: site.compression.clone(),
-    }
-}
-
-/// Returns the value from the first rule that sets it, otherwise the site's.
-fn first<T>(
-    rules: &[&PathRule],
-    value_of: fn(&PathRule) -> Option<T>,
-    own: Option<T>,
-) -> Option<T> {
-    rules.iter().find_map(|rule| value_of(rule)).or(own)
-}
-
-fn ttls(rule: &PathRule) -> Vec<Ttl> {
-    let Some(lifetime) = rule.ttl_override.or(rule.ttl) else {
-        return Vec::new();
-    };
-    let statuses = match &rule.status[..] {
-        [] => &[Statuses::SUCCESS][..],
-        some => some,
-    };
-    let ttl = |statuses: &Statuses| Ttl {
-        statuses: statuses.first..=statuses.last,
-        lifetime: lifetime.0,
-        overrides: rule.ttl_override.is_some(),
-    };
-    statuses.iter().map(ttl).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -305,6 +306,12 @@ mod tests {
         CompiledSite::new(Arc::new(site), true)
     }
 
+    impl CompiledSite {
+        fn rules(&self, path: &PathForms<'_>) -> Arc<Rules> {
+            self.settings(path).rules.clone()
+        }
+    }
+
     fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
@@ -313,11 +320,11 @@ mod tests {
     fn site_without_rules_uses_the_defaults() {
         let compiled_site = compiled_site("");
         let rules = compiled_site.rules(&PathForms::of(b"/a"));
-        assert_eq!(**rules, Rules::default());
+        assert_eq!(*rules, Rules::default());
         assert_eq!(compiled_site.path_forms(b"/a/..%2Fb").others().count(), 0);
         assert!(
             compiled_site
-                .bypass(&PathForms::of(b"/a"), &HeaderMap::new())
+                .bypass(&PathForms::of(b"/a"), &rules, &HeaderMap::new())
                 .is_none()
         );
         let ignores_client = CompiledSite::new(compiled_site.config, false);
@@ -356,7 +363,7 @@ mod tests {
             ttl = '8s'
             ",
         );
-        let of = |path: &'static str| compiled_site.rules(&PathForms::of(path.as_bytes())).clone();
+        let of = |path: &'static str| compiled_site.rules(&PathForms::of(path.as_bytes()));
         let ttl = |path, status: u16| {
             let rules = of(path);
             let ttl = rules.ttl(StatusCode::from_u16(status).unwrap());
@@ -423,14 +430,15 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(header::COOKIE, "id=1".parse().unwrap());
             let readings = PathForms::of(path.as_bytes());
+            let rules = compiled_site.rules(&readings);
             assert_eq!(
-                compiled_site.bypass(&readings, &headers).is_none(),
+                compiled_site.bypass(&readings, &rules, &headers).is_none(),
                 strips,
                 "{path}"
             );
-            let counts = compiled_site.has_cookies(compiled_site.rules(&readings), &headers);
+            let counts = compiled_site.has_cookies(&rules, &headers);
             assert_eq!(counts, !strips, "{path}");
-            compiled_site.strip_cookies(path, &mut headers);
+            compiled_site.remove_cookies(&rules, true, &mut headers);
             assert_eq!(headers.is_empty(), strips, "{path}");
         }
     }
@@ -474,7 +482,11 @@ mod tests {
             if let Some((name, value)) = field {
                 headers.insert(name, value.parse().unwrap());
             }
-            let found = compiled_site.bypass(&PathForms::of(path.as_bytes()), &headers);
+            let found = compiled_site.bypass(
+                &PathForms::of(path.as_bytes()),
+                compiled_site.default_rules(),
+                &headers,
+            );
             let found = found.map(|bypass| bypass.to_string());
             assert_eq!(found.as_deref(), rule, "{path} {field:?}");
         }

@@ -4,6 +4,9 @@ use http::{HeaderMap, header};
 
 use super::split_once;
 
+/// The cookie of a solved browser challenge. It is for edges, so pages do not depend on it.
+pub const CHALLENGE: &str = "cdn_challenge";
+
 /// Cookies that analytics and advertising scripts set and read in the browser. Applications do not personalise pages by
 /// them. A final `*` matches any ending.
 #[rustfmt::skip]
@@ -34,6 +37,21 @@ pub fn cookies(headers: &HeaderMap) -> impl Iterator<Item = (&[u8], &[u8])> {
     lines.flat_map(|line| pairs(line.as_bytes()))
 }
 
+/// Removes the cookies whose names `keeps` rejects. The others keep their spelling.
+pub fn retain(headers: &mut HeaderMap, keeps: impl Fn(&[u8]) -> bool) {
+    if cookies(headers).all(|(name, _)| keeps(name)) {
+        return;
+    }
+    let lines = headers.get_all(header::COOKIE).iter();
+    let all = lines.flat_map(|line| line.as_bytes().split(|b| *b == b';'));
+    let kept = all.filter(|pair| pairs(pair).any(|(name, _)| keeps(name)));
+    let kept: Vec<_> = kept.map(<[u8]>::trim_ascii).collect();
+    match http::HeaderValue::try_from(kept.join(&b"; "[..])) {
+        Ok(line) if !line.is_empty() => drop(headers.insert(header::COOKIE, line)),
+        _ => drop(headers.remove(header::COOKIE)),
+    }
+}
+
 /// Returns the names and values in one `Cookie` header.
 pub(crate) fn pairs(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     line.split(|b| *b == b';')
@@ -43,12 +61,15 @@ pub(crate) fn pairs(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
         .map(|(name, value)| (name.trim_ascii(), value.trim_ascii()))
 }
 
-/// Checks whether `name` is that of a well-known analytics cookie.
+/// Checks whether `name` is that of a well-known analytics cookie, or [`CHALLENGE`].
 pub(crate) fn is_analytics(name: &[u8]) -> bool {
-    ANALYTICS.iter().any(|known| match known.as_bytes() {
-        [prefix @ .., b'*'] => name.starts_with(prefix),
-        exact => name == exact,
-    })
+    ANALYTICS
+        .iter()
+        .chain(&[CHALLENGE])
+        .any(|known| match known.as_bytes() {
+            [prefix @ .., b'*'] => name.starts_with(prefix),
+            exact => name == exact,
+        })
 }
 
 #[cfg(test)]

@@ -78,9 +78,9 @@ impl Freshness {
             !stale_while_revalidate.is_zero() || stale_if_error.is_some_and(|w| !w.is_zero());
         Self {
             born_ms: born_ms(headers, requested_ms),
-            lifetime,
+            lifetime: lifetime.min(rules.ttl_max),
             basis,
-            stale_while_revalidate,
+            stale_while_revalidate: stale_while_revalidate.min(rules.ttl_max),
             stale_if_error: match stale_if_error {
                 None => Duration::ZERO,
                 Some(Duration::ZERO) => NO_WINDOW,

@@ -22,6 +22,8 @@ pub struct Rules {
     /// The lifetime of a response if neither the origin nor [`Self::ttls`] sets one and none can be inferred from
     /// `Last-Modified`. Applies only where a heuristic lifetime is allowed.
     pub default_ttl: Duration,
+    /// The upper limit for a lifetime and for the `stale-while-revalidate` window.
+    pub ttl_max: Duration,
     /// Whether a lifetime is guessed from `Last-Modified` (RFC 9111 §4.2.2).
     pub heuristic: bool,
     /// The `stale-while-revalidate` window, if the origin sets none.
@@ -40,6 +42,8 @@ pub struct Rules {
     pub fill_whole: bool,
     /// Whether `Cookie` is removed from requests, and `Set-Cookie` from responses.
     pub strip_cookies: bool,
+    /// Whether cookies outside the cache key are removed from requests that do not bypass the cache.
+    pub withhold_cookies: bool,
     /// Which responses are compressed for visitors.
     pub compression: Compression,
 }
@@ -62,6 +66,7 @@ impl Default for Rules {
             honour_client: true,
             ttls: Vec::new(),
             default_ttl: Duration::ZERO,
+            ttl_max: Duration::MAX,
             heuristic: true,
             stale_while_revalidate: Duration::ZERO,
             stale_if_error: None,
@@ -70,6 +75,7 @@ impl Default for Rules {
             object_bytes_max: u64::MAX,
             fill_whole: true,
             strip_cookies: false,
+            withhold_cookies: false,
             compression: Compression::default(),
         }
     }

@@ -3,6 +3,7 @@
 //! without hyper if the body is complete.
 
 use std::{
+    borrow::Cow,
     io,
     ops::Range,
     sync::{Arc, atomic::AtomicU64},
@@ -14,22 +15,29 @@ use cache::{
     deliver::cache_status::{CacheStatus, Handling},
     entry::{Body, Entry},
     key::spelling::SpelledUrl,
-    policy::{self, CacheControl, Reuse, Rules},
+    policy::{self, CacheControl, Reuse},
     tiers::body_reader::BodyReader,
 };
-use cluster::object::key::Key;
+use cluster::{
+    object::key::Key,
+    site::redirects::{RedirectKind, RequestUrl},
+};
 use futures_util::TryStreamExt;
-use http::{HeaderMap, HeaderName, Method};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::forwarded::HeaderSource;
 use serve::{
     fast_path::{self, Chunks},
-    visitor::Visitor,
+    visitor::{Scheme, Visitor},
 };
 
 use super::{FastProxy, host_context::HostContext};
 use crate::{
-    proxy::request::{apply_rules, validity::SiteUrl},
-    sites::rules::access::Verdict,
+    proxy::{guard::GuardedRequest, request::validity::SiteUrl},
+    sites::rules::{
+        access::{AccessRequest, Checks, Verdict},
+        by_path::PathSettings,
+        headers::Variables,
+    },
 };
 
 /// The parts of a plain request that a cache lookup needs.
@@ -37,7 +45,7 @@ pub(super) struct HitRequest<'a> {
     pub(super) visitor: &'a Visitor<'a>,
     pub(super) method: &'a Method,
     pub(super) target: &'a str,
-    /// All request headers, or only the range and conditional headers if no site rule reads others.
+    /// At least the range and conditional headers, and those that the site's rules read.
     pub(super) headers: &'a HeaderMap,
     pub(super) key: Key,
     pub(super) now_ms: u64,
@@ -49,7 +57,11 @@ pub(super) struct Hit<'a> {
     pub(super) visitor: &'a Visitor<'a>,
     pub(super) target: &'a str,
     pub(super) entry: Arc<Entry>,
-    pub(super) rules: &'a Arc<Rules>,
+    pub(super) settings: Cow<'a, Arc<PathSettings>>,
+    /// The access rules that the request must still pass.
+    checks: Checks,
+    /// See [`HitRequest::headers`].
+    headers: &'a HeaderMap,
     /// Whether the request is a HEAD, which always describes the uncompressed body.
     pub(super) is_head: bool,
     /// The body and the source it was read from. `None` if the body is stored in pieces.
@@ -67,27 +79,64 @@ impl Hit<'_> {
             target: self.target,
             rules: &site.key,
         };
-        site.may_reuse(stored, self.rules, url, request)
+        site.may_reuse(stored, &self.settings.rules, url, request)
             && !url.is_spelling_redirect(stored.status, &stored.headers)
+    }
+
+    /// Passes the response headers that depend on the request to `add`.
+    pub(super) fn add_own_headers(&self, mut add: impl FnMut(HeaderName, HeaderValue)) {
+        if self.settings.headers.varies {
+            let variables = self.context.variables(self.visitor);
+            let own = self.settings.headers.for_request(self.headers, &variables);
+            own.for_each(|(name, value)| add(name, value));
+        }
     }
 }
 
 impl HostContext {
-    /// Returns the cache rules for a request, or `None` if the site denies it or bypasses the cache.
-    fn rules(&self, request: &HitRequest<'_>) -> Option<&Arc<Rules>> {
-        let compiled_site = &*self.site;
-        if compiled_site.is_plain() {
-            return Some(compiled_site.default_rules());
+    /// Returns the settings and the remaining access rules for a request, or `None` if it needs the full path.
+    fn settings(&self, request: &HitRequest<'_>) -> Option<(Cow<'_, Arc<PathSettings>>, Checks)> {
+        let (site, host) = (&*self.site, &*self.host);
+        if site.is_plain() {
+            return Some((Cow::Borrowed(site.default_settings()), Checks::default()));
         }
         let (path, query) = match request.target.split_once('?') {
             Some((path, query)) => (path, Some(query)),
             None => (request.target, None),
         };
-        let site = (&*self.sites, compiled_site, &*self.host);
-        let request_line = (request.method, path, query);
-        let (verdict, bypasses, rules) =
-            apply_rules(site, request.visitor, request_line, request.headers);
-        (verdict == Verdict::Serve && !bypasses).then_some(rules)
+        let forms = site.path_forms(path.as_bytes());
+        let visit = AccessRequest {
+            path: &forms,
+            method: request.method,
+            host,
+            headers: request.headers,
+            client: request.visitor.known_address(),
+        };
+        let (verdict, checks) =
+            site.check_access(visit, query, |address| self.sites.country(address));
+        let (settings, is_https) = (site.settings(&forms), self.scheme == Scheme::Https);
+        let redirect = site.redirects.find(RequestUrl {
+            is_https,
+            host,
+            path,
+        });
+        let is_served = verdict == Verdict::Serve
+            && redirect.is_none_or(|line| line.kind != RedirectKind::Redirect)
+            && site.bypass(&forms, &settings.rules, request.headers).is_none()
+            && !site.is_in_development(request.now_ms)
+            // Only the full path gives every request an ID, and takes tokens out of the target.
+            && !settings.headers.shows_request_id
+            && site.split_link(request.target).is_none();
+        is_served.then_some((settings, checks))
+    }
+
+    fn variables(&self, visitor: &Visitor<'_>) -> Variables<'_> {
+        Variables::new(
+            &self.site.config,
+            visitor,
+            self.sites.country_for(&self.site, visitor.address),
+            "",
+        )
     }
 }
 
@@ -101,10 +150,8 @@ impl FastProxy {
     ) -> Option<Hit<'a>> {
         let (site, services) = (&context.site, self.services());
         let (target, now_ms) = (request.target, request.now_ms);
-        let rules = context.rules(&request)?;
-        let entry = services
-            .cache
-            .find_nonblocking(request.key, vary_headers, now_ms)?;
+        let (settings, checks) = context.settings(&request)?;
+        let entry = self.find(context, &settings, &request, vary_headers)?;
         let host = &context.host;
         let url = SiteUrl { site, host, target };
         let is_unknown =
@@ -116,8 +163,16 @@ impl FastProxy {
             return None;
         }
         let no_directives = CacheControl::default();
-        let reuse = policy::reuse(&entry.head.freshness, &no_directives, rules, now_ms);
-        if reuse != Reuse::Fresh || entry.head.part.is_some() {
+        let reuse = policy::reuse(
+            &entry.head.freshness,
+            &no_directives,
+            &settings.rules,
+            now_ms,
+        );
+        if reuse != Reuse::Fresh
+            || entry.head.part.is_some()
+            || settings.error_page(entry.head.status).is_some()
+        {
             return None;
         }
         let body = match &entry.body {
@@ -137,11 +192,62 @@ impl FastProxy {
             visitor: request.visitor,
             target,
             entry,
-            rules,
+            settings,
+            checks,
+            headers: request.headers,
             is_head: request.method == Method::HEAD,
             body,
             now_ms,
         })
+    }
+
+    /// Looks a request up in memory, with the request headers that the site sets.
+    fn find(
+        &self,
+        context: &HostContext,
+        settings: &PathSettings,
+        request: &HitRequest<'_>,
+        vary_headers: impl Fn(&[HeaderName]) -> HeaderMap,
+    ) -> Option<Arc<Entry>> {
+        let (cache, now_ms) = (&self.services().cache, request.now_ms);
+        if !settings.headers.edits_requests() {
+            return cache.find_nonblocking(request.key, vary_headers, now_ms);
+        }
+        let edited = |mut headers| {
+            settings
+                .headers
+                .edit_request(&mut headers, &context.variables(request.visitor), false);
+            headers
+        };
+        let key = match context.site.key.splits() {
+            true => context.key(request.target, &edited(request.headers.clone())),
+            false => request.key,
+        };
+        cache.find_nonblocking(
+            key,
+            |names: &[HeaderName]| edited(vary_headers(names)),
+            now_ms,
+        )
+    }
+
+    /// Applies the remaining access rules to a hit, as the last step, because it counts for rate limits. If this fails,
+    /// the full path refuses the request.
+    pub(super) fn admit(&self, hit: &Hit<'_>) -> Option<()> {
+        if hit.checks.is_empty() {
+            return Some(());
+        }
+        let site = &hit.context.site;
+        let request = GuardedRequest {
+            site: &site.config,
+            address: hit.visitor.address,
+            headers: hit.headers,
+            now_ms: hit.now_ms,
+        };
+        let rules = site.access.selected(hit.checks).map(|(_, rule)| rule);
+        self.services()
+            .guard
+            .admits_hit(rules, request)
+            .then_some(())
     }
 
     /// Returns `range` of a hit's body, or `None` if part of it has been evicted.

@@ -63,6 +63,7 @@ impl FastProxy {
         let hit = hit.filter(|hit| hit.is_for(headers))?;
         let (hit, prepared) = self.select_coding(hit, headers)?;
         let (mut body, source) = hit.body.clone()?;
+        self.admit(&hit)?;
         if request.method() == Method::HEAD {
             body.clear();
         }
@@ -75,6 +76,7 @@ impl FastProxy {
         let mut response = Response::new(Payload::counted(body));
         *response.status_mut() = status;
         *response.headers_mut() = self.timed_headers(&hit, &prepared);
+        hit.add_own_headers(|name, value| _ = response.headers_mut().append(name, value));
         (self.proxy).add_alt_svc(connection, request.version(), response.headers_mut());
         let records = &self.proxy.state.records;
         if records.wants() {

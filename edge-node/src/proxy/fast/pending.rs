@@ -89,6 +89,7 @@ impl FastProxy {
             visitor: pending.visitor.clone().into_owned(),
             foreign_port: context.foreign_port,
             decision: context.decision,
+            identity: Some(pending.identity.clone()),
             interim: Some(pending.connection.fast_interim()),
             metrics: context.metrics.clone(),
         };
@@ -102,19 +103,18 @@ impl FastProxy {
             host: context.host.clone(),
         };
         let (services, sites) = (self.services(), &context.sites);
-        let mut site_request = SiteRequest::new(services, sites, selected, head, caller);
-        site_request.progress.identity = pending.identity.clone().into();
-        Some(site_request)
+        Some(SiteRequest::new(services, sites, selected, head, caller))
     }
 
     /// Serves a request on the full path. Starts with a lookup, unless an earlier lookup has already yielded `filler`.
     pub(super) fn serve_on_full_path(
         &self,
         connection: &Arc<Connection>,
-        in_flight: InFlightRequest,
+        mut in_flight: InFlightRequest,
         request: SiteRequest,
         filler: Option<Filler>,
     ) -> PendingResponse {
+        in_flight.hide_token(&request);
         // Allocate outside the future to keep the future small.
         let (fast, request) = (self.clone(), Arc::new(request));
         let work = async move { Some(fast.run_full_path(&request, filler).await) };

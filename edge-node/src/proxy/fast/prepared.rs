@@ -41,7 +41,8 @@ impl FastProxy {
             return Some((hit, prepared));
         }
         let accepted = request.values(header::ACCEPT_ENCODING.as_str());
-        let Some(coding) = choice::coding_for(accepted, hit.rules.compression.codings()) else {
+        let Some(coding) = choice::coding_for(accepted, hit.settings.rules.compression.codings())
+        else {
             return Some((hit, prepared));
         };
         let cache = &self.services().cache;
@@ -103,7 +104,11 @@ impl FastProxy {
         };
         write_head(
             plan.head.status,
-            &self.hit_headers(plan.head.headers, hit, prepared.is_compressible),
+            &self.hit_headers(
+                (plan.head.status, plan.head.headers),
+                hit,
+                prepared.is_compressible,
+            ),
             out,
         );
         Some((plan.head.status, Bytes::new(), range))
@@ -123,17 +128,18 @@ impl FastProxy {
 
     fn prepare(&self, hit: &Hit<'_>) -> Arc<PreparedHead> {
         let plan = deliver::plan(&Method::GET, &HeaderMap::new(), &hit.entry, 0);
-        let (stored, compression) = (&hit.entry.head, &hit.rules.compression);
+        let (stored, compression) = (&hit.entry.head, &hit.settings.rules.compression);
         let length = hit.entry.length();
         let is_compressible =
             choice::is_compressible(compression, stored.status, &*stored.headers, length);
-        let headers = self.hit_headers(plan.head.headers, hit, is_compressible);
+        let headers = self.hit_headers((plan.head.status, plan.head.headers), hit, is_compressible);
         let (mut head, mut not_modified) = (Vec::new(), Vec::new());
         write_head(plan.head.status, &headers, &mut head);
-        let headers_304 = conditional::not_modified_headers(&headers);
+        let mut headers_304 = conditional::not_modified_headers(&headers);
+        (hit.settings.headers).edit_response(StatusCode::NOT_MODIFIED, &mut headers_304);
         write_head(StatusCode::NOT_MODIFIED, &headers_304, &mut not_modified);
         Arc::new(PreparedHead {
-            rules: hit.rules.clone(),
+            rules: hit.settings.rules.clone(),
             scope: validity_scope(hit),
             headers,
             timed: ArcSwapOption::empty(),
@@ -147,7 +153,7 @@ impl FastProxy {
     /// Turns stored headers into those of a hit, without `Age` and `Cache-Status`, which change with time.
     pub(super) fn hit_headers(
         &self,
-        mut headers: HeaderMap,
+        (status, mut headers): (StatusCode, HeaderMap),
         hit: &Hit<'_>,
         is_compressible: bool,
     ) -> HeaderMap {
@@ -164,13 +170,14 @@ impl FastProxy {
             https_port: self.services().endpoints.https_port(),
         };
         (hit.context.site.edits).apply(&mut headers, visited, &self.proxy.state.via);
+        hit.settings.headers.edit_response(status, &mut headers);
         headers
     }
 }
 
 /// Checks whether the prepared response headers in `head` are still valid for `hit`.
 fn fits(head: &PreparedHead, hit: &Hit<'_>) -> bool {
-    Arc::ptr_eq(&head.rules, hit.rules)
+    Arc::ptr_eq(&head.rules, &hit.settings.rules)
         && head.scope.as_deref().is_none_or(|only| {
             only.host == hit.visitor.host
                 && only.port == hit.visitor.port

@@ -93,10 +93,8 @@ impl Session for FastSession {
             return None;
         }
         let method = method_of(request);
-        let headers = match context.site.is_plain() {
-            true => filter_headers(request, forward::selects),
-            false => filter_headers(request, |_| true),
-        };
+        let is_read = |name: &str| forward::selects(name) || context.site.reads_header(name);
+        let headers = filter_headers(request, is_read);
         let vary_headers = |names: &[HeaderName]| named_headers(request, names);
         let key = context.key(request.target, &headers);
         self.key = Some(key);
@@ -118,6 +116,8 @@ impl Session for FastSession {
         let (status, head, range) = fast.serialize_hit(&hit, &prepared, &method, &headers, out)?;
         let length = range.end - range.start;
         let body = fast.body(&hit, range, &self.from_disk)?;
+        fast.admit(&hit)?;
+        hit.add_own_headers(|name, value| write_header(&name, &[value.as_bytes()], out));
         let age_s = hit.entry.head.freshness.age_s(now_ms);
         let mut digits = itoa::Buffer::new();
         write_header(&header::AGE, &[digits.format(age_s).as_bytes()], out);

@@ -108,7 +108,7 @@ impl Fetcher {
         let cache = &self.services.cache;
         !cache.predates_invalidation(request.object.key, head.fetched_at)
             && !request.predates_change(head.fetched_at)
-            && !purges.is_declared_changed(named, head.fetched_at)
+            && !purges.is_declared_changed(named, head)
             && purges.unconfirmed(named, &head.headers, head.fetched_at) == Verdict::Valid
     }
 

@@ -14,7 +14,7 @@ use upstream::{
     shield::pass::PassOutcome,
 };
 
-use super::{Fetcher, origin::FetchingShield};
+use super::{Fetcher, last_hop, origin::FetchingShield};
 use crate::{
     proxy::request::{SiteRequest, validity::Moment},
     sites::{
@@ -148,7 +148,9 @@ impl Fetcher {
     /// store.
     pub(super) fn fill_headers(&self, request: &SiteRequest) -> HeaderMap {
         let mut headers = request.head.headers.clone();
-        forward::make_shareable(&mut headers);
+        forward::make_shareable(&mut headers, |name| {
+            request.settings.headers.sets_in_request(name)
+        });
         let is_whole = !headers.contains_key(header::RANGE);
         if is_whole && forward::is_conditional(&headers) && self.is_known_cacheable(request) {
             forward::remove_conditions(&mut headers);
@@ -215,13 +217,8 @@ impl Fetcher {
         slot: OriginSlot,
     ) -> impl Future<Output = Result<Response<OriginBody>, OriginError>> {
         let origins = &self.services.upstream.origins;
-        origins.fetch(
-            site_request.site(),
-            site_request.object_key(),
-            host,
-            request,
-            slot,
-        )
+        let object = (&*site_request.site, site_request.object_key(), host);
+        last_hop::fetch(origins, object, request, slot)
     }
 
     /// Sends a request whose response will not be stored: over a link if that is faster, or else directly. A response
@@ -343,7 +340,11 @@ pub(in crate::proxy) fn origin_error(error: OriginError) -> ServeError {
         | Fault::Tls
         | Fault::Credentials => Kind::Unreachable,
         Fault::ConnectTimeout | Fault::HeadTimeout | Fault::BodyTimeout => Kind::Timeout,
-        Fault::InvalidHttp | Fault::ClosedEarly | Fault::DigestMismatch => Kind::BadResponse,
+        Fault::InvalidHttp
+        | Fault::ClosedEarly
+        | Fault::DigestMismatch
+        | Fault::Bucket
+        | Fault::Redirect => Kind::BadResponse,
         Fault::TooLarge => Kind::ResponseTooLarge,
         Fault::Framing => Kind::ResponseLength,
         Fault::RequestBody => Kind::RequestBody,

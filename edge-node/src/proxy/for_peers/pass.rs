@@ -23,7 +23,7 @@ use upstream::{
 };
 
 use super::frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone};
-use crate::proxy::{server_timing, services::Services};
+use crate::proxy::{fill::last_hop, server_timing, services::Services};
 
 /// The body of the response to the requesting node.
 type ResponseStream = BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>>;
@@ -62,8 +62,9 @@ async fn fetch(
         services.sites.load().compiled_site(&site).cloned(),
         services.now(),
     );
-    let site = site.as_ref().map(|site| &site.config);
-    let Some((site, slot)) = site.and_then(|site| Some((site, OriginSlot::held_elsewhere(site)?)))
+    let Some((site, slot)) = site
+        .as_deref()
+        .and_then(|site| Some((site, OriginSlot::held_elsewhere(&site.config)?)))
     else {
         return out
             .send(&[Frame::Refused(Refusal::Unknown)])
@@ -79,10 +80,12 @@ async fn fetch(
         request = request.map(|body| continued(body, out.on_interim()));
     }
     request.extensions_mut().insert(out.on_interim());
-    let fetching = services
-        .upstream
-        .origins
-        .fetch(site, key, &host, request, slot);
+    let fetching = last_hop::fetch(
+        &services.upstream.origins,
+        (site, key, &host),
+        request,
+        slot,
+    );
     let mut response = match out.wait(Box::pin(fetching)).await? {
         Ok(response) => response,
         Err(error) => {
@@ -92,7 +95,7 @@ async fn fetch(
                 .map(|()| None);
         }
     };
-    server_timing::add_hop(services, site, started_ms, response.headers_mut());
+    server_timing::add_hop(services, &site.config, started_ms, response.headers_mut());
     let extensions = response.extensions().clone();
     header_case::pack(response.headers_mut(), &extensions).await;
     let head = ResponseHead::of(&response, response.body().size_hint().exact());

@@ -443,6 +443,7 @@ impl Relay {
             visitor: Visitor::new(address, scheme, visited).into_owned(),
             foreign_port: port.filter(|_| key != whole),
             decision: SchemeDecision::Serve,
+            identity: None,
             interim: None,
             metrics: self.services().metrics.site(site),
         };

@@ -14,7 +14,7 @@ use cluster::{
     purge::{SCOPES_MAX, Scope},
     wire::{PurgeRequest, PurgeWait},
 };
-use http::{HeaderMap, Uri};
+use http::{HeaderMap, StatusCode, Uri, header};
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
@@ -23,7 +23,7 @@ use tracing::warn;
 use upstream::control_plane::{retry_after, submit_purge::SubmitPurgeError};
 
 use super::Invalidation;
-use crate::proxy::request::SiteRequest;
+use crate::{proxy::request::SiteRequest, sites::rules::PAGE_TAG};
 
 const HEADER: &str = "x-cache-invalidate";
 /// Maximum number of paths in one response. With more, the whole site is purged.
@@ -119,6 +119,31 @@ pub(super) fn paths_in(response_headers: &HeaderMap) -> Vec<Scope> {
 }
 
 impl Invalidation {
+    /// Purges the site's pages if `purge_on_write` applies to a request and its response.
+    pub(in crate::proxy) async fn purge_on_write(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        response: &HeaderMap,
+    ) {
+        if request.settings.first(|rule| rule.written.purge_on_write) != Some(true) {
+            return;
+        }
+        let has_session =
+            request.is_authorized() || request.site.session_cookie(&request.head.headers).is_some();
+        let is_write = match request.head.method.is_safe() {
+            // Applications also change things through links, and redirect afterwards.
+            true => has_session && matches!(status, StatusCode::FOUND | StatusCode::SEE_OTHER),
+            false => {
+                status.as_u16() < 400 && (has_session || response.contains_key(header::SET_COOKIE))
+            }
+        };
+        if is_write {
+            self.purge_declared(request, &[Scope::Tag(PAGE_TAG.to_owned())])
+                .await;
+        }
+    }
+
     /// Invalidates the `paths` that the origin declared changed: here immediately, and on all edges soon after.
     pub(super) async fn purge_declared(&self, request: &SiteRequest, paths: &[Scope]) {
         if paths.is_empty() {
@@ -180,7 +205,7 @@ impl Invalidation {
                 warn!(
                     site,
                     reason,
-                    "cannot purge the paths in X-Cache-Invalidate on other edges; purge them manually"
+                    "cannot purge the pages that the origin has changed on other edges; purge them manually"
                 );
                 break;
             }

@@ -12,7 +12,7 @@ use tokio::{sync::oneshot, time::Instant};
 use upstream::origin::{OriginBody, fast_path::StartedExchange};
 
 use super::{audit_item::AuditItem, validity::Validators};
-use crate::telemetry::records::identity::Identity;
+use crate::{proxy::guard::Refusal, telemetry::records::identity::Identity};
 
 /// The state that a request accumulates while it is processed.
 #[derive(Default)]
@@ -36,6 +36,10 @@ pub(in crate::proxy) struct RequestProgress {
     pub(in crate::proxy) error_page: Mutex<Option<Box<ErrorPage>>>,
     /// The reason why the request was sent upstream, for `fwd` in `Cache-Status`; unset until then.
     pub(in crate::proxy) forwarded: OnceLock<Fwd>,
+    /// Why an access rule has refused the request.
+    pub(in crate::proxy) refusal: OnceLock<Refusal>,
+    /// Whether the request has been counted for the limits on misses.
+    pub(in crate::proxy) is_counted_miss: AtomicBool,
     /// The request ID and trace context, created on first use.
     pub(in crate::proxy) identity: OnceLock<Identity>,
     /// The validators of the stored version that a recent purge invalidated. The inner `None` means that it had none.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cache::entry::{Body, Entry};
 use cluster::object::manifest::{Manifest, PIECE_BYTES, PieceHash, content_hash};
-use http::{HeaderMap, Method, Uri};
+use http::{HeaderMap, Uri};
 use runtime::request_error::{Kind, ServeError};
 use tracing::{debug, info};
 use upstream::shield::protocol;
@@ -13,10 +13,7 @@ use upstream::shield::protocol;
 use super::SiteRequest;
 use crate::{
     proxy::services::Services,
-    sites::rules::{
-        CompiledSite,
-        access::{AccessRequest, Verdict},
-    },
+    sites::rules::{CompiledSite, access::Verdict},
 };
 
 /// The check that blocks denied and taken-down content.
@@ -31,6 +28,7 @@ impl TakedownCheck {
     pub(in crate::proxy) fn check_request(&self, request: &SiteRequest) -> Result<(), ServeError> {
         match request.decisions.verdict {
             Verdict::Serve => Ok(()),
+            Verdict::Maintenance => Err(ServeError::new(Kind::Maintenance, "")),
             Verdict::TakenDown { index } => Err(self.takedown_error(request, index)),
             Verdict::Deny { status, rule } => {
                 let kind = match status {
@@ -54,7 +52,7 @@ impl TakedownCheck {
     ) -> Result<(), ServeError> {
         match request.decisions.verdict {
             Verdict::TakenDown { index } => Err(self.takedown_error(request, index)),
-            Verdict::Serve | Verdict::Deny { .. } => Ok(()),
+            Verdict::Serve | Verdict::Maintenance | Verdict::Deny { .. } => Ok(()),
         }
     }
 
@@ -149,13 +147,9 @@ impl TakedownCheck {
 /// Checks whether a URL is taken down for every client.
 fn is_url_taken_down(site: &CompiledSite, target: &Uri, host: &str) -> bool {
     let path = site.path_forms(target.path().as_bytes());
-    let visit = AccessRequest {
-        path: &path,
-        method: &Method::GET,
-        client: None,
-    };
-    let verdict = site.check_access(visit, target.query(), host, |_| None);
-    matches!(verdict, Verdict::TakenDown { .. })
+    site.takedowns
+        .of_url(&path, target.query(), host, &site.key)
+        .is_some()
 }
 
 fn is_one_piece(entry: &Entry) -> bool {

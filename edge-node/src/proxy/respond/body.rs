@@ -3,11 +3,6 @@
 mod in_flight;
 mod trace;
 
-pub(crate) use self::{
-    in_flight::InFlightRequest,
-    trace::{Account, BytesBySource, Trace, is_logged},
-};
-
 use std::{
     pin::Pin,
     sync::Arc,
@@ -28,6 +23,11 @@ use http_body_util::BodyDataStream;
 use serve::{ResponseGuard, fast_path::SentBytesRecorder};
 use tracing::debug;
 use upstream::origin::{OriginBody, OriginError};
+
+pub(crate) use self::{
+    in_flight::InFlightRequest,
+    trace::{Account, BytesBySource, Trace, is_logged},
+};
 
 /// A response body.
 pub(crate) struct Payload {
@@ -56,6 +56,12 @@ impl Payload {
     /// Discards the body, so that none of it is sent.
     pub(crate) fn discard(&mut self) {
         (self.bytes, self.length) = (Content::Empty, Some(0));
+    }
+
+    /// Replaces the body by bytes in memory.
+    pub(crate) fn replace(&mut self, bytes: Bytes) {
+        self.length = Some(bytes.len() as u64);
+        self.bytes = Content::Whole(bytes);
     }
 
     /// Returns the response's trace, unless the response was already counted.

@@ -1,18 +1,36 @@
-//! Access rules of a site. The first that matches a request decides.
+//! The access rules of a site: which of them match a request.
+
+pub(crate) mod address_file;
 
 use std::net::IpAddr;
 
-use cluster::site::rules::{Access, Action, UNKNOWN_COUNTRY};
-use http::Method;
+use aho_corasick::AhoCorasick;
+use cluster::site::{
+    Site,
+    access::{Access, Action, Per, UNKNOWN_COUNTRY},
+    headers::HeaderSetting,
+    path_pattern::PathPattern,
+    rules::RULES_MAX,
+};
+use http::{HeaderMap, HeaderValue, Method, header};
+use settings::host::matches_any;
 
-use super::path::{PathForms, Prefix};
+use self::address_file::AddressFile;
+use super::path::PathForms;
+
+/// The access rules of a site, compiled.
+#[derive(Debug)]
+pub(crate) struct AccessList(Vec<AccessRule>);
 
 /// An access rule, compiled.
 #[derive(Debug)]
-pub(super) struct AccessRule {
-    access: Access,
-    /// The rule's path prefixes.
-    paths: Vec<Prefix>,
+pub(crate) struct AccessRule {
+    pub written: Access,
+    /// A hash of the site's name and the rule, so that counters and logins outlast other changes of the site.
+    pub id: u128,
+    paths: Vec<PathPattern>,
+    agents: Option<AhoCorasick>,
+    file: Option<AddressFile>,
 }
 
 /// The properties of a request that access rules use.
@@ -22,6 +40,10 @@ pub(crate) struct AccessRequest<'a> {
     pub path: &'a PathForms<'a>,
     /// The method.
     pub method: &'a Method,
+    /// The host without scheme and port.
+    pub host: &'a str,
+    /// The headers; at least those that [`AccessList::headers`] names.
+    pub headers: &'a HeaderMap,
     /// The client's address. If it is unknown, no rule about addresses or countries matches.
     pub client: Option<IpAddr>,
 }
@@ -29,13 +51,15 @@ pub(crate) struct AccessRequest<'a> {
 /// The decision of a site's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The request is served.
+    /// The request is served, if it passes its [`Checks`].
     Serve,
     /// The requested object is taken down.
     TakenDown {
         /// The index of the takedown.
         index: usize,
     },
+    /// The site is in maintenance.
+    Maintenance,
     /// The request is denied.
     Deny {
         /// The response status: 403 or 451.
@@ -45,34 +69,132 @@ pub(crate) enum Verdict {
     },
 }
 
-/// Applies the rules. `country` is called only if a rule that otherwise matches needs it, and returns `None` for an
-/// unknown country.
-pub(super) fn evaluate<'a>(
-    rules: &[AccessRule],
-    visit: AccessRequest<'_>,
-    country: impl Fn(IpAddr) -> Option<&'a str>,
-) -> Verdict {
-    match rules.iter().position(|rule| rule.matches(visit, &country)) {
-        Some(rule) if rules[rule].access.action == Action::Deny => {
-            let status = rules[rule].access.denied_with();
-            Verdict::Deny { status, rule }
+/// The limits, logins, signed links and challenges that apply to a request: one bit for each rule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Checks(u128);
+
+const _: () = assert!(RULES_MAX <= u128::BITS as usize);
+
+impl Checks {
+    pub(crate) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+}
+
+impl AccessList {
+    /// Compiles the rules of `site`, which has been validated.
+    pub(super) fn new(site: &Site) -> Self {
+        Self(
+            site.access
+                .iter()
+                .map(|rule| AccessRule::new(&site.name, rule))
+                .collect(),
+        )
+    }
+
+    /// Applies the rules. `country` is called only if a rule that otherwise matches needs it, and returns `None` for an
+    /// unknown country.
+    pub(super) fn evaluate<'a>(
+        &self,
+        visit: AccessRequest<'_>,
+        country: impl Fn(IpAddr) -> Option<&'a str>,
+    ) -> (Verdict, Checks) {
+        let mut checks = Checks::default();
+        let rules = self.0.iter().enumerate();
+        for (index, rule) in rules.filter(|(_, rule)| rule.matches(visit, &country)) {
+            match rule.written.action {
+                Action::Allow => break,
+                Action::Deny => {
+                    let status = rule.written.denied_with();
+                    return (
+                        Verdict::Deny {
+                            status,
+                            rule: index,
+                        },
+                        checks,
+                    );
+                }
+                Action::Limit | Action::Login | Action::Signed | Action::Challenge => {
+                    checks.0 |= 1 << index
+                }
+            }
         }
-        _ => Verdict::Serve,
+        (Verdict::Serve, checks)
+    }
+
+    /// Returns the rules in `checks`, each with its index.
+    pub(crate) fn selected(
+        &self,
+        checks: Checks,
+    ) -> impl Iterator<Item = (usize, &AccessRule)> + Clone {
+        self.0
+            .iter()
+            .enumerate()
+            .filter(move |(index, _)| checks.0 >> index & 1 == 1)
+    }
+
+    /// Returns the rules that ask for signed links.
+    pub(super) fn signed(&self) -> impl Iterator<Item = &AccessRule> {
+        self.0
+            .iter()
+            .filter(|rule| rule.written.action == Action::Signed)
+    }
+
+    /// Returns the address lists in files.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &AddressFile> {
+        self.0.iter().filter_map(|rule| rule.file.as_ref())
+    }
+
+    /// Returns the names of the request headers that the rules read.
+    pub(super) fn headers(&self) -> Vec<&str> {
+        let mut names = Vec::new();
+        for AccessRule { written: rule, .. } in &self.0 {
+            names.extend(rule.headers.keys().map(String::as_str));
+            if let Some(Per::Header(name)) = &rule.per {
+                names.push(name.as_str());
+            }
+            names.extend((!rule.agents.is_empty()).then_some("user-agent"));
+            if rule.action == Action::Challenge {
+                names.extend(["user-agent", "cookie"]);
+            }
+        }
+        names
     }
 }
 
 impl AccessRule {
-    /// Compiles a rule, which has been validated.
-    pub(super) fn new(rule: &Access) -> Self {
+    fn new(site: &str, rule: &Access) -> Self {
+        let text = serde_json::to_vec(&(site, rule)).expect("sites are plain data with text keys");
+        let id = *blake3::hash(&text)
+            .as_bytes()
+            .first_chunk()
+            .expect("a hash has 32 bytes");
+        let agents = || {
+            let built = AhoCorasick::builder()
+                .ascii_case_insensitive(true)
+                .build(rule.agent_names());
+            built.expect("the names are few and short")
+        };
         Self {
-            paths: rule.paths.iter().map(|path| Prefix::new(path)).collect(),
-            access: rule.clone(),
+            id: u128::from_le_bytes(id),
+            paths: rule
+                .paths
+                .iter()
+                .map(|path| PathPattern::new(path))
+                .collect(),
+            agents: (!rule.agents.is_empty()).then(agents),
+            file: rule.addresses_file.as_deref().map(AddressFile::new),
+            written: rule.clone(),
         }
     }
 
-    /// Checks whether the rule depends on the path.
-    pub(super) fn has_paths(&self) -> bool {
-        !self.paths.is_empty()
+    /// Checks whether the rule's paths include `path`.
+    pub(super) fn has_path(&self, path: &PathForms<'_>) -> bool {
+        let matches = |pattern| match self.written.action {
+            Action::Allow => path.all_match(pattern),
+            _ => path.any_matches(pattern),
+        };
+        self.paths.is_empty() || self.paths.iter().any(matches)
     }
 
     fn matches<'a>(
@@ -80,35 +202,68 @@ impl AccessRule {
         visit: AccessRequest<'_>,
         country: &impl Fn(IpAddr) -> Option<&'a str>,
     ) -> bool {
-        let rule = &self.access;
+        let rule = &self.written;
+        let restricts = rule.action != Action::Allow;
         let is_method = |own: &String| own == visit.method.as_str();
-        let begins = |prefix: &Prefix| match rule.action {
-            Action::Deny => visit.path.any_begins_with(prefix),
-            Action::Allow => visit.path.all_begin_with(prefix),
+        let inside = |address| {
+            // A list that could not be read fails closed.
+            let is_listed = |file: &AddressFile| file.contains(address).unwrap_or(restricts);
+            rule.addresses.iter().any(|own| own.contains(address))
+                || self.file.as_ref().is_some_and(is_listed)
         };
-        let inside = |address| rule.addresses.iter().any(|own| own.contains(address));
         let among = |address| {
             let code = country(address).unwrap_or(UNKNOWN_COUNTRY);
             rule.countries.iter().any(|own| own == code)
         };
+        let is_agent = |names: &AhoCorasick| {
+            let mut agents = visit.headers.get_all(header::USER_AGENT).iter();
+            agents.any(|agent| names.is_match(agent.as_bytes()))
+        };
+        let stops_robots = rule.action == Action::Challenge || restricts && self.agents.is_some();
         (rule.methods.is_empty() || rule.methods.iter().any(is_method))
-            && (self.paths.is_empty() || self.paths.iter().any(begins))
-            && (rule.addresses.is_empty() || visit.client.is_some_and(inside))
+            && self.has_path(visit.path)
+            && (rule.hosts.is_empty() || matches_any(visit.host, &rule.hosts))
+            && (rule.addresses.is_empty() && self.file.is_none()
+                || visit.client.is_some_and(inside))
+            && self.agents.as_ref().is_none_or(is_agent)
+            && rule
+                .headers
+                .iter()
+                .all(|(name, wanted)| has_header(visit.headers, name, wanted))
+            && !(stops_robots && visit.path.forms().all(is_for_robots))
             && (rule.countries.is_empty() || visit.client.is_some_and(among))
     }
+}
+
+/// Checks whether robots must reach a path: crawlers read `robots.txt`, and CAs validate the origin's certificate.
+fn is_for_robots(path: &[u8]) -> bool {
+    path == b"/robots.txt" || path.starts_with(b"/.well-known/acme-challenge/")
+}
+
+fn has_header(headers: &HeaderMap, name: &str, wanted: &HeaderSetting) -> bool {
+    let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
+    if let HeaderSetting::Flag(is_present) = wanted {
+        return values.next().is_some() == *is_present;
+    }
+    let wanted = wanted.to_string();
+    values.any(|value| match wanted.strip_suffix('*') {
+        Some(prefix) => value.starts_with(prefix.as_bytes()),
+        None => value == wanted.as_bytes(),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn rules(text: &str) -> Vec<AccessRule> {
-        #[derive(serde::Deserialize)]
-        struct AccessTable {
-            access: Vec<Access>,
-        }
-        let written: AccessTable = toml::from_str(text).unwrap();
-        written.access.iter().map(AccessRule::new).collect()
+    fn rules(text: &str) -> AccessList {
+        let site = format!(
+            "name = 'a'
+hosts = ['*']
+origins = ['http://o']
+{text}"
+        );
+        AccessList::new(&toml::from_str(&site).unwrap())
     }
 
     fn country(address: IpAddr) -> Option<&'static str> {
@@ -120,19 +275,16 @@ mod tests {
     }
 
     /// Returns `None` if the request is served, otherwise the status and the rule's number, counted from 1.
-    fn denial(
-        rules: &[AccessRule],
-        method: &str,
-        path: &str,
-        client: &str,
-    ) -> Option<(u16, usize)> {
+    fn denial(rules: &AccessList, method: &str, path: &str, client: &str) -> Option<(u16, usize)> {
         let visit = AccessRequest {
             path: &PathForms::of(path.as_bytes()),
             method: &method.parse().unwrap(),
             client: client.parse().ok(),
+            host: "a.test",
+            headers: &HeaderMap::new(),
         };
-        match evaluate(rules, visit, country) {
-            Verdict::Serve | Verdict::TakenDown { .. } => None,
+        match rules.evaluate(visit, country).0 {
+            Verdict::Serve | Verdict::TakenDown { .. } | Verdict::Maintenance => None,
             Verdict::Deny { status, rule } => Some((status, rule + 1)),
         }
     }
@@ -195,7 +347,6 @@ mod tests {
         );
         assert_eq!(denial(&rules, "GET", "/", "10.0.0.1"), None);
         assert_eq!(denial(&rules, "GET", "/", "9.0.0.1"), Some((403, 2)));
-        assert_eq!(denial(&[], "GET", "/", "9.0.0.1"), None);
     }
 
     #[test]
@@ -205,8 +356,10 @@ mod tests {
             path: &PathForms::of(b"/b"),
             method: &Method::GET,
             client: Some([1, 1, 1, 1].into()),
+            host: "a.test",
+            headers: &HeaderMap::new(),
         };
         let never = |_| panic!("the country must not be looked up");
-        assert_eq!(evaluate(&rules, visit, never), Verdict::Serve);
+        assert_eq!(rules.evaluate(visit, never).0, Verdict::Serve);
     }
 }

@@ -20,6 +20,7 @@ pub(crate) enum FastPathScope {
 impl FastPathScope {
     /// Returns which requests of `site` the fast path may handle. The pattern has no `..`, so a new site setting does
     /// not compile until it is added to one of the groups.
+    #[expect(clippy::too_many_lines, reason = "one line per setting")]
     pub(super) fn of(site: &Site) -> Self {
         let Site {
             // These settings depend on the path, the headers or the address of a request.
@@ -28,9 +29,21 @@ impl FastPathScope {
             rule,
             access,
             takedown,
+            preset,
+            redirects,
+            headers,
+            request_headers,
+            cors,
+            errors,
+            maintenance,
+            develop_until_ms,
+            rewrite,
+            index,
+            fallback,
             // These settings change the request to the origin.
             origins,
             origin_header,
+            follow_redirects,
             privacy,
             // The fast path applies these settings when it resolves the host, in `proxy/fast/host_context.rs`.
             name: _,
@@ -50,6 +63,7 @@ impl FastPathScope {
             forward_tags: _,
             // These settings are applied by code that the fast path and the full path share.
             default_ttl: _,
+            ttl_max: _,
             heuristic: _,
             object_max: _,
             compression: _,
@@ -78,9 +92,17 @@ impl FastPathScope {
             && *bypass == BypassRule::default()
             && rule.is_empty()
             && access.is_empty()
-            && takedown.is_empty();
-        let forwards_unchanged =
-            origins.len() == 1 && origin_header.is_none() && *privacy == Privacy::default();
+            && takedown.is_empty()
+            && (preset, redirects, cors, maintenance, develop_until_ms)
+                == (&None, &None, &None, &None, &None)
+            && (rewrite, index, fallback) == (&None, &None, &None)
+            && headers.is_empty()
+            && request_headers.is_empty()
+            && errors.is_empty();
+        let forwards_unchanged = origins.len() == 1
+            && follow_redirects.is_empty()
+            && origin_header.is_none()
+            && *privacy == Privacy::default();
         match (has_no_rules, forwards_unchanged) {
             (false, _) => Self::Nothing,
             (true, false) => Self::Hits,

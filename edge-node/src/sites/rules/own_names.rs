@@ -61,7 +61,7 @@ impl OriginNames {
                     .map(|(host, port)| (host.to_owned(), port)),
             })
         };
-        Self(site.origins.iter().filter_map(name).collect())
+        Self(site.all_origins().filter_map(name).collect())
     }
 
     /// Replaces the names of origins in `headers` by the name of the site.

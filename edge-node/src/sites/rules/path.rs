@@ -3,46 +3,11 @@
 use std::borrow::Cow;
 
 use cache::key::{self, percent::decoded};
+use cluster::site::path_pattern::PathPattern;
 
 /// Maximum number of times that a path is decoded. An origin decodes it once, and a server in front of the origin may
 /// have done so before; no server is known to do it more often.
 const DECODINGS_MAX: usize = 3;
-
-/// A path prefix in a rule.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Prefix {
-    canonical: Box<[u8]>,
-    decoded: Box<[u8]>,
-    /// Whether the percent-decoded prefix contains no `%`, so that it can also be matched against undecoded paths.
-    is_literal: bool,
-}
-
-impl Prefix {
-    /// Parses a prefix as an operator writes it: `/café/` and `/caf%c3%a9/` are the same.
-    pub(crate) fn new(written: &str) -> Self {
-        let decoded = decoded(written.as_bytes());
-        Self {
-            canonical: key::canonical(sendable(written).as_bytes()).into(),
-            is_literal: !decoded.contains(&b'%'),
-            decoded: decoded.into(),
-        }
-    }
-
-    /// Returns the prefix in the form used in cache keys.
-    pub(super) fn canonical(&self) -> &[u8] {
-        &self.canonical
-    }
-
-    /// Checks whether every path that starts with `other` also starts with this prefix.
-    pub(super) fn covers(&self, other: &Self) -> bool {
-        other.canonical.starts_with(&self.canonical)
-    }
-
-    /// Checks whether a decoded form of a path starts with this prefix.
-    pub(super) fn is_prefix_of(&self, form: &[u8]) -> bool {
-        form.starts_with(&self.decoded) || form.starts_with(&self.canonical)
-    }
-}
 
 /// Escapes a path or query that an operator wrote, so that it can be sent.
 pub(super) fn sendable(written: &str) -> String {
@@ -62,16 +27,20 @@ pub(crate) struct PathForms<'a> {
     canonical: Cow<'a, [u8]>,
     /// The other forms in which an origin may read the path: percent-decoded, or with dot segments resolved.
     others: Vec<Vec<u8>>,
+    /// Whether a form has a `..` segment.
+    pub(super) climbs: bool,
 }
 
 impl<'a> PathForms<'a> {
     /// Computes the forms of a path. Most paths have only one, and need no allocation.
     pub(crate) fn of(path: &'a [u8]) -> Self {
         let canonical = key::canonical(path);
-        let mut others = Vec::new();
+        let (mut others, mut climbs) = (Vec::new(), false);
         if !is_plain(path) {
             let mut plain = canonical.clone();
             for _ in 0..=DECODINGS_MAX {
+                let mut segments = plain.split(|b| matches!(b, b'/' | b'\\'));
+                climbs |= segments.any(|segment| segment == b".." || segment.starts_with(b"..;"));
                 for parameters in [true, false] {
                     let resolved = resolved(&plain, parameters);
                     if *resolved != *canonical && !others.contains(&resolved) {
@@ -85,7 +54,11 @@ impl<'a> PathForms<'a> {
                 plain = Cow::Owned(next);
             }
         }
-        Self { canonical, others }
+        Self {
+            canonical,
+            others,
+            climbs,
+        }
     }
 
     /// Uses the path only as it was sent, for sites without path rules.
@@ -93,14 +66,23 @@ impl<'a> PathForms<'a> {
         Self {
             canonical: Cow::Borrowed(path),
             others: Vec::new(),
+            climbs: false,
         }
     }
 
-    /// Checks whether the path's cache key form starts with `prefix`. `/a*` and `/a%2A` differ in keys, but not in
-    /// rules.
-    pub(super) fn canonical_starts_with(&self, prefix: &Prefix) -> bool {
-        self.canonical.starts_with(&prefix.canonical)
-            || (prefix.is_literal && self.canonical.starts_with(&prefix.decoded))
+    /// Returns the cache key form.
+    pub(super) fn canonical(&self) -> &[u8] {
+        &self.canonical
+    }
+
+    /// Checks whether any form matches, for rules that restrict.
+    pub(super) fn any_matches(&self, pattern: &PathPattern) -> bool {
+        self.forms().any(|form| pattern.matches(form))
+    }
+
+    /// Checks whether every form matches, for rules that allow.
+    pub(crate) fn all_match(&self, pattern: &PathPattern) -> bool {
+        self.forms().all(|form| pattern.matches(form))
     }
 
     /// Returns all forms, starting with the cache key form.
@@ -111,16 +93,6 @@ impl<'a> PathForms<'a> {
     /// Returns all forms except the cache key form.
     pub(super) fn others(&self) -> impl Iterator<Item = &[u8]> {
         self.others.iter().map(Vec::as_slice)
-    }
-
-    /// Checks whether any form starts with `prefix`, for deny rules.
-    pub(super) fn any_begins_with(&self, prefix: &Prefix) -> bool {
-        self.canonical_starts_with(prefix) || self.others().any(|form| prefix.is_prefix_of(form))
-    }
-
-    /// Checks whether every form starts with `prefix`, for allow rules.
-    pub(super) fn all_begin_with(&self, prefix: &Prefix) -> bool {
-        self.canonical_starts_with(prefix) && self.others().all(|form| prefix.is_prefix_of(form))
     }
 }
 
@@ -169,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_path_cannot_be_disguised() {
-        let admin = Prefix::new("/admin/");
+        let admin = PathPattern::new("/admin/");
         for path in [
             "/admin/",
             "/admin/x",
@@ -194,7 +166,7 @@ mod tests {
             "/x/y/../../admin/",
         ] {
             let forms = PathForms::of(path.as_bytes());
-            assert!(forms.any_begins_with(&admin), "{path}: {forms:?}");
+            assert!(forms.any_matches(&admin), "{path}: {forms:?}");
         }
         for path in [
             "/",
@@ -206,13 +178,13 @@ mod tests {
             "",
         ] {
             let forms = PathForms::of(path.as_bytes());
-            assert!(!forms.any_begins_with(&admin), "{path}: {forms:?}");
+            assert!(!forms.any_matches(&admin), "{path}: {forms:?}");
         }
     }
 
     #[test]
     fn allow_prefix_must_match_every_form() {
-        let public = Prefix::new("/public/");
+        let public = PathPattern::new("/public/");
         for (path, all) in [
             ("/public/", true),
             ("/public/a", true),
@@ -228,31 +200,28 @@ mod tests {
             ("/publi", false),
         ] {
             let forms = PathForms::of(path.as_bytes());
-            assert_eq!(forms.all_begin_with(&public), all, "{path}: {forms:?}");
+            assert_eq!(forms.all_match(&public), all, "{path}: {forms:?}");
         }
     }
 
     #[test]
     fn a_prefix_may_be_written_as_people_read_it() {
-        let [read, sent] = ["/café au lait/", "/caf%c3%a9%20au%20lait/"].map(Prefix::new);
+        let [read, sent] = ["/café au lait/", "/caf%c3%a9%20au%20lait/"].map(PathPattern::new);
         assert_eq!(read, sent);
         for prefix in [read, sent] {
-            assert!(PathForms::of(b"/caf%C3%A9%20au%20lait/1").canonical_starts_with(&prefix));
-            assert!(PathForms::of("/café%20au%20lait/1".as_bytes()).any_begins_with(&prefix));
+            assert!(PathForms::of(b"/caf%C3%A9%20au%20lait/1").all_match(&prefix));
+            assert!(PathForms::of("/café%20au%20lait/1".as_bytes()).any_matches(&prefix));
         }
     }
 
     #[test]
     fn pattern_characters_can_be_percent_encoded() {
-        let star = Prefix::new("/a%2Ab");
+        let star = PathPattern::new("/a%2Ab");
         for path in ["/a*b/c", "/a%2Ab/c", "/a%2ab"] {
-            assert!(
-                PathForms::of(path.as_bytes()).canonical_starts_with(&star),
-                "{path}"
-            );
+            assert!(PathForms::of(path.as_bytes()).all_match(&star), "{path}");
         }
-        let percent = Prefix::new("/a%2541");
-        assert!(!PathForms::of(b"/a%41").canonical_starts_with(&percent));
+        let percent = PathPattern::new("/a%2541");
+        assert!(!PathForms::of(b"/a%41").all_match(&percent));
     }
 
     proptest! {

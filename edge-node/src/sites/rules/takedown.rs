@@ -10,19 +10,20 @@ use cluster::{
     object::manifest::PieceHash,
     site::{
         Site,
+        path_pattern::PathPattern,
         takedown::{Takedown, Target},
     },
 };
 use settings::path::decode_punctuation;
 
-use super::path::{PathForms, Prefix, sendable};
+use super::path::{PathForms, sendable};
 
 /// The takedowns of a site.
 #[derive(Debug, Default)]
 pub(crate) struct Takedowns {
     /// The takedowns, each with a flag for whether a request has matched it under this version of the site.
     list: Vec<(Takedown, AtomicBool)>,
-    prefixes: Vec<(Prefix, usize)>,
+    prefixes: Vec<(PathPattern, usize)>,
     /// URL takedowns, indexed by every form of the path.
     urls: HashMap<Vec<u8>, Vec<Url>>,
     hashes: HashMap<PieceHash, usize>,
@@ -49,7 +50,9 @@ impl Takedowns {
         };
         for (index, takedown) in site.takedown.iter().enumerate() {
             match takedown.target() {
-                Some(Target::Prefix(prefix)) => all.prefixes.push((Prefix::new(prefix), index)),
+                Some(Target::Prefix(prefix)) => {
+                    all.prefixes.push((PathPattern::prefix(prefix), index))
+                }
                 Some(Target::Hash(hash)) => {
                     all.hashes.entry(hash).or_insert(index);
                 }
@@ -76,11 +79,6 @@ impl Takedowns {
         self.list.is_empty()
     }
 
-    /// Checks whether any takedown depends on the request's URL.
-    pub(crate) fn has_urls(&self) -> bool {
-        !self.prefixes.is_empty() || !self.urls.is_empty()
-    }
-
     /// Checks whether any takedown depends on the content of a body.
     pub(crate) fn has_hashes(&self) -> bool {
         !self.hashes.is_empty()
@@ -95,7 +93,7 @@ impl Takedowns {
         host: &str,
         rules: &KeyRules,
     ) -> Option<usize> {
-        let begins = |(prefix, _): &&(Prefix, usize)| path.any_begins_with(prefix);
+        let begins = |(prefix, _): &&(PathPattern, usize)| path.any_matches(prefix);
         if let Some((_, index)) = self.prefixes.iter().find(begins) {
             return Some(*index);
         }
@@ -204,7 +202,7 @@ mod tests {
                 "{target} {host}"
             );
         }
-        assert!(all.has_urls() && !all.has_hashes());
+        assert!(!all.has_hashes());
         assert!(all.is_first_match(0) && !all.is_first_match(0) && all.is_first_match(1));
     }
 
@@ -216,6 +214,6 @@ mod tests {
         assert_eq!(all.of_body(hash.as_bytes()), Some(0));
         assert_eq!(all.of_body(&[0; 32]), None);
         assert_eq!(all.get(0).unwrap().by, "b");
-        assert!(all.has_hashes() && !all.has_urls() && !all.is_empty());
+        assert!(all.has_hashes() && !all.is_empty());
     }
 }

@@ -163,6 +163,15 @@ impl Draft {
         self.words.push_str(host);
     }
 
+    /// Replaces the request target.
+    pub(crate) fn set_target(&mut self, target: &str) {
+        let old = self.word_ends[0]..self.word_ends[1];
+        for end in &mut self.word_ends[1..] {
+            *end = *end + target.len() - old.len();
+        }
+        self.words.replace_range(old, target);
+    }
+
     /// Appends a part of the serialized response headers, if the access log needs them.
     pub(crate) fn add_response_bytes(&mut self, head: &[u8]) {
         if self.request_bytes.is_some() {

@@ -23,7 +23,7 @@ use super::{
     client::{Client, Protocol},
     generator::{PlannedRequest, Scenario, Step, VISITORS},
     history::{Exchange, History, Request, Tick, VISIT_ID, Visit},
-    site::Site,
+    site::{Site, without_request_rules, without_response_rules},
 };
 use crate::{peers::shield, started};
 
@@ -91,6 +91,7 @@ impl Testbed {
         let runs = Runs::default();
         let routes = runs.clone();
         let respond = move |seen: &ReceivedRequest| {
+            let seen = &without_request_rules(seen);
             let directory = seen.target.split('/').nth(1).unwrap_or_default();
             let run = routes.lock().unwrap().get(directory).cloned();
             match run {
@@ -187,7 +188,10 @@ impl Testbed {
         request.headers.set(VISIT_ID, id);
 
         let sent = run.lock().unwrap().tick();
-        let (hints, response) = client.send(server, &request).await;
+        let (hints, mut response) = client.send(server, &request).await;
+        if site == Site::PathRules && edge.is_some() {
+            response = response.and_then(without_response_rules);
+        }
         Visit {
             id,
             address: client.address,

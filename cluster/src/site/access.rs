@@ -1,0 +1,271 @@
+//! Access rules: which requests a site serves, limits, or serves only after a login, a signature or a challenge. No I/O.
+
+mod limit;
+
+use http::Method;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use settings::{host::host_error, network::Network};
+
+pub use self::limit::{Count, Per, Rate};
+use super::{
+    content::Content,
+    field_error::{FieldError, TEXT_BYTES_MAX, bounded, each, patterns},
+    headers::{self, HeaderSetting, HeaderSettings},
+    htpasswd,
+};
+
+/// The value in [`Access::countries`] for addresses with an unknown country.
+pub const UNKNOWN_COUNTRY: &str = "??";
+/// The value in [`Access::agents`] that stands for [`AI_CRAWLERS`].
+const AI: &str = "@ai";
+/// Crawlers that collect text for AI products, one per line. Source: see `data/README.md`.
+const AI_CRAWLERS: &str = include_str!("../../data/ai-crawlers.txt");
+/// Default of [`Access::difficulty`]: about 130,000 hashes, or a second on a slow phone.
+pub const DIFFICULTY_DEFAULT: u8 = 17;
+/// Bounds of [`Access::difficulty`]. More would keep a phone busy for minutes.
+const DIFFICULTIES: std::ops::RangeInclusive<u8> = 1..=24;
+/// Maximum number of [`Access::keys`], because each is tried for every request.
+const KEYS_MAX: usize = 8;
+
+/// `[[site.access]]`: which requests are served. A rule applies to requests that match all of its lists; an absent list
+/// matches every request. Rules apply from top to bottom: `allow` ends the list, and any other action refuses the
+/// request or passes it to the next rule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+pub struct Access {
+    /// What happens to a matching request.
+    pub action: Action,
+    /// Response status for a denied request: 403 or 451. Absent: 403.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    /// Path patterns. The path is normalised before it is compared.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<String>,
+    /// Methods.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub methods: Vec<String>,
+    /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, or one address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<Network>,
+    /// A file on each edge with more networks, one per line. Not allowed in the API.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses_file: Option<String>,
+    /// Countries of the client's address (ISO 3166-1 alpha-2); `??` if the geo database has none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub countries: Vec<String>,
+    /// Hosts of the site, such as `staging.example.com` or `*.example.com`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<String>,
+    /// Parts of `User-Agent`, in any case. `@ai` stands for well-known AI crawlers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub agents: Vec<String>,
+    /// Request headers that must all match: a value, a prefix with `*`, `true` for any value, `false` for none.
+    #[serde(
+        default,
+        deserialize_with = "names_or_table",
+        skip_serializing_if = "HeaderSettings::is_empty"
+    )]
+    pub headers: HeaderSettings,
+    /// For `limit`: the sustained rate, such as `10/s` or `5/10m`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate: Option<Rate>,
+    /// For `limit`: how many requests may come at once. Absent: the number in `rate`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub burst: Option<u32>,
+    /// For `limit`: who shares a counter: `address` (the default), `site` or `header:NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per: Option<Per>,
+    /// For `limit`: which requests count. Absent: all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<Count>,
+    /// For `login`: the users, in the format of `htpasswd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users: Option<Content>,
+    /// For `signed`: the keys, any of which may have signed a link.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<Content>,
+    /// For `signed`: whether Bunny's older SHA-256 tokens are accepted too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub legacy: bool,
+    /// For `challenge`: the proof of work in bits; each doubles the time. Absent: 17.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub difficulty: Option<u8>,
+}
+
+/// The action of an access rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum Action {
+    /// The request is served, and no later rule applies.
+    Allow,
+    /// The request is refused.
+    Deny,
+    /// Requests beyond a rate get 429.
+    Limit,
+    /// The request needs a user name and a password.
+    Login,
+    /// The request needs a signed link.
+    Signed,
+    /// The browser must solve a proof of work first.
+    Challenge,
+}
+
+/// Reads a table of headers, or a list of names that match with any value, as in `bypass.headers`.
+fn names_or_table<'de, D: serde::Deserializer<'de>>(value: D) -> Result<HeaderSettings, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(
+        untagged,
+        expecting = "expected a table such as { X-Api-Key = \"value\" }, or a list of header names"
+    )]
+    enum Written {
+        Table(HeaderSettings),
+        Names(Vec<String>),
+    }
+    Ok(match Written::deserialize(value)? {
+        Written::Table(table) => table,
+        Written::Names(names) => (names.into_iter())
+            .map(|name| (name, HeaderSetting::Flag(true)))
+            .collect(),
+    })
+}
+
+impl Access {
+    /// Returns the response status for a denied request.
+    pub fn denied_with(&self) -> u16 {
+        self.status.unwrap_or(403)
+    }
+
+    /// Checks whether the rule's conditions depend on the visitor's address.
+    pub fn selects_by_address(&self) -> bool {
+        !self.addresses.is_empty() || self.addresses_file.is_some() || !self.countries.is_empty()
+    }
+
+    /// Returns [`Self::agents`] with `@ai` replaced by its names.
+    pub fn agent_names(&self) -> impl Iterator<Item = &str> {
+        let lists = self
+            .agents
+            .iter()
+            .map(|name| if name == AI { AI_CRAWLERS } else { name });
+        lists.flat_map(str::lines)
+    }
+
+    pub(super) fn check(&self) -> Result<(), FieldError> {
+        self.check_action()?;
+        patterns("access.paths", &self.paths)?;
+        bounded("access.methods", &self.methods)?;
+        bounded("access.addresses", &self.addresses)?;
+        bounded("access.countries", &self.countries)?;
+        bounded("access.hosts", &self.hosts)?;
+        bounded("access.agents", &self.agents)?;
+        headers::check("access.headers", &self.headers)?;
+        each("access.hosts", &self.hosts, "a host name", |host| {
+            host_error(host).is_none()
+        })?;
+        let is_agent = |name: &str| {
+            let is_text = !name.contains(|c: char| c.is_control() || "*|".contains(c));
+            name == AI
+                || is_text
+                    && !name.starts_with(['@', '~', '^'])
+                    && (1..=TEXT_BYTES_MAX).contains(&name.trim().len())
+        };
+        let wanted = "plain text from a User-Agent such as \"GPTBot\", nor \"@ai\"";
+        each("access.agents", &self.agents, wanted, is_agent)?;
+        let is_method = |name: &str| {
+            Method::from_bytes(name.as_bytes()).is_ok()
+                && !name.bytes().any(|b| b.is_ascii_lowercase())
+        };
+        let wanted = "a method such as \"POST\" (in upper case)";
+        each("access.methods", &self.methods, wanted, is_method)?;
+        let is_country = |code: &str| {
+            code == UNKNOWN_COUNTRY
+                || (code.len() == 2 && code.bytes().all(|b| b.is_ascii_uppercase()))
+        };
+        let wanted = "a country such as \"FR\", nor \"??\" for unknown";
+        each("access.countries", &self.countries, wanted, is_country)
+    }
+
+    /// Checks the keys that belong to one action.
+    fn check_action(&self) -> Result<(), FieldError> {
+        for (field, action, is_set, example) in [
+            ("access.status", Action::Deny, self.status.is_some(), None),
+            (
+                "access.rate",
+                Action::Limit,
+                self.rate.is_some(),
+                Some("\"10/s\""),
+            ),
+            ("access.burst", Action::Limit, self.burst.is_some(), None),
+            ("access.per", Action::Limit, self.per.is_some(), None),
+            ("access.count", Action::Limit, self.count.is_some(), None),
+            (
+                "access.users",
+                Action::Login,
+                self.users.is_some(),
+                Some("{ file = \"htpasswd\" }"),
+            ),
+            (
+                "access.keys",
+                Action::Signed,
+                !self.keys.is_empty(),
+                Some("[{ file = \"link.key\" }]"),
+            ),
+            ("access.legacy", Action::Signed, self.legacy, None),
+            (
+                "access.difficulty",
+                Action::Challenge,
+                self.difficulty.is_some(),
+                None,
+            ),
+        ] {
+            let name = format!("{action:?}").to_lowercase();
+            match (self.action == action, is_set, example) {
+                (false, true, _) => {
+                    return Err((field, format!("only possible with action = {name:?}")));
+                }
+                (true, false, Some(example)) => {
+                    return Err((
+                        field,
+                        format!("required with action = {name:?}; for example {example}"),
+                    ));
+                }
+                _ => {}
+            }
+        }
+        if let Some(status) = self.status.filter(|status| !matches!(status, 403 | 451)) {
+            return Err(("access.status", format!("must be 403 or 451, not {status}")));
+        }
+        if self.burst == Some(0) {
+            return Err(("access.burst", "must be at least 1".to_owned()));
+        }
+        if let Some(bits) = self.difficulty.filter(|bits| !DIFFICULTIES.contains(bits)) {
+            return Err(("access.difficulty", format!("must be 1 to 24, not {bits}")));
+        }
+        self.check_secrets()
+    }
+
+    fn check_secrets(&self) -> Result<(), FieldError> {
+        if let Some(users) = &self.users
+            && let Some(text) = users.check_secret("access.users")?
+        {
+            htpasswd::parse(text).map_err(|reason| ("access.users", reason))?;
+        }
+        if self.keys.len() > KEYS_MAX {
+            return Err((
+                "access.keys",
+                format!("{} keys, at most {KEYS_MAX}", self.keys.len()),
+            ));
+        }
+        for key in &self.keys {
+            let text = key.check_secret("access.keys")?;
+            if text.is_some_and(|text| text.trim().lines().count() != 1) {
+                let reason =
+                    "a key must be one line of text; create one with `openssl rand -hex 32`";
+                return Err(("access.keys", reason.to_owned()));
+            }
+        }
+        Ok(())
+    }
+}

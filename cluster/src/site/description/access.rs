@@ -1,0 +1,90 @@
+//! Describes access rules.
+
+use super::{and, or};
+use crate::site::{
+    access::{Access, Action, Count, UNKNOWN_COUNTRY},
+    countries,
+    headers::HeaderSetting,
+    path_pattern::PathPattern,
+};
+
+impl Access {
+    /// Describes the rule in a sentence.
+    pub fn describe(&self) -> String {
+        let requests = match &self.conditions()[..] {
+            [] => "every request".to_owned(),
+            conditions => format!("a request {}", conditions.join(" ")),
+        };
+        match self.action {
+            Action::Allow => format!("{requests} is served"),
+            Action::Deny => format!("{requests} is denied with {}", self.denied_with()),
+            Action::Limit => format!("{requests} counts {}", self.describe_limit()),
+            Action::Login => format!("{requests} needs a user name and a password"),
+            Action::Signed => format!("{requests} needs a signed link"),
+            Action::Challenge => format!("{requests} needs a solved browser challenge"),
+        }
+    }
+
+    fn describe_limit(&self) -> String {
+        let rate = self.rate.map(String::from).unwrap_or_default();
+        let burst = self
+            .burst
+            .or_else(|| Some(self.rate?.requests))
+            .unwrap_or_default();
+        let per = String::from(self.per.clone().unwrap_or_default());
+        let when = if self.count == Some(Count::Misses) {
+            ", if it is a miss,"
+        } else {
+            ""
+        };
+        format!("on each edge{when} towards a limit of {rate} per {per}, with a burst of {burst}")
+    }
+
+    pub(super) fn conditions(&self) -> Vec<String> {
+        let place = |code: &String| match countries::name(code) {
+            _ if code == UNKNOWN_COUNTRY => "an unknown country".to_owned(),
+            Some(name) => format!("{name} ({code})"),
+            None => code.clone(),
+        };
+        let countries: Vec<_> = self.countries.iter().map(place).collect();
+        let file = self
+            .addresses_file
+            .iter()
+            .map(|file| format!("a network in {file}"));
+        let addresses: Vec<_> = self
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .chain(file)
+            .collect();
+        let header = |(name, setting): (&String, &HeaderSetting)| match setting {
+            HeaderSetting::Flag(true) => name.clone(),
+            HeaderSetting::Flag(false) => format!("no {name}"),
+            value => format!("{name}: {value}"),
+        };
+        [
+            ("by", or(&self.methods)),
+            ("to", or(&self.hosts)),
+            (path_words(&self.paths), or(&self.paths)),
+            ("from", or(&addresses)),
+            ("from", or(&countries)),
+            ("whose User-Agent contains", or(&self.agents)),
+            (
+                "with",
+                and(&self.headers.iter().map(header).collect::<Vec<_>>()),
+            ),
+        ]
+        .into_iter()
+        .filter(|(_, list)| !list.is_empty())
+        .map(|(what, list)| format!("{what} {list}"))
+        .collect()
+    }
+}
+
+/// Returns the words that introduce a list of paths.
+pub(super) fn path_words(paths: &[String]) -> &'static str {
+    match paths.iter().all(|path| PathPattern::new(path).is_prefix()) {
+        true => "for a path that begins with",
+        false => "for a path that matches",
+    }
+}

@@ -1,0 +1,374 @@
+//! Path patterns of rules, access rules and redirects. No I/O.
+//!
+//! A pattern is a path prefix in which `*` matches any text, `:name` one segment, and a final `$` the end of the path.
+//! A character and its percent-encoded form are the same, except that `%2F` in a path is not a slash.
+
+use std::{fmt::Write, ops::Range};
+
+use settings::path::octet;
+
+/// The name of the last `*`, or else of the rest of the path.
+const SPLAT: &str = "splat";
+
+/// A compiled path pattern.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathPattern {
+    parts: Vec<Part>,
+    end: End,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Part {
+    Literal(Literal),
+    Segment(String),
+    Star,
+}
+
+/// What may follow the last part of a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Anything,
+    Nothing,
+    /// Nothing, or a `$`. A pattern that ends in `/$` is also a prefix of OData paths, such as `/$metadata`.
+    NothingOrDollar,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Literal {
+    decoded: Box<[u8]>,
+    /// The positions in `decoded` of slashes that were written as `%2F`.
+    encoded_slashes: Vec<usize>,
+}
+
+impl PathPattern {
+    /// Compiles a pattern. One whose last segment has text after a `*`, such as `*.css`, must match to the end.
+    pub fn new(text: &str) -> Self {
+        let last = text.rsplit('/').next().unwrap_or_default();
+        match text.strip_suffix('$') {
+            Some(text) if text.ends_with('/') => Self::parse(text, End::NothingOrDollar),
+            Some(text) => Self::parse(text, End::Nothing),
+            None if last.contains('*') => Self::parse(text, End::Nothing),
+            None => Self::parse(text, End::Anything),
+        }
+    }
+
+    /// Compiles a pattern that must match the whole path.
+    pub fn whole(text: &str) -> Self {
+        Self::parse(text, End::Nothing)
+    }
+
+    /// Compiles a plain prefix, in which no character is special.
+    pub fn prefix(text: &str) -> Self {
+        Self {
+            parts: vec![Part::Literal(Literal::new(text))],
+            end: End::Anything,
+        }
+    }
+
+    fn parse(mut text: &str, end: End) -> Self {
+        let mut parts = Vec::new();
+        while !text.is_empty() {
+            let mut names = text.match_indices("/:").map(|(at, _)| at + 1);
+            let name = names.find(|at| name_at(&text[*at..]).is_some());
+            let special = [text.find('*'), name].into_iter().flatten().min();
+            let (literal, rest) = text.split_at(special.unwrap_or(text.len()));
+            if !literal.is_empty() {
+                parts.push(Part::Literal(Literal::new(literal)));
+            }
+            text = match name_at(rest) {
+                Some(name) => {
+                    parts.push(Part::Segment(name.to_owned()));
+                    &rest[1 + name.len()..]
+                }
+                None => {
+                    parts.extend((!rest.is_empty()).then_some(Part::Star));
+                    rest.trim_start_matches('*')
+                }
+            };
+        }
+        Self { parts, end }
+    }
+
+    /// Checks whether the pattern has neither `*` nor `:name`.
+    pub fn is_literal(&self) -> bool {
+        matches!(self.parts[..], [Part::Literal(_)])
+    }
+
+    /// Checks whether the pattern is only a path prefix.
+    pub fn is_prefix(&self) -> bool {
+        self.is_literal() && self.end == End::Anything
+    }
+
+    /// Returns the length of the literal prefix, and the number of all literal characters, a final `$` included. Of two
+    /// rules, the one with the greater pair takes precedence.
+    pub fn specificity(&self) -> (usize, usize) {
+        let length = |part: &Part| match part {
+            Part::Literal(literal) => literal.decoded.len(),
+            Part::Segment(_) | Part::Star => 0,
+        };
+        // Every path starts with a slash, so `*.css` and `/*.css` are equally specific.
+        let prefix = self.parts.first().map_or(0, length);
+        let all: usize = self.parts.iter().map(length).sum();
+        let (slash, dollar) = (prefix == 0, self.end != End::Anything);
+        (
+            prefix.max(1),
+            all + usize::from(slash) + usize::from(dollar),
+        )
+    }
+
+    /// Checks whether `path` matches.
+    pub fn matches(&self, path: &[u8]) -> bool {
+        self.scan(path, |_, _| {}).is_some()
+    }
+
+    /// Matches `path`, and returns where the match ends. Reports the text of each part, again after backtracking.
+    fn scan(&self, path: &[u8], mut found: impl FnMut(usize, Range<usize>)) -> Option<usize> {
+        // Only the last `*` ever needs to grow, so the time is at most the product of both lengths.
+        let mut star: Option<(usize, Range<usize>)> = None;
+        let (mut index, mut at) = (0, 0);
+        loop {
+            let rest = &path[at..];
+            let length = match self.parts.get(index) {
+                None if self.end.allows(rest) => return Some(at),
+                None => None,
+                Some(Part::Literal(literal)) => literal.length_in(rest),
+                Some(Part::Segment(_)) => {
+                    let length = rest.iter().take_while(|byte| **byte != b'/').count();
+                    (length > 0).then_some(length)
+                }
+                Some(Part::Star) => {
+                    star = Some((index, at..at));
+                    Some(0)
+                }
+            };
+            let text = match length {
+                Some(length) => at..at + length,
+                None => {
+                    let (of, text) = star.as_mut().filter(|(_, text)| text.end < path.len())?;
+                    text.end += decode_first(&path[text.end..]).1;
+                    index = *of;
+                    text.clone()
+                }
+            };
+            at = text.end;
+            found(index, text);
+            index += 1;
+        }
+    }
+
+    /// Returns the first `:name` in `template` that this pattern does not define.
+    pub fn undefined_in<'t>(&self, template: &'t str) -> Option<&'t str> {
+        let starts = template.match_indices("/:").map(|(at, _)| at + 1);
+        let mut names = starts.filter_map(|at| name_at(&template[at..]));
+        names.find(|name| *name != SPLAT && self.position(name).is_none())
+    }
+
+    fn position(&self, name: &str) -> Option<usize> {
+        self.parts.iter().rposition(|part| match part {
+            Part::Segment(own) => own == name,
+            Part::Star => name == SPLAT,
+            Part::Literal(_) => false,
+        })
+    }
+
+    /// Returns `template` with each `:name` replaced by its text in `path`, escaped for its place in a URL. The result
+    /// never starts with two slashes, which would name a host.
+    pub fn fill(&self, path: &str, template: &str) -> Option<String> {
+        let mut texts = vec![0..0; self.parts.len()];
+        let end = self.scan(path.as_bytes(), |index, text| texts[index] = text)?;
+        let (mut filled, mut rest) = (String::new(), template);
+        while let Some(at) = rest.find(':') {
+            escape(&rest.as_bytes()[..at], b"", &mut filled);
+            let name = name_at(&rest[at..]).unwrap_or_default();
+            let text = match self.position(name) {
+                Some(index) => Some(texts[index].clone()),
+                None => (name == SPLAT).then_some(end..path.len()),
+            };
+            let special: &[u8] = if filled.contains('?') { b"&+=;" } else { b"" };
+            match text {
+                Some(text) => escape(&path.as_bytes()[text], special, &mut filled),
+                None => filled.push_str(&rest[at..=at + name.len()]),
+            }
+            rest = &rest[at + 1 + name.len()..];
+        }
+        escape(rest.as_bytes(), b"", &mut filled);
+        let slashes = filled.len() - filled.trim_start_matches('/').len();
+        Some(filled.split_off(slashes.saturating_sub(1)))
+    }
+
+    /// Returns a path that matches.
+    pub(super) fn example(&self) -> String {
+        let mut path = String::new();
+        for part in &self.parts {
+            match part {
+                Part::Literal(literal) => escape(&literal.decoded, b"%?#", &mut path),
+                Part::Segment(_) | Part::Star => path.push('x'),
+            }
+        }
+        path
+    }
+}
+
+impl End {
+    fn allows(self, rest: &[u8]) -> bool {
+        match self {
+            Self::Anything => true,
+            Self::Nothing => rest.is_empty(),
+            Self::NothingOrDollar => rest.is_empty() || decode_first(rest).0 == b'$',
+        }
+    }
+}
+
+impl Literal {
+    fn new(text: &str) -> Self {
+        let (mut decoded, mut encoded_slashes) = (Vec::new(), Vec::new());
+        let mut rest = text.as_bytes();
+        while !rest.is_empty() {
+            let (byte, length) = decode_first(rest);
+            if byte == b'/' && length > 1 {
+                encoded_slashes.push(decoded.len());
+            }
+            decoded.push(byte);
+            rest = &rest[length..];
+        }
+        Self {
+            decoded: decoded.into(),
+            encoded_slashes,
+        }
+    }
+
+    /// Returns the length of this text at the start of `path`, if it is there.
+    fn length_in(&self, path: &[u8]) -> Option<usize> {
+        let mut at = 0;
+        for (index, wanted) in self.decoded.iter().enumerate() {
+            let (byte, length) = decode_first(path.get(at..).filter(|rest| !rest.is_empty())?);
+            let is_hidden_slash = byte == b'/' && length > 1;
+            if byte != *wanted || is_hidden_slash && !self.encoded_slashes.contains(&index) {
+                return None;
+            }
+            at += length;
+        }
+        Some(at)
+    }
+}
+
+/// Returns the first byte of `text`, percent-decoded, and its encoded length.
+pub(super) fn decode_first(text: &[u8]) -> (u8, usize) {
+    match text {
+        [b'%', high, low, ..] => octet(*high, *low).map_or((b'%', 1), |byte| (byte, 3)),
+        _ => (text.first().copied().unwrap_or_default(), 1),
+    }
+}
+
+/// Returns the name if `text` starts with `:name`.
+fn name_at(text: &str) -> Option<&str> {
+    let text = text.strip_prefix(':')?;
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let name = &text[..end.unwrap_or(text.len())];
+    name.starts_with(|c: char| c.is_ascii_alphabetic())
+        .then_some(name)
+}
+
+/// Appends `text`, with the bytes that a URL cannot contain and those in `special` percent-encoded.
+pub(super) fn escape(text: &[u8], special: &[u8], url: &mut String) {
+    for byte in text {
+        match byte.is_ascii_graphic() && !b"\\\"<>".contains(byte) && !special.contains(byte) {
+            true => url.push(char::from(*byte)),
+            // Writing to memory does not fail.
+            false => drop(write!(url, "%{byte:02X}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn patterns_match_by_extension_segment_and_end() {
+        for (pattern, matching, others) in [
+            ("/a/", "/a/ /a/b /%61/", "/a /a%2Fb /b/a/"),
+            (
+                "*.css",
+                "/a.css /a/b.css /a.css.css /a%2Ecss",
+                "/a.css/b /a.cssx",
+            ),
+            ("/s/*.js", "/s/a.js /s/a/b.js", "/a.js /s/a.json"),
+            ("*/pool/", "/pool/a /debian/pool/", "/spool/a /pool"),
+            (
+                "/blog/:year/*",
+                "/blog/2026/ /blog/x/a/b",
+                "/blog//a /blog/2026",
+            ),
+            ("/u/:id/edit$", "/u/1/edit", "/u/1/2/edit /u/1/edit/"),
+            ("/$", "/ /$metadata", "/a"),
+            ("/café%2Fb", "/caf%c3%a9%2fb /café/b", "/cafe/b"),
+            ("/a%2Ab", "/a*b /a%2ab", "/axb"),
+            ("*20", "/a20", "/a%20"),
+        ] {
+            let compiled = PathPattern::new(pattern);
+            for path in matching.split(' ') {
+                assert!(compiled.matches(path.as_bytes()), "{pattern} {path}");
+            }
+            for path in others.split(' ') {
+                assert!(!compiled.matches(path.as_bytes()), "{pattern} {path}");
+            }
+        }
+    }
+
+    #[test]
+    fn longer_literal_prefix_wins_then_more_literal_characters() {
+        let order = [
+            "/account/$",
+            "/account/",
+            "/a/*.css",
+            "/a/",
+            "*.min.css",
+            "*.css",
+            "/",
+        ];
+        let ranks = order.map(|pattern| PathPattern::new(pattern).specificity());
+        assert!(ranks.is_sorted_by(|a, b| a > b), "{ranks:?}");
+    }
+
+    #[test]
+    fn captures_fill_a_template_and_never_name_a_host() {
+        for (pattern, path, template, expected) in [
+            ("/api/", "/api/a%20b/c", "/v2/:splat", "/v2/a%20b/c"),
+            ("/b/:y/*", "/b/26/x/y", "/p/:y-1/:splat", "/p/26-1/x/y"),
+            ("/*/x/*.md", "/a/x/b/c.md", "/:splat.html", "/b/c.html"),
+            ("/old/*", "/old//evil.test", "/:splat", "/evil.test"),
+            ("/old/*", "/old/\\evil.test", "/:splat", "/%5Cevil.test"),
+            ("/s/*", "/s/a&b=c", "/find?q=:splat", "/find?q=a%26b%3Dc"),
+            (
+                "/*",
+                "/a",
+                "https://b.test:8443/é/:splat",
+                "https://b.test:8443/%C3%A9/a",
+            ),
+        ] {
+            let filled = PathPattern::new(pattern).fill(path, template);
+            assert_eq!(filled.as_deref(), Some(expected));
+        }
+        let pattern = PathPattern::new("/b/:year/");
+        assert_eq!(pattern.undefined_in("/:year/:splat/:month"), Some("month"));
+    }
+
+    fn matches_naively(pattern: &[u8], path: &[u8]) -> bool {
+        match pattern {
+            [] => path.is_empty(),
+            [b'*', rest @ ..] => (0..=path.len()).any(|at| matches_naively(rest, &path[at..])),
+            [first, rest @ ..] => path.first() == Some(first) && matches_naively(rest, &path[1..]),
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn agrees_with_exhaustive_search(pattern in "[ab/*]{0,7}", path in "[ab/]{0,9}") {
+            let expected = matches_naively(pattern.as_bytes(), path.as_bytes());
+            prop_assert_eq!(PathPattern::whole(&pattern).matches(path.as_bytes()), expected);
+        }
+    }
+}

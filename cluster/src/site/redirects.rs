@@ -1,0 +1,253 @@
+//! A site's redirects, and the fallbacks and rewrites in the same list. No I/O.
+
+mod line;
+
+use std::{borrow::Cow, collections::HashMap};
+
+use self::line::Line;
+use super::path_pattern::decode_first;
+
+/// Maximum number of lines without a pattern, which are found by one lookup.
+const EXACT_MAX: usize = 10_000;
+/// Maximum number of lines with a pattern, because every request is compared with them.
+const PATTERNS_MAX: usize = 100;
+/// Maximum number of redirects in a row. Browsers give up after as many.
+const HOPS_MAX: usize = 20;
+
+/// A parsed list of redirects.
+#[derive(Debug, Default)]
+pub struct Redirects {
+    lines: Vec<Line>,
+    /// The indexes of the lines without a pattern, by [`lookup_key`].
+    exact: HashMap<Vec<u8>, Vec<usize>>,
+    patterns: Vec<usize>,
+}
+
+/// The parts of a URL that select a redirect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestUrl<'a> {
+    /// Whether the scheme is `https`.
+    pub is_https: bool,
+    /// The host in lower case, without a port.
+    pub host: &'a str,
+    /// The path, as sent.
+    pub path: &'a str,
+}
+
+/// The line that applies to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Redirect {
+    /// The line number.
+    pub line: usize,
+    /// The response status.
+    pub status: u16,
+    /// What the edge does with the target.
+    pub kind: RedirectKind,
+    /// The target, with its placeholders filled in.
+    target: String,
+}
+
+/// What the edge does with the target of a line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RedirectKind {
+    /// It sends the visitor there.
+    Redirect,
+    /// It fetches the target if the origin responds with 404.
+    Fallback,
+    /// It fetches the target instead of the requested path.
+    Rewrite,
+}
+
+impl Redirect {
+    /// Returns the target, with the request's `query` unless it has one.
+    pub fn target(&self, query: Option<&str>) -> String {
+        let (url, fragment) =
+            (self.target).split_at(self.target.find('#').unwrap_or(self.target.len()));
+        match query.filter(|query| !query.is_empty() && !url.contains('?')) {
+            Some(query) => format!("{url}?{query}{fragment}"),
+            None => self.target.clone(),
+        }
+    }
+
+    /// Returns the URL that a visitor at `from` requests next, if this is a redirect.
+    fn next<'a>(&'a self, from: RequestUrl<'a>) -> Option<RequestUrl<'a>> {
+        let url = self.target.split(['?', '#']).next()?;
+        let (absolute, path) = line::split_url(url);
+        let (is_https, host) = absolute.unwrap_or((from.is_https, from.host));
+        let next = RequestUrl {
+            is_https,
+            host,
+            path,
+        };
+        (self.kind == RedirectKind::Redirect).then_some(next)
+    }
+}
+
+impl Redirects {
+    /// Parses a list in `_redirects` form or as CSV. `is_own` checks whether a host belongs to the site.
+    ///
+    /// # Errors
+    ///
+    /// A line is invalid, or there are too many. The message has the line number and the fix.
+    pub fn parse(text: &str, is_own: impl Fn(&str) -> bool) -> Result<Self, String> {
+        let mut all = Self::default();
+        for (text, number) in text.split_terminator(line::separator(text)).zip(1..) {
+            let at = |reason| format!("line {number}: {reason}");
+            let parsed = Line::parse(text, number, all.lines.is_empty(), &is_own).map_err(at)?;
+            let Some(line) = parsed else { continue };
+            let index = all.lines.len();
+            match line.source.is_literal() {
+                true => {
+                    let key = lookup_key(&line.source.example()).into_owned();
+                    all.exact.entry(key).or_default().push(index);
+                }
+                false => all.patterns.push(index),
+            }
+            all.lines.push(line);
+            if all.patterns.len() > PATTERNS_MAX || all.len() - all.patterns.len() > EXACT_MAX {
+                let limits =
+                    format!("at most {EXACT_MAX} exact lines and {PATTERNS_MAX} with * or :name");
+                return Err(at(format!("too many redirects; {limits}")));
+            }
+        }
+        match all.lines.is_empty() && settings::text::entries(text).next().is_some() {
+            true => Err(
+                "has no redirect; write lines such as \"/old /new\", or { file = \"_redirects\" }"
+                    .to_owned(),
+            ),
+            false => Ok(all),
+        }
+    }
+
+    /// Returns the number of lines.
+    pub fn len(&self) -> usize {
+        self.lines.len()
+    }
+
+    /// Checks whether there are no lines.
+    pub fn is_empty(&self) -> bool {
+        self.lines.is_empty()
+    }
+
+    /// Returns the first line that matches `url`. The path with or without a trailing slash is tried last, unless that
+    /// leads back to `url`.
+    pub fn find(&self, url: RequestUrl<'_>) -> Option<Redirect> {
+        let (exact, other) = self.find_both(url);
+        other
+            .filter(|other| !self.leads_to(url, (url, other), HOPS_MAX))
+            .or(exact)
+    }
+
+    /// Returns the first line for `url`, and the line for its other spelling if that takes precedence.
+    fn find_both(&self, url: RequestUrl<'_>) -> (Option<Redirect>, Option<Redirect>) {
+        if self.lines.is_empty() {
+            return (None, None);
+        }
+        let literal = self.exact.get(&*lookup_key(url.path));
+        let literal = literal.map_or(&[][..], Vec::as_slice);
+        if literal.is_empty() && self.patterns.is_empty() {
+            return (None, None);
+        }
+        let first = |path: &str| {
+            let matches = |index: &&usize| self.lines[**index].matches(RequestUrl { path, ..url });
+            let firsts = [literal, &self.patterns].map(|lines| lines.iter().find(matches));
+            self.lines[*firsts.into_iter().flatten().min()?].apply(path)
+        };
+        let exact = first(url.path);
+        let other = match (&exact, url.path.strip_suffix('/')) {
+            (Some(exact), _) if exact.kind != RedirectKind::Fallback => None,
+            (_, Some(shorter)) => first(shorter),
+            (_, None) => first(&[url.path, "/"].concat()),
+        };
+        // A fallback for everything must not hide the other spelling of an earlier line.
+        let other =
+            other.filter(|other| exact.as_ref().is_none_or(|exact| other.line < exact.line));
+        (exact, other)
+    }
+
+    /// Checks whether a redirect `from` a URL leads to `goal` in at most `hops` steps.
+    fn leads_to(
+        &self,
+        goal: RequestUrl<'_>,
+        (from, redirect): (RequestUrl<'_>, &Redirect),
+        hops: usize,
+    ) -> bool {
+        let Some(next) = redirect
+            .next(from)
+            .filter(|next| hops > 0 && next.host == goal.host)
+        else {
+            return false;
+        };
+        let (exact, other) = self.find_both(next);
+        let further = other.or(exact);
+        next == goal
+            || further.is_some_and(|further| self.leads_to(goal, (next, &further), hops - 1))
+    }
+
+    /// Follows the redirects from an example of each line. `hosts` are the site's, for lines without one.
+    ///
+    /// # Errors
+    ///
+    /// They never end.
+    pub fn check_loops(
+        &self,
+        hosts: &[String],
+        is_own: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
+        let usual = hosts.first().map_or("", String::as_str);
+        for line in &self.lines {
+            let (is_https, host) = line.scheme_and_host().unwrap_or((true, usual));
+            let path = &line.source.example();
+            let mut visited = Vec::new();
+            self.follow(
+                RequestUrl {
+                    is_https,
+                    host,
+                    path,
+                },
+                &is_own,
+                &mut visited,
+            );
+            if visited.len() > HOPS_MAX {
+                visited.sort_unstable();
+                visited.dedup();
+                let lines: Vec<_> = visited.iter().map(usize::to_string).collect();
+                return Err(format!(
+                    "line {}: {path} is redirected in a loop, by line {}; change a target or remove a line",
+                    line.number,
+                    lines.join(", ")
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the numbers of the lines that redirect a visitor from `url` on, up to one more than [`HOPS_MAX`].
+    fn follow(&self, url: RequestUrl<'_>, is_own: &impl Fn(&str) -> bool, lines: &mut Vec<usize>) {
+        if let Some(redirect) = self.find(url).filter(|_| lines.len() <= HOPS_MAX)
+            && let Some(next) = redirect.next(url)
+            && (next.host == url.host || is_own(next.host))
+        {
+            lines.push(redirect.line);
+            self.follow(next, is_own, lines);
+        }
+    }
+}
+
+/// Returns a path percent-decoded and without a trailing slash, so that all its spellings have one key.
+fn lookup_key(path: &str) -> Cow<'_, [u8]> {
+    let mut rest = path.strip_suffix('/').unwrap_or(path).as_bytes();
+    if !rest.contains(&b'%') {
+        return Cow::Borrowed(rest);
+    }
+    let mut key = Vec::with_capacity(rest.len());
+    while !rest.is_empty() {
+        let (byte, length) = decode_first(rest);
+        key.push(byte);
+        rest = &rest[length..];
+    }
+    Cow::Owned(key)
+}
+
+#[cfg(test)]
+mod tests;

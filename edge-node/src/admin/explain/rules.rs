@@ -1,0 +1,91 @@
+//! The part of `/explain` about maintenance, access checks, redirects and rewrites.
+
+use std::sync::Arc;
+
+use cluster::site::{
+    Site,
+    redirects::{RedirectKind, RequestUrl},
+};
+use serve::visitor::Scheme;
+
+use super::{KeyedRequest, Reasons};
+use crate::sites::rules::access::{Checks, Verdict};
+
+impl KeyedRequest<'_> {
+    /// Describes the settings of the rules that match the path.
+    pub(super) fn describe_rules(&self) -> Vec<String> {
+        let settings = self.site.settings(self.path);
+        let rules = settings.matching.iter();
+        rules
+            .flat_map(|rule| self.site.config.describe_rule(rule.source, &rule.written))
+            .collect()
+    }
+
+    /// Adds the steps before and after the cache to the `cached` reasons, or replaces these if a step responds itself.
+    pub(super) fn with_rules(
+        &self,
+        cached: Reasons,
+        (verdict, checks): (Verdict, Checks),
+        now_ms: u64,
+    ) -> Reasons {
+        let (site, query) = (self.site, self.request.target.query());
+        let rules = site.access.selected(checks);
+        let mut why: Vec<_> = rules
+            .map(|(index, rule)| format!("access rule {}: {}", index + 1, rule.written.describe()))
+            .collect();
+        let url = RequestUrl {
+            is_https: self.spelled.scheme == Scheme::Https,
+            host: self.url.host,
+            path: self.request.target.path(),
+        };
+        let redirect = site
+            .redirects
+            .find(url)
+            .filter(|line| line.kind == RedirectKind::Redirect);
+        let (then, reason) = match (verdict, redirect, site.origin_plan(url, query)) {
+            (Verdict::TakenDown { .. } | Verdict::Deny { .. }, ..) => return cached,
+            (Verdict::Maintenance, ..) => (
+                "rejected with 503".to_owned(),
+                "the site is in maintenance".to_owned(),
+            ),
+            (_, Some(line), _) => (
+                format!("redirected with {} to {}", line.status, line.target(query)),
+                format!("line {} of the redirects matches", line.line),
+            ),
+            (_, _, None) => (
+                "rejected with 400".to_owned(),
+                "servers may read the path in ways that select different origins or rewrites"
+                    .to_owned(),
+            ),
+            _ if site.is_in_development(now_ms) => (
+                "sent to the origin, and the response is not stored".to_owned(),
+                "the site is in development mode".to_owned(),
+            ),
+            (_, _, Some(plan)) => {
+                why.extend(cached.why);
+                why.extend(
+                    plan.target
+                        .map(|target| format!("the origin gets {}", target.uri)),
+                );
+                why.extend(
+                    plan.fallback
+                        .map(|target| format!("after a 404, the origin gets {}", target.uri)),
+                );
+                return Reasons { why, ..cached };
+            }
+        };
+        why.push(reason);
+        Reasons {
+            is_never_stored: true,
+            then,
+            why,
+        }
+    }
+
+    /// Returns the site with the origins of the path.
+    pub(super) fn origin_site(&self) -> Arc<Site> {
+        let settings = self.site.settings(self.path);
+        let own = settings.first(|rule| rule.origins.clone());
+        own.unwrap_or_else(|| self.site.config.clone())
+    }
+}

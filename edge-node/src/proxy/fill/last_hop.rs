@@ -1,0 +1,102 @@
+//! The last hop of a request: from this node to the origins of its path, with rewrites, index files and fallbacks.
+
+use cluster::{
+    object::key::Key,
+    site::{normal_host, redirects::RequestUrl},
+};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use upstream::{
+    http_client::{self, Body},
+    origin::{OriginBody, OriginError, Origins, queue::OriginSlot},
+};
+
+use crate::sites::{
+    forward,
+    rules::{CompiledSite, PAGE_TAG, origin_plan::OriginTarget},
+};
+
+/// The beginnings of the media types that are not pages, so that `purge_on_write` leaves them in the cache.
+const STATIC_TYPES: &str = "image/ video/ audio/ font/ text/css text/javascript application/javascript \
+                            application/pdf application/zip application/octet-stream application/wasm";
+
+/// Sends a request with the visitor's URL to the origin; see [`Origins::fetch`].
+pub(in crate::proxy) async fn fetch(
+    origins: &Origins,
+    (site, key, host): (&CompiledSite, Key, &str),
+    request: Request<Body>,
+    slot: OriginSlot,
+) -> Result<Response<OriginBody>, OriginError> {
+    if site.is_plain() {
+        return origins.fetch(&site.config, key, host, request, slot).await;
+    }
+    let mut response = Box::pin(fetch_by_rules(origins, (site, key, host), request, slot)).await?;
+    if site.purges_pages && response.status() != StatusCode::NOT_MODIFIED {
+        let kind = response
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .map_or(&[][..], HeaderValue::as_bytes);
+        if !STATIC_TYPES
+            .split(' ')
+            .any(|start| kind.starts_with(start.as_bytes()))
+        {
+            response
+                .headers_mut()
+                .append("cache-tag", HeaderValue::from_static(PAGE_TAG));
+        }
+    }
+    Ok(response)
+}
+
+async fn fetch_by_rules(
+    origins: &Origins,
+    (site, key, host): (&CompiledSite, Key, &str),
+    request: Request<Body>,
+    slot: OriginSlot,
+) -> Result<Response<OriginBody>, OriginError> {
+    let url = RequestUrl {
+        is_https: (request.headers().get(forward::X_FORWARDED_PROTO))
+            .is_some_and(|scheme| scheme == "https"),
+        host: &normal_host(host),
+        path: request.uri().path(),
+    };
+    let plan = site
+        .origin_plan(url, request.uri().query())
+        .ok_or_else(|| OriginError {
+            kind: http_client::Fault::InvalidHttp,
+            origin: String::new(),
+            detail: "the path is ambiguous under the site's rules".to_owned(),
+        })?;
+    let send = async |mut request: Request<Body>, target: Option<OriginTarget>, slot| {
+        let is_not_found = target.as_ref().is_some_and(|target| target.is_not_found);
+        if is_not_found {
+            forward::make_whole(request.headers_mut());
+        }
+        if let Some(target) = target {
+            *request.uri_mut() = target.uri;
+        }
+        let mut response = origins.fetch(&plan.site, key, host, request, slot).await?;
+        if is_not_found && response.status() == StatusCode::OK {
+            *response.status_mut() = StatusCode::NOT_FOUND;
+        }
+        Ok(response)
+    };
+    let is_repeatable = matches!(*request.method(), Method::GET | Method::HEAD)
+        && http_body::Body::is_end_stream(request.body())
+        && !request.headers().contains_key(header::UPGRADE);
+    let (parts, body) = request.into_parts();
+    let second =
+        (plan.fallback.filter(|_| is_repeatable)).map(|fallback| (parts.clone(), fallback));
+    let response = send(Request::from_parts(parts, body), plan.target, slot).await?;
+    match second.filter(|_| response.status() == StatusCode::NOT_FOUND) {
+        Some((parts, fallback)) if let Some(slot) = OriginSlot::held_elsewhere(&plan.site) => {
+            // The first response holds the request's slot until the second has its headers.
+            send(
+                Request::from_parts(parts, http_client::empty()),
+                Some(fallback),
+                slot,
+            )
+            .await
+        }
+        _ => Ok(response),
+    }
+}

@@ -1,0 +1,271 @@
+//! The access actions that need state or keys: rate limits, logins, signed links and the browser challenge.
+
+mod challenge;
+mod limiter;
+mod passwords;
+
+use std::{net::IpAddr, time::Duration};
+
+use cluster::{
+    crypto::secret::ClusterSecret,
+    site::{
+        Site,
+        access::{Action, Count, DIFFICULTY_DEFAULT, Per, Rate},
+        path_pattern::PathPattern,
+        signed::{Bearer, LinkError, SignedLink},
+    },
+};
+use http::{HeaderMap, HeaderValue};
+use runtime::request_error::Kind;
+use settings::network::masked;
+use tokio::time::Instant;
+
+use self::{
+    challenge::Holder,
+    limiter::{Counter, Limiter, Quota},
+    passwords::{LoginError, Passwords},
+};
+use crate::sites::rules::{access::AccessRule, path::PathForms};
+
+/// How many wrong passwords an address may send.
+const LOGIN_FAILURES: Rate = Rate {
+    requests: 10,
+    period: Duration::from_secs(60),
+};
+
+/// The counters, remembered logins and keys of this node.
+pub(crate) struct AccessGuard {
+    limiter: Limiter,
+    passwords: Passwords,
+    secret: Option<ClusterSecret>,
+    /// The key for challenges on a standalone node.
+    own_key: [u8; 32],
+}
+
+/// The parts of a request that the guard checks.
+#[derive(Clone, Copy)]
+pub(super) struct GuardedRequest<'a> {
+    pub site: &'a Site,
+    pub address: IpAddr,
+    pub headers: &'a HeaderMap,
+    pub now_ms: u64,
+}
+
+/// The parts of a request that only access rules see, and not the cache, other nodes or the origin.
+#[derive(Debug, Default)]
+pub(super) struct Credentials {
+    /// The signed link, and the request target as it was sent.
+    pub link: Option<(SignedLink, String)>,
+    pub authorization: Option<HeaderValue>,
+    /// The request headers before the site's rules changed them, if an access rule needs them.
+    pub sent_headers: Option<HeaderMap>,
+}
+
+/// Why the guard refuses a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Refusal {
+    /// The visitor must wait this long.
+    Limited(Duration),
+    /// The visitor must solve a challenge of this difficulty.
+    Challenge(u8),
+    /// Any other error.
+    Other(Kind),
+}
+
+impl AccessGuard {
+    pub(crate) fn new(secret: Option<ClusterSecret>) -> Self {
+        Self {
+            limiter: Limiter::new(),
+            passwords: Passwords::new(),
+            secret,
+            own_key: rand::random(),
+        }
+    }
+
+    /// Applies one matching rule to a request for `path`.
+    pub(super) async fn apply(
+        &self,
+        rule: &AccessRule,
+        request: GuardedRequest<'_>,
+        (credentials, path): (&Credentials, &str),
+        country: Option<&str>,
+    ) -> Result<(), Refusal> {
+        match rule.written.action {
+            Action::Allow | Action::Deny => Ok(()),
+            Action::Limit => self.count(rule, request, Count::All),
+            Action::Challenge => self.check_challenge(rule, request),
+            Action::Login => self.check_login(rule, request, credentials).await,
+            Action::Signed => self.check_link(rule, request, (credentials, path), country),
+        }
+    }
+
+    /// Applies the matching `rules` to a cache hit. If any of them refuses it or needs the full path, returns false and
+    /// counts nothing.
+    pub(super) fn admits_hit<'a>(
+        &self,
+        rules: impl Iterator<Item = &'a AccessRule> + Clone,
+        request: GuardedRequest<'_>,
+    ) -> bool {
+        let passes = |rule: &AccessRule| match rule.written.action {
+            Action::Limit => (self.counter(rule, request, Count::All))
+                .is_none_or(|counter| counter.check().is_ok()),
+            Action::Challenge => self.check_challenge(rule, request).is_ok(),
+            Action::Allow | Action::Deny | Action::Login | Action::Signed => false,
+        };
+        // A single limit needs no check in advance, because a refused request is not counted.
+        let is_single_limit = || {
+            let mut actions = rules.clone().map(|rule| rule.written.action);
+            (actions.next(), actions.next()) == (Some(Action::Limit), None)
+        };
+        (is_single_limit() || rules.clone().all(passes))
+            && rules
+                .clone()
+                .all(|rule| self.count(rule, request, Count::All).is_ok())
+    }
+
+    /// Counts a request, if the rule is a limit for such requests.
+    pub(super) fn count(
+        &self,
+        rule: &AccessRule,
+        request: GuardedRequest<'_>,
+        count: Count,
+    ) -> Result<(), Refusal> {
+        let counter = self.counter(rule, request, count);
+        counter.map_or(Ok(()), |counter| counter.take().map_err(Refusal::Limited))
+    }
+
+    fn counter(
+        &self,
+        rule: &AccessRule,
+        request: GuardedRequest<'_>,
+        count: Count,
+    ) -> Option<Counter<'_>> {
+        let limit = &rule.written;
+        let rate = limit
+            .rate
+            .filter(|_| limit.count.unwrap_or_default() == count)?;
+        let (quota, now) = (Quota::new(rate, limit.burst), Instant::now());
+        let value = match &limit.per {
+            Some(Per::Site) => Some(&[][..]),
+            Some(Per::Header(name)) => request.headers.get(name).map(HeaderValue::as_bytes),
+            Some(Per::Address) | None => None,
+        };
+        Some(match value {
+            Some(value) => self.limiter.counter((rule.id, value), quota, now),
+            None => self
+                .limiter
+                .counter((rule.id, network(request.address)), quota, now),
+        })
+    }
+
+    async fn check_login(
+        &self,
+        rule: &AccessRule,
+        request: GuardedRequest<'_>,
+        credentials: &Credentials,
+    ) -> Result<(), Refusal> {
+        let authorization = credentials.authorization.as_ref();
+        let authorization = authorization.ok_or(Refusal::Other(Kind::Login))?;
+        let users = || {
+            request
+                .site
+                .reveal(rule.written.users.as_ref()?, self.secret.as_ref())
+                .ok()
+        };
+        let (key, quota) = (
+            (rule.id, network(request.address)),
+            Quota::new(LOGIN_FAILURES, None),
+        );
+        let failures = || self.limiter.counter(key, quota, Instant::now());
+        let verified = self
+            .passwords
+            .verify(authorization, (rule.id, users), failures);
+        verified.await.map_err(|error| match error {
+            LoginError::Wrong => Refusal::Other(Kind::Login),
+            LoginError::TooMany(wait) => Refusal::Limited(wait),
+            LoginError::Busy => Refusal::Other(Kind::Overloaded),
+        })
+    }
+
+    fn check_link(
+        &self,
+        rule: &AccessRule,
+        request: GuardedRequest<'_>,
+        (credentials, path): (&Credentials, &str),
+        country: Option<&str>,
+    ) -> Result<(), Refusal> {
+        let covers = |prefix: &str| {
+            prefix.starts_with('/')
+                && PathForms::of(path.as_bytes()).all_match(&PathPattern::prefix(prefix))
+        };
+        let link =
+            (credentials.link.as_ref()).filter(|(link, _)| link.token_path().is_none_or(covers));
+        let (link, _) = link.ok_or(Refusal::Other(Kind::BadLink))?;
+        let reveal = |key| request.site.reveal(key, self.secret.as_ref()).ok();
+        let keys: Vec<_> = rule.written.keys.iter().filter_map(reveal).collect();
+        let bearer = Bearer {
+            address: request.address,
+            country,
+            now_s: request.now_ms / 1000,
+        };
+        link.verify(&keys, rule.written.legacy, bearer)
+            .map_err(|error| match error {
+                LinkError::Invalid => Refusal::Other(Kind::BadLink),
+                LinkError::Expired => Refusal::Other(Kind::ExpiredLink),
+            })
+    }
+
+    fn check_challenge(
+        &self,
+        rule: &AccessRule,
+        request: GuardedRequest<'_>,
+    ) -> Result<(), Refusal> {
+        let difficulty = rule.written.difficulty.unwrap_or(DIFFICULTY_DEFAULT);
+        let has_solved =
+            holder(request).has_solved(&self.challenge_keys(), difficulty, request.now_ms / 1000);
+        has_solved
+            .then_some(())
+            .ok_or(Refusal::Challenge(difficulty))
+    }
+
+    /// Returns the part of the challenge page that solves a challenge for this visitor.
+    pub(super) fn challenge_body(&self, request: GuardedRequest<'_>, difficulty: u8) -> String {
+        let key = self
+            .challenge_keys()
+            .first()
+            .copied()
+            .unwrap_or(self.own_key);
+        holder(request).page_body(&key, difficulty, request.now_ms / 1000)
+    }
+
+    fn challenge_keys(&self) -> Vec<[u8; 32]> {
+        let secret = self.secret.as_ref();
+        secret.map_or_else(|| vec![self.own_key], ClusterSecret::challenge_keys)
+    }
+}
+
+impl Refusal {
+    pub(super) fn kind(self) -> Kind {
+        match self {
+            Self::Limited(_) => Kind::RateLimited,
+            Self::Challenge(_) => Kind::Challenge,
+            Self::Other(kind) => kind,
+        }
+    }
+}
+
+fn holder(request: GuardedRequest<'_>) -> Holder<'_> {
+    Holder {
+        site: &request.site.name,
+        address: request.address,
+        headers: request.headers,
+    }
+}
+
+/// Returns the address that shares a counter: an IPv4 address, or an IPv6 /64, because one host may have all of it.
+fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        v4 @ IpAddr::V4(_) => v4,
+        v6 @ IpAddr::V6(_) => masked(v6, 64),
+    }
+}

@@ -1,0 +1,163 @@
+//! The steps of a site's rules that come before the cache, in their fixed order: HTTPS, takedowns, maintenance, access
+//! rules, CORS preflights, redirects.
+
+use std::sync::atomic::Ordering;
+
+use cache::{
+    Source,
+    deliver::cache_status::{CacheStatus, Handling},
+};
+use cluster::site::{
+    access::{Action, Count},
+    redirects::RedirectKind,
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use runtime::request_error::{Kind, ServeError};
+
+use super::plain_http::{REDIRECT_CACHE_CONTROL, https_redirect};
+use crate::{
+    proxy::{
+        Proxy,
+        guard::Refusal,
+        request::SiteRequest,
+        respond::{body::Payload, build_response},
+    },
+    sites::{public_endpoints::SchemeDecision, rules::access::Verdict},
+    telemetry::metrics::Outcome,
+};
+
+impl Proxy {
+    /// Returns this node's own response to a request, or `None` if the request continues to the cache.
+    ///
+    /// # Errors
+    ///
+    /// A rule refuses the request.
+    pub(in crate::proxy) async fn apply_rules(
+        &self,
+        request: &SiteRequest,
+    ) -> Result<Option<Response<Payload>>, ServeError> {
+        match request.decisions.scheme {
+            SchemeDecision::Serve => {}
+            SchemeDecision::Refuse => return Err(ServeError::new(Kind::PlainHttp, "")),
+            SchemeDecision::Redirect => {
+                let (status, headers) = https_redirect(request)?;
+                return Ok(Some(
+                    self.own_response(request, status, headers, "to-https"),
+                ));
+            }
+        }
+        let (site, head) = (&request.site, &request.head);
+        if site.is_plain() {
+            return Ok(None);
+        }
+        let preflight = request
+            .settings
+            .headers
+            .preflight(&head.method, &head.headers);
+        self.check_access(request, preflight.is_some()).await?;
+        if let Some(headers) = preflight {
+            return Ok(Some(self.own_response(
+                request,
+                StatusCode::NO_CONTENT,
+                headers,
+                "preflight",
+            )));
+        }
+        let line = site.redirects.find(request.redirect_url());
+        if let Some(line) = line.filter(|line| line.kind == RedirectKind::Redirect) {
+            let query = request
+                .sent_target()
+                .split_once('?')
+                .map(|(_, query)| query);
+            let location = HeaderValue::try_from(line.target(query));
+            let location = location.map_err(|error| ServeError::new(Kind::BadTarget, error))?;
+            let mut headers = HeaderMap::from_iter([(header::LOCATION, location)]);
+            if matches!(line.status, 301 | 308) {
+                headers.insert(header::CACHE_CONTROL, REDIRECT_CACHE_CONTROL);
+            }
+            let status = StatusCode::from_u16(line.status).unwrap_or(StatusCode::FOUND);
+            return Ok(Some(
+                self.own_response(request, status, headers, "redirect"),
+            ));
+        }
+        match site.origin_plan(request.redirect_url(), head.uri.query()) {
+            Some(_) => Ok(None),
+            None => Err(ServeError::new(Kind::AmbiguousPath, "")),
+        }
+    }
+
+    async fn check_access(
+        &self,
+        request: &SiteRequest,
+        is_preflight: bool,
+    ) -> Result<(), ServeError> {
+        let decisions = &request.decisions;
+        if matches!(decisions.verdict, Verdict::Serve | Verdict::Deny { .. }) {
+            let credentials = (&request.credentials, request.head.uri.path());
+            for (index, rule) in request.site.access.selected(decisions.checks) {
+                // Browsers send a preflight without credentials, and it never reaches the origin.
+                if is_preflight && rule.written.action != Action::Limit {
+                    continue;
+                }
+                let (guard, country) = (&self.services().guard, request.client.country.as_deref());
+                let applied = guard
+                    .apply(rule, request.guarded(), credentials, country)
+                    .await;
+                applied.map_err(|refusal| request.refuse(index, refusal))?;
+            }
+        }
+        self.fetcher().takedowns.check_request(request)
+    }
+
+    /// Counts a request that the cache cannot serve for the limits on misses, once.
+    ///
+    /// # Errors
+    ///
+    /// The request is over a limit.
+    pub(in crate::proxy) fn count_miss(&self, request: &SiteRequest) -> Result<(), ServeError> {
+        if request
+            .progress
+            .is_counted_miss
+            .swap(true, Ordering::Relaxed)
+        {
+            return Ok(());
+        }
+        let mut rules = request.site.access.selected(request.decisions.checks);
+        rules.try_for_each(|(index, rule)| {
+            let counted = self
+                .services()
+                .guard
+                .count(rule, request.guarded(), Count::Misses);
+            counted.map_err(|refusal| request.refuse(index, refusal))
+        })
+    }
+
+    /// Builds a response without a body. `detail` goes into `Cache-Status`.
+    fn own_response(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        mut headers: HeaderMap,
+        detail: &str,
+    ) -> Response<Payload> {
+        if status != StatusCode::NO_CONTENT {
+            headers.insert(header::CONTENT_LENGTH, 0.into());
+        }
+        CacheStatus {
+            detail: Some(detail),
+            ..self.cache_status(Handling::Generated)
+        }
+        .append_to(&mut headers);
+        let trace = request.trace(Outcome::Pass, Source::Memory, status);
+        build_response(status, headers, Payload::empty(trace))
+    }
+}
+
+impl SiteRequest {
+    /// Notes that the access rule with this index refuses the request, and returns the error.
+    fn refuse(&self, index: usize, refusal: Refusal) -> ServeError {
+        let _ = self.progress.refusal.set(refusal);
+        let detail = format!("access rule {} of site {}", index + 1, self.site().name);
+        ServeError::new(refusal.kind(), detail)
+    }
+}

@@ -1,0 +1,198 @@
+//! The last steps of a site's rules: error pages, then response headers.
+
+use bytes::Bytes;
+use cluster::site::access::Action;
+use http::{HeaderMap, HeaderValue, Response, header};
+use runtime::request_error::{Kind, ServeError};
+
+use super::body::Payload;
+use crate::{
+    proxy::{Proxy, guard::Refusal, request::SiteRequest},
+    sites::rules::headers::set,
+};
+
+/// `Retry-After` during maintenance, in seconds.
+const MAINTENANCE_RETRY_S: u64 = 300;
+/// Allows the challenge page its own script and style, which the site's policy may forbid.
+const CHALLENGE_POLICY: HeaderValue = HeaderValue::from_static(
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:",
+);
+
+impl Proxy {
+    /// Applies the site's settings to a final response. `error` is the reason if this node has made it.
+    pub(in crate::proxy) fn edit_response(
+        &self,
+        request: &SiteRequest,
+        response: &mut Response<Payload>,
+        error: Option<&ServeError>,
+    ) {
+        let refusal = request
+            .progress
+            .refusal
+            .get()
+            .copied()
+            .filter(|_| error.is_some());
+        self.use_error_page(request, response, error, refusal);
+        let (status, rules) = (response.status(), &request.settings.headers);
+        let headers = response.headers_mut();
+        if request.rules.strip_cookies {
+            // The origin saw no cookies, so it may start a new session, which would replace the visitor's.
+            headers.remove(header::SET_COOKIE);
+        }
+        (request.site.edits).apply(headers, request.visited_url(), &self.state.via);
+        rules.edit_response(status, headers);
+        if rules.varies {
+            for (name, value) in rules.for_request(&request.head.headers, &request.variables()) {
+                headers.append(name, value);
+            }
+        }
+        let mut checks = request.site.access.selected(request.decisions.checks);
+        if checks.any(|(_, rule)| matches!(rule.written.action, Action::Login | Action::Signed)) {
+            cache::policy::headers::remove(headers, |name| request.rules.targets.contains(name));
+            make_private(headers);
+        }
+        let (name, value) = match (refusal, error.map(|error| error.kind)) {
+            (Some(Refusal::Limited(wait)), _) => (
+                header::RETRY_AFTER,
+                (wait.as_millis().div_ceil(1000) as u64).max(1).into(),
+            ),
+            (Some(Refusal::Challenge(_)), _) => (header::CONTENT_SECURITY_POLICY, CHALLENGE_POLICY),
+            (_, Some(Kind::Maintenance)) => (header::RETRY_AFTER, MAINTENANCE_RETRY_S.into()),
+            (_, Some(Kind::Login)) => {
+                let basic = format!("Basic realm=\"{}\", charset=\"UTF-8\"", request.site().name);
+                let basic = HeaderValue::try_from(basic).expect("a site's name is visible ASCII");
+                (header::WWW_AUTHENTICATE, basic)
+            }
+            _ => return,
+        };
+        headers.insert(name, value);
+    }
+
+    /// Replaces the body of an error by an HTML page, if there is one and the client accepts it.
+    fn use_error_page(
+        &self,
+        request: &SiteRequest,
+        response: &mut Response<Payload>,
+        error: Option<&ServeError>,
+        refusal: Option<Refusal>,
+    ) {
+        let own = request.settings.error_page(response.status());
+        if own.is_some() {
+            set(
+                response.headers_mut(),
+                &header::VARY,
+                HeaderValue::from_static("Accept"),
+            );
+        }
+        if own.is_none() && error.is_none() || !accepts_html(&request.head.headers) {
+            return;
+        }
+        let node = self.services().me.as_str();
+        let page = match (refusal, own, error) {
+            (Some(Refusal::Challenge(difficulty)), ..) => {
+                let body = self
+                    .services()
+                    .guard
+                    .challenge_body(request.guarded(), difficulty);
+                page("Checking your browser", &body, node)
+            }
+            (_, Some(own), _) => own.clone(),
+            (_, None, Some(error)) => built_in_page(error, node),
+            (_, None, None) => return,
+        };
+        let headers = response.headers_mut();
+        cache::policy::headers::remove(headers, |name| {
+            let describes_body = [
+                "etag",
+                "last-modified",
+                "accept-ranges",
+                "repr-digest",
+                "trailer",
+            ];
+            describes_body.contains(&name.as_str())
+                || name.as_str().starts_with("content-") && !name.as_str().contains("policy")
+        });
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/html; charset=utf-8"),
+        );
+        headers.insert(header::CONTENT_LENGTH, page.len().into());
+        response.body_mut().replace(page);
+        if request.head.method == http::Method::HEAD {
+            response.body_mut().discard();
+        }
+    }
+}
+
+/// Returns the page for one of this node's errors. It contains nothing from the request.
+fn built_in_page(error: &ServeError, node: &str) -> Bytes {
+    let (title, advice) = match (error.kind, error.status().as_u16()) {
+        (Kind::Maintenance, _) => ("Down for maintenance", "Please come back in a few minutes."),
+        (_, 500..) => (
+            "The site is not available",
+            "The problem is not on your side. Please try again in a moment.",
+        ),
+        (_, 429) => (
+            "Too many requests",
+            "Please wait a moment, then reload the page.",
+        ),
+        _ => (error.status().canonical_reason().unwrap_or("Error"), ""),
+    };
+    let token = error.token().split(';').next().unwrap_or_default();
+    let body = format!("<p>{} {advice}</p>", error.sentence());
+    page(
+        title,
+        &body,
+        &format!("Error {} · {token} · {node}", error.status().as_u16()),
+    )
+}
+
+fn page(title: &str, body: &str, footer: &str) -> Bytes {
+    let page = include_str!("page.html")
+        .replace("@TITLE@", title)
+        .replace("@FOOTER@", footer);
+    page.replace("@BODY@", body).into()
+}
+
+/// Checks whether a request names HTML in `Accept`, as browsers do for a page. `*/*` does not count.
+fn accepts_html(request: &HeaderMap) -> bool {
+    let lists = request
+        .get_all(header::ACCEPT)
+        .iter()
+        .filter_map(|list| list.to_str().ok());
+    lists.flat_map(|list| list.split(',')).any(|member| {
+        let mut parts = member.split(';').map(str::trim);
+        let is_refused = |part: &str| {
+            part.strip_prefix("q=")
+                .is_some_and(|weight| weight.parse() == Ok(0.0))
+        };
+        parts
+            .next()
+            .is_some_and(|kind| kind.eq_ignore_ascii_case("text/html"))
+            && !parts.any(is_refused)
+    })
+}
+
+/// Forbids shared caches downstream to store a response, and keeps the directives for browsers.
+fn make_private(headers: &mut HeaderMap) {
+    let lines = headers
+        .get_all(header::CACHE_CONTROL)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
+    let kept = lines
+        .flat_map(|line| line.split(','))
+        .map(str::trim)
+        .filter(|directive| {
+            let name = directive
+                .split('=')
+                .next()
+                .unwrap_or_default()
+                .to_ascii_lowercase();
+            // A quoted list of headers would not survive the split.
+            !["", "public", "private", "s-maxage"].contains(&&*name) && !directive.contains('"')
+        });
+    let directives: Vec<_> = ["private"].into_iter().chain(kept).collect();
+    let value =
+        HeaderValue::try_from(directives.join(", ")).expect("the parts come from a header value");
+    headers.insert(header::CACHE_CONTROL, value);
+}

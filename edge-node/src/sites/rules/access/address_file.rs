@@ -1,0 +1,162 @@
+//! A list of networks in a file on this node, which is read again when it changes.
+
+use std::{
+    fs,
+    net::IpAddr,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use arc_swap::ArcSwapOption;
+use settings::{network::Network, text};
+use tracing::{info, warn};
+
+/// Maximum file size: about two million networks.
+const FILE_BYTES_MAX: u64 = 32 << 20;
+
+/// The identity of a version of a file: its inode, size and modification time. All zero if the file is missing.
+type Stamp = (u64, u64, i64, i64);
+
+/// The file of an `addresses_file` setting.
+#[derive(Debug)]
+pub(crate) struct AddressFile {
+    path: PathBuf,
+    /// The last valid content.
+    ranges: ArcSwapOption<Ranges>,
+    last_read: Mutex<Option<Stamp>>,
+}
+
+/// Sorted, disjoint ranges of IPv6 and IPv4-mapped addresses, each with its first and last address.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Ranges(Vec<(u128, u128)>);
+
+impl AddressFile {
+    /// Creates the list without reading the file.
+    pub(super) fn new(path: &str) -> Self {
+        Self {
+            path: path.into(),
+            ranges: ArcSwapOption::empty(),
+            last_read: Mutex::default(),
+        }
+    }
+
+    /// Checks whether `address` is listed. Returns `None` if the file has never been valid.
+    pub(super) fn contains(&self, address: IpAddr) -> Option<bool> {
+        Some(self.ranges.load().as_ref()?.contains(address))
+    }
+
+    /// Reads the file if it has changed. If it is invalid, the previous list stays. Blocks.
+    pub(crate) fn refresh(&self) {
+        let stamp = fs::metadata(&self.path)
+            .map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
+        let stamp = Some(stamp.unwrap_or_default());
+        let mut last_read = self
+            .last_read
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(&mut *last_read, stamp) == stamp {
+            return;
+        }
+        match Ranges::read(&self.path) {
+            Ok(ranges) => {
+                info!(file = %self.path.display(), ranges = ranges.0.len(), "address list loaded");
+                self.ranges.store(Some(Arc::new(ranges)));
+            }
+            Err(error) if self.ranges.load().is_some() => {
+                warn!(error, "cannot load address list; keeping the previous one")
+            }
+            Err(error) => warn!(
+                error,
+                "cannot load address list; its rule allows nobody, or restricts everybody"
+            ),
+        }
+    }
+}
+
+impl Ranges {
+    /// Reads a file. Blocks.
+    pub(crate) fn read(path: &Path) -> Result<Self, String> {
+        let text = text::read(path, FILE_BYTES_MAX).map_err(|error| error.to_string());
+        let ranges = text.and_then(|text| Self::parse(&text));
+        ranges.map_err(|reason| format!("{}: {reason}", path.display()))
+    }
+
+    /// Parses one network or address per line. `#` and `;` start a comment.
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut ranges = Vec::new();
+        for (line, number) in text.lines().zip(1..) {
+            let Some(entry) =
+                text::entries(line.split(['#', ';']).next().unwrap_or_default()).next()
+            else {
+                continue;
+            };
+            let (first, host_bits) = match entry.parse() {
+                Ok(address) => (address, 0),
+                Err(_) => {
+                    let network: Network = entry
+                        .parse()
+                        .map_err(|error| format!("line {number}: {error}"))?;
+                    let bits = if network.first().is_ipv4() { 32 } else { 128 };
+                    (network.first(), bits - u32::from(network.prefix()))
+                }
+            };
+            let hosts = u128::MAX.checked_shr(128 - host_bits).unwrap_or(0);
+            ranges.push((number_of(first), number_of(first) | hosts));
+        }
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, kept| {
+            let overlaps = next.0 <= kept.1;
+            kept.1 = if overlaps { kept.1.max(next.1) } else { kept.1 };
+            overlaps
+        });
+        Ok(Self(ranges))
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        let address = number_of(address);
+        let after = self.0.partition_point(|(first, _)| *first <= address);
+        self.0[..after]
+            .last()
+            .is_some_and(|(_, last)| address <= *last)
+    }
+}
+
+fn number_of(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_networks_and_comments_are_read() {
+        let text =
+            "; list\n10.1.0.0/16\r\n10.0.0.0/8 ; SBL1\n\n\"192.0.2.0\"\n2001:db8::/32 # docs\n";
+        let ranges = Ranges::parse(text).unwrap();
+        for (addresses, is_listed) in [
+            (
+                "10.0.0.0 10.255.255.255 ::ffff:10.2.0.1 192.0.2.0 2001:db8:ffff::1",
+                true,
+            ),
+            ("9.255.255.255 11.0.0.0 192.0.2.1 2001:db9:: ::1", false),
+        ] {
+            for address in addresses.split(' ') {
+                assert_eq!(
+                    ranges.contains(address.parse().unwrap()),
+                    is_listed,
+                    "{address}"
+                );
+            }
+        }
+        assert!(
+            Ranges::parse("\n10.0.0.1/8")
+                .unwrap_err()
+                .starts_with("line 2: ")
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! Which origins a URL goes to, and under which path. Only the node that makes the last hop applies this, so cache keys
+//! and purges never depend on it. No I/O.
+
+use std::sync::Arc;
+
+use cluster::site::{
+    Site,
+    redirects::{RedirectKind, RequestUrl},
+};
+use http::{StatusCode, Uri};
+
+use super::{CompiledSite, by_path::CompiledRule, path::PathForms};
+
+/// How a URL is fetched.
+#[derive(Debug)]
+pub(crate) struct OriginPlan {
+    /// The site, with the origins of the URL's path.
+    pub site: Arc<Site>,
+    /// The target to request instead of the visitor's.
+    pub target: Option<OriginTarget>,
+    /// The target to request if the origin responds with 404.
+    pub fallback: Option<OriginTarget>,
+}
+
+/// A path and query at the origin.
+#[derive(Debug)]
+pub(crate) struct OriginTarget {
+    pub uri: Uri,
+    /// Whether the page is served with the status 404.
+    pub is_not_found: bool,
+}
+
+impl CompiledSite {
+    /// Returns how a URL is fetched. Returns `None` if servers may read its path in ways that select other origins or
+    /// rewrites, or if the rewritten path leaves its directory.
+    pub(crate) fn origin_plan(
+        &self,
+        url: RequestUrl<'_>,
+        query: Option<&str>,
+    ) -> Option<OriginPlan> {
+        let path = self.path_forms(url.path.as_bytes());
+        let agrees = |sets: fn(&CompiledRule) -> bool| {
+            let first = |form| {
+                self.by_path
+                    .all()
+                    .position(|rule| sets(rule) && rule.pattern.matches(form))
+            };
+            path.others()
+                .all(|form| first(form) == first(path.canonical()))
+        };
+        if !agrees(|rule| rule.origins.is_some()) || !agrees(|rule| rule.written.rewrite.is_some())
+        {
+            return None;
+        }
+        let settings = self.settings(&path);
+        let index = settings
+            .first(|rule| rule.written.index.as_deref())
+            .unwrap_or_default();
+        let line = self.redirects.find(url);
+        // A line of the redirects comes before the rules.
+        let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
+            let line = line.as_ref().filter(|line| line.kind == kind);
+            let of_line =
+                line.map(|line| (line.target(None), line.status == StatusCode::NOT_FOUND));
+            let of_rule =
+                || settings.first(|rule| rule.pattern.fill(url.path, template(rule).as_ref()?));
+            of_line.or_else(|| Some((of_rule()?, false)))
+        };
+        let target = match choose(RedirectKind::Rewrite, |rule| &rule.written.rewrite) {
+            Some(rewritten) if climbs(&rewritten.0) => return None,
+            None if index.is_empty() || !url.path.ends_with('/') => None,
+            None => Some(OriginTarget::new(
+                (url.path.to_owned(), false),
+                index,
+                query,
+            )?),
+            Some(rewritten) => Some(OriginTarget::new(rewritten, index, query)?),
+        };
+        let fallback = choose(RedirectKind::Fallback, |rule| &rule.written.fallback);
+        let fallback = fallback.filter(|(target, _)| !climbs(target));
+        Some(OriginPlan {
+            site: (settings.first(|rule| rule.origins.as_ref()))
+                .unwrap_or(&self.config)
+                .clone(),
+            target,
+            fallback: fallback.and_then(|fallback| OriginTarget::new(fallback, index, query)),
+        })
+    }
+}
+
+impl OriginTarget {
+    /// Completes a target with the `index` file of a directory, and with the visitor's `query` unless it has one.
+    fn new(
+        (target, is_not_found): (String, bool),
+        index: &str,
+        query: Option<&str>,
+    ) -> Option<Self> {
+        let own = target.split_once('?');
+        let (path, query) = own.map_or((&*target, query), |(path, query)| (path, Some(query)));
+        let index = if path.ends_with('/') { index } else { "" };
+        let separator = if query.is_some() { "?" } else { "" };
+        let uri = [path, index, separator, query.unwrap_or_default()]
+            .concat()
+            .parse()
+            .ok()?;
+        Some(Self { uri, is_not_found })
+    }
+}
+
+/// Checks whether a server may find a `..` segment in the path of `target`.
+fn climbs(target: &str) -> bool {
+    let path = target.split('?').next().unwrap_or_default();
+    PathForms::of(path.as_bytes()).climbs
+}

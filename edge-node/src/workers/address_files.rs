@@ -1,0 +1,23 @@
+//! Reads the address lists of access rules again when their files change.
+
+use std::{sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::sites::Sites;
+
+/// Time between two checks of the files.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the future is dropped.
+pub(crate) async fn follow(sites: Arc<ArcSwap<Sites>>) {
+    loop {
+        sleep(INTERVAL).await;
+        let sites = sites.load_full();
+        if sites.has_address_files {
+            // A failed check is repeated.
+            let _ = spawn_blocking(move || sites.refresh_address_files()).await;
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Site rules that need a browser, files, time or the command line. For tables of requests, see `examples.rs`.
+
+use std::{fs, path::Path};
+
+use anyhow::ensure;
+use cluster::site::signed::{Grant, sign};
+use harness::{
+    doubles::origin::{MockResponse, Origin},
+    external::browser::Page,
+    nodes::{
+        cluster::{HOST, Node, Plan},
+        process::{eventually, run},
+    },
+};
+use http::Method;
+
+use super::rules::{apply_rules, edge_with_rules};
+use crate::{installed, operations::access_log::access, started, stored, text};
+
+/// Runs `edge-node check` on a site with these rules, in `dir`. Returns whether it passed, and its output.
+async fn check(edge: &Node, dir: &Path, rules: &str) -> (bool, String) {
+    let file = dir.join("edge.toml");
+    let site = "[[site]]\nname = 'www'\nhosts = ['www.test']\norigins = ['http://origin.test']\n";
+    fs::write(&file, format!("{site}{rules}")).unwrap();
+    let checking = run(&edge.binary, &["check", "--config", text(&file)], &[]).await;
+    let (status, output) = checking.unwrap();
+    (status.success(), output)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_prints_presets_hides_secrets_and_names_bad_lines() {
+    let cluster = Plan::standalone("http://origin.test")
+        .prepare()
+        .await
+        .unwrap();
+    let (edge, dir) = (&cluster.edges[0], tempfile::tempdir().unwrap());
+    for (name, text) in [
+        ("link.key", "very-secret\n"),
+        ("loop.csv", "from;to\r\n/a;/b\r\n/b;/a\r\n"),
+        ("htpasswd", "ann:{SHA}very-secret\n"),
+        ("blocked.txt", "10.0.0.0/8\nbad\n"),
+    ] {
+        fs::write(dir.path().join(name), text).unwrap();
+    }
+    let signed =
+        "preset = 'nextjs'\n[[site.access]]\naction = 'signed'\nkeys = [{ file = 'link.key' }]";
+    let (passed, output) = check(edge, dir.path(), signed).await;
+    assert!(
+        passed && output.contains("ttl_max = \"1m\"") && !output.contains("very-secret"),
+        "{output}"
+    );
+
+    let blocked = format!(
+        "access = [{{ action = 'deny', addresses_file = '{}/blocked.txt' }}]",
+        dir.path().display()
+    );
+    for (rules, expected) in [
+        (
+            "redirects = { file = 'loop.csv' }",
+            "line 2: /a is redirected in a loop",
+        ),
+        ("redirects = { file = 'none' }", "none: No such file"),
+        (
+            "access = [{ action = 'login', users = { file = 'htpasswd' } }]",
+            "htpasswd -B",
+        ),
+        (&blocked, "blocked.txt: line 2"),
+        (
+            "access = [{ action = 'limit' }]",
+            "required with action = \"limit\"",
+        ),
+        (
+            "access = [{ action = 'limit', rate = '10' }]",
+            "not a rate such as",
+        ),
+        (
+            "access = [{ action = 'deny', rate = '1/s' }]",
+            "only possible with action = \"limit\"",
+        ),
+        (
+            "access = [{ action = 'deny', agents = ['@bots'] }]",
+            "\"@ai\"",
+        ),
+        ("headers.X-A = \"a\\r\\nSet-Cookie: b\"", "line break"),
+        ("headers.Content-Length = 1", "sets this header itself"),
+        ("request_headers.X-A = '{city}'", "{city} is not one of"),
+        ("cors = ['app.test']", "an origin such as"),
+        ("errors.404 = 'missing.html'", "file ="),
+        ("errors.200 = '<p>'", "not an error status"),
+        (
+            "rule = [{ path = '*.{css,js}', ttl = '1h' }]",
+            "one pattern per entry",
+        ),
+        (
+            "rule = [{ path = '/a/', rewrite = '/b/:id' }]",
+            "does not define",
+        ),
+        ("preset = 'drupal'", "wordpress"),
+    ] {
+        let (passed, output) = check(edge, dir.path(), rules).await;
+        assert!(
+            !passed && output.contains(expected) && !output.contains("very-secret"),
+            "{rules}: {output}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn address_list_follows_its_file_and_survives_a_bad_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("blocked.txt");
+    fs::write(&file, "").unwrap();
+    let rules = format!(
+        "access = [{{ action = 'deny', addresses_file = '{}' }}]",
+        file.display()
+    );
+    let (origin, cluster) = edge_with_rules(&rules).await;
+    let edge = &cluster.edges[0];
+    origin.route("/", MockResponse::bytes("page").max_age(600));
+    stored(edge, "/").await;
+
+    fs::write(&file, "127.0.0.0/8\n").unwrap();
+    let denied = eventually("the list is read again", async || {
+        ensure!(edge.get("/").await?.status == 403);
+        Ok(())
+    });
+    denied.await.unwrap();
+    fs::write(&file, "127.0.0.\n").unwrap();
+    edge.log()
+        .wait_for("keeping the previous one")
+        .await
+        .unwrap();
+    assert_eq!(edge.get("/").await.unwrap().status, 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_stay_out_of_the_access_log_and_links_expire() {
+    let (origin, dir) = (Origin::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let log = dir.path().join("access.log");
+    let plan = Plan::standalone(&origin.url()).edge_setting(
+        "log",
+        "access",
+        access(log.display(), "combined"),
+    );
+    let cluster = started(
+        plan.site(|site| apply_rules(site, "access = [{ action = 'signed', keys = ['key'] }]")),
+    )
+    .await;
+    let edge = &cluster.edges[0];
+    origin.route("/a", MockResponse::bytes("film").max_age(600));
+    for (expires, in_path, status) in [
+        (4_000_000_000, false, 200),
+        (4_000_000_000, true, 200),
+        (1_700_000_000, false, 403),
+    ] {
+        let link = sign(
+            "key",
+            "/a?b=1",
+            &Grant {
+                expires,
+                in_path,
+                ..Grant::default()
+            },
+        )
+        .unwrap();
+        // `Pragma` keeps a request off the fast path.
+        for headers in [&[][..], &[("pragma", "a")]] {
+            assert_eq!(
+                edge.get_with(&link, headers).await.unwrap().status,
+                status,
+                "{link}"
+            );
+        }
+    }
+    let logged = eventually("all requests are logged", async || {
+        let text = fs::read_to_string(&log)?;
+        ensure!(text.lines().count() == 6, "{text}");
+        Ok(text)
+    });
+    let logged = logged.await.unwrap();
+    assert!(
+        logged
+            .lines()
+            .all(|line| line.contains("\"GET /a?b=1 HTTP/1.1\"")),
+        "{logged}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_passwords_are_limited() {
+    let rules =
+        "access = [{ action = 'login', users = 'ann:$apr1$abcdefgh$0000000000000000000000' }]";
+    let (_origin, cluster) = edge_with_rules(rules).await;
+    let wrong = [("authorization", "Basic YW5uOndyb25n")];
+    let mut statuses = Vec::new();
+    for _ in 0..20 {
+        statuses.push(cluster.edges[0].get_with("/", &wrong).await.unwrap().status);
+    }
+    assert!(
+        statuses.starts_with(&[401; 10]) && statuses.contains(&429),
+        "{statuses:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_purges_pages_but_not_images_and_explain_names_the_rule() {
+    let (origin, cluster) = edge_with_rules("preset = 'wordpress'\nredirects = '/old /new'").await;
+    let edge = &cluster.edges[0];
+    origin.route(
+        "/",
+        MockResponse::bytes("page").header("content-type", "text/html"),
+    );
+    origin.route(
+        "/a.png",
+        MockResponse::bytes("image").header("content-type", "image/png"),
+    );
+    origin.route("/wp-admin/post.php", MockResponse::bytes("saved"));
+    for path in ["/", "/a.png"] {
+        stored(edge, path).await;
+    }
+    for (cookie, is_kept) in [("other=1", true), ("wordpress_logged_in_1=a", false)] {
+        let headers = [("cookie", cookie)];
+        edge.send(
+            Method::POST,
+            "/wp-admin/post.php",
+            &headers,
+            &serde_json::Value::Null,
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            edge.get("/").await.unwrap().cache_status().hit,
+            is_kept,
+            "{cookie}"
+        );
+        assert!(edge.get("/a.png").await.unwrap().cache_status().hit);
+    }
+    let rules = edge.explain("/").await.unwrap()["rules"].to_string();
+    assert!(
+        rules.contains("preset wordpress (/): responses with status 200-299 are fresh for 10m"),
+        "{rules}"
+    );
+    assert_eq!(
+        edge.explain("/old").await.unwrap()["then"],
+        "redirected with 301 to /new"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs chromium")]
+async fn browser_solves_the_challenge_once_for_all_edges() {
+    let origin = Origin::start().await.unwrap();
+    let rules = "default_ttl = '1h'\nheaders.Content-Security-Policy = \"script-src 'none'\"\n\
+                 access = [{ action = 'challenge', difficulty = 12 }]";
+    let cluster = started(Plan::new(2, &origin.url()).site(|site| apply_rules(site, rules))).await;
+    origin.route(
+        "/",
+        MockResponse::bytes("<p>Welcome").header("content-type", "text/html"),
+    );
+    let resolver = format!("--host-resolver-rules=MAP * {}", cluster.edges[0].http);
+    let mut page = Page::start_with(&installed("chromium"), &[&resolver])
+        .await
+        .unwrap();
+    page.open(&format!("http://{HOST}/")).await.unwrap();
+    // The page reloads itself, which interrupts scripts.
+    let solved = eventually("the challenge is solved", async || {
+        ensure!(!origin.received("/").is_empty());
+        Ok(())
+    });
+    solved.await.unwrap();
+    page.wait_for_text(&["Welcome"]).await.unwrap();
+    let sent = page
+        .evaluate("[document.cookie, navigator.userAgent]")
+        .await
+        .unwrap();
+    page.close().await.unwrap();
+
+    let [cookie, agent] = [0, 1].map(|at| sent[at].as_str().unwrap());
+    assert_eq!(origin.received("/")[0].header("cookie"), None);
+    for edge in &cluster.edges {
+        crate::hit(edge, "/", &[("cookie", cookie), ("user-agent", agent)]).await;
+        assert_eq!(
+            edge.get_with("/", &[("cookie", cookie)])
+                .await
+                .unwrap()
+                .status,
+            403
+        );
+    }
+}
