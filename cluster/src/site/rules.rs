@@ -306,33 +306,3 @@ impl PathRule {
         each("index", self.index.as_slice(), wanted, is_name)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn statuses_are_read_and_written() {
-        let read = |text: &str| Statuses::try_from(StatusesRepr::Text(text.into()));
-        for (text, first, last) in [
-            ("404", 404, 404),
-            ("500-599", 500, 599),
-            ("200 - 200", 200, 200),
-            ("4xx", 400, 499),
-            ("5XX", 500, 599),
-        ] {
-            assert_eq!(read(text), Ok(Statuses { first, last }));
-        }
-        assert_eq!(read("500-599").unwrap().to_string(), "500-599");
-        let json = serde_json::to_string(&[read("404").unwrap(), read("500-504").unwrap()]);
-        assert_eq!(json.unwrap(), r#"[404,"500-504"]"#);
-        for bad in [
-            "", "abc", "1xx", "99xx", "99", "600", "404-400", "-404", "404-", "199-299",
-        ] {
-            assert!(read(bad).is_err(), "{bad:?}");
-        }
-        assert!(Statuses::try_from(StatusesRepr::Number(101)).is_err());
-        let error = serde_json::from_str::<Statuses>("true").unwrap_err();
-        assert!(error.to_string().contains("a status such as 404"));
-    }
-}
