@@ -17,7 +17,10 @@ pub mod routes;
 use std::borrow::Cow;
 
 use crate::{
-    membership::node::{Load, NodeId, NodeInfo},
+    membership::{
+        node::{Load, NodeId, NodeInfo},
+        view::ClusterView,
+    },
     object::key::{Key, mix},
     site::{Site, rules::Shield},
 };
@@ -44,6 +47,16 @@ const CAPACITY_DEFAULT: u64 = 10 << 30;
 const IN_FLIGHT_FULL: f64 = 200.0;
 /// The bytes per second that count as a full load: 1 Gbit/s.
 const BYTES_PER_S_FULL: f64 = 125e6;
+
+impl ClusterView {
+    /// Returns the nodes that know the [required keys](Site::required_key) of `site`. Only they can be its shields or
+    /// relays.
+    pub fn nodes_for<'a>(&'a self, site: &Site) -> impl Iterator<Item = &'a NodeInfo> + use<'a> {
+        let nodes = || self.nodes().map(|node| &**node);
+        let suits_all = nodes().all(NodeInfo::knows_required_keys) || site.required_key().is_none();
+        nodes().filter(move |node| suits_all || node.knows_required_keys())
+    }
+}
 
 /// Returns the shields of `key` in `region`, in order of preference. Nodes without a region form one region together.
 pub fn region_shields<'a>(

@@ -267,7 +267,7 @@ impl Certificates {
         let entry = |(id, certificate): &Replacement| {
             let action = match (before.get(id), certificate) {
                 (_, None) => "deleted the certificate of",
-                (None, Some(_)) => "brought a certificate for",
+                (None, Some(_)) => "added a certificate for",
                 (Some(_), Some(_)) => "renewed the certificate of",
             };
             Entry::new(

@@ -13,6 +13,7 @@ mod nodes;
 mod progress;
 mod purge;
 mod secret;
+mod sign;
 mod sites;
 mod tables;
 mod tokens;
@@ -145,6 +146,8 @@ enum Command {
     },
     /// Print the content hashes of files, for `[[site.takedown]]`. Needs no control plane.
     Hash(hash::Hash),
+    /// Print a signed link, for an access rule with `action = "signed"`. Needs no control plane.
+    Sign(sign::Sign),
     /// Show and change the tokens for the API.
     Tokens {
         #[command(subcommand)]
@@ -266,7 +269,11 @@ impl ServeArguments {
         &self,
         env: impl Iterator<Item = (OsString, OsString)>,
     ) -> anyhow::Result<(ConfigFile, Config)> {
-        let file = self.file(env)?;
+        let mut file = self.file(env)?;
+        let dir = directory_of(self.config.as_deref().unwrap_or_else(|| Path::new("")));
+        for site in &mut file.site {
+            site.read_files(dir)?;
+        }
         let config = file.clone().check(&host_name())?;
         Ok((file, config))
     }
@@ -281,6 +288,11 @@ impl ServeArguments {
         )?;
         Ok(file)
     }
+}
+
+/// Returns the directory against which the paths in a file are resolved.
+fn directory_of(file: &Path) -> &Path {
+    file.parent().unwrap_or(file)
 }
 
 /// Returns the environment variables that may be configuration settings.
@@ -331,6 +343,7 @@ pub fn run(arguments: Arguments, env: impl Iterator<Item = (OsString, OsString)>
         Command::Purge(purge) => purge.run(),
         Command::Purges { command } => command.run(),
         Command::Hash(hash) => hash.run(),
+        Command::Sign(sign) => sign.run(),
         Command::Tokens { command } => command.run(env),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(env),
@@ -396,10 +409,9 @@ fn check(
     file.node.id = Some(config.id.to_string());
     // The output must not contain secrets, because operators share it.
     file.webhook.hide();
-    let headers = file.site.iter_mut();
-    headers
-        .filter_map(|site| site.origin_header.as_mut())
-        .for_each(cluster::site::credentials::OriginHeader::hide);
+    file.site
+        .iter_mut()
+        .for_each(cluster::site::Site::hide_secrets);
     let mut text = settings::to_toml(&file)?;
     text.extend(settings::ignored_variables_comment::<ConfigFile>(
         ENV_PREFIX,

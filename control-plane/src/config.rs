@@ -33,7 +33,10 @@ pub use self::{
     store::{EtcdSection, StoreAddress},
     webhook::{Webhook, WebhookFormat, WebhookSection},
 };
-use crate::nodes::topology::geolocation::{NETWORKS_MAX, NetworkPlace};
+use crate::{
+    nodes::topology::geolocation::{NETWORKS_MAX, NetworkPlace},
+    sites::{change::check_size, switches::check_unset},
+};
 
 /// Prefix of the environment variables of this process.
 pub(crate) const ENV_PREFIX: &str = "CONTROL_PLANE_";
@@ -326,6 +329,14 @@ impl ConfigFile {
             sites: self.site,
         };
         let sites = sites.validated().map_err(|e| bad("site", e))?;
+        for site in sites
+            .sites
+            .iter()
+            .filter(|site| site.required_key().is_some())
+        {
+            check_unset(site).map_err(|e| bad("site", e))?;
+            check_size(site).map_err(|e| bad("site", e))?;
+        }
         self.advertise.check()?;
         listen::check_conflicts(&[
             ("listen.http", Some(self.listen.http)),

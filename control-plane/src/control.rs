@@ -231,6 +231,7 @@ fn start_background(
     tasks.spawn(fanout.run(nodes(), arrivals));
 
     tasks.spawn(app.sites.clone().run());
+    tasks.spawn(api::sites::switches::run_timer(app.clone()));
     let versions = |sites: &Snapshot| sites.version();
     let notifying = notifier::run(
         edges.clone(),

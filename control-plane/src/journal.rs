@@ -52,8 +52,8 @@ pub(crate) struct Entry {
     /// Time of the change, in Unix milliseconds.
     pub at: u64,
     pub by: String,
-    /// `site`, `purge`, `token`, `invitation`, `certificate`, `edge`, `node` or `secret`.
-    #[schemars(extend("enum" = ["site", "purge", "certificate", "token", "invitation", "edge", "node", "secret"]))]
+    /// `site`, `switch`, `purge`, `token`, `invitation`, `certificate`, `edge`, `node` or `secret`.
+    #[schemars(extend("enum" = ["site", "switch", "purge", "certificate", "token", "invitation", "edge", "node", "secret"]))]
     pub kind: String,
     pub what: String,
     pub subject: String,

@@ -22,13 +22,14 @@ pub(crate) mod journal_entries;
 mod seed;
 pub(crate) mod snapshot;
 pub(crate) mod stored;
+pub(crate) mod switches;
 
 use std::sync::{Arc, Mutex};
 
 use cluster::{
     crypto::secret::ClusterSecret,
     membership::node::NodeId,
-    site::{BadSite, Site, private_origins::PrivateOrigins},
+    site::{BadSite, Site, private_origins::PrivateOrigins, switches::Switches},
     wire::{SiteAction, SiteChangeResponse, SiteHistory},
 };
 use futures_util::future::join_all;
@@ -40,7 +41,7 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-pub(crate) use self::change::{Precondition, SiteEdit, SiteRejection};
+pub(crate) use self::change::{Members, Precondition, SiteEdit, SiteRejection};
 use self::{
     change::{ChangeContext, GuardedEdit, PlannedChange, plan},
     snapshot::{Record, Snapshot},
@@ -200,23 +201,23 @@ impl Sites {
         }
     }
 
-    /// Applies a change and returns its result. `nodes` are the base URLs of the cluster's nodes.
+    /// Applies a change and returns its result.
     pub(crate) async fn change(
         &self,
         edit: SiteEdit,
         expected: Precondition,
-        nodes: Vec<String>,
+        members: Members,
     ) -> Result<SiteChangeResponse, ChangeError> {
-        only(self.change_all(vec![(edit, expected)], nodes).await?)
+        only(self.change_all(vec![(edit, expected)], members).await?)
     }
 
     /// Applies several changes atomically, and returns their results in the same order.
     pub(crate) async fn change_all(
         &self,
         edits: Vec<GuardedEdit>,
-        nodes: Vec<String>,
+        members: Members,
     ) -> Result<Vec<SiteChangeResponse>, ChangeError> {
-        let edits = self.prepare_edits(edits)?;
+        let edits = self.prepare_edits(edits).await?;
         let _lock = self
             .change_lock
             .acquire()
@@ -224,29 +225,43 @@ impl Sites {
             .map_err(|_| ChangeError::Busy)?;
         for _ in 0..ATTEMPTS_MAX {
             let before = self.snapshot();
-            let (planned, results) = self.plan_changes(&before, &edits, &nodes).await?;
+            let (planned, results) = self.plan_changes(&before, &edits, &members).await?;
             if planned.changed.is_empty() {
                 return Ok(results);
             }
             let diffs = results.iter().map(|result| (&result.site, &result.diff));
             let entries = journal_entries::entries(&before, &planned, diffs);
-            *locked(&self.committing) = Some(planned.clone());
-            if commit::write(&self.store, before.revision, &planned, &entries).await? {
+            if self.commit(&before, &planned, &entries).await? {
                 let version = planned.after.version();
                 for (site, record) in &planned.changed {
                     info!(site, version, by = record.by, action = ?record.action, "site changed");
                 }
-                // Wait until the snapshot shows the change. It is committed even if the wait times out.
-                wait_until(self.subscribe(), |now| now.version() >= version).await;
                 return Ok(results);
-            }
-            *locked(&self.committing) = None;
-            commit::complete_pending(&self.store).await?;
-            if !wait_until(self.subscribe(), |now| now.revision > before.revision).await {
-                break;
             }
         }
         Err(ChangeError::Busy)
+    }
+
+    /// Stores a change of `before`. Returns false if another change came first; the snapshot then includes that one.
+    async fn commit(
+        &self,
+        before: &Snapshot,
+        planned: &PlannedChange,
+        entries: &[Entry],
+    ) -> Result<bool, ChangeError> {
+        *locked(&self.committing) = Some(planned.clone());
+        if commit::write(&self.store, before.revision, planned, entries).await? {
+            // Wait until the snapshot shows the change. It is committed even if the wait times out.
+            let version = planned.after.version();
+            wait_until(self.subscribe(), |now| now.version() >= version).await;
+            return Ok(true);
+        }
+        *locked(&self.committing) = None;
+        commit::complete_pending(&self.store).await?;
+        match wait_until(self.subscribe(), |now| now.revision > before.revision).await {
+            true => Ok(false),
+            false => Err(ChangeError::Busy),
+        }
     }
 
     /// Returns the sites in `names` that were deleted and have not been recreated.
@@ -272,20 +287,20 @@ impl Sites {
         &self,
         edit: SiteEdit,
         expected: Precondition,
-        nodes: Vec<String>,
+        members: Members,
     ) -> Result<SiteChangeResponse, ChangeError> {
-        only(self.check_all(vec![(edit, expected)], nodes).await?)
+        only(self.check_all(vec![(edit, expected)], members).await?)
     }
 
     /// Returns the results that several changes together would have, without applying them.
     pub(crate) async fn check_all(
         &self,
         edits: Vec<GuardedEdit>,
-        nodes: Vec<String>,
+        members: Members,
     ) -> Result<Vec<SiteChangeResponse>, ChangeError> {
         let before = self.snapshot();
         let (_, mut results) = self
-            .plan_changes(&before, &self.prepare_edits(edits)?, &nodes)
+            .plan_changes(&before, &self.prepare_edits(edits).await?, &members)
             .await?;
         for result in &mut results {
             let existing = before.record(&result.site);
@@ -295,27 +310,41 @@ impl Sites {
         Ok(results)
     }
 
-    /// Prepares edits for storage: encrypts secrets and clears `private_origins`, which only a control plane may set.
-    fn prepare_edits(&self, edits: Vec<GuardedEdit>) -> Result<Arc<[GuardedEdit]>, ChangeError> {
-        let kept = edits.into_iter().map(|(mut edit, expected)| {
+    /// Prepares edits for storage: encrypts secrets and clears what only a control plane may set.
+    async fn prepare_edits(
+        &self,
+        edits: Vec<GuardedEdit>,
+    ) -> Result<Arc<[GuardedEdit]>, ChangeError> {
+        let (now, secret) = (self.snapshot(), self.secret.clone());
+        let prepare = move |(mut edit, expected): GuardedEdit| {
             if let Some(mut site) = edit.site.take() {
                 site.private_origins = None;
-                edit.site = Some(sealed(site, &self.secret).map_err(SiteRejection::from)?);
+                // The list of all sites includes their switches, and can be applied again.
+                if site.switches() == now.switches(&site.name) {
+                    site.set_switches(Switches::default());
+                }
+                switches::check_unset(&site)?;
+                edit.site = Some(sealed(site, &secret)?);
             }
             Ok((edit, expected))
-        });
-        kept.collect()
+        };
+        // Validating thousands of redirects would block a runtime thread for too long.
+        let preparing = spawn_blocking(move || edits.into_iter().map(prepare).collect());
+        let prepared: Result<_, SiteRejection> = preparing
+            .await
+            .map_err(|error| StoreError::Failed(error.to_string()))?;
+        Ok(prepared?)
     }
 
     async fn plan_changes(
         &self,
         before: &Arc<Snapshot>,
         edits: &Arc<[GuardedEdit]>,
-        nodes: &[String],
+        members: &Members,
     ) -> Result<(PlannedChange, Vec<SiteChangeResponse>), ChangeError> {
         let context = ChangeContext {
             private: self.private.clone(),
-            nodes: nodes.to_vec(),
+            members: members.clone(),
         };
         let (before, edits) = (before.clone(), edits.clone());
         let now_ms = self.clock.unix_ms();
@@ -362,7 +391,7 @@ impl Sites {
         version: u64,
         by: String,
         expected: Precondition,
-        nodes: Vec<String>,
+        members: Members,
     ) -> Result<SiteChangeResponse, ChangeError> {
         let site = self.at_version(name, version).await?;
         let edit = SiteEdit {
@@ -371,7 +400,7 @@ impl Sites {
             action: SiteAction::Rollback { to: version },
             by,
         };
-        self.change(edit, expected, nodes).await
+        self.change(edit, expected, members).await
     }
 
     /// Returns the site as it was at `version`.
@@ -463,15 +492,15 @@ fn useless_entries(site: &Site) -> Vec<String> {
 
 /// Encrypts the site's secrets, because sites can be read without a token.
 fn sealed(mut site: Site, secret: &ClusterSecret) -> Result<Site, BadSite> {
-    if site.origin_header.is_none() {
+    if !site.has_secrets() {
         return Ok(site);
     }
     // Validate first, so that an invalid site is rejected with the more specific error.
     site.check()?;
     site.seal(secret).map_err(|error| BadSite {
         site: site.name.clone(),
-        field: "origin_header.sealed_value",
-        reason: format!("{error}; set `value` again"),
+        field: "sealed",
+        reason: format!("{error}; set the site's secrets again, in plain text or from files"),
     })?;
     Ok(site)
 }

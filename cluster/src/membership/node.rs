@@ -18,7 +18,9 @@ use crate::{
 };
 
 /// Maximum number of gossip keys per node.
-const KEYS_MAX: usize = 21;
+const KEYS_MAX: usize = 22;
+/// The newest generation of [site keys](crate::site::keys) that this version knows, and announces in gossip.
+pub(crate) const SITE_KEYS: u32 = 7;
 /// Maximum length of a gossip value, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 1024;
 /// Maximum number of round-trip times that a node publishes, for the peers that it measured most recently.
@@ -164,6 +166,8 @@ pub struct NodeInfo {
     pub purged: Position,
     /// Version of the site registry that the node serves (edges) or distributes (control plane).
     pub sites_version: u64,
+    /// The newest generation of [site keys](crate::site::keys) that the node knows; 0 if it is too old to announce it.
+    pub site_keys: u32,
     /// Version of the certificates that the node has (edges) or distributes (control plane); 0 if there are none.
     pub certificates_version: u64,
     /// Version of the list of [untrusted nodes](crate::wire::Trust) that the node has (edges) or distributes (control
@@ -204,6 +208,7 @@ impl NodeInfo {
             digest: None,
             purged: Position::default(),
             sites_version: 0,
+            site_keys: SITE_KEYS,
             certificates_version: 0,
             trust_version: 0,
             round_trips_ms: BTreeMap::new(),
@@ -261,6 +266,7 @@ impl NodeInfo {
     /// Returns this node's gossip keys and values. `id`, `generation` and `gossip` are part of chitchat's own node ID.
     pub(crate) fn to_keys(&self) -> Vec<(&'static str, String)> {
         let mut keys = vec![
+            ("site_keys", self.site_keys.to_string()),
             ("role", text_of(self.role)),
             ("region", self.region.clone()),
             ("http", self.http.clone()),
@@ -351,6 +357,7 @@ impl NodeInfo {
         let (log, seq) = get("purge").map_or(Ok((0, 0)), |text| pair("purge", text))?;
         node.purged = Position { log, seq };
         node.sites_version = get("sites").map_or(Ok(0), |text| number("sites", text))?;
+        node.site_keys = get("site_keys").map_or(Ok(0), |text| number("site_keys", text))?;
         node.certificates_version = get("certs").map_or(Ok(0), |text| number("certs", text))?;
         node.trust_version = get("trust").map_or(Ok(0), |text| number("trust", text))?;
         node.capacity_bytes = get("capacity").map_or(Ok(0), |text| number("capacity", text))?;

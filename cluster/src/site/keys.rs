@@ -1,26 +1,36 @@
 //! Site config keys that are newer than the first preview release. A node rejects a site with an unknown key, and with
-//! it the whole set. So a node that pulls the sites sends the newest *generation* of keys that it knows, and gets the
-//! sites without newer keys.
+//! it the whole set. So a node that pulls the sites sends the newest *generation* of keys that it knows.
 //!
-//! A new key, of the site or of any table in it, needs an entry with a new generation at the end of `LATER`; a test
-//! fails without it.
+//! It gets each site without the newer *optional* keys, which are listed in `LATER`. A site cannot be served without
+//! its *required* keys: that would open a protected path, or cache the wrong object. A node that does not know them
+//! gets a placeholder that denies every request.
+//!
+//! A new key, of the site or of any table in it, needs a new generation and an entry in one of the lists; a test fails
+//! without it.
 
 use serde_json::{Value, json};
 
 use super::{
     Site,
+    access::{Access, Action},
+    is_default,
+    origin::Origin,
+    private_origins::PrivateOrigins,
     rules::{PathRule, Shield},
 };
+use crate::membership::node::{NodeInfo, SITE_KEYS};
 
 /// The newest generation of site config keys that this version knows. Nodes of the first preview release send no
 /// generation; that counts as 1.
-pub const KEYS: u32 = LATER[LATER.len() - 1].1;
+pub const KEYS: u32 = SITE_KEYS;
+/// The first generation that knows the required keys.
+pub const REQUIRED_SINCE: u32 = 7;
 
 /// The first generation that knows `shield = "auto"`. Older nodes get no `shield`, and use their own default.
 const AUTO_SHIELD_SINCE: u32 = 6;
 const STRIP_COOKIES: &str = "rule.strip_cookies";
 
-/// Site config keys added after the first preview release, each with its generation. `a.b` is the key `b` of the table
+/// Optional keys added after the first preview release, each with its generation. `a.b` is the key `b` of the table
 /// `a`, or of each table in the array `a`.
 const LATER: &[(&str, u32)] = &[
     ("http", 2),
@@ -37,9 +47,68 @@ const LATER: &[(&str, u32)] = &[
     ("server_timing", AUTO_SHIELD_SINCE),
 ];
 
+/// Required keys of one table, each with a test of whether it is set.
+type Required<T> = &'static [(&'static str, fn(&T) -> bool)];
+
+macro_rules! required {
+    ($table:literal: $($key:ident)+) => {
+        &[$((concat!($table, stringify!($key)), |table| !is_default(&table.$key))),+]
+    };
+}
+
+const IN_SITE: Required<Site> = required!("":
+    preset redirects follow_redirects headers request_headers cors errors index fallback rewrite ttl_max
+    maintenance develop_until_ms
+);
+const IN_ORIGIN: Required<Origin> = required!("origins.": s3);
+const IN_RULE: Required<PathRule> = required!("rule.":
+    origins headers request_headers cors errors index fallback rewrite ttl_max withhold_cookies purge_on_write
+);
+const IN_ACCESS: Required<Access> = required!("access.":
+    agents hosts headers addresses_file rate burst per count users keys legacy difficulty
+);
+
+/// The origin of a placeholder. Edges never connect to it, because the placeholder forbids private origins.
+const NO_ORIGIN: &str = "http://127.0.0.1:1";
+
 impl Site {
-    /// Returns the site as JSON without the keys that are newer than `generation`; `None` if it has no such keys.
+    /// Returns a key of this site that nodes before [`REQUIRED_SINCE`] do not know and must not ignore.
+    pub fn required_key(&self) -> Option<&'static str> {
+        let is_old = |rule: &Access| matches!(rule.action, Action::Allow | Action::Deny);
+        first_set(IN_SITE, std::slice::from_ref(self))
+            .or_else(|| first_set(IN_ORIGIN, &self.origins))
+            .or_else(|| first_set(IN_RULE, &self.rule))
+            .or_else(|| (!self.access.iter().all(is_old)).then_some("access.action"))
+            .or_else(|| first_set(IN_ACCESS, &self.access))
+            .or_else(|| self.has_patterns().then_some("path patterns"))
+    }
+
+    /// Returns the site as JSON for nodes that know keys up to `generation`; `None` if they can have it unchanged.
     pub fn json_for(&self, generation: u32) -> Option<Vec<u8>> {
+        if generation >= REQUIRED_SINCE || self.required_key().is_none() {
+            return self.json_without_later(generation);
+        }
+        let placeholder = self.placeholder();
+        let json = placeholder.json_without_later(generation);
+        json.or_else(|| serde_json::to_vec(&placeholder).ok())
+    }
+
+    /// Returns a site that keeps the hosts and certificates of this one, but denies every request and has no origin.
+    fn placeholder(&self) -> Self {
+        let deny_all = serde_json::from_value(json!([{ "action": "deny" }]));
+        Self {
+            hosts: self.hosts.clone(),
+            tls: self.tls.clone(),
+            http: self.http,
+            access: deny_all.expect("a valid access list"),
+            private_origins: Some(PrivateOrigins::All(false)),
+            shield: Some(Shield::None),
+            ..Self::new(&self.name, &[], &[NO_ORIGIN])
+        }
+    }
+
+    /// Returns the site as JSON without the optional keys newer than `generation`; `None` if it has no such keys.
+    fn json_without_later(&self, generation: u32) -> Option<Vec<u8>> {
         let newer = || LATER.iter().filter(|(_, since)| *since > generation);
         newer().next()?;
         let mut site = serde_json::to_value(self).ok()?;
@@ -63,6 +132,19 @@ impl Site {
         }
         is_less.then(|| site.to_string().into_bytes())
     }
+}
+
+impl NodeInfo {
+    /// Checks whether the node can handle a site with a [required key](Site::required_key).
+    pub fn knows_required_keys(&self) -> bool {
+        self.site_keys >= REQUIRED_SINCE
+    }
+}
+
+/// Returns the first of `keys` that is set in any of `tables`.
+fn first_set<T: 'static>(keys: Required<T>, tables: &[T]) -> Option<&'static str> {
+    let found = keys.iter().find(|(_, is_set)| tables.iter().any(is_set));
+    found.map(|(key, _)| *key)
 }
 
 /// Removes a key, and returns whether it was present.
@@ -147,13 +229,23 @@ mod tests {
             listed.extend(keys.split_whitespace().map(|key| format!("{table}.{key}")));
         }
         listed.extend(LATER.iter().map(|(key, _)| (*key).to_owned()));
+        let required = IN_SITE.iter().map(|(key, _)| *key);
+        let required = required
+            .chain(IN_ORIGIN.iter().map(|(key, _)| *key))
+            .chain(IN_RULE.iter().map(|(key, _)| *key))
+            .chain(IN_ACCESS.iter().map(|(key, _)| *key));
+        for key in required {
+            keys.retain(|inner| !inner.starts_with(&format!("{key}.")));
+            listed.insert(key.to_owned());
+        }
         assert_eq!(
             keys.difference(&listed).next(),
             None,
-            "nodes that do not know this key would refuse all sites: give it a generation in LATER"
+            "nodes that do not know this key would refuse all sites: list it as optional or required"
         );
         assert_eq!(listed.difference(&keys).next(), None, "no such key");
         assert!(LATER.is_sorted_by_key(|(_, since)| *since) && LATER[0].1 == 2);
+        assert!(LATER.iter().all(|(_, since)| *since <= KEYS));
     }
 
     #[test]
@@ -202,5 +294,39 @@ mod tests {
             site,
             json!({ "privacy": { "b": 2 }, "rule": [{ "a": 1 }, {}] })
         );
+    }
+
+    #[test]
+    fn a_node_that_lacks_a_required_key_denies_every_request() {
+        for (text, key) in [
+            ("[[access]]\naction = 'deny'\npaths = ['/a/']", None),
+            ("preset = 'wordpress'", Some("preset")),
+            ("maintenance = {}", Some("maintenance")),
+            ("[[rule]]\nrewrite = '/b'", Some("rule.rewrite")),
+            ("[[access]]\naction = 'challenge'", Some("access.action")),
+            (
+                "[[access]]\naction = 'deny'\nagents = ['@ai']",
+                Some("access.agents"),
+            ),
+            (
+                "[[access]]\naction = 'deny'\npaths = ['*.sql']",
+                Some("path patterns"),
+            ),
+            ("[bypass]\npaths = ['/:user/inbox']", Some("path patterns")),
+        ] {
+            let known = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']\n";
+            let site: Site = toml::from_str(&format!("{known}{text}")).unwrap();
+            assert_eq!(site.required_key(), key, "{text}");
+            assert_eq!(site.json_for(KEYS), None, "{text}");
+            for generation in 1..REQUIRED_SINCE {
+                let json = site.json_for(generation);
+                assert_eq!(json.is_some(), key.is_some(), "{text}");
+                let Some(json) = json else { continue };
+                let old: Value = serde_json::from_slice(&json).unwrap();
+                assert_eq!(old["access"], json!([{ "action": "deny" }]));
+                assert_eq!(old["origins"], json!([NO_ORIGIN]));
+                assert_eq!(old.get("private_origins").is_some(), generation >= 3);
+            }
+        }
     }
 }

@@ -97,7 +97,7 @@ fn all(app: &App) -> Vec<Entry> {
     let sites =
         sites.filter_map(|record| Some(journal_entries::entry(record.name()?, record, false)));
     let certificates = certificates.all().map(|(id, certificate)| {
-        let (action, name) = ("brought a certificate for", CertificateKind::id(id).name());
+        let (action, name) = ("added a certificate for", CertificateKind::id(id).name());
         Entry::new(
             certificate.at_ms,
             &certificate.by,

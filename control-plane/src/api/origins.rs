@@ -1,6 +1,9 @@
 //! `GET /v1/origins`: the origins of all sites, with their location and health.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use axum::{Json, extract::State};
 use cluster::wire::{Place, origin_id};
@@ -48,7 +51,10 @@ fn statuses(app: &App) -> Vec<OriginStatus> {
     let (sites, facts) = (app.sites.snapshot(), app.doctor.facts());
     let failure_map = failures(&facts);
     let sites = sites.map().sites().iter();
-    let origins = sites.flat_map(|site| site.origins.iter().map(move |origin| (site, origin)));
+    let origins = sites.flat_map(|site| site.all_origins().map(move |origin| (site, origin)));
+    // Several rules of a site may name the same origin.
+    let mut seen = BTreeSet::new();
+    let origins = origins.filter(|(site, origin)| seen.insert((&site.name, &origin.url)));
     let statuses = origins.filter_map(|(site, origin)| {
         let (host, _) = origin.address()?;
         let place = locate(app, &facts, &host);

@@ -134,6 +134,7 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         misbehaviour_reports: app.accusations.reports(now_ms, is_trusted),
         quarantined: trust.quarantined.clone(),
         untrusted,
+        lacking_site_keys: topology.lacking_site_keys(),
         left_behind: app.rotation.status().recently_left_behind(now_ms),
         without_gossip: app.rotation.edges_without_gossip(),
         exposed_to: app.rotation.exposure().map(|one| (one.node, one.at)),
@@ -142,16 +143,16 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         uncovered: all_uncovered(app),
         store: store_facts(app),
         addresses,
-        zone: app
-            .certificates
-            .snapshot()
-            .zone()
-            .map(|zone| zone.name.clone()),
+        zone: zone(app),
         dns_problems: delegation.problems,
         dns_command_error: app.dns.command.as_ref().and_then(Command::error),
         lacks_names: app.metrics.lacked_names(),
         sites: sites.to_vec(),
     }
+}
+
+fn zone(app: &App) -> Option<String> {
+    Some(app.certificates.snapshot().zone()?.name.clone())
 }
 
 fn store_facts(app: &App) -> StoreFacts {
@@ -181,7 +182,7 @@ fn wanted_names(sites: &Snapshot, topology: &Topology) -> BTreeSet<String> {
         let hosts = nodes.flat_map(|placed| reachable_hosts(placed.node, example));
         wanted.extend(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
     }
-    let origins = sites.iter().flat_map(|site| &site.origins);
+    let origins = sites.iter().flat_map(|site| site.all_origins());
     let origins = origins.filter_map(|origin| Some(origin.address()?.0));
     wanted.extend(origins.filter(|host| is_public(host)));
     wanted

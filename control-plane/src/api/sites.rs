@@ -1,12 +1,13 @@
 //! The site registry. `/v1/sites` supports `GET`, and `POST` for several sites atomically. `/v1/sites/{name}`
 //! supports `GET` (`?version=N` for an earlier version), `PUT`, `DELETE`, `GET …/history`, `POST …/rollback` and
-//! `POST …/check`.
+//! `POST …/check`. For its switches, see [`switches`].
 //!
 //! A site is sent as JSON or TOML according to `Content-Type`, and returned according to `Accept`. Its version is its
 //! `ETag`: with `If-Match`, a change requires that version; with `If-None-Match: *`, the site must be new.
 
-mod body;
+pub(crate) mod body;
 pub(super) mod brief;
+pub(crate) mod switches;
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
@@ -42,7 +43,7 @@ use super::{
 };
 use crate::{
     access::rights::Caller,
-    sites::{ChangeError, Precondition, SiteEdit, SiteRejection},
+    sites::{ChangeError, Members, Precondition, SiteEdit, SiteRejection},
     store::{StoreError, json},
 };
 
@@ -67,6 +68,7 @@ pub(super) fn routes() -> Router<Arc<App>> {
         .route(&format!("{one}/history"), get(history))
         .route(&format!("{one}/rollback"), post(roll_back))
         .route(&format!("{one}/check"), post(check))
+        .merge(switches::routes())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
 }
 
@@ -203,7 +205,10 @@ async fn try_replace(
     let is_new = app.sites.snapshot().site(&name).is_none();
     let expected = precondition(headers)?;
     purge_deleted_sites(app, std::slice::from_ref(&name), &edit.by).await?;
-    let changed = app.sites.change(edit, expected, node_urls(app)).await?;
+    let changed = app
+        .sites
+        .change(edit, expected, cluster_members(app))
+        .await?;
     let changed = with_warnings(app, changed);
     let status = match is_new && changed.changed {
         true => StatusCode::CREATED,
@@ -238,11 +243,11 @@ async fn replace_all(
         .filter_map(|(edit, _)| edit.site.clone())
         .collect();
     let sites = match check {
-        true => app.sites.check_all(edits, node_urls(&app)).await?,
+        true => app.sites.check_all(edits, cluster_members(&app)).await?,
         false => {
             let names = edits.iter().map(|(edit, _)| edit.name.clone());
             purge_deleted_sites(&app, &names.collect::<Vec<_>>(), &by).await?;
-            app.sites.change_all(edits, node_urls(&app)).await?
+            app.sites.change_all(edits, cluster_members(&app)).await?
         }
     };
     // A dry run does not store the sites, so compute the warnings from those in the request.
@@ -280,12 +285,7 @@ fn parse_edits(body: &[u8], by: &str) -> Result<Vec<(SiteEdit, Precondition)>, A
 /// creation then fails, the purge was needless but does no harm.
 async fn purge_deleted_sites(app: &App, names: &[String], by: &str) -> Result<(), ApiError> {
     for name in app.sites.deleted(names).await? {
-        let purge = Purge {
-            site: name.clone(),
-            scopes: vec![Scope::All],
-            soft: false,
-        };
-        let appended = app.purge_log.append(purge, by.to_owned()).await;
+        let appended = app.purge_log.append(purge_all(name), by.to_owned()).await;
         appended.map_err(|error| {
             let reason = format!(
                 "{name:?} was deleted, but its cached objects could not be purged: {error}"
@@ -296,6 +296,15 @@ async fn purge_deleted_sites(app: &App, names: &[String], by: &str) -> Result<()
     Ok(())
 }
 
+/// Returns a purge of everything that is cached for a site.
+fn purge_all(site: &str) -> Purge {
+    Purge {
+        site: site.to_owned(),
+        scopes: vec![Scope::All],
+        soft: false,
+    }
+}
+
 async fn remove(
     State(app): State<Arc<App>>,
     caller: Caller,
@@ -304,7 +313,10 @@ async fn remove(
 ) -> Result<Response, ApiError> {
     let edit = SiteEdit::delete(name, author(&caller, &headers));
     let expected = precondition_to_remove(&headers)?;
-    let changed = app.sites.change(edit, expected, node_urls(&app)).await?;
+    let changed = app
+        .sites
+        .change(edit, expected, cluster_members(&app))
+        .await?;
     Ok(change_response(StatusCode::OK, changed))
 }
 
@@ -320,7 +332,7 @@ async fn roll_back(
     purge_deleted_sites(&app, std::slice::from_ref(&name), &by).await?;
     let changed = app
         .sites
-        .roll_back(&name, version, by, expected, node_urls(&app));
+        .roll_back(&name, version, by, expected, cluster_members(&app));
     let changed = with_warnings(&app, changed.await?);
     Ok(change_response(StatusCode::OK, changed))
 }
@@ -349,7 +361,7 @@ async fn try_check(
     let site = edit.site.clone();
     let checking = app
         .sites
-        .check(edit, precondition(headers)?, node_urls(app));
+        .check(edit, precondition(headers)?, cluster_members(app));
     let mut checked = checking.await?;
     if let Some(site) = site {
         let warnings = app.site_warnings();
@@ -380,14 +392,17 @@ pub(super) fn version_etag(version: impl Display) -> HeaderValue {
     HeaderValue::try_from(format!("\"{version}\"")).expect("quoted digits are a valid header value")
 }
 
-/// Returns the base URLs on which the cluster's nodes listen.
-fn node_urls(app: &App) -> Vec<String> {
-    let nodes = app.topology().statuses();
-    let urls = nodes.into_iter().flat_map(|node| {
+/// Returns what changes of sites need to know about the cluster's nodes.
+fn cluster_members(app: &App) -> Members {
+    let topology = app.topology();
+    let urls = topology.statuses().into_iter().flat_map(|node| {
         let peer = (!node.peer.is_empty()).then(|| format!("http://{}", node.peer));
         [Some(node.http), peer]
     });
-    urls.flatten().collect()
+    Members {
+        urls: urls.flatten().collect(),
+        older: topology.lacking_site_keys().into_keys().collect(),
+    }
 }
 
 /// Parses the precondition headers of a change (RFC 9110 §13.1).
@@ -462,7 +477,7 @@ impl From<SiteRejection> for ApiError {
             SiteRejection::Duplicate(_) => StatusCode::UNPROCESSABLE_ENTITY,
             SiteRejection::Unknown(_) => StatusCode::NOT_FOUND,
             SiteRejection::Outdated { .. } => StatusCode::PRECONDITION_FAILED,
-            SiteRejection::InFile { .. } => StatusCode::CONFLICT,
+            SiteRejection::InFile { .. } | SiteRejection::OlderNodes { .. } => StatusCode::CONFLICT,
         };
         Self::new(status, refusal)
     }

@@ -56,7 +56,7 @@ const ORDER_RETENTION_S: u64 = 86_400;
 /// The author (`by`) recorded for certificates that were ordered over ACME.
 const BY_ORDER: &str = "ACME";
 /// The author (`by`) recorded for certificates issued by the internal CA.
-const BY_INTERNAL_CA: &str = "the cluster's authority";
+const BY_INTERNAL_CA: &str = "the internal CA";
 
 /// The background task that obtains certificates for the cluster's sites.
 #[derive(Clone, Debug)]

@@ -4,19 +4,22 @@ mod file;
 
 use std::{collections::BTreeMap, process::ExitCode};
 
-use anyhow::Context;
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use cluster::{
-    site::Site,
+    site::{
+        Site,
+        switches::{Maintenance, Switches},
+    },
     wire::{
         SITES, SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SitesPut,
         SitesPutResponse, SitesResponse,
     },
 };
+use settings::network::Network;
 
-use self::file::{FileSite, SiteFile, sites_of};
+use self::file::{FileSite, SiteFile};
 use super::{
     Api,
     client::{Rejection, parsed, path_of},
@@ -73,6 +76,30 @@ pub(super) enum SitesCommand {
         #[command(flatten)]
         changing: ChangeOptions,
     },
+    /// Respond to all visitors of a site with 503, until this is turned off.
+    #[command(after_help = "Example:\n  control-plane sites maintenance www --except 10.0.0.0/8")]
+    Maintenance {
+        /// Name of the site.
+        name: String,
+        /// A network or address that is served as usual. May be repeated.
+        #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
+        except: Vec<Network>,
+        /// End maintenance mode.
+        #[arg(long, conflicts_with = "except")]
+        off: bool,
+        #[command(flatten)]
+        changing: ChangeOptions,
+    },
+    /// Bypass the cache for a site for three hours, then purge it.
+    Develop {
+        /// Name of the site.
+        name: String,
+        /// Purge the site and end development mode now.
+        #[arg(long)]
+        off: bool,
+        #[command(flatten)]
+        changing: ChangeOptions,
+    },
     /// Delete a site.
     Delete {
         /// Name of the site.
@@ -103,12 +130,24 @@ impl SitesCommand {
         let done = |()| ExitCode::SUCCESS;
         match self {
             Self::List(api) => api.show(SITES, |response| sites_table(&response)).map(done),
-            Self::Show { name, version, api } => {
-                let version = version.map_or_else(String::new, |v| format!("?version={v}"));
-                let format_site =
-                    |site: Site| toml::to_string_pretty(&site).unwrap_or_else(|e| format!("{e}\n"));
-                api.show(&format!("{}{version}", site_path(name)), format_site)
-                    .map(done)
+            Self::Show { name, version, api } => show(name, *version, api).map(done),
+            Self::Maintenance {
+                name,
+                except,
+                off,
+                changing,
+            } => {
+                let except = except.clone();
+                let on = (!off).then(|| json(&Maintenance { except }));
+                changing.switch(name, "maintenance", on).map(done)
+            }
+            Self::Develop {
+                name,
+                off,
+                changing,
+            } => {
+                let on = (!off).then(|| Bytes::from_static(b"{}"));
+                changing.switch(name, "develop", on).map(done)
             }
             Self::History { name, api } => {
                 let path = format!("{}/history", site_path(name));
@@ -157,9 +196,64 @@ impl ChangeOptions {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Turns a switch on with this request body, or off without one, and prints the site's switches.
+    fn switch(&self, name: &str, switch: &str, on: Option<Bytes>) -> anyhow::Result<()> {
+        let path = format!("{}/{switch}", site_path(name));
+        let response = match on {
+            Some(body) => self.send(Method::PUT, &path, body)?,
+            None => self.send(Method::DELETE, &path, Bytes::new())?,
+        };
+        self.api
+            .print(&response, |switches: Switches| match switches.is_off() {
+                true => format!("{name}: maintenance and development mode are off\n"),
+                false => switches_text(name, &switches),
+            })
+    }
+
     fn send(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
         self.api.send_by(self.by.as_deref(), method, path, body)
     }
+}
+
+/// Prints a site as TOML, with its switches as comments.
+fn show(name: &str, version: Option<u64>, api: &Api) -> anyhow::Result<()> {
+    let query = version.map_or_else(String::new, |v| format!("?version={v}"));
+    let format_site =
+        |site: Site| toml::to_string_pretty(&site).unwrap_or_else(|e| format!("{e}\n"));
+    let site = api.text(&format!("{}{query}", site_path(name)), format_site)?;
+    if api.json || version.is_some() {
+        return print(&site);
+    }
+    let switches = match api.get(&format!("{}/switches", site_path(name))) {
+        // An older control plane has no switches.
+        Err(error) if error.is::<Rejection>() => Switches::default(),
+        response => parsed(&response?)?,
+    };
+    print(&(switches_text(&format!("# {name}"), &switches) + &site))
+}
+
+/// Returns a line for each switch that is on, starting with `subject`.
+fn switches_text(subject: &str, switches: &Switches) -> String {
+    let mut text = String::new();
+    if let Some(Maintenance { except }) = &switches.maintenance {
+        let except: Vec<_> = except.iter().map(ToString::to_string).collect();
+        let lead = if except.is_empty() {
+            ""
+        } else {
+            ", except for "
+        };
+        text.push_str(&format!(
+            "{subject}: maintenance mode{lead}{}\n",
+            except.join(" ")
+        ));
+    }
+    if let Some(until_ms) = switches.develop_until_ms {
+        let until = format_time(until_ms / 1000);
+        text.push_str(&format!(
+            "{subject}: development mode until {until} UTC, then a purge\n"
+        ));
+    }
+    text
 }
 
 /// Reads the sites of a file, and asks the control plane what each of them would change.
@@ -167,7 +261,7 @@ fn check_file(
     file: &SiteFile,
     api: &Api,
 ) -> anyhow::Result<(Vec<FileSite>, Vec<SiteChangeResponse>)> {
-    let sites = sites_of(&file.text()?).with_context(|| file.file.display().to_string())?;
+    let sites = file.sites()?;
     let response = api.send(
         Method::POST,
         &format!("{SITES}?check=true"),
@@ -341,7 +435,11 @@ pub(super) fn sites_table(response: &SitesResponse) -> String {
         [site.name.clone(), site.hosts.join(" "), origins.join(" ")]
     });
     let table = table(["SITE", "HOSTS", "ORIGINS"], rows, [16, 31, 31]);
-    format!("version {}\n{table}", response.version)
+    let sites = response.sites.iter();
+    let switches: String = sites
+        .map(|site| switches_text(&site.name, &site.switches()))
+        .collect();
+    format!("version {}\n{table}{switches}", response.version)
 }
 
 fn history_table(history: &SiteHistory) -> String {

@@ -40,6 +40,8 @@ pub(crate) struct Facts {
     pub quarantined: Vec<QuarantinedNode>,
     /// Quarantined and revoked nodes. Gossip leaves them out.
     pub untrusted: BTreeSet<NodeId>,
+    /// Live nodes that cannot handle a site with a [required key](Site::required_key).
+    pub lacking_site_keys: BTreeMap<NodeId, Role>,
     /// Nodes that were offline while the cluster secret was rotated.
     pub left_behind: BTreeSet<NodeId>,
     /// Edges that send requests to this control plane, but are missing from gossip, with their start times.
@@ -174,7 +176,11 @@ impl Facts {
         let edges = self.edges().count();
         let reporting = self.health_reports().count();
         let controls = self.nodes.iter().filter(|node| node.status.alive).count() - edges;
-        let origins: usize = self.sites.iter().map(|site| site.origins.len()).sum();
+        let origins: usize = self
+            .sites
+            .iter()
+            .map(|site| site.all_origins().count())
+            .sum();
         let mut all = vec![
             format!(
                 "the clocks and names of {} and {}",

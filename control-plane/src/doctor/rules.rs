@@ -96,6 +96,8 @@ const RULES: &[Rule] = &[
     machines::purges,
     machines::outages,
     machines::store,
+    sites::older_nodes,
+    sites::switches,
     sites::origins,
     sites::certificates,
     names::dns,

@@ -99,6 +99,13 @@ impl Topology {
             .filter(|node| node.role == Role::Edge)
     }
 
+    /// Returns the live nodes that cannot handle a site with a [required key](cluster::site::Site::required_key).
+    pub(crate) fn lacking_site_keys(&self) -> BTreeMap<NodeId, Role> {
+        let nodes = self.live.values().map(|located| &*located.node);
+        let older = nodes.filter(|node| !node.knows_required_keys());
+        older.map(|node| (node.id.clone(), node.role)).collect()
+    }
+
     /// Returns the live edges that are name servers.
     pub(crate) fn name_servers(&self) -> impl Iterator<Item = &NodeInfo> {
         self.live_edges()

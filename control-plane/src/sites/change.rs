@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use axum::http::Uri;
 use cluster::{
-    site::{BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins},
+    membership::node::NodeId,
+    site::{
+        BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins,
+        switches::Switches,
+    },
     wire::{SITES_BYTES_MAX, SiteAction},
 };
 
@@ -13,6 +17,8 @@ use super::{
     snapshot::{Record, Records, SetRecord, Snapshot},
 };
 
+/// Maximum number of nodes named in an error.
+const NODES_SHOWN_MAX: usize = 10;
 /// Maximum size of a site as JSON. With its author and version, it must fit into one store value.
 pub(crate) const SITE_BYTES_MAX: usize = 1_000 << 10;
 
@@ -77,8 +83,16 @@ impl Precondition {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChangeContext {
     pub private: PrivateOrigins,
+    pub members: Members,
+}
+
+/// What a change needs to know about the cluster's nodes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Members {
     /// Base URLs of all the nodes' listeners: for clients, peers and operators.
-    pub nodes: Vec<String>,
+    pub urls: Vec<String>,
+    /// The live nodes that cannot handle a site with a [required key](Site::required_key).
+    pub older: Vec<NodeId>,
 }
 
 /// The reason a change is rejected.
@@ -88,8 +102,8 @@ pub(crate) enum SiteRejection {
     #[error(transparent)]
     Invalid(#[from] BadSite),
     #[error(
-        "site {name:?} is {bytes} bytes of JSON, at most {SITE_BYTES_MAX}; shorten the reasons of its takedowns, or \
-         move some of its rules to another site"
+        "site {name:?} is {bytes} bytes of JSON, at most {SITE_BYTES_MAX}; shorten its redirects, error pages or \
+         takedowns, or move some of its hosts to another site"
     )]
     TooLarge { name: String, bytes: usize },
     #[error("{0} sites, at most {SITES_MAX}")]
@@ -117,6 +131,16 @@ pub(crate) enum SiteRejection {
         name: String,
         /// The control plane whose configuration file defines the site.
         file: String,
+    },
+    #[error(
+        "site {name:?} would use {key}, which the older release on {} does not support; upgrade or stop these nodes \
+         first",
+        nodes.iter().take(NODES_SHOWN_MAX).map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+    )]
+    OlderNodes {
+        name: String,
+        key: &'static str,
+        nodes: Vec<NodeId>,
     },
 }
 
@@ -165,24 +189,66 @@ pub(crate) fn plan(
             in_file_of: None,
             defaults: defaults::NEWEST,
             site: edit.site.clone().map(Arc::new),
+            switches: before.switches(&edit.name),
         };
         changed.insert(edit.name.clone(), Arc::new(record));
     }
+    let planned = plan_records(before, version, changed, context)?;
+    let urls = context.members.urls.iter();
+    let nodes: BTreeSet<_> = urls.filter_map(|base| host_and_port(base)).collect();
+    for site in planned
+        .changed
+        .values()
+        .filter_map(|record| record.site.as_deref())
+    {
+        check_origin_loop(site, planned.after.map(), &nodes)?;
+    }
+    Ok(planned)
+}
+
+/// Sets the switches of the site `name`. The site keeps its version.
+pub(super) fn plan_switches(
+    before: &Snapshot,
+    name: &str,
+    switches: Switches,
+    context: &ChangeContext,
+    now_ms: u64,
+) -> Result<PlannedChange, SiteRejection> {
+    let unknown = || SiteRejection::Unknown(name.to_owned());
+    let record = Record {
+        switches,
+        ..before.record(name).ok_or_else(unknown)?.clone()
+    };
+    let version = next_version(before.version(), now_ms / 1000);
+    let changed = [(name.to_owned(), Arc::new(record))].into();
+    plan_records(before, version, changed, context)
+}
+
+/// Applies the `changed` records, and checks that all nodes can handle the result.
+fn plan_records(
+    before: &Snapshot,
+    version: u64,
+    changed: Records,
+    context: &ChangeContext,
+) -> Result<PlannedChange, SiteRejection> {
     let after = match changed.is_empty() {
         true => before.clone(),
         false => before.changed(version, &changed, &context.private)?,
     };
     let bytes = after.json().len();
-    let mut put = changed.values().filter_map(|record| record.site.as_deref());
-    if bytes > SITES_BYTES_MAX && put.clone().next().is_some() {
+    if bytes > SITES_BYTES_MAX && changed.values().any(|record| record.site.is_some()) {
         return Err(SiteRejection::SetTooLarge(bytes));
     }
-    let nodes: BTreeSet<_> = context
-        .nodes
-        .iter()
-        .filter_map(|base| host_and_port(base))
-        .collect();
-    put.try_for_each(|site| check_origin_loop(site, after.map(), &nodes))?;
+    let older = &context.members.older;
+    for name in changed.keys() {
+        // A site that older edges deny already may still change: that takes nothing away from them.
+        if let (None, Some(key)) = (before.required_key(name), after.required_key(name))
+            && !older.is_empty()
+        {
+            let (name, nodes) = (name.clone(), older.clone());
+            return Err(SiteRejection::OlderNodes { name, key, nodes });
+        }
+    }
     Ok(PlannedChange {
         head: after.head(),
         after,
@@ -229,16 +295,35 @@ fn check_site(
             SiteAction::Rollback { .. } => site.check()?,
             _ => drop(site.validated()?),
         }
-        let bytes = serde_json::to_vec(site).map_or(0, |json| json.len());
-        if bytes > SITE_BYTES_MAX {
-            return Err(SiteRejection::TooLarge {
-                name: name.clone(),
-                bytes,
-            });
-        }
+        check_size(site)?;
         check_private_origins(site, &context.private)?;
+        check_no_edge_files(site)?;
     }
     Ok(())
+}
+
+/// Checks that a site fits into the store.
+pub(crate) fn check_size(site: &Site) -> Result<(), SiteRejection> {
+    let bytes = serde_json::to_vec(site).map_or(0, |json| json.len());
+    if bytes > SITE_BYTES_MAX {
+        let name = site.name.clone();
+        return Err(SiteRejection::TooLarge { name, bytes });
+    }
+    Ok(())
+}
+
+/// Checks that a site submitted through the API does not make edges read address lists from their disks.
+fn check_no_edge_files(site: &Site) -> Result<(), BadSite> {
+    if site.access.iter().all(|rule| rule.addresses_file.is_none()) {
+        return Ok(());
+    }
+    Err(BadSite {
+        site: site.name.clone(),
+        field: "access.addresses_file",
+        reason: "is not allowed through the API, because it reads a file on each edge; use `addresses`, or define the \
+                 site in the control plane's configuration file"
+            .to_owned(),
+    })
 }
 
 /// Returns the version after `version`. It is at least the current time, so it increases even if the store is lost.
@@ -256,7 +341,7 @@ fn origin_error(site: &Site, reason: String) -> BadSite {
 
 /// Checks that a site submitted through the API has no private origins other than the allowed ones.
 pub(super) fn check_private_origins(site: &Site, private: &PrivateOrigins) -> Result<(), BadSite> {
-    for origin in &site.origins {
+    for origin in site.all_origins() {
         private.allow(origin).map_err(|kind| {
             let reason = format!(
                 "{:?} is {kind}; origins.allow_private in the control plane's configuration can allow it",
@@ -275,7 +360,7 @@ fn check_origin_loop(
     map: &SiteMap,
     nodes: &BTreeSet<(String, u16)>,
 ) -> Result<(), BadSite> {
-    for origin in &site.origins {
+    for origin in site.all_origins() {
         let Some((host, port)) = origin.address() else {
             continue;
         };
@@ -358,7 +443,10 @@ mod tests {
     fn context(nodes: &[&str]) -> ChangeContext {
         ChangeContext {
             private: PrivateOrigins::All(false),
-            nodes: nodes.iter().map(|&node| node.to_owned()).collect(),
+            members: Members {
+                urls: nodes.iter().map(|&node| node.to_owned()).collect(),
+                older: Vec::new(),
+            },
         }
     }
 
@@ -454,15 +542,11 @@ mod tests {
             })
             .collect();
         large.access = (0..40)
-            .map(|_| cluster::site::rules::Access {
-                action: cluster::site::rules::Action::Deny,
-                status: None,
-                paths: (0..20)
-                    .map(|n| format!("/{n}{}", "x".repeat(1_000)))
-                    .collect(),
-                methods: vec![],
-                addresses: vec![],
-                countries: vec![],
+            .map(|_| {
+                let paths = (0..20).map(|n| format!("/{n}{}", "x".repeat(1_000)));
+                let rule =
+                    serde_json::json!({"action": "deny", "paths": paths.collect::<Vec<_>>()});
+                serde_json::from_value(rule).unwrap()
             })
             .collect();
         let refused = planned(&one, &put(large), &Precondition::Anything).unwrap_err();
@@ -529,6 +613,7 @@ mod tests {
             in_file_of: Some("cp-1".into()),
             defaults: defaults::NEWEST,
             site: Some(Arc::new(site("a", "http://127.0.0.1"))),
+            switches: Switches::default(),
         };
         records.insert("a".into(), Arc::new(record));
         let one = Snapshot::new(5, 1, &records, &PrivateOrigins::All(true)).unwrap();
@@ -569,7 +654,7 @@ mod tests {
         );
         let allowed = ChangeContext {
             private: PrivateOrigins::In(vec!["10.0.0.0/8".parse().unwrap()]),
-            nodes: vec![],
+            members: Members::default(),
         };
         let guarded = (inside, Precondition::Anything);
         let planned = plan(&Snapshot::default(), &[guarded], &allowed, NOW_MS);
@@ -629,5 +714,33 @@ mod tests {
         // A catch-all site does not claim any particular host.
         let all = Site::new("a", &["*"], &["http://o.example.com:8081"]);
         assert_eq!(refused(all), None);
+    }
+
+    fn with_keys(keys: &str) -> SiteEdit {
+        let known = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o.example.com']\n";
+        put(toml::from_str(&format!("{known}{keys}")).unwrap())
+    }
+
+    #[test]
+    fn rules_cannot_reach_what_the_site_may_not() {
+        for (keys, message) in [
+            (
+                "[[rule]]\npath = '/a/'\norigins = ['http://10.0.0.1']",
+                "a private address",
+            ),
+            (
+                "[[rule]]\npath = '/a/'\norigins = ['http://192.0.2.7:8080']",
+                "requests would loop",
+            ),
+            (
+                "[[access]]\naction = 'deny'\naddresses_file = '/etc/list'",
+                "not allowed through the API",
+            ),
+        ] {
+            let edits = [(with_keys(keys), Precondition::Anything)];
+            let context = context(&["http://192.0.2.7:8080"]);
+            let refused = plan(&Snapshot::default(), &edits, &context, NOW_MS).unwrap_err();
+            assert!(refused.to_string().contains(message), "{refused}");
+        }
     }
 }

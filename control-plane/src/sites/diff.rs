@@ -5,9 +5,11 @@ use serde_json::{Map, Value};
 
 /// Maximum number of differences listed. The rest are only counted.
 pub(crate) const DIFFERENCES_MAX: usize = 200;
+/// Maximum size of a value in a difference, as JSON. Larger ones are replaced by their first bytes.
+const VALUE_BYTES_MAX: usize = 1 << 10;
 
 /// Returns the differences between `before` and `after`; an absent site has no fields. Lists are compared by their
-/// elements, and by order only if the elements are the same.
+/// elements, and by order only if the elements are the same. Texts of several lines are compared as lists of lines.
 pub(crate) fn between(before: Option<&Site>, after: Option<&Site>) -> Vec<SiteDifference> {
     let mut found = Vec::new();
     diff_objects("", &fields(before), &fields(after), &mut found);
@@ -20,7 +22,22 @@ pub(crate) fn between(before: Option<&Site>, after: Option<&Site>) -> Vec<SiteDi
             added: None,
         });
     }
+    for one in &mut found {
+        one.removed
+            .iter_mut()
+            .chain(&mut one.added)
+            .for_each(shorten);
+    }
     found
+}
+
+fn shorten(value: &mut Value) {
+    let json = value.to_string();
+    if json.len() > VALUE_BYTES_MAX {
+        let text = value.as_str().unwrap_or(&json);
+        let start: String = text.chars().take(VALUE_BYTES_MAX / 8).collect();
+        *value = format!("{start}… ({} bytes)", text.len()).into();
+    }
 }
 
 fn fields(site: Option<&Site>) -> Map<String, Value> {
@@ -52,6 +69,10 @@ fn diff_objects(
             }
             (Some(Value::Array(before)), Some(Value::Array(after))) => {
                 diff_lists(&field, before, after, found);
+            }
+            (Some(Value::String(before)), Some(Value::String(after))) if before.contains('\n') => {
+                let lines = |text: &str| text.split('\n').map(Value::from).collect::<Vec<_>>();
+                diff_lists(&field, &lines(before), &lines(after), found);
             }
             (Some(Value::Array(before)), None) => diff_lists(&field, before, &[], found),
             (None, Some(Value::Array(after))) => diff_lists(&field, &[], after, found),
@@ -123,6 +144,11 @@ mod tests {
                 "default_ttl = '1s'",
                 "default_ttl = '2s'",
                 &[r#"default_ttl: "1s" > "2s""#],
+            ),
+            (
+                "redirects = \"/a /b\\n/c /d\"",
+                "redirects = \"/a /b\\n/c /e\"",
+                &[r#"redirects: "/c /d" > -"#, r#"redirects: - > "/c /e""#],
             ),
             ("", "shield = 'none'", &[r#"shield: - > "none""#]),
             ("[query]\nsort = true", "", &[r#"query: {"sort":true} > -"#]),

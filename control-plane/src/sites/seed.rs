@@ -9,7 +9,7 @@ use std::{
 use cluster::{
     crypto::secret::ClusterSecret,
     membership::node::NodeId,
-    site::{Site, private_origins::PrivateOrigins},
+    site::{Site, private_origins::PrivateOrigins, switches::Switches},
     wire::SiteAction,
 };
 use runtime::clock::Clock;
@@ -112,7 +112,8 @@ impl Sites {
                     continue;
                 }
                 check_private_origins(&site, &self.private)?;
-                let name = site.name.clone();
+                let (name, switches) = (site.name.clone(), site.switches());
+                site.set_switches(Switches::default());
                 let record = Record {
                     version,
                     at_ms,
@@ -121,6 +122,7 @@ impl Sites {
                     in_file_of: None,
                     defaults: defaults::NEWEST,
                     site: Some(Arc::new(site)),
+                    switches,
                 };
                 updates.insert(name, Arc::new(record));
             }
@@ -144,7 +146,7 @@ fn is_empty(before: &Snapshot, head: &SetRecord) -> bool {
 /// Re-encrypts site secrets that use the previous cluster secret (the second line of the secret file).
 fn reseal_records(existing: &Records, secret: &ClusterSecret, version: u64, updates: &mut Records) {
     for (name, record) in existing {
-        let Some(before) = record.site.as_deref().filter(|s| s.origin_header.is_some()) else {
+        let Some(before) = record.site.as_deref().filter(|s| s.has_secrets()) else {
             continue;
         };
         // A secret that cannot be decrypted is left unchanged; edges report it.
@@ -176,6 +178,9 @@ fn startup_changes(
         action,
         in_file_of: site.is_some().then(|| me.to_string()),
         defaults: defaults::NEWEST,
+        switches: (site.as_ref())
+            .and_then(|site| existing.get(&site.name))
+            .map_or_else(Switches::default, |existing| existing.switches.clone()),
         site,
     };
     let mut updates = Records::new();

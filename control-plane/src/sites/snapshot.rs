@@ -8,7 +8,9 @@ use std::{
 use bytes::Bytes;
 use cluster::{
     object::manifest::{content_hash_of, hash_in_hex},
-    site::{BadSite, Site, SiteMap, keys::KEYS, private_origins::PrivateOrigins},
+    site::{
+        BadSite, Site, SiteMap, keys::KEYS, private_origins::PrivateOrigins, switches::Switches,
+    },
     wire::{SiteAction, SiteVersion},
 };
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,9 @@ pub(crate) struct Record {
     pub defaults: u32,
     /// The site; `None` if it was deleted.
     pub site: Option<Arc<Site>>,
+    /// The site's [switches](super::switches). They change without a new `version`, and each version inherits them.
+    #[serde(default, skip_serializing_if = "Switches::is_off")]
+    pub switches: Switches,
 }
 
 impl Record {
@@ -47,6 +52,7 @@ impl Record {
             in_file_of: None,
             defaults: defaults::NEWEST,
             site: Some(Arc::new(site)),
+            switches: Switches::default(),
         }
     }
 
@@ -109,7 +115,7 @@ pub(crate) struct Snapshot {
 #[derive(Debug)]
 struct PreparedSite {
     record: Arc<Record>,
-    /// The record's site, with the private addresses allowed for its origins filled in.
+    /// The record's site, with its switches and the private addresses allowed for its origins filled in.
     site: Arc<Site>,
     json: Vec<u8>,
     /// The JSON for each older generation of site settings, where it differs from `json`.
@@ -120,6 +126,7 @@ impl PreparedSite {
     fn new(record: &Arc<Record>, stored: &Site, private: &PrivateOrigins) -> Result<Self, BadSite> {
         let mut site = stored.clone();
         site.private_origins = allowed_private_origins(record, private).cloned();
+        site.set_switches(record.switches.clone());
         site.check()?;
         let before = (1..KEYS).filter_map(|known| Some((known, site.json_for(known)?)));
         Ok(Self {
@@ -278,8 +285,23 @@ impl Snapshot {
     /// Returns a site's record as an `Arc`. The [next](Snapshot::next) snapshot detects unchanged sites by this
     /// pointer.
     pub(super) fn shared(&self, name: &str) -> Option<&Arc<Record>> {
+        Some(&self.prepared(name)?.record)
+    }
+
+    /// Returns the switches of the site called `name`; all off if there is no such site.
+    pub(crate) fn switches(&self, name: &str) -> Switches {
+        let record = self.record(name);
+        record.map_or_else(Switches::default, |record| record.switches.clone())
+    }
+
+    /// Returns a key that older nodes must not ignore, if the site called `name` or its switches have one.
+    pub(super) fn required_key(&self, name: &str) -> Option<&'static str> {
+        self.prepared(name)?.site.required_key()
+    }
+
+    fn prepared(&self, name: &str) -> Option<&PreparedSite> {
         let index = self.sites.binary_search_by(|site| site.name().cmp(name));
-        Some(&self.sites.get(index.ok()?)?.record)
+        Some(self.sites.get(index.ok()?)?)
     }
 
     /// Returns the records of all sites, sorted by name.

@@ -140,9 +140,11 @@ impl StoredSites {
     }
 }
 
-/// Checks whether both records are the same version of a site.
+/// Checks whether both records are the same version of a site, with the same switches.
 fn is_same(one: &Record, other: &Record) -> bool {
-    std::ptr::eq(one, other) || (one.version, one.name()) == (other.version, other.name())
+    std::ptr::eq(one, other)
+        || (one.version, one.name(), &one.switches)
+            == (other.version, other.name(), &other.switches)
 }
 
 /// Returns a site's history, oldest version first.

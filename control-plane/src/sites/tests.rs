@@ -63,7 +63,7 @@ fn spawn_sync(sites: &Sites) -> tokio::task::JoinHandle<()> {
 
 async fn changed(sites: &Sites, edit: SiteEdit) -> SiteChangeResponse {
     sites
-        .change(edit, Precondition::Anything, vec![])
+        .change(edit, Precondition::Anything, Members::default())
         .await
         .unwrap()
 }
@@ -127,13 +127,19 @@ async fn a_change_survives_a_restart_with_its_history() {
             first.version,
             "you".into(),
             Precondition::Anything,
-            vec![],
+            Members::default(),
         )
         .await
         .unwrap();
     assert_eq!(sites.snapshot().site("b"), Some(&site("b")));
     let missing = sites
-        .roll_back("b", 7, "you".into(), Precondition::Anything, vec![])
+        .roll_back(
+            "b",
+            7,
+            "you".into(),
+            Precondition::Anything,
+            Members::default(),
+        )
         .await;
     assert!(missing.unwrap_err().to_string().contains("no version 7"));
     // The version that deleted the site has no site to restore.
@@ -165,7 +171,7 @@ async fn a_change_survives_a_restart_with_its_history() {
     let of_file = sites.history("a").await.unwrap().unwrap();
     assert_eq!(of_file.in_file_of.as_deref(), Some("cp"));
     let refused = sites
-        .change(delete("a"), Precondition::Anything, vec![])
+        .change(delete("a"), Precondition::Anything, Members::default())
         .await;
     assert!(matches!(
         refused,
@@ -231,8 +237,8 @@ async fn two_control_planes_on_one_store_change_it_in_turn_and_see_the_same() {
     other.default_ttl = Span(Duration::from_secs(5));
     let expected = Precondition::Versions(vec![known]);
     let (a, b) = tokio::join!(
-        one.change(put(other), expected.clone(), vec![]),
-        two.change(delete("s1"), expected, vec![]),
+        one.change(put(other), expected.clone(), Members::default()),
+        two.change(delete("s1"), expected, Members::default()),
     );
     assert!(a.is_ok() != b.is_ok(), "{a:?} {b:?}");
     let lost = a.err().or_else(|| b.err()).unwrap();
@@ -299,7 +305,7 @@ async fn a_check_changes_nothing_and_refuses_what_a_change_would() {
     let sites = fixture.open(&["a"]).await;
     let before = sites.snapshot().version();
     let reported = sites
-        .check(put(site("b")), Precondition::Absent, vec![])
+        .check(put(site("b")), Precondition::Absent, Members::default())
         .await
         .unwrap();
     assert_eq!(
@@ -310,7 +316,7 @@ async fn a_check_changes_nothing_and_refuses_what_a_change_would() {
     let mut taken = site("b");
     taken.hosts = vec!["a.test".into()];
     let refused = sites
-        .check(put(taken), Precondition::Anything, vec![])
+        .check(put(taken), Precondition::Anything, Members::default())
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("hosts"), "{refused}");
@@ -382,7 +388,7 @@ async fn an_interrupted_change_is_applied_completely_or_not_at_all() {
         // The next large change leaves nothing staged.
         let task = spawn_sync(&sites);
         sites
-            .change_all((100..200).map(edit).collect(), vec![])
+            .change_all((100..200).map(edit).collect(), Members::default())
             .await
             .unwrap();
         assert_eq!(sites.snapshot().records().len(), count + 100);

@@ -301,6 +301,20 @@ async fn check_sites(client: &mut SchemaClient<'_>) {
         .await;
     assert_eq!(reported["sites"][0]["changed"], true, "{reported}");
     client.request(Method::POST, all, all, several, 412).await;
+    for (switch, body) in [
+        ("maintenance", json!({"except": ["10.0.0.0/8"]})),
+        ("develop", json!({"duration": "1h"})),
+    ] {
+        let (template, at) = (format!("{one}/{switch}"), format!("{path}/{switch}"));
+        client.request(Method::PUT, &template, &at, body, 200).await;
+        client
+            .get("/v1/sites/{name}/switches", "/v1/sites/shop/switches")
+            .await;
+        client.get(all, all).await;
+        client
+            .request(Method::DELETE, &template, &at, Value::Null, 200)
+            .await;
+    }
     let of_file = "/v1/sites/site";
     client
         .request(Method::PUT, one, of_file, shop("1s"), 409)

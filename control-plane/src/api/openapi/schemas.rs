@@ -3,7 +3,13 @@
 //! Doc comments become descriptions. A type is listed under its name, or under that of `#[schemars(rename)]`, unless it
 //! has `#[schemars(inline)]`. Generated clients depend on these names.
 
-use cluster::{site::SiteSet, wire};
+use cluster::{
+    site::{
+        SiteSet,
+        switches::{Maintenance, Switches},
+    },
+    wire,
+};
 use schemars::{
     Schema, SchemaGenerator,
     generate::{Contract, SchemaSettings},
@@ -13,7 +19,11 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     access::tokens,
-    api::{dns, explain, invitations, nodes, origins, session, sites::brief, trust::TrustOutcome},
+    api::{
+        dns, explain, invitations, nodes, origins, session,
+        sites::{brief, switches},
+        trust::TrustOutcome,
+    },
     doctor, journal,
     trust::{change::RotationStatus, invitations::InvitationRequest},
 };
@@ -29,7 +39,9 @@ pub(super) fn derived() -> Map<String, Value> {
 fn requests() -> SchemaGenerator {
     let mut types = generator(Contract::Deserialize);
     types.subschema_for::<InvitationRequest>();
+    types.subschema_for::<Maintenance>();
     types.subschema_for::<session::SignIn>();
+    types.subschema_for::<switches::DevelopRequest>();
     types.subschema_for::<tokens::TokenRequest>();
     types.subschema_for::<tokens::TokenRotation>();
     types.subschema_for::<wire::Admission>();
@@ -46,6 +58,7 @@ fn responses() -> SchemaGenerator {
     let mut types = generator(Contract::Serialize);
     types.subschema_for::<RotationStatus>();
     types.subschema_for::<SiteSet>();
+    types.subschema_for::<Switches>();
     types.subschema_for::<TrustOutcome>();
     types.subschema_for::<crate::api::recovery::Recovery>();
     types.subschema_for::<crate::api::trust::ForgottenEdge>();

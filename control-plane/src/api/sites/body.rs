@@ -82,7 +82,7 @@ pub(super) fn parse_edit(
 
 /// Unwraps a site's fields. Configuration files and the manual's examples put them under `[[site]]`, so that is
 /// accepted too, and `[site.bypass]` next to top-level fields is treated as `[bypass]`.
-pub(super) fn unwrap_site(mut body: Map<String, Value>) -> Map<String, Value> {
+pub(crate) fn unwrap_site(mut body: Map<String, Value>) -> Map<String, Value> {
     if body.len() == 1
         && let Some(Value::Array(sites)) = body.get_mut("site")
         && let [Value::Object(site)] = &mut sites[..]

@@ -1,5 +1,6 @@
 //! A compact list that scales to thousands of sites: names, hosts, and who changed them when. Pure.
 
+use cluster::site::switches::Switches;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -29,6 +30,9 @@ struct BriefSite<'a> {
     /// The control plane whose configuration file defines the site.
     #[serde(skip_serializing_if = "Option::is_none")]
     in_file_of: Option<&'a str>,
+    /// The site's switches, if one is on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    switches: Option<&'a Switches>,
 }
 
 impl<'a> BriefList<'a> {
@@ -44,6 +48,7 @@ impl<'a> BriefList<'a> {
                 changed_at: record.at_ms,
                 changed_by: &record.by,
                 in_file_of: record.in_file_of.as_deref(),
+                switches: Some(&record.switches).filter(|switches| !switches.is_off()),
             })
         });
         Self {

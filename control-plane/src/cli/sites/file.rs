@@ -1,13 +1,19 @@
 //! Site files, as operators write them and as `sites show`, `sites list` and the API print them.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use cluster::site::SITES_MAX;
+use cluster::site::{SITES_MAX, Site};
 use serde_json::Value;
 
-use crate::cli::text_of;
+use crate::{
+    api::sites::body::unwrap_site,
+    cli::{directory_of, text_of},
+};
 
 /// Maximum file size, in bytes: the limit for the sites that an edge accepts.
 const FILE_BYTES_MAX: u64 = 32 << 20;
@@ -24,13 +30,39 @@ pub(in crate::cli) struct SiteFile {
 pub(super) type FileSite = (String, String);
 
 impl SiteFile {
-    pub(super) fn text(&self) -> anyhow::Result<String> {
-        text_of(&self.file, FILE_BYTES_MAX, "files")
+    /// Reads the sites, with the contents of the files that they refer to.
+    pub(super) fn sites(&self) -> anyhow::Result<Vec<FileSite>> {
+        let text = text_of(&self.file, FILE_BYTES_MAX, "files")?;
+        let with_files = |(name, json): FileSite| {
+            anyhow::Ok((name, read_files(json, directory_of(&self.file))?))
+        };
+        let sites = sites_of(&text).and_then(|sites| {
+            sites
+                .into_iter()
+                .map(with_files)
+                .collect::<anyhow::Result<Vec<_>>>()
+        });
+        sites.with_context(|| self.file.display().to_string())
     }
 }
 
+/// Replaces each `{ file = … }` of a site by the file's text. A site that cannot be parsed is left to the control plane,
+/// which may be newer than this command.
+fn read_files(json: String, dir: &Path) -> anyhow::Result<String> {
+    let fields = unwrap_site(serde_json::from_str(&json)?);
+    let Ok(written) = settings::from_json::<Site>(Value::from(fields)) else {
+        return Ok(json);
+    };
+    let mut site = written.clone();
+    site.read_files(dir)?;
+    Ok(match site == written {
+        true => json,
+        false => serde_json::to_string(&site)?,
+    })
+}
+
 /// Parses a file into sites, each with its name and as JSON. The control plane validates their fields.
-pub(super) fn sites_of(text: &str) -> anyhow::Result<Vec<FileSite>> {
+fn sites_of(text: &str) -> anyhow::Result<Vec<FileSite>> {
     if text.trim().is_empty() {
         bail!("is empty");
     }

@@ -1,9 +1,9 @@
-//! Rules about sites: their origins and certificates. No I/O.
+//! Rules about sites: their switches, origins and certificates. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
-    membership::node::NodeId,
+    membership::node::{NodeId, Role},
     wire::{CertificateKind, CertificateState, CertificateStatus, OriginProblem, origin_id},
 };
 
@@ -15,6 +15,57 @@ use crate::doctor::{
 
 /// Maximum number of edges or names named in one message.
 const SHOWN_MAX: usize = 3;
+
+/// Finds nodes whose release does not support the settings of a site.
+pub(super) fn older_nodes(facts: &Facts) -> Vec<Finding> {
+    let finding = |(node, role): (&NodeId, &Role)| {
+        let sites = facts
+            .sites
+            .iter()
+            .filter(|site| site.required_key().is_some());
+        let sites: Vec<_> = sites.collect();
+        let (first, key) = (&sites.first()?.name, sites.first()?.required_key()?);
+        let sites = list(sites.iter().map(|site| &site.name), SHOWN_MAX);
+        let (summary, or) = match role {
+            Role::Edge => (format!("{node} denies all requests for {sites}"), "drain"),
+            Role::Control => (format!("{node} cannot distribute {sites}"), "stop"),
+        };
+        let hint = format!(
+            "Its release does not support {key}, which {first} uses. Upgrade this node, or {or} it."
+        );
+        Some(Finding::new(format!("older-{node}"), Severity::Bad, summary, hint).at(node))
+    };
+    facts.lacking_site_keys.iter().filter_map(finding).collect()
+}
+
+/// Finds sites in maintenance or development mode.
+pub(super) fn switches(facts: &Facts) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for site in &facts.sites {
+        let name = &site.name;
+        let mut add = |command: &str, summary: String| {
+            let hint = format!("`control-plane sites {command} {name} --off` ends it.");
+            found.push(
+                Finding::new(format!("{command}-{name}"), Severity::Warn, summary, hint)
+                    .of_site(name),
+            );
+        };
+        if site.maintenance.is_some() {
+            add(
+                "maintenance",
+                format!("{name} is in maintenance mode: visitors get 503"),
+            );
+        }
+        if let Some(until_ms) = site.develop_until_ms {
+            let left = span(until_ms.saturating_sub(facts.now_ms) / 1_000);
+            add(
+                "develop",
+                format!("{name} is in development mode: nothing is cached for another {left}"),
+            );
+        }
+    }
+    found
+}
 
 /// Finds origins that edges report as failing.
 pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
@@ -31,7 +82,7 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
     // An edge may still report a site or an origin that has been removed.
     failing.retain(|(site, origin), _| {
         let mut sites = facts.sites.iter().filter(|known| known.name == *site);
-        sites.any(|known| known.origins.iter().any(|own| own.url == *origin))
+        sites.any(|known| known.all_origins().any(|own| own.url == *origin))
     });
     let failing_now: BTreeSet<_> = failing.keys().copied().collect();
     let has_others = |name: &str| {

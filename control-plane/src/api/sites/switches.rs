@@ -1,0 +1,200 @@
+//! The switches of a site: `GET /v1/sites/{name}/switches`, and `PUT` and `DELETE` on `…/maintenance` and `…/develop`.
+//!
+//! **Invariant:** development mode leaves the store only after its purge is in the log. So after a crash, any control
+//! plane finds the purges that are still due.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Json, Router,
+    extract::State,
+    http::{HeaderMap, StatusCode},
+    routing::{get, put},
+};
+use cluster::{
+    object::key::Key,
+    site::switches::{Maintenance, Switches},
+    wire::{PurgeWait, SITES},
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use settings::quantity::Span;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use super::{author, cluster_members, purge_all};
+use crate::{
+    access::rights::Caller,
+    api::{
+        ApiError, App,
+        error::truncated,
+        extract::{JsonBody, PathName},
+    },
+    sites::{Members, SiteRejection},
+};
+
+/// Default duration of development mode.
+const DEVELOP_DEFAULT: Span = Span(Duration::from_secs(3 * 3_600));
+/// Maximum duration of development mode, during which the origin gets every request.
+const DEVELOP_MAX: Span = Span(Duration::from_secs(24 * 3_600));
+/// How long edges get to apply the purge before development mode is turned off.
+const PURGE_WAIT_MAX: Duration = Duration::from_secs(3);
+/// Maximum pause of the timer, after which it retries a failure and notices a clock change.
+const TIMER_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The author of the changes that the timer makes.
+const BY_TIMER: &str = "the control plane";
+
+/// The body of `PUT /v1/sites/{name}/develop`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(in crate::api) struct DevelopRequest {
+    /// How long edges bypass the cache, from now: at most `24h`; `3h` when absent.
+    duration: Option<Span>,
+}
+
+pub(super) fn routes() -> Router<Arc<App>> {
+    let path = |last: &str| format!("{SITES}/{{name}}/{last}");
+    Router::new()
+        .route(&path("switches"), get(show))
+        .route(
+            &path("maintenance"),
+            put(start_maintenance).delete(end_maintenance),
+        )
+        .route(
+            &path("develop"),
+            put(start_development).delete(end_development),
+        )
+}
+
+async fn show(
+    State(app): State<Arc<App>>,
+    PathName(name): PathName,
+) -> Result<Json<Switches>, ApiError> {
+    current(&app, &name).map(Json)
+}
+
+async fn start_maintenance(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(name): PathName,
+    headers: HeaderMap,
+    JsonBody(maintenance): JsonBody<Maintenance>,
+) -> Result<Json<Switches>, ApiError> {
+    let start = |switches: &mut Switches| switches.maintenance = Some(maintenance.clone());
+    switch(&app, &name, &author(&caller, &headers), start).await
+}
+
+async fn end_maintenance(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(name): PathName,
+    headers: HeaderMap,
+) -> Result<Json<Switches>, ApiError> {
+    let end = |switches: &mut Switches| switches.maintenance = None;
+    switch(&app, &name, &author(&caller, &headers), end).await
+}
+
+async fn start_development(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(name): PathName,
+    headers: HeaderMap,
+    JsonBody(request): JsonBody<DevelopRequest>,
+) -> Result<Json<Switches>, ApiError> {
+    let duration = request.duration.unwrap_or(DEVELOP_DEFAULT);
+    if duration.0.is_zero() || duration.0 > DEVELOP_MAX.0 {
+        let reason = format!("must be over 0s and at most {DEVELOP_MAX}, not {duration}");
+        return Err(ApiError::field(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "duration",
+            reason,
+        ));
+    }
+    let until_ms = app.clock.unix_ms() + duration.0.as_millis() as u64;
+    let start = |switches: &mut Switches| switches.develop_until_ms = Some(until_ms);
+    switch(&app, &name, &author(&caller, &headers), start).await
+}
+
+async fn end_development(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(name): PathName,
+    headers: HeaderMap,
+) -> Result<Json<Switches>, ApiError> {
+    let (by, switches) = (author(&caller, &headers), current(&app, &name)?);
+    if switches.develop_until_ms.is_none() {
+        return Ok(Json(switches));
+    }
+    let appended = app.purge_log.append(purge_all(&name), by.clone()).await;
+    let position = appended.map_err(|error| {
+        let reason =
+            format!("development mode is still on, because the site cannot be purged: {error}");
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+    })?;
+    let deadline = Instant::now() + PURGE_WAIT_MAX;
+    app.receipts
+        .wait_for(position.seq, PurgeWait::All, deadline)
+        .await;
+    switch(&app, &name, &by, |switches| {
+        switches.develop_until_ms = None
+    })
+    .await
+}
+
+fn current(app: &App, name: &str) -> Result<Switches, ApiError> {
+    match app.sites.snapshot().record(name) {
+        Some(record) => Ok(record.switches.clone()),
+        None => Err(SiteRejection::Unknown(truncated(name)).into()),
+    }
+}
+
+async fn switch(
+    app: &App,
+    name: &str,
+    by: &str,
+    change: impl Fn(&mut Switches),
+) -> Result<Json<Switches>, ApiError> {
+    current(app, name)?;
+    let switched = app.sites.switch(name, by, cluster_members(app), change);
+    Ok(Json(switched.await?))
+}
+
+/// Ends the development mode of each site when its time is up, until the future is dropped.
+pub(crate) async fn run_timer(app: Arc<App>) {
+    let mut changes = app.sites.subscribe();
+    loop {
+        let sites = changes.borrow_and_update().clone();
+        let mut pause = TIMER_PAUSE_MAX;
+        for record in sites.records() {
+            let Some((site, until_ms)) = record.name().zip(record.switches.develop_until_ms) else {
+                continue;
+            };
+            let left = Duration::from_millis(until_ms.saturating_sub(app.clock.unix_ms()));
+            if !left.is_zero() {
+                pause = pause.min(left);
+            } else if let Err(error) = expire(&app, site, until_ms).await {
+                warn!(site, %error, "cannot end development mode; will retry");
+            }
+        }
+        let _ = timeout(pause, changes.changed()).await;
+    }
+}
+
+/// Purges a site, and turns off the development mode that ended at `until_ms`.
+async fn expire(app: &App, site: &str, until_ms: u64) -> anyhow::Result<()> {
+    // All control planes derive the same key, so the purge is logged once.
+    let key = Key::of(&[b"develop", site.as_bytes(), &until_ms.to_be_bytes()]);
+    let purging = app
+        .purge_log
+        .append_once(purge_all(site), BY_TIMER.to_owned(), Some(key));
+    purging.await?;
+    let end = |switches: &mut Switches| {
+        switches
+            .develop_until_ms
+            .take_if(|stored| *stored == until_ms);
+    };
+    app.sites
+        .switch(site, BY_TIMER, Members::default(), end)
+        .await?;
+    Ok(())
+}

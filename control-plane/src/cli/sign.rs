@@ -1,0 +1,58 @@
+//! `control-plane sign`: creates a signed link.
+
+use std::{net::IpAddr, path::PathBuf};
+
+use anyhow::{Context, anyhow, ensure};
+use clap::Args;
+use cluster::site::signed::{Grant, sign};
+use runtime::clock::Clock;
+use settings::{quantity::Span, text};
+
+use super::print;
+
+/// Maximum size of a key file. A key is much shorter.
+const KEY_FILE_BYTES_MAX: u64 = 4 << 10;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  control-plane sign https://www.example.com/v/a.mp4 --key-file new.key"
+)]
+pub(super) struct Sign {
+    /// The URL to sign.
+    url: String,
+    /// File with one of the rule's keys.
+    #[arg(long, value_name = "FILE")]
+    key_file: PathBuf,
+    /// How long the link is valid.
+    #[arg(long, default_value = "1h", value_name = "DURATION")]
+    expires: Span,
+    /// Make the token valid for every path with this prefix.
+    #[arg(long, value_name = "PREFIX")]
+    path: Option<String>,
+    /// Make the link valid only for this IPv4 address, or the /64 network of this IPv6 address.
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Make the link valid only in these countries, such as DE,FR.
+    #[arg(long, value_delimiter = ',', value_name = "CODES")]
+    countries: Vec<String>,
+    /// Put the token into the path, so that relative URLs such as video segments inherit it. Use it with --path.
+    #[arg(long)]
+    in_path: bool,
+}
+
+impl Sign {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let file = || format!("--key-file: {}", self.key_file.display());
+        let key = text::read(&self.key_file, KEY_FILE_BYTES_MAX).with_context(file)?;
+        ensure!(!key.trim().is_empty(), "{} is empty", file());
+        let grant = Grant {
+            expires: (Clock::system().unix_ms() / 1000).saturating_add(self.expires.0.as_secs()),
+            token_path: self.path.clone(),
+            address: self.address,
+            countries: self.countries.clone(),
+            in_path: self.in_path,
+        };
+        let link = sign(&key, &self.url, &grant).map_err(|reason| anyhow!(reason))?;
+        print(&format!("{link}\n"))
+    }
+}
