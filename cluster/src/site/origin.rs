@@ -1,4 +1,7 @@
-//! An origin of a site: its address, its share of the objects, and its health check. No I/O.
+//! An origin of a site: its address, its share of the objects, its bucket, and its health check. No I/O.
+
+mod bucket;
+mod sigv4;
 
 use std::{fmt, net::Ipv6Addr, time::Duration};
 
@@ -12,9 +15,10 @@ use settings::{
     url_or_table,
 };
 
+pub use self::{bucket::Bucket, sigv4::Signer};
 use super::{
-    field_error::{FieldError, TEXT_BYTES_MAX},
-    rules::{STATUSES_MAX, Statuses},
+    field_error::{FieldError, TEXT_BYTES_MAX, bounded},
+    statuses::{STATUSES_MAX, Statuses},
 };
 
 /// Maximum weight of an origin. A larger one is probably a typo.
@@ -42,6 +46,8 @@ pub struct Origin {
     pub host: Option<String>,
     /// The name in the origin's certificate; the host of its URL when absent.
     pub sni: Option<String>,
+    /// The S3-compatible bucket to serve, if the URL is an S3 endpoint.
+    pub s3: Option<Bucket>,
 }
 
 /// An origin written as a TOML table.
@@ -57,6 +63,8 @@ struct Table {
     host: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sni: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    s3: Option<Bucket>,
 }
 
 const fn one() -> u32 {
@@ -79,6 +87,7 @@ impl From<&str> for Origin {
             backup: false,
             host: None,
             sni: None,
+            s3: None,
         }
     }
 }
@@ -103,11 +112,22 @@ impl Origin {
         Some((host, uri.port_u16().unwrap_or(usual)))
     }
 
-    /// Normalises the URL, the host and the SNI name.
+    /// Describes the origin's bucket, if it has one: `bucket "site" (public)`.
+    pub fn describe_bucket(&self) -> Option<String> {
+        let bucket = self.s3.as_ref()?;
+        let access = match bucket.key_id {
+            Some(_) => format!("signed for region {}", bucket.region()),
+            None => "public".to_owned(),
+        };
+        Some(format!("bucket {:?} ({access})", bucket.bucket))
+    }
+
+    /// Normalises the URL, the host, the SNI name and the bucket's settings.
     pub(super) fn normalise(&mut self) {
         self.url = normalize_url(&self.url);
         self.host = self.host.as_deref().map(parse_authority_input);
         self.sni = self.sni.as_deref().map(parse_host_input);
+        self.s3.iter_mut().for_each(Bucket::normalise);
     }
 
     /// Detects a URL that may be valid but is probably a mistake, and says what to write instead.
@@ -161,8 +181,26 @@ impl Origin {
                 return Err(("origins.sni", here(format!("{name:?} {problem}"))));
             }
         }
+        if let Some((bucket, (host, _))) = self.s3.as_ref().zip(self.address()) {
+            let checked = bucket.check(&host);
+            checked.map_err(|(field, reason)| (field, here(reason)))?;
+        }
         Ok(())
     }
+}
+
+/// Checks the hosts in a site's `follow_redirects`.
+pub(super) fn check_follow_redirects(hosts: &[String]) -> Result<(), FieldError> {
+    bounded("follow_redirects", hosts)?;
+    for host in hosts {
+        let is_any = (host == "*").then_some("would let the origin send edges to any server");
+        if let Some(problem) = host_error(host).or(is_any) {
+            let host: String = host.chars().take(80).collect();
+            let reason = format!("{host:?} is not a host name or \"*.name\": it {problem}");
+            return Err(("follow_redirects", reason));
+        }
+    }
+    Ok(())
 }
 
 /// Normalises an origin URL: `localhost:3000` becomes `http://localhost:3000`, and port 443 implies TLS.
@@ -288,6 +326,19 @@ impl HealthRule {
     pub fn expects(&self, status: u16) -> bool {
         let within = |statuses: &Statuses| (statuses.first..=statuses.last).contains(&status);
         self.expect.iter().any(within)
+    }
+
+    /// Checks that the path can name an object in each bucket among `origins`.
+    pub(super) fn check_buckets(&self, origins: &[Origin]) -> Result<(), FieldError> {
+        let path = self.path.split('?').next().unwrap_or_default();
+        let mut buckets = origins.iter().filter_map(|origin| origin.s3.as_ref());
+        if buckets.any(|bucket| bucket.object_path(path).is_none()) {
+            let reason = format!(
+                "{path:?} is not an object in the bucket; name one, such as \"/index.html\""
+            );
+            return Err(("health.path", reason));
+        }
+        Ok(())
     }
 
     pub(super) fn check(&self) -> Result<(), FieldError> {
@@ -446,5 +497,28 @@ mod tests {
             let address = Origin::from(url).address().unwrap();
             assert_eq!((&*address.0, address.1), expected);
         }
+    }
+
+    #[test]
+    fn redirects_are_followed_only_to_named_hosts() {
+        let check = |host: &str| check_follow_redirects(&[host.to_owned()]);
+        assert_eq!(check("*.blob.test"), Ok(()));
+        for (host, message) in [("*", "any server"), ("blob.test/a", "only the host")] {
+            let (_, reason) = check(host).unwrap_err();
+            assert!(reason.contains(message), "{reason}");
+        }
+    }
+
+    #[test]
+    fn the_health_check_of_a_bucket_names_an_object() {
+        let text = "origins = [{ url = 'http://a', s3 = { bucket = 'b' } }]";
+        let Listed { origins } = toml::from_str(text).unwrap();
+        assert!(HealthRule::new("/a?b/").check_buckets(&origins).is_ok());
+        assert!(HealthRule::new("/").check_buckets(&origins).is_err());
+        assert!(
+            HealthRule::new("/")
+                .check_buckets(&["http://a".into()])
+                .is_ok()
+        );
     }
 }

@@ -1,8 +1,10 @@
 //! Requests to the origins of sites. Origins are tried in the order from [`selection`], and responses are checked for
 //! valid headers, framing, timing and body digests ([`digest_mismatch`]). [`queue`] limits concurrent requests to a
 //! site's origins. [`health_check`] and [`latency`] measure the origins, and [`probe`] probes their reachability for
-//! operators. [`misconfiguration`] reports setup mistakes.
+//! operators. [`misconfiguration`] reports setup mistakes. [`bucket`] and [`redirect`] fetch from object [`storage`], and
+//! [`overrides`] protects ordinary origins that turn out to be buckets.
 
+mod bucket;
 pub mod credentials;
 mod digest_mismatch;
 mod failures;
@@ -11,11 +13,14 @@ mod framing;
 mod health_check;
 mod latency;
 mod misconfiguration;
+mod overrides;
 mod own_urls;
 mod probe;
 pub mod queue;
+mod redirect;
 mod response;
 pub mod selection;
+mod storage;
 
 use std::{
     collections::HashMap,
@@ -29,7 +34,7 @@ use cluster::{
     wire::{HEALTH_PROBLEMS_MAX, OriginProblem},
 };
 use http::{
-    HeaderValue, Request, Response, StatusCode, Uri,
+    HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri,
     header::{HOST, UPGRADE},
     request::Parts,
     uri::PathAndQuery,
@@ -102,7 +107,7 @@ pub struct Origins {
 }
 
 /// Connection settings. Requests share connections only if all of these are equal.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct PoolKey {
     /// The name in the origin's certificate, where it differs from the URL's.
     name: Option<String>,
@@ -110,6 +115,21 @@ struct PoolKey {
     client_certificate: Option<String>,
     private: Option<PrivateOrigins>,
 }
+
+impl PoolKey {
+    /// Returns the default settings, restricted to the addresses that the site may use.
+    fn addresses_of(site: &Site) -> Self {
+        // A site that may use all private addresses needs no address check.
+        let private = site.private_origins.clone();
+        Self {
+            private: private.filter(|private| *private != PrivateOrigins::All(true)),
+            ..Self::default()
+        }
+    }
+}
+
+/// A response, and the unsent request body if the origin responded without reading it.
+type Received = (Response<IncomingBody>, Option<WithheldBody>);
 
 impl Origins {
     /// Creates the client without opening any connection.
@@ -246,22 +266,20 @@ impl Origins {
 
     /// Returns the connection pool for an origin of a site.
     fn pool(&self, site: &Site, origin: &Origin) -> Pool {
-        // A site that may use all private addresses needs no address check.
-        let private = site.private_origins.as_ref();
-        let private = private.filter(|private| **private != PrivateOrigins::All(true));
-        let is_default = origin.sni.is_none()
-            && site.ca_file.is_none()
-            && site.client_certificate.is_none()
-            && private.is_none();
-        if is_default {
-            return self.pool.clone();
-        }
         let pool_key = PoolKey {
             name: origin.sni.clone(),
             ca_file: site.ca_file.clone(),
             client_certificate: site.client_certificate.clone(),
-            private: private.cloned(),
+            ..PoolKey::addresses_of(site)
         };
+        self.pool_with(site, pool_key)
+    }
+
+    /// Returns the pool for connections with these settings, which must come from `site`.
+    fn pool_with(&self, site: &Site, pool_key: PoolKey) -> Pool {
+        if pool_key == PoolKey::default() {
+            return self.pool.clone();
+        }
         let mut own = lock(&self.custom_pools);
         if let Some(pool) = own.get(&pool_key) {
             return pool.clone();
@@ -270,7 +288,8 @@ impl Origins {
             own.clear();
         }
         let net = Arc::new(self.dialer.restricted_to(pool_key.private.clone()));
-        let tls = self.credentials.tls(site);
+        let has_tls = pool_key.ca_file.is_some() || pool_key.client_certificate.is_some();
+        let tls = self.credentials.tls(site).filter(|_| has_tls);
         let pool = self.pool.with_settings(net, pool_key.name.as_deref(), tls);
         own.insert(pool_key, pool.clone());
         pool
@@ -310,15 +329,16 @@ impl Origins {
         let order = self.order(site, key, parts.extensions.get::<Login>());
         let tried = order.len().min(ORIGINS_TRIED_MAX);
         for (n, (origin, _)) in order.into_iter().take(tried).enumerate() {
+            // A backup bucket cannot take an upload, and its 405 would hide the failure of the first origin.
+            if origin.s3.is_some() && n > 0 && !is_safe {
+                continue;
+            }
             let host = site.origin_host_header(origin, host);
             let result = self
-                .send_to(site, origin, host, &mut parts, body, repeatable)
+                .fetch_from(site, origin, host, &mut parts, body, repeatable)
                 .await;
             let (response, withheld) = match result {
-                Ok(received) => {
-                    self.failures.record_response(&site.name, &origin.url);
-                    received
-                }
+                Ok(received) => received,
                 Err(error) => {
                     let (fault, untouched) = (error.fault, error.body);
                     last_error = Some(self.record_failure(site, &origin.url, fault, error.detail));
@@ -383,7 +403,68 @@ impl Origins {
         }
     }
 
-    /// Sends the request to one origin.
+    /// Fetches the response of one origin, which may take several requests, and records that the origin works.
+    async fn fetch_from(
+        &self,
+        site: &Site,
+        origin: &Origin,
+        host: &str,
+        parts: &mut Parts,
+        body: Body,
+        repeatable: bool,
+    ) -> Result<Received, SendError> {
+        // The futures of the rarer cases are boxed, so that they do not enlarge that of every request.
+        if let Some(bucket) = &origin.s3 {
+            let response = match bucket::object_path(bucket, parts) {
+                Ok(path) => {
+                    let fetching = self.fetch_from_bucket(site, (origin, bucket), &path, parts);
+                    let response = Box::pin(fetching).await?;
+                    self.failures.record_response(&site.name, &origin.url);
+                    response
+                }
+                Err(status) => storage::plain_error(status, &HeaderMap::new()),
+            };
+            return Ok((storage::for_method(&parts.method, response), None));
+        }
+        let sending = self.send_to(site, origin, host, parts, body, repeatable);
+        let (mut response, withheld) = sending.await?;
+        if matches!(parts.method, Method::GET | Method::HEAD) {
+            if let Some(target) = overrides::without_overrides(&parts.uri, response.headers()) {
+                let again = self.repeat_for(site, origin, host, parts, target, response);
+                response = Box::pin(again).await?;
+            }
+            if response.status().is_redirection() && !site.follow_redirects.is_empty() {
+                let following = self.follow_redirects(site, origin, parts, response);
+                response = storage::for_method(&parts.method, Box::pin(following).await?);
+            }
+        }
+        self.failures.record_response(&site.name, &origin.url);
+        Ok((response, withheld))
+    }
+
+    /// Repeats a request for `target`, which lacks the [`overrides`] that led to the response `first`. If the bucket
+    /// refuses that, they were part of a presigned URL, and `first` is returned for this visitor alone.
+    async fn repeat_for(
+        &self,
+        site: &Site,
+        origin: &Origin,
+        host: &str,
+        parts: &Parts,
+        target: Uri,
+        mut first: Response<IncomingBody>,
+    ) -> Result<Response<IncomingBody>, SendError> {
+        let mut parts = parts.clone();
+        parts.uri = target;
+        let sending = self.send_to(site, origin, host, &mut parts, empty(), true);
+        let (second, _) = sending.await?;
+        if !matches!(second.status().as_u16(), 400 | 401 | 403) {
+            return Ok(second);
+        }
+        overrides::forbid_storing(first.headers_mut());
+        Ok(first)
+    }
+
+    /// Sends the request to one origin that is not a bucket.
     async fn send_to(
         &self,
         site: &Site,
@@ -392,11 +473,8 @@ impl Origins {
         parts: &mut Parts,
         body: Body,
         repeatable: bool,
-    ) -> Result<(Response<IncomingBody>, Option<WithheldBody>), SendError> {
-        let timeouts = RequestTimeouts {
-            connect: site.connect_timeout.0,
-            head: site.first_byte_timeout.0,
-        };
+    ) -> Result<Received, SendError> {
+        let timeouts = timeouts(site);
         if let Some(urls) = parts.extensions.get::<OwnUrls>() {
             urls.set(origin, host, &mut parts.headers);
         }
@@ -492,6 +570,13 @@ impl Origins {
             self.events.origin_attempt(&site.name);
         }
         Some(sent)
+    }
+}
+
+fn timeouts(site: &Site) -> RequestTimeouts {
+    RequestTimeouts {
+        connect: site.connect_timeout.0,
+        head: site.first_byte_timeout.0,
     }
 }
 

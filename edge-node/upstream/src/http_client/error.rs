@@ -70,6 +70,12 @@ pub enum Fault {
     /// Reading the request body failed, which is the client's fault.
     #[error("did not receive the complete request")]
     RequestBody,
+    /// A bucket rejects the site's credentials, region or bucket name, or this node's time.
+    #[error("refuses access to the bucket")]
+    Bucket,
+    /// The target of a followed redirect did not deliver the object.
+    #[error("sends a redirect that cannot be followed")]
+    Redirect,
 }
 
 impl Fault {
@@ -121,6 +127,7 @@ impl Fault {
     pub fn find_in_message(detail: &str) -> Option<Self> {
         let all = Self::CONNECT_FAULTS.into_iter();
         all.chain([Self::InvalidHttp, Self::HeadTimeout, Self::DigestMismatch])
+            .chain([Self::Bucket, Self::Redirect])
             .find(|fault| detail.contains(&fault.to_string()))
     }
 
@@ -162,6 +169,8 @@ impl Fault {
             Self::TooLarge => "make the origin send fewer or shorter headers",
             Self::ClosedEarly | Self::BodyTimeout => "check the origin's log",
             Self::HeadTimeout => "find out why the origin is slow, or raise `first_byte_timeout`",
+            Self::Bucket => "check the origin's `s3` settings, and this node's clock",
+            Self::Redirect => "check the host that the origin redirects to, and `follow_redirects`",
             Self::RequestBody => "",
         }
     }

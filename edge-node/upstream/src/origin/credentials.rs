@@ -15,6 +15,7 @@ use cluster::{
     site::{
         Site,
         credentials::{OriginHeader, VALUE_BYTES_MAX, header_value},
+        origin::{Bucket, Signer},
     },
     tls::{
         Identity,
@@ -102,6 +103,34 @@ impl Credentials {
             request.headers.insert(name, value);
         }
         Ok(())
+    }
+
+    /// Returns the headers that authenticate a request to a bucket; none if the bucket is public.
+    ///
+    /// # Errors
+    ///
+    /// The secret is unavailable; the message says why and how to fix it.
+    pub(super) fn sign(
+        &self,
+        site: &Site,
+        bucket: &Bucket,
+        method: &Method,
+        host: &str,
+        path: &str,
+    ) -> Result<Vec<(&'static str, String)>, String> {
+        let (Some(key_id), Some(secret)) = (&bucket.key_id, &bucket.secret) else {
+            return Ok(Vec::new());
+        };
+        let secret = site.reveal(secret, self.secret.as_ref());
+        let secret =
+            secret.map_err(|error| format!("s3.secret is {error}, or apply the site again"))?;
+        let signer = Signer {
+            key_id,
+            secret: &secret,
+            region: bucket.region(),
+        };
+        let now_s = self.clock.unix_ms() / 1000;
+        Ok(signer.sign(method, host, path, now_s).into())
     }
 
     /// Returns the secret header of the site, if it has one.

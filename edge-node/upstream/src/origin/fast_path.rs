@@ -2,7 +2,7 @@
 //! site, looked up once and used for many requests. An exchange that does not stay plain continues as any other request
 //! does ([`StartedExchange`]).
 
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use cluster::site::Site;
 use http::HeaderValue;
@@ -12,6 +12,7 @@ use super::{
     Origins,
     failures::Failures,
     misconfiguration::Misconfigurations,
+    overrides::has_overrides,
     queue::{Limits, OriginQueue, OriginSlot},
 };
 use crate::http_client::{
@@ -34,10 +35,14 @@ pub struct OriginFastPath {
 }
 
 impl Origins {
-    /// Returns the fast path to the origin of a site; `None` if the origin needs TLS. It uses the first origin and
-    /// sends requests as the caller writes them, so the caller decides whether the site's settings allow that.
+    /// Returns the fast path to the origin of a site; `None` if the origin needs TLS or is a bucket, or the site follows
+    /// redirects. It uses the first origin and sends requests as the caller writes them, so the caller decides whether
+    /// the site's other settings allow that.
     pub fn fast_path(&self, site: &Site) -> Option<OriginFastPath> {
         let origin = site.origins.first()?;
+        if origin.s3.is_some() || !site.follow_redirects.is_empty() {
+            return None;
+        }
         let queue = self.queue(&site.name);
         let host = origin.host.clone().or_else(|| site.origin_host.clone());
         let is_valid = |host: &String| HeaderValue::from_str(host).is_ok();
@@ -79,8 +84,8 @@ impl OriginFastPath {
     ///
     /// # Errors
     ///
-    /// `consume` did not consume the response: returns the exchange so far, or `None` if the connection was already
-    /// closed.
+    /// `consume` did not consume the response: returns the exchange so far, or `None` if the request must be sent
+    /// again on the full path.
     pub async fn send(
         &self,
         reservation: Reservation,
@@ -90,6 +95,9 @@ impl OriginFastPath {
         consume: ResponseConsumer<'_>,
     ) -> Result<(), Option<StartedExchange>> {
         let Reservation { slot, idle } = reservation;
+        if query_of(&idle.out).is_some_and(|query| has_overrides(&query)) {
+            return Err(None);
+        }
         let deadline = now + self.first_byte_timeout;
         let sending = self
             .plain_pool
@@ -108,6 +116,13 @@ impl OriginFastPath {
             })),
         }
     }
+}
+
+/// Returns the query of a serialized request, if it has one.
+fn query_of(request: &[u8]) -> Option<Cow<'_, str>> {
+    let target = request.split(|&byte| byte == b' ').nth(1)?;
+    let query = target.splitn(2, |&byte| byte == b'?').nth(1)?;
+    Some(String::from_utf8_lossy(query))
 }
 
 /// A slot within the origin's concurrency limit, and an idle connection to the origin.

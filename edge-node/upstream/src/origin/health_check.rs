@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use cluster::site::Site;
-use http::{HeaderValue, Request, header, request::Parts};
+use http::{HeaderValue, Method, Request, header, request::Parts};
 use http_body_util::{BodyExt as _, Limited};
 use tokio::time::{Instant, timeout};
 
-use super::{Origins, selection::HealthCheck};
+use super::{Origins, bucket::object_path, selection::HealthCheck};
 use crate::http_client::{Pool, RequestTimeouts, empty};
 
 /// Maximum number of body bytes drained so that the connection can be reused.
@@ -45,17 +45,27 @@ impl Origins {
             .header(header::HOST, host)
             .header(header::USER_AGENT, USER_AGENT)
             .body(());
-        let (mut request, ()) = request.map_err(|error| error.to_string())?.into_parts();
-        self.credentials
-            .authorize(&check.site, &mut request)
-            .await?;
-        let (pool, time_limit) = (self.pool(&check.site, &check.origin), check.rule.timeout.0);
-        match timeout(time_limit, status(&pool, &request, time_limit)).await {
+        let (request, ()) = request.map_err(|error| error.to_string())?.into_parts();
+        let time_limit = check.rule.timeout.0;
+        match timeout(time_limit, self.check_status(check, request)).await {
             Ok(Ok(status)) if check.rule.expects(status) => Ok(()),
             Ok(Ok(status)) => Err(format!("responded with {status}")),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(format!("no response within {time_limit:?}")),
         }
+    }
+
+    /// Sends the request of a check, and returns the status of the response. Redirects are not followed.
+    async fn check_status(&self, check: &HealthCheck, mut request: Parts) -> Result<u16, String> {
+        let (site, origin) = (&*check.site, &check.origin);
+        let Some(bucket) = &origin.s3 else {
+            self.credentials.authorize(site, &mut request).await?;
+            return status(&self.pool(site, origin), &request, check.rule.timeout.0).await;
+        };
+        let path = object_path(bucket, &request).map_err(|_| "the path is not an object")?;
+        request.method = Method::HEAD;
+        let fetching = self.fetch_from_bucket(site, (origin, bucket), &path, &request);
+        Ok(Box::pin(fetching).await?.status().as_u16())
     }
 }
 

@@ -24,7 +24,7 @@ impl Origins {
     /// Probes `all` origins of these sites, or only those that were last unreachable. Records the results like those of
     /// requests.
     pub async fn probe(&self, sites: impl Iterator<Item = &Site>, all: bool) {
-        let origins = sites.flat_map(|site| site.origins.iter().map(move |origin| (site, origin)));
+        let origins = sites.flat_map(|site| site.all_origins().map(move |origin| (site, origin)));
         let is_due = |(site, origin): &(&Site, &Origin)| {
             all || self.failures.is_unreachable(&site.name, &origin.url)
         };

@@ -273,10 +273,7 @@ impl Shields {
     pub(super) fn routes<'a>(&self, view: &'a ClusterView, site: &Site) -> Option<Routes<'a>> {
         let is_routed = self.is_enabled && site.shield() == Shield::Auto;
         let me = view.node(self.peers.me()).filter(|_| is_routed)?;
-        let (nodes, label) = (
-            view.nodes().map(|node| &**node),
-            placement::origin_label(site)?,
-        );
+        let (nodes, label) = (view.nodes_for(site), placement::origin_label(site)?);
         let routes = |distance: &dyn Fn(&NodeId) -> _| Routes::new(me, nodes, &label, distance);
         Some(self.peers.health().with_distances(routes))
     }
@@ -286,7 +283,7 @@ impl Shields {
         let view = self.peers.view();
         let nodes = match self.routes(&view, site) {
             Some(routes) => routes.last_hops().iter().map(|hop| hop.node).collect(),
-            None => placement::near_origin(&site.name, view.nodes().map(|node| &**node)),
+            None => placement::near_origin(&site.name, view.nodes_for(site)),
         };
         nodes.into_iter().map(|node| node.id.clone()).collect()
     }
@@ -316,7 +313,7 @@ impl Shields {
         site: &Site,
         key: Key,
     ) -> [Vec<&'a NodeInfo>; 2] {
-        let nodes = || view.nodes().map(|node| &**node);
+        let nodes = || view.nodes_for(site);
         let region = view.node(self.peers.me()).map_or("", |me| &me.region);
         match site.shield() {
             Shield::Auto => self

@@ -1,0 +1,130 @@
+//! Buckets as origins, and redirects to blob storage. The sites come from the examples in `docs/buckets.md`.
+
+mod redirects;
+mod s3;
+mod servers;
+
+use bytes::Bytes;
+use cluster::site::Site;
+use harness::{
+    clients::client::{Client, Response},
+    doubles::origin::{MockResponse, Origin},
+    nodes::cluster::{HOST, Node},
+};
+use http::Method;
+use toml::Table;
+
+use super::rules::edge_with_rules;
+use crate::unshared;
+
+/// Returns the example site with this name, for the tests' host and with `replacements` applied to its text.
+fn documented(name: &str, replacements: &[(&str, &str)]) -> Site {
+    let blocks = include_str!("../../../docs/buckets.md").split("```toml\n");
+    let mut blocks = blocks.skip(1).filter_map(|rest| rest.split("```").next());
+    let block = blocks.find(|block| block.contains(&format!("name = {name:?}")));
+    let mut text = block.expect("the manual has this example").to_owned();
+    for (from, to) in replacements {
+        assert!(text.contains(from), "{from} is not in {text}");
+        text = text.replace(from, to);
+    }
+    let config: Table = text.parse().unwrap();
+    let mut site: Site = config["site"][0].clone().try_into().unwrap();
+    (site.name, site.hosts) = ("site".to_owned(), vec![HOST.to_owned()]);
+    site
+}
+
+/// Sends a request without a body.
+async fn send(edge: &Node, method: Method, path: &str) -> Response {
+    let (client, url) = (Client::new(), edge.url(path));
+    let sending = client.send(method, &url, &[("host", HOST)], Bytes::new());
+    sending.await.unwrap()
+}
+
+/// Returns the sorted names of the headers of each request for `path`, separated by spaces.
+fn header_names(origin: &Origin, path: &str) -> Vec<String> {
+    let requests = origin.received(path).into_iter();
+    let names = requests.map(|request| {
+        let mut names: Vec<_> = request.headers.into_iter().map(|(name, _)| name).collect();
+        names.sort();
+        names.join(" ")
+    });
+    names.collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bucket_gets_only_the_path_ranges_and_conditions() {
+    let bucket = Origin::start().await.unwrap();
+    bucket.route("/b/a%2Bb", MockResponse::bytes("object"));
+    let rules = format!(
+        "origin_host = 'app.test'\norigin_header = {{ name = 'X-Secret', value = 's' }}\nbypass.paths = ['/']\n\
+         origins = [{{ url = '{}', s3 = {{ bucket = 'b', key_id = 'k', secret = 's' }} }}]",
+        bucket.url()
+    );
+    let (_, cluster) = edge_with_rules(&rules).await;
+    let headers = [
+        ("range", "bytes=1-2"),
+        ("if-none-match", "\"other\""),
+        ("authorization", "Bearer visitor"),
+        ("cookie", "a=b"),
+        ("x-amz-request-payer", "requester"),
+    ];
+    let response = cluster.edges[0].get_with("/a+b?acl", &headers).await;
+    assert_eq!(response.unwrap().text(), "bj");
+    assert_eq!(
+        header_names(&bucket, "/b/a%2Bb"),
+        ["authorization host if-none-match range x-amz-content-sha256 x-amz-date"]
+    );
+    let request = &bucket.received("/b/a%2Bb")[0];
+    assert_eq!(request.target, "/b/a%2Bb");
+    assert_eq!(request.header("host"), Some(&*bucket.address().to_string()));
+    assert!(request.header("authorization").unwrap().starts_with("AWS4"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_overrides_of_a_presigned_url_apply_but_are_not_cached() {
+    let (origin, cluster) = edge_with_rules("[[rule]]\nttl_override = '1h'").await;
+    let target = "/a?response-content-disposition=attachment&X-Amz-Signature=1";
+    origin.route_by("/a", move |request| {
+        let response = match request.target == target {
+            true => MockResponse::bytes("object").header("content-disposition", "attachment"),
+            false => MockResponse::status(403),
+        };
+        let response = response.header("cdn-cache-control", "max-age=60");
+        response.header("x-amz-request-id", "1").into()
+    });
+    for _ in 0..2 {
+        let response = unshared(&cluster.edges[0], target, &[]).await;
+        assert_eq!(response.header("content-disposition"), Some("attachment"));
+        assert!(!response.cache_status().hit);
+    }
+
+    // Other origins get such parameters once, as any others.
+    origin.route("/app", MockResponse::bytes("page"));
+    let response = cluster.edges[0].get("/app?response-type=code").await;
+    assert_eq!(response.unwrap().text(), "page");
+    let targets = origin.received("/app").into_iter().map(|one| one.target);
+    assert_eq!(targets.collect::<Vec<_>>(), ["/app?response-type=code"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overrides_do_not_pass_on_the_fast_path() {
+    let (origin, cluster) = edge_with_rules("query.only = []").await;
+    let edge = &cluster.edges[0];
+    // Unlike MinIO, AWS sends no `Vary`, so its responses qualify. The first requests open a connection to reuse.
+    for n in 0..10 {
+        let path = format!("/{n}");
+        origin.route_by(&path, |request| {
+            let chosen = request.target.split_once("response-content-type=");
+            let media = chosen.map_or("image/png", |(_, media)| media);
+            let response = MockResponse::bytes("object").header("content-type", media);
+            response.max_age(600).header("x-amz-request-id", "1").into()
+        });
+        let query = if n % 3 == 2 {
+            "?response-content-type=text/html"
+        } else {
+            ""
+        };
+        let response = edge.get(&format!("{path}{query}")).await.unwrap();
+        assert_eq!(response.header("content-type"), Some("image/png"), "{path}");
+    }
+}
