@@ -71,6 +71,9 @@ struct NodeDetails {
     /// The node's state: `starting`, `ready`, `behind` (in the purge log), `draining` or `gone`.
     #[schemars(extend("enum" = ["starting", "ready", "behind", "draining", "gone"]))]
     state: &'static str,
+    /// The addresses at which visitors reach an edge.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    addresses: Vec<std::net::IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     city: Option<String>,
     /// The time zone, such as `Europe/Stockholm`.
@@ -139,6 +142,10 @@ impl NodeDetails {
                 (_, Phase::Ready) if behind > 0 => "behind",
                 (_, Phase::Ready) => "ready",
             },
+            addresses: node
+                .filter(|_| is_edge)
+                .map(steering::health::addresses_of)
+                .unwrap_or_default(),
             city: location.and_then(|location| location.city.clone()),
             zone: location.and_then(|location| location.time_zone.clone()),
             latitude: location.map(|location| location.latitude),

@@ -352,7 +352,10 @@ impl Plan {
             connection_owner(from, to, &ids).and_then(|id| delays.get(&id).copied())
         };
         let link = Proxy::start_by(&to, Conditions::default(), Arc::new(by)).await?;
-        self.site.origins = vec![Origin::from(&*format!("http://{}", link.address()))];
+        self.site.origins = vec![Origin {
+            url: format!("http://{}", link.address()),
+            ..origin
+        }];
         Ok(Some(link))
     }
 
