@@ -70,7 +70,7 @@ export const SETTINGS = {
   headers: { key: 'headers', read: (site) => Object.entries(site.headers ?? {}), write: (_, rows) => unlessEmpty(Object.fromEntries(rows.filter(([name, value]) => name || value))) },
   cors: texts('cors'),
   redirects: { ...text('redirects'), write: (_, value) => (value.trim() ? value : undefined) },
-  challenge: rule({ action: 'challenge' }, []),
+  challenge: rule({ action: 'challenge' }, ['difficulty']),
   limit: rule({ action: 'limit' }, ['burst', 'per'], ['rate', 'count'], ({ per = 'address' }) => per === 'address'),
   crawlers: rule({ action: 'deny', agents: ['@ai'] }, ['status']),
 };

@@ -47,7 +47,7 @@ export function siteForm({ changed, isFixed }) {
         field('Origins', bound(input('origins')), 'The servers that edges fetch from, separated by commas.'))),
       group('Caching', h('div', { class: 'fields' },
         field('Preset', preset, about),
-        field('Cache lifetime', bound(input('default_ttl', 'such as 10m or 1d')), 'For responses without one from the origin, the preset or a rule.'))),
+        field('Cache lifetime', bound(input('default_ttl', 'such as 10m or 1d')), 'Applies if the origin sets none. It replaces the preset’s.'))),
       group('HTTPS', h('div', { class: 'fields' }, field('Certificate', list('tls', HTTPS)), field('Plain HTTP', list('http', PLAIN_HTTP)))),
       group('Protection',
         flag('crawlers', 'Block AI crawlers', 'Refuses known crawlers by user agent. Search engines are not affected.'),

@@ -170,6 +170,9 @@ function context(tokens) {
   return { path: path[0] === 'site' ? path.slice(1) : path, isValue, isHeader };
 }
 
+/** Keys that only the control plane writes. */
+const MANAGED = ['maintenance', 'develop_until_ms', 'private_origins', 'sealed', 'sealed_value'];
+
 /**
  * Suggests keys and values for the word that ends `before`, the text up to the cursor. `schemas` are those of the OpenAPI
  * document. Returns the word and `{ name, text, note }` items, where `text` replaces the word.
@@ -184,5 +187,5 @@ export function completions(before, schemas) {
   const items = isValue ? found.flatMap((one) => one.enum ?? []).map((name) => ({ name, text: text(name), note: '' }))
     : found.flatMap((one) => Object.entries(one.properties ?? {})).filter(([, one]) => !isHeader || forms(one).some((form) => form.type === 'object'))
       .map(([name, one]) => ({ name, text: isHeader ? name : `${name} = `, note: one.description?.split(/(?<=\.) /)[0] ?? '' }));
-  return { word, items: items.filter((one) => one.text.startsWith(word) && one.text !== word) };
+  return { word, items: items.filter((one) => one.text.startsWith(word) && one.text !== word && !MANAGED.includes(one.name)) };
 }

@@ -123,7 +123,7 @@ test('keys and values are completed from the schema of the table that the cursor
   const table = (properties) => ({ type: 'object', properties });
   const origins = { items: { oneOf: [{ type: 'string' }, { $ref: '#/components/schemas/Origin' }] } };
   const schemas = {
-    Site: table({ preset: { enum: ['static', 'apt'] }, redirects: {}, origins, rule: { items: table({ rewrite: {}, origins }) } }),
+    Site: table({ preset: { enum: ['static', 'apt'] }, private_origins: {}, redirects: {}, origins, rule: { items: table({ rewrite: {}, origins }) } }),
     Origin: table({ url: {}, s3: table({ region: {} }) }),
   };
   for (const [before, texts] of [

@@ -27,11 +27,12 @@ async fn a_new_site_shows_its_dns_records_and_its_certificate() {
     let chromium = installed("chromium");
     let origin = Origin::start().await.unwrap();
     for (zone, record) in [
-        (None, "www.shop.test.\tA\t127.0.0.1"),
+        (None, "www.shop.test.\tA\t127.0.0.9"),
         (Some("cdn.test"), "www.shop.test.\tCNAME\tcdn.test."),
     ] {
-        let mut plan =
-            Plan::new(2, &origin.url()).control_setting("origins", "allow_private", true);
+        let mut plan = Plan::new(2, &origin.url())
+            .control_setting("origins", "allow_private", true)
+            .edge_setting("advertise", "addresses", vec!["127.0.0.9"]);
         if let Some(zone) = zone {
             plan = plan.control_setting("dns", "resolver", format!("127.0.0.1:{}", free_port()));
             plan = plan.control_setting("dns", "zone", zone);
