@@ -3,7 +3,7 @@
 import { ask, nodes, query } from './api.js';
 import * as api from './api-sites.js';
 import { copy } from './forms.js';
-import { h, plural, press, put, redraw, state } from './ui.js';
+import { coded, h, plural, press, put, redraw, state } from './ui.js';
 import { ends, follow, renewal, renews, term, trouble, uploadForm, urgentFirst } from './views/certificates.js';
 import { problemList, recordTable, zoneFile } from './views/dns.js';
 
@@ -60,13 +60,13 @@ export function siteSetup({ name, site, uploaded, signal, until }) {
   function certificate(one) {
     const life = one.not_after - one.not_before, part = (at) => `${Math.min(1, Math.max(0, (at - one.not_before) / life)) * 100}%`;
     const all = one.served_by.length + (one.missing_at?.length ?? 0), isIssued = one.version > 0;
-    const spread = `On ${one.served_by.length} of ${plural(all, 'edge')}`;
+    const spread = !all ? coded('No edge has `listen.https`') : `On ${one.served_by.length} of ${plural(all, 'edge')}`;
     const step = (kind, text) => h('li', { class: `is-${kind}` }, state(kind, text));
     return h('li', h('p', { class: 'apart' }, h('b', one.names.join(', ') || one.id.replace(/^\w+:/, '')), term(one)),
       !isEverywhere(one) && h('ol', { class: 'steps' },
         step('good', /^(auto|internal):/.test(one.id) || !isIssued ? 'Requested' : 'Uploaded'),
         step(isIssued ? 'good' : one.state === 'ordering' ? 'wait' : 'bad', isIssued ? 'Issued' : 'Not issued yet'),
-        step('wait', isIssued ? spread : 'On no edge yet')),
+        step(isIssued && !all ? 'bad' : 'wait', isIssued ? h('span', spread) : 'On no edge yet')),
       isEverywhere(one) && h('span', { class: `life is-${one.state === 'valid' ? 'good' : 'warn'}`, vars: { '--w': part(Date.now()), '--renew': part(one.renews_at ?? one.not_after) } }, one.renews_at && h('i')),
       h('small', { class: 'apart' }, h('span', [isEverywhere(one) && spread, renews(one)].filter(Boolean).join('; ')), h('span', ends(one))), trouble(one), api.mayCertify() && h('p', { class: 'row' }, renewal(one, checkCertificates)));
   }

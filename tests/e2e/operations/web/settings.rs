@@ -30,8 +30,9 @@ async fn a_new_site_shows_its_dns_records_and_its_certificate() {
         (None, "www.shop.test.\tA\t127.0.0.9"),
         (Some("cdn.test"), "www.shop.test.\tCNAME\tcdn.test."),
     ] {
-        let mut plan = Plan::new(2, &origin.url())
+        let mut plan = Plan::new(1, &origin.url())
             .control_setting("origins", "allow_private", true)
+            .edge_setting("listen", "https", format!("127.0.0.1:{}", free_port()))
             .edge_setting("advertise", "addresses", vec!["127.0.0.9"]);
         if let Some(zone) = zone {
             plan = plan.control_setting("dns", "resolver", format!("127.0.0.1:{}", free_port()));
@@ -40,7 +41,7 @@ async fn a_new_site_shows_its_dns_records_and_its_certificate() {
         }
         let cluster = started(plan).await;
         let control = cluster.control.as_ref().unwrap();
-        control.wait_for_edges(2).await.unwrap();
+        control.wait_for_edges(1).await.unwrap();
         let (mut page, token) = signed_in(control, &chromium).await;
 
         show(&mut page, control, "#/sites/new").await.unwrap();
@@ -52,7 +53,7 @@ async fn a_new_site_shows_its_dns_records_and_its_certificate() {
             .await
             .unwrap();
         page.click("Create the site").await.unwrap();
-        page.wait_for_text(&[record, "valid", "On 2 of 2 edges"])
+        page.wait_for_text(&[record, "valid", "On 1 of 1 edge"])
             .await
             .unwrap();
         let site = saved(control, &token, "shop.test").await;
