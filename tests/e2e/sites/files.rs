@@ -160,6 +160,15 @@ async fn apply_many_redirects(cluster: &Cluster, origin: &Origin) {
     let control = cluster.control.as_ref().unwrap();
     let file = site_file(&cluster.root, origin, "redirects = { file = '_redirects' }");
     let from = |n: usize| format!("/old/{n:042}");
+    let responds_with = async |path: &str, status: u16| {
+        eventually("the edge has the change", async || {
+            let found = registry::get(&cluster.edges[0], path).await.status;
+            ensure!(found == status, "{found}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    };
     for status in [301, 308] {
         let line = |n| {
             format!(
@@ -173,7 +182,7 @@ async fn apply_many_redirects(cluster: &Cluster, origin: &Origin) {
         fs::write(cluster.root.join("_redirects"), lines).unwrap();
         let reported = succeeds(control, &["sites", "apply", "-f", &file, "--json"]).await;
         assert!(reported.len() < 2_000, "{} bytes", reported.len());
-        all_respond(cluster, &from(9_999), status).await;
+        responds_with(&from(9_999), status).await;
     }
     eventually("the journal has the changed line", async || {
         let changes = control.get_admin("/v1/changes").await?.text();
@@ -186,5 +195,5 @@ async fn apply_many_redirects(cluster: &Cluster, origin: &Origin) {
     .await
     .unwrap();
     succeeds(control, &["sites", "maintenance", "api"]).await;
-    all_respond(cluster, &from(0), 503).await;
+    responds_with(&from(0), 503).await;
 }

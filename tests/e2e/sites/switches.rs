@@ -183,7 +183,7 @@ async fn invalid_and_unauthorized_switches_are_refused() {
     let control = cluster.control.as_ref().unwrap();
     let admin = create_token(control, &["--name", "ops", "--role", "admin"], None).await;
     let reader = create_token(control, &["--name", "eyes", "--role", "read"], Some(&admin)).await;
-    let many: Vec<_> = (0..=200).map(|n| format!("10.0.0.{n}")).collect();
+    let many: Vec<_> = (1..=201).map(|n| format!("10.0.0.{n}")).collect();
     for (token, path, body, status, words) in [
         (&reader, "site/maintenance", json!({}), 403, "role admin"),
         (&admin, "none/develop", json!({}), 404, "no site"),
