@@ -125,7 +125,7 @@ async fn publish_and_trash(permalinks: &str, feed: &str) {
     visit(&mut visitor, "/", "Fresh news").await;
 
     // This link is a GET. It is visible only under the mouse pointer.
-    visit(&mut editor, "/wp-admin/edit.php", "Fresh news").await;
+    visit(&mut editor, "/wp-admin/edit.php", "Bulk actions").await;
     let trash = "document.querySelector('#the-list [aria-label*=Fresh].submitdelete').click()";
     editor.evaluate(trash).await.unwrap();
     editor.wait_for_text(&["moved to the Trash"]).await.unwrap();
@@ -233,6 +233,7 @@ impl Blog {
 async fn visit(page: &mut Page, path: &str, words: &str) {
     page.open(&format!("http://{HOST}{path}")).await.unwrap();
     page.wait_for_text(&[words]).await.unwrap();
+    wait_until(page, "document.readyState == 'complete'").await;
 }
 
 async fn wait_until(page: &mut Page, condition: &str) {
