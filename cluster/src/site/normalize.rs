@@ -703,9 +703,9 @@ mod tests {
                 "write \"/a\"",
             ),
             (
-                "[bypass]\npaths = ['/a$']".into(),
+                "[bypass]\npaths = ['/a/.*\\.css$']".into(),
                 "bypass.paths",
-                "write \"/a\"",
+                "not a path pattern",
             ),
             (
                 "[bypass]\npaths = ['/a/, /b/']".into(),
@@ -738,9 +738,9 @@ mod tests {
                 "an entry of its own",
             ),
             (
-                "[bypass]\npaths = ['/user/:id/{page}']".into(),
+                "[bypass]\npaths = ['/user/{page}']".into(),
                 "bypass.paths",
-                "write \"/user/\", or %3A",
+                "write \"/user/\", or %7B",
             ),
             (
                 "origin_host = '$host'".into(),
@@ -826,7 +826,7 @@ mod tests {
                 "[bypass]\ncookies = ['session=abc', 'b=']".to_owned(),
                 "bypass.cookies",
             ),
-            ("[bypass]\npaths = ['/a$']".into(), "bypass.paths"),
+            ("[bypass]\npaths = ['/a/{id}']".into(), "bypass.paths"),
             ("[key]\nheaders = ['X-*']".into(), "key.headers"),
             (denied("countries = ['XX']"), "access.countries"),
             (gone("url = '/a*b'"), "takedown.url"),

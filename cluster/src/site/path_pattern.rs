@@ -202,7 +202,7 @@ impl PathPattern {
         for part in &self.parts {
             match part {
                 Part::Literal(literal) => escape(&literal.decoded, b"%?#", &mut path),
-                Part::Segment(_) | Part::Star => path.push('x'),
+                Part::Segment(_) | Part::Star => path.push_str("sample"),
             }
         }
         path

@@ -1,6 +1,7 @@
 //! A site's redirects, and the fallbacks and rewrites in the same list. No I/O.
 
 mod line;
+mod rows;
 
 use std::{borrow::Cow, collections::HashMap};
 
@@ -91,10 +92,9 @@ impl Redirects {
     /// A line is invalid, or there are too many. The message has the line number and the fix.
     pub fn parse(text: &str, is_own: impl Fn(&str) -> bool) -> Result<Self, String> {
         let mut all = Self::default();
-        for (text, number) in text.split_terminator(line::separator(text)).zip(1..) {
+        for (number, columns) in rows::rows(text) {
             let at = |reason| format!("line {number}: {reason}");
-            let parsed = Line::parse(text, number, all.lines.is_empty(), &is_own).map_err(at)?;
-            let Some(line) = parsed else { continue };
+            let line = Line::parse(&columns, number, &is_own).map_err(at)?;
             let index = all.lines.len();
             match line.source.is_literal() {
                 true => {

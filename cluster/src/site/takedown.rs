@@ -140,8 +140,7 @@ fn parsed(url: &str) -> Option<Target<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object::manifest::PIECE_BYTES;
-    use crate::object::manifest::{content_hash_of, hash_in_hex, run_hash};
+    use crate::object::manifest::{PIECE_BYTES, content_hash_of, hash_in_hex, run_hash};
 
     fn takedown(text: &str) -> Takedown {
         toml::from_str(&format!("{text}\nreason = 'r'\nby = 'b'")).unwrap()

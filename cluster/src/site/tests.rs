@@ -204,7 +204,7 @@ fn impossible_sites_are_refused_by_field() {
             "access.status",
         ),
         (
-            "[[access]]\naction = 'deny'\npaths = ['*.php']",
+            "[[access]]\naction = 'deny'\npaths = ['/a?b']",
             "access.paths",
         ),
         (

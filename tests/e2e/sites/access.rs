@@ -3,8 +3,10 @@
 use std::{fs, path::Path};
 
 use anyhow::ensure;
+use bytes::Bytes;
 use cluster::site::signed::{Grant, sign};
 use harness::{
+    clients::client::Client,
     doubles::origin::{MockResponse, Origin},
     external::browser::Page,
     nodes::{
@@ -219,15 +221,14 @@ async fn write_purges_pages_but_not_images_and_explain_names_the_rule() {
         stored(edge, path).await;
     }
     for (cookie, is_kept) in [("other=1", true), ("wordpress_logged_in_1=a", false)] {
-        let headers = [("cookie", cookie)];
-        edge.send(
-            Method::POST,
-            "/wp-admin/post.php",
-            &headers,
-            &serde_json::Value::Null,
-        )
-        .await
-        .unwrap();
+        let (url, headers) = (
+            edge.url("/wp-admin/post.php"),
+            [("host", HOST), ("cookie", cookie)],
+        );
+        let saved = Client::new()
+            .send(Method::POST, &url, &headers, Bytes::new())
+            .await;
+        assert_eq!(saved.unwrap().status, 200);
         assert_eq!(
             edge.get("/").await.unwrap().cache_status().hit,
             is_kept,

@@ -252,9 +252,9 @@ async fn ambiguous_rules_are_rejected_with_a_hint() {
         ),
         (json!({"origin_host": "$host"}), "origin_host", "without"),
         (
-            json!({"bypass": {"paths": ["*.php"]}}),
+            json!({"bypass": {"paths": ["*.{php,asp}"]}}),
             "bypass.paths",
-            r#""/static/*""#,
+            r#""*.css""#,
         ),
         (
             json!({"key": {"headers": ["X-*"]}}),
@@ -266,7 +266,11 @@ async fn ambiguous_rules_are_rejected_with_a_hint() {
             "access.countries",
             r#"write "DE""#,
         ),
-        (denied("paths", "/a/*/b"), "access.paths", r#"write "/a/*""#),
+        (
+            denied("paths", "/a/:id.json"),
+            "access.paths",
+            "use * instead",
+        ),
         (
             json!({"query": {"ignore": ["*_source"]}}),
             "query.ignore",

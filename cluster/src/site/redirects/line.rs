@@ -2,8 +2,7 @@
 
 use settings::{
     host::{host_error, parse_authority_input, parse_host_input},
-    pattern::{quote_for_error, without_invisible},
-    url_list::cells,
+    pattern::quote_for_error,
 };
 
 use super::{Redirect, RedirectKind, RequestUrl};
@@ -24,18 +23,12 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// Parses a line. Returns `None` for an empty line, a comment, and a title or header above the first redirect.
+    /// Parses the columns of a line.
     pub(super) fn parse(
-        text: &str,
+        columns: &[String],
         number: usize,
-        is_first: bool,
         is_own: impl Fn(&str) -> bool,
-    ) -> Result<Option<Self>, String> {
-        let text = without_invisible(text);
-        let columns = columns(text.trim());
-        if columns.is_empty() || is_first && !text.contains('/') {
-            return Ok(None);
-        }
+    ) -> Result<Self, String> {
         if let Some(condition) =
             (columns.iter().skip(1)).find(|text| !is_url(text) && text.contains('='))
         {
@@ -44,7 +37,7 @@ impl Line {
                 "conditions such as {shown} are not supported; remove it"
             ));
         }
-        let (from, to, status) = match &columns[..] {
+        let (from, to, status) = match columns {
             [from, to] => (from, to, "301"),
             [from, to, status] => (from, to, status.as_str()),
             _ => {
@@ -64,14 +57,14 @@ impl Line {
         }
         let (status, kind) = parse_status(status)?;
         let (absolute, source) = parse_source(from, is_own)?;
-        Ok(Some(Self {
+        Ok(Self {
             number,
             target: parse_target(to, &source, kind)?,
             source,
             absolute,
             status,
             kind,
-        }))
+        })
     }
 
     pub(super) fn scheme_and_host(&self) -> Option<(bool, &str)> {
@@ -95,30 +88,7 @@ impl Line {
     }
 }
 
-/// Returns the character that ends lines. Some spreadsheets write only carriage returns.
-pub(super) fn separator(text: &str) -> char {
-    if text.contains('\n') { '\n' } else { '\r' }
-}
-
-/// Splits a line into its columns, without empty ones and comments.
-fn columns(line: &str) -> Vec<String> {
-    let as_csv = [',', ';', '\t'].into_iter().find_map(|delimiter| {
-        let mut cells = cells(line, delimiter);
-        cells.retain(|cell| !cell.is_empty());
-        // URLs may contain these delimiters too.
-        let is_one_url =
-            |cell: &String| is_url(cell) && !cell.contains(" /") && !cell.contains(" http");
-        let is_row = cells.len() != 1 && cells.iter().take(2).all(is_one_url);
-        is_row.then_some(cells)
-    });
-    let mut columns =
-        as_csv.unwrap_or_else(|| line.split_whitespace().map(str::to_owned).collect());
-    let is_comment = |text: &String| text.trim_start_matches('"').starts_with('#');
-    columns.truncate(columns.iter().position(is_comment).unwrap_or(columns.len()));
-    columns
-}
-
-fn is_url(text: &str) -> bool {
+pub(super) fn is_url(text: &str) -> bool {
     text.starts_with('/') || split_url(text).0.is_some()
 }
 
@@ -139,7 +109,10 @@ pub(super) fn split_url(url: &str) -> (Option<(bool, &str)>, &str) {
 }
 
 fn parse_status(text: &str) -> Result<(u16, RedirectKind), String> {
-    match (text.trim_end_matches('!').parse(), text.ends_with('!')) {
+    match (
+        text.trim_end_matches('!').trim_end_matches(".0").parse(),
+        text.ends_with('!'),
+    ) {
         (Ok(status @ (301..=303 | 307 | 308)), _) => Ok((status, RedirectKind::Redirect)),
         (Ok(status @ (200 | 404)), false) => Ok((status, RedirectKind::Fallback)),
         (Ok(status @ (200 | 404)), true) => Ok((status, RedirectKind::Rewrite)),

@@ -75,6 +75,7 @@ fn reads_csv_as_spreadsheets_save_it() {
         "from,to,status\r\n/a b,\"/x,y\",302\r\n,,\r\n/c,/d,\r\n",
         "\u{FEFF}sep=;\nSource;Target;Status\n\"/a b\";\"/x,y\";\"302\"\n/c;/d;\n",
         "/a b\t/x,y\t302\r/c\t/d\r",
+        "Redirects\nNote,New URL,Status,Old URL\nmoved,\"/x,y\",302.0,/a b\n,/d,,/c\n",
         "/a%20b /x,y 302\n/c, /d",
     ] {
         let redirects = parse(text).unwrap();
