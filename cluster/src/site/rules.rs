@@ -281,7 +281,9 @@ impl PathRule {
     fn check_origin_paths(&self) -> Result<(), FieldError> {
         let pattern = PathPattern::new(&self.path);
         for (field, target) in [("rewrite", &self.rewrite), ("fallback", &self.fallback)] {
-            let Some(target) = target else { continue };
+            let Some(target) = target.as_ref().filter(|target| !target.is_empty()) else {
+                continue;
+            };
             let example = pattern.fill(&pattern.example(), target).unwrap_or_default();
             if !target.starts_with('/')
                 || target.contains(['#', '*'])

@@ -23,7 +23,7 @@ use cache::{
 use cluster::site::{
     Site, path_pattern::PathPattern, redirects::Redirects, rules::Pattern, signed::SignedLink,
 };
-use http::{HeaderMap, header};
+use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
 
 use self::{
@@ -257,9 +257,17 @@ impl CompiledSite {
         if let Some((_, written)) = prefixes.find(|(prefix, _)| path.any_matches(prefix)) {
             return Some(Bypass::Path(written));
         }
+        // `Cookie` counts only if some of it reaches the origin.
+        let is_removed = |name: &HeaderName| {
+            name == header::COOKIE
+                && (rules.strip_cookies
+                    || cookies(headers).all(|(name, _)| name == cookie::CHALLENGE.as_bytes()))
+        };
         let in_headers = |pattern: &&Pattern| {
-            let mut names = headers.keys().map(|name| name.as_str().as_bytes());
-            names.any(|name| pattern.matches_ignore_case(name))
+            let mut names = headers.keys();
+            names.any(|name| {
+                pattern.matches_ignore_case(name.as_str().as_bytes()) && !is_removed(name)
+            })
         };
         if let Some(pattern) = rule.headers.iter().find(in_headers) {
             return Some(Bypass::Header(pattern));

@@ -106,20 +106,18 @@ impl PathRule {
             self.ttl_max
                 .map(|max| format!("no response is fresh for more than {max}")),
         );
-        sentences.extend(
-            self.rewrite
-                .iter()
-                .map(|path| format!("the origin gets the path {path}")),
-        );
+        sentences.extend(self.rewrite.as_deref().map(|path| match path {
+            "" => "the path is not rewritten".to_owned(),
+            _ => format!("the origin gets the path {path}"),
+        }));
         sentences.extend(self.index.iter().map(|name| match name.is_empty() {
             true => "no index file is appended".to_owned(),
             false => format!("the origin gets {name} appended to a path that ends with a slash"),
         }));
-        sentences.extend(
-            self.fallback
-                .iter()
-                .map(|path| format!("{path} is served instead of a 404")),
-        );
+        sentences.extend(self.fallback.as_deref().map(|path| match path {
+            "" => "a 404 is not replaced".to_owned(),
+            _ => format!("{path} is served instead of a 404"),
+        }));
         for (what, headers) in [
             ("requests", &self.request_headers),
             ("responses", &self.headers),

@@ -62,8 +62,14 @@ impl CompiledSite {
             let line = line.as_ref().filter(|line| line.kind == kind);
             let of_line =
                 line.map(|line| (line.target(None), line.status == StatusCode::NOT_FOUND));
-            let of_rule =
-                || settings.first(|rule| rule.pattern.fill(url.path, template(rule).as_ref()?));
+            let of_rule = || {
+                let (rule, target) =
+                    settings.first(|rule| Some((rule, template(rule).as_ref()?)))?;
+                // An empty value turns off that of a less specific rule.
+                rule.pattern
+                    .fill(url.path, target)
+                    .filter(|_| !target.is_empty())
+            };
             of_line.or_else(|| Some((of_rule()?, false)))
         };
         let target = match choose(RedirectKind::Rewrite, |rule| &rule.written.rewrite) {

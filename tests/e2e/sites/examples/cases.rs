@@ -214,6 +214,14 @@ pub(super) const CASES: &[Case] = &[
             GET /raw/             | | cached  got GET /raw/;",
     },
     Case {
+        name: "a rule turns off the fallback and the cookie bypass",
+        rules: "fallback = '/index.html'\nbypass.headers = ['Cookie']\n\
+                rule = [{ path = '/assets/', fallback = '', strip_cookies = true }]",
+        rows: r"
+            GET /gone        | cookie: a=1 | =200  fwd=bypass  got GET /index.html;
+            GET /assets/gone | cookie: a=1 | =404  cached",
+    },
+    Case {
         name: "a rewrite cannot be left",
         rules: "[[site.rule]]\npath = '/img'\nrewrite = '/files/:splat'",
         rows: r"
