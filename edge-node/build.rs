@@ -1,4 +1,4 @@
-//! Build script that adds the source commit to `--version`: `0.1.0 (1a2b3c4d5e 2026-12-24)`. Both programs share this
+//! Build script that adds the source commit to `--version`: `0.2.0 (1a2b3c4d5e 2026-12-24)`. Both programs share this
 //! file. For the control plane it also embeds the files of the control room (the web UI).
 //!
 //! The commit comes from the variable `CDN_COMMIT` (image builds have no repository), from git in a checkout, or from
@@ -12,6 +12,10 @@ use std::{
 
 /// The directory with the control room's files. Only the control plane's package has it.
 const WEB_DIR: &str = "web";
+
+/// The warning for a build from a packaged crate.
+const UNPATCHED: &str = "a packaged crate lacks the patched http crate, so it responds with 400 to URLs with \
+     unescaped characters such as < and >. To accept them, build from the git repository";
 
 /// The program's sources, relative to its package. Only a change to these reruns this script, so a commit alone does
 /// not trigger a rebuild.
@@ -41,8 +45,14 @@ fn main() {
     let given = given.filter(|text| !text.is_empty());
     let commit = given.or_else(from_package).or_else(from_git);
     let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
+    // `cargo package` drops the workspace's `[patch]` section. Only a packaged crate has this file.
+    let mut lacks = "";
+    if Path::new("Cargo.toml.orig").exists() {
+        println!("cargo::warning={UNPATCHED}");
+        lacks = " without the http patch";
+    }
     println!(
-        "cargo::rustc-env=CDN_VERSION={}{commit}",
+        "cargo::rustc-env=CDN_VERSION={}{commit}{lacks}",
         env!("CARGO_PKG_VERSION")
     );
     if Path::new(WEB_DIR).exists() {

@@ -71,7 +71,8 @@ fn start(mut arguments: Vec<String>) -> io::Result<std::convert::Infallible> {
     for (name, _) in env::vars_os().filter(|(name, _)| of_package(&name.to_string_lossy())) {
         build.env_remove(name);
     }
-    build.args(["build", "--locked", "--package", "tests", "--bin", "lab"]);
+    build.args(["build", "--locked", "--profile", "lab"]);
+    build.args(["--package", "tests", "--bin", "lab"]);
     build.args([
         "--manifest-path",
         concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.toml"),
