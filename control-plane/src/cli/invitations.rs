@@ -60,7 +60,9 @@ impl InviteArgs {
                 uses, expires_at, ..
             } = created.status;
             print_stderr(&format!(
-                "For {}, until {}. On each new machine:\n\n    edge-node join {token}\n",
+                "For {}, until {}. On each new machine:\n\n    edge-node join {token}\n\n\
+                 Or, to install the edge too, as root (LOCATION has the files of a release):\n\n    \
+                 curl -fsSL LOCATION/install.sh | sh -s -- --from LOCATION {token}\n",
                 machines(uses),
                 format_time(expires_at)
             ));
