@@ -1,7 +1,7 @@
 """The headline figures of a run, as Markdown tables and as an SVG chart."""
 import math
 
-CLUSTER = {"cdn": "this CDN", "nginx": "nginx", "nginx-tiered": "nginx, two tiers", "limit": "limit"}
+CLUSTER = {"cdn": "Skerry", "nginx": "nginx", "nginx-tiered": "nginx, two tiers", "limit": "limit"}
 BROWSER = {"edge h2": "edge", "edge h3": "edge, HTTP/3", "h2o h2": "h2o", "Caddy h2": "Caddy", "Caddy h3": "Caddy, HTTP/3", "nginx h2": "nginx"}
 OURS = {"cdn", "edge h2", "edge h3"}
 # The label, scenario and figure of each row, and whether the chart shows it.
@@ -57,7 +57,7 @@ def chart(results):
         parts.append(f'<text x="{x}" y="{y}" font-weight="600">{label}</text>')
         for row, (system, value) in enumerate(values.items(), 1):
             length, top = bar_width * min(value / longest, 1), y + row * step
-            parts += [f'<text x="{x}" y="{top}">{"this CDN" if system in OURS else systems[system]}</text>',
+            parts += [f'<text x="{x}" y="{top}">{"Skerry" if system in OURS else systems[system]}</text>',
                       f'<rect x="{x + label_width}" y="{top - 12}" width="{length:.0f}" height="15" rx="2" fill="{"#0969da" if system in OURS else "#afb8c1"}"/>',
                       f'<text x="{x + label_width + length + 6:.0f}" y="{top}">{number(value)}</text>']
     return "\n".join(parts + ["</svg>", ""])

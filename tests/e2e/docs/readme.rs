@@ -27,7 +27,7 @@ enum Coverage {
 }
 
 /// Every line of the README's shell blocks, without comments, and every inline command.
-const COMMANDS: [(&str, Coverage); 16] = [
+const COMMANDS: [(&str, Coverage); 14] = [
     (
         "cargo lab",
         Coverage::By("the_laboratory_answers_as_it_says"),
@@ -41,12 +41,7 @@ const COMMANDS: [(&str, Coverage); 16] = [
         Coverage::By("an_own_site_stands_behind_the_edges_of_docker_compose"),
     ),
     (
-        "cargo install --locked --git REPOSITORY edge-node control-plane",
-        Coverage::Flags,
-    ),
-    ("cargo install --locked --path edge-node", Coverage::Flags),
-    (
-        "cargo install --locked --path control-plane",
+        "cargo install --locked --target-dir skerry-build --git REPOSITORY edge-node control-plane",
         Coverage::Flags,
     ),
     (
@@ -187,7 +182,7 @@ async fn flags_of_commands_that_install_are_known() {
         for word in &words[2..] {
             match word.starts_with("--") {
                 true => assert!(help.contains(word), "{line}: {word}"),
-                false if *word == "REPOSITORY" => {}
+                false if matches!(*word, "REPOSITORY" | "skerry-build") => {}
                 // Each package is in the directory of the same name.
                 false => {
                     let manifest = checkout().join(word).join("Cargo.toml");
@@ -455,17 +450,13 @@ async fn the_files_for_a_cluster_are_right() {
     let control = shell(&check, dir.path()).await.unwrap();
     assert!(control.contains("id = \"control\""), "{control}");
 
-    // The files for the systemd units.
+    // The file for the systemd unit.
     let all = blocks(&page("docs/deploy.md"), "toml");
-    for program in ["control-plane", "edge-node"] {
-        let data_dir = format!("data_dir = \"/var/lib/{program}\"");
-        let mut blocks = all.iter().filter(|block| block.starts_with("[node]"));
-        let block = blocks.find(|block| block.contains(&data_dir)).unwrap();
-        fs::write(dir.path().join("unit.toml"), block).unwrap();
-        let line = format!("{program} check --config unit.toml");
-        let checked = shell(&line, dir.path()).await.unwrap();
-        assert!(checked.contains(&data_dir), "{checked}");
-    }
+    let block = all.iter().find(|block| block.starts_with("[node]"));
+    fs::write(dir.path().join("unit.toml"), block.unwrap()).unwrap();
+    let checked = shell("control-plane check --config unit.toml", dir.path());
+    let checked = checked.await.unwrap();
+    assert!(checked.contains("/var/lib/control-plane"), "{checked}");
 }
 
 /// An edge and a control plane with the example files share neither a port nor a directory.
