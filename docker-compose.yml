@@ -1,5 +1,5 @@
 # A CDN on one machine: three edges in three regions, the control plane, a demo origin, Prometheus.
-# Read by docker-compose 1.29 and by docker compose v2.
+# Read by docker-compose 1.29 and by docker compose v2. For real machines, see docs/containers.md.
 #
 #   docker-compose up -d --build      then http://localhost:8081/ (Frankfurt), 8082 (Virginia),
 #                                     8083 (Singapore), 8088 (redirects to the nearest edge),
@@ -27,7 +27,7 @@ x-node: &node
 
 x-edge: &edge
   <<: *node
-  image: ${EDGE_IMAGE:-cdn/edge-node:local}
+  image: ${EDGE_IMAGE:-skerry-edge:demo}
   build:
     context: .
     dockerfile: deploy/Dockerfile
@@ -96,7 +96,7 @@ services:
 
   control-plane:
     <<: *node
-    image: ${CONTROL_PLANE_IMAGE:-cdn/control-plane:local}
+    image: ${CONTROL_PLANE_IMAGE:-skerry-control:demo}
     build:
       context: .
       dockerfile: deploy/Dockerfile
