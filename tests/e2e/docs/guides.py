@@ -1,0 +1,113 @@
+#!/usr/bin/env python3
+"""Runs docs/tutorial.md as printed, or checks the configuration files in docs/recipes.
+
+Usage: guides.py tutorial|recipes EDGE_NODE CONTROL_PLANE
+
+The tutorial's `sh` blocks run in one Bash, in a network namespace of their own. Every command must succeed, and a block's
+standard output must equal the `text` block after it, or be empty. A block after `<!-- retry -->` shows a state that the cluster
+reaches a moment later, so it is repeated until it matches.
+"""
+
+import fcntl
+import os
+import re
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+STEP = re.compile(r"(<!-- retry -->\n)?```sh\n(.*?)```\n(?:\n```text\n(.*?)```\n)?", re.S)
+STEP_TIMEOUT_S = 300
+RETRY_TIMEOUT_S = 90
+# Values that differ between runs: TTLs, cache keys, purge numbers, times, and the load and site version in `nodes`.
+VARYING = re.compile(r'(?<=ttl=)\d+|(?<=key=")\w+|(?<=^purge )\d+|\d+(?= ms$)|(?<=acknowledged )\d+$|\S+ \S+B \d{10}$')
+
+
+def tutorial(directory, env):
+    page = (DOCS / "tutorial.md").read_text()
+    steps = STEP.findall(page)
+    assert steps and 2 * sum(1 + bool(output) for _, _, output in steps) == page.count("```"), "a code block is not tested"
+    # The tutorial prints `edge` for the host name.
+    socket.sethostname("edge")
+    enable_loopback()
+    shell = subprocess.Popen(["bash"], cwd=directory, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                             start_new_session=True)
+    try:
+        for may_retry, commands, expected in steps:
+            deadline = time.monotonic() + (RETRY_TIMEOUT_S if may_retry else 0)
+            while True:
+                succeeded, output, errors = run_block(shell, directory, commands)
+                if succeeded and normalize(output) == normalize(expected):
+                    break
+                if time.monotonic() >= deadline:
+                    logs = "".join(f"--- {log.name}\n{log.read_text()[-2000:]}" for log in directory.glob("*/*.log"))
+                    sys.exit(f"{logs}--- commands\n{commands}--- expected\n{expected}--- got\n{output}--- stderr\n{errors}")
+                time.sleep(0.5)
+            print(commands + output, flush=True)
+    finally:
+        os.killpg(shell.pid, signal.SIGKILL)
+        shell.wait()
+
+
+def run_block(shell, directory, commands):
+    """Returns whether all commands succeeded in time, their standard output, and their standard error."""
+    script, output, errors = (directory / name for name in ("block", "stdout", "stderr"))
+    script.write_text(commands)
+    print(f"status=0; trap status=1 ERR; . '{script}' </dev/null >'{output}' 2>'{errors}'; echo $status",
+          file=shell.stdin, flush=True)
+    finished = select.select([shell.stdout], [], [], STEP_TIMEOUT_S)[0]
+    return bool(finished) and shell.stdout.readline() == "0\n", output.read_text(), errors.read_text()
+
+
+def normalize(output):
+    return [VARYING.sub("*", " ".join(line.split())) for line in output.splitlines()]
+
+
+def enable_loopback():
+    siocsifflags, iff_up = 0x8914, 1
+    with socket.socket() as any_socket:
+        fcntl.ioctl(any_socket, siocsifflags, struct.pack("16sH22x", b"lo", iff_up))
+
+
+def recipes(directory, env):
+    """Checks each recipe's file as a control plane's, and its site as a standalone edge's."""
+    pages = sorted(set((DOCS / "recipes").glob("*.md")) - {DOCS / "recipes/README.md"})
+    assert pages, "there are no recipes"
+    for page in pages:
+        [config] = re.findall(r"```toml\n(.*?)```", page.read_text(), re.S)
+        for secret in re.findall(r'file = "(.*?)"', config):
+            (directory / secret).write_text(os.urandom(32).hex() + "\n")
+        standalone = '[listen]\nhttp = ":80"\nhttps = ":443"\n' + config
+        for program, text in (("control-plane", config), ("edge-node", standalone)):
+            (directory / "config.toml").write_text(text)
+            check = subprocess.run([program, "check", "--config", "config.toml"], cwd=directory, env=env, text=True,
+                                   stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+            if check.returncode != 0 or "warning" in check.stdout.lower():
+                sys.exit(f"{page.name}, {program} check:\n{check.stdout}")
+        print(page.name, "is valid")
+
+
+def main():
+    part, edge_node, control_plane, *isolated = sys.argv[1:]
+    if not isolated:
+        as_root = ["--map-root-user"] if os.geteuid() else []
+        os.execvp("unshare", ["unshare", "--net", "--uts", *as_root, sys.executable, *sys.argv, "isolated"])
+    # Stop the nodes on SIGTERM too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        (directory / "bin").mkdir()
+        for link, program in (("edge-node", edge_node), ("control-plane", control_plane), ("python3", sys.executable)):
+            (directory / "bin" / link).symlink_to(Path(program).resolve())
+        env = {"PATH": f"{directory}/bin:{os.environ['PATH']}", "HOME": name}
+        {"tutorial": tutorial, "recipes": recipes}[part](directory, env)
+
+
+if __name__ == "__main__":
+    main()

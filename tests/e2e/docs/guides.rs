@@ -1,0 +1,33 @@
+//! The tutorial and the recipes. `guides.py` runs them, and also works without cargo.
+
+use harness::nodes::process::{Binaries, checkout};
+use tokio::process::Command;
+
+use crate::installed;
+
+#[tokio::test]
+#[cfg_attr(not(feature = "external"), ignore = "needs Python, curl and dig")]
+async fn the_tutorial_runs_as_printed() {
+    installed("curl");
+    installed("dig");
+    check("tutorial").await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "external"), ignore = "needs Python")]
+async fn the_file_of_each_recipe_is_valid() {
+    check("recipes").await;
+}
+
+async fn check(part: &str) {
+    let programs = Binaries::find().await.unwrap();
+    let output = Command::new(installed("python3"))
+        .arg(checkout().join("tests/e2e/docs/guides.py"))
+        .arg(part)
+        .args([&programs.edge_node, &programs.control_plane])
+        .output()
+        .await
+        .unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+}
