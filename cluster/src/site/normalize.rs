@@ -693,9 +693,9 @@ mod tests {
                 "write \"session\"",
             ),
             (
-                "[bypass]\npaths = ['*.php']".into(),
+                "[bypass]\npaths = ['*.{php,asp}']".into(),
                 "bypass.paths",
-                "/static/*",
+                "one pattern per entry",
             ),
             (
                 "[bypass]\npaths = ['/a?b']".into(),
