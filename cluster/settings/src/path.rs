@@ -89,6 +89,24 @@ pub fn decoded(part: &str) -> Option<String> {
     String::from_utf8(plain).ok()
 }
 
+/// Percent-decodes `text`. A percent sign that is not followed by two hex digits is kept as it is.
+pub fn decoded_bytes(text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'%') {
+        return Cow::Borrowed(text);
+    }
+    let mut plain = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let [first, tail @ ..] = rest {
+        rest = tail;
+        let byte = match (first, tail) {
+            (b'%', [high, low, tail @ ..]) => octet(*high, *low).inspect(|_| rest = tail),
+            _ => None,
+        };
+        plain.push(byte.unwrap_or(*first));
+    }
+    Cow::Owned(plain)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

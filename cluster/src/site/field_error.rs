@@ -1,7 +1,7 @@
 //! Checks that several parts of a site share, and their result.
 
 use http::HeaderName;
-use settings::quantity::Span;
+use settings::{host::host_error, quantity::Span};
 
 /// Maximum number of members of any list in a rule, because each may be compared with every request.
 pub(super) const LIST_MAX: usize = 200;
@@ -94,4 +94,12 @@ pub(super) fn paths(field: &'static str, paths: &[String]) -> Result<(), FieldEr
     };
     let wanted = "a path prefix, such as \"/static/\"";
     each(field, paths, wanted, fits)
+}
+
+/// Returns the host of an authority if that host is valid. Unlike `without_port`, it accepts only ports up to 65535.
+pub(super) fn valid_host(authority: &str) -> Option<&str> {
+    let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
+    let host = authority.rsplit_once(':').filter(has_port);
+    let host = host.map_or(authority, |(host, _)| host);
+    host_error(host).is_none().then_some(host)
 }

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, fmt};
 use http::HeaderName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use settings::{host::host_error, pattern::quote_for_error};
+use settings::pattern::quote_for_error;
 
-use super::field_error::{FieldError, LIST_MAX, bounded, each};
+use super::field_error::{FieldError, LIST_MAX, bounded, each, valid_host};
 
 /// Maximum size of a header value: enough for a long `Content-Security-Policy`.
 const VALUE_BYTES_MAX: usize = 8 << 10;
@@ -139,10 +139,7 @@ pub(super) fn check_cors(origins: &[String]) -> Result<(), FieldError> {
         let Some((_, authority)) = origin.split_once("://") else {
             return origin == "*" && origins.len() == 1;
         };
-        let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
-        let host = authority.rsplit_once(':').filter(has_port);
-        let host = host.map_or(authority, |(host, _)| host);
-        host != "*" && host_error(host).is_none()
+        valid_host(authority).is_some_and(|host| host != "*")
     };
     let wanted = "an origin such as \"https://app.example.com\" or \"https://*.example.com\", nor \"*\" alone";
     each("cors", origins, wanted, is_origin)

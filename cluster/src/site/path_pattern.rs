@@ -253,7 +253,7 @@ impl Literal {
 }
 
 /// Returns the first byte of `text`, percent-decoded, and its encoded length.
-pub(super) fn decode_first(text: &[u8]) -> (u8, usize) {
+fn decode_first(text: &[u8]) -> (u8, usize) {
     match text {
         [b'%', high, low, ..] => octet(*high, *low).map_or((b'%', 1), |byte| (byte, 3)),
         _ => (text.first().copied().unwrap_or_default(), 1),

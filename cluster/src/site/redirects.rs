@@ -5,8 +5,9 @@ mod rows;
 
 use std::{borrow::Cow, collections::HashMap};
 
+use settings::path::decoded_bytes;
+
 use self::line::Line;
-use super::path_pattern::decode_first;
 
 /// Maximum number of lines without a pattern, which are found by one lookup.
 const EXACT_MAX: usize = 10_000;
@@ -236,17 +237,7 @@ impl Redirects {
 
 /// Returns a path percent-decoded and without a trailing slash, so that all its spellings have one key.
 fn lookup_key(path: &str) -> Cow<'_, [u8]> {
-    let mut rest = path.strip_suffix('/').unwrap_or(path).as_bytes();
-    if !rest.contains(&b'%') {
-        return Cow::Borrowed(rest);
-    }
-    let mut key = Vec::with_capacity(rest.len());
-    while !rest.is_empty() {
-        let (byte, length) = decode_first(rest);
-        key.push(byte);
-        rest = &rest[length..];
-    }
-    Cow::Owned(key)
+    decoded_bytes(path.strip_suffix('/').unwrap_or(path).as_bytes())
 }
 
 #[cfg(test)]

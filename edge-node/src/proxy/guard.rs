@@ -16,8 +16,7 @@ use cluster::{
     },
 };
 use http::{HeaderMap, HeaderValue};
-use runtime::request_error::Kind;
-use settings::network::masked;
+use runtime::{clients::client, request_error::Kind};
 use tokio::time::Instant;
 
 use self::{
@@ -154,7 +153,7 @@ impl AccessGuard {
             Some(value) => self.limiter.counter((rule.id, value), quota, now),
             None => self
                 .limiter
-                .counter((rule.id, network(request.address)), quota, now),
+                .counter((rule.id, client(request.address)), quota, now),
         })
     }
 
@@ -173,7 +172,7 @@ impl AccessGuard {
                 .ok()
         };
         let (key, quota) = (
-            (rule.id, network(request.address)),
+            (rule.id, client(request.address)),
             Quota::new(LOGIN_FAILURES, None),
         );
         let failures = || self.limiter.counter(key, quota, Instant::now());
@@ -259,13 +258,5 @@ fn holder(request: GuardedRequest<'_>) -> Holder<'_> {
         site: &request.site.name,
         address: request.address,
         headers: request.headers,
-    }
-}
-
-/// Returns the address that shares a counter: an IPv4 address, or an IPv6 /64, because one host may have all of it.
-fn network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        v4 @ IpAddr::V4(_) => v4,
-        v6 @ IpAddr::V6(_) => masked(v6, 64),
     }
 }

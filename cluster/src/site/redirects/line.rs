@@ -1,12 +1,12 @@
 //! One line of a list of redirects: `from to [status]`, separated by spaces or as a CSV row.
 
 use settings::{
-    host::{host_error, parse_authority_input, parse_host_input},
+    host::{parse_authority_input, parse_host_input},
     pattern::quote_for_error,
 };
 
 use super::{Redirect, RedirectKind, RequestUrl};
-use crate::site::path_pattern::PathPattern;
+use crate::site::{field_error::valid_host, path_pattern::PathPattern};
 
 /// Maximum length of a source or a target.
 const URL_BYTES_MAX: usize = 2_048;
@@ -166,10 +166,7 @@ fn parse_target(to: &str, source: &PathPattern, kind: RedirectKind) -> Result<St
         ));
     }
     let authority = parse_authority_input(authority);
-    let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
-    let host = authority.rsplit_once(':').filter(has_port);
-    let host = host.map_or(&*authority, |(host, _)| host);
-    if host.contains('*') || host_error(host).is_some() {
+    if valid_host(&authority).is_none_or(|host| host.contains('*')) {
         return Err(format!(
             "{shown} has no valid host; placeholders belong after its first slash"
         ));

@@ -1,26 +1,7 @@
 //! Percent-encoding (RFC 3986 §2.1).
 
-use std::borrow::Cow;
-
+pub use settings::path::decoded_bytes as decoded;
 use settings::path::octet;
-
-/// Percent-decodes `text`. A percent sign that is not followed by two hex digits is kept as it is.
-pub fn decoded(text: &[u8]) -> Cow<'_, [u8]> {
-    if !text.contains(&b'%') {
-        return Cow::Borrowed(text);
-    }
-    let mut plain = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        let byte = match (first, tail) {
-            (b'%', [high, low, tail @ ..]) => octet(*high, *low).inspect(|_| rest = tail),
-            _ => None,
-        };
-        plain.push(byte.unwrap_or(*first));
-    }
-    Cow::Owned(plain)
-}
 
 /// Checks whether every percent sign is followed by two hex digits.
 pub(super) fn is_well_encoded(text: &[u8]) -> bool {

@@ -3,13 +3,14 @@
 
 use std::{
     collections::HashSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use cluster::site::htpasswd;
 use http::HeaderValue;
+use runtime::sync::locked;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::limiter::Counter;
@@ -65,12 +66,12 @@ impl Passwords {
             blake3::keyed_hash(&self.key, &[&rule.to_le_bytes()[..], &credentials].concat());
         // An address that is over its limit must not be able to test remembered passwords either.
         failures().check().map_err(LoginError::TooMany)?;
-        if self.remembered().contains(&login) {
+        if locked(&self.remembered).contains(&login) {
             return Ok(());
         }
         let _waiting = self.waiting.try_acquire().map_err(|_| LoginError::Busy)?;
         let hashing = self.hashing.clone().acquire_owned().await;
-        if self.remembered().contains(&login) {
+        if locked(&self.remembered).contains(&login) {
             return Ok(());
         }
         // Count the attempt before the hash, because a visitor who disconnects would never be counted after it.
@@ -82,18 +83,12 @@ impl Passwords {
             return Err(LoginError::Wrong);
         };
         failures().give_back();
-        let mut remembered = self.remembered();
+        let mut remembered = locked(&self.remembered);
         if remembered.len() >= REMEMBERED_MAX {
             remembered.clear();
         }
         remembered.insert(login);
         Ok(())
-    }
-
-    fn remembered(&self) -> MutexGuard<'_, HashSet<blake3::Hash>> {
-        self.remembered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

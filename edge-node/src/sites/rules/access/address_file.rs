@@ -5,10 +5,11 @@ use std::{
     net::IpAddr,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use arc_swap::ArcSwapOption;
+use runtime::sync::locked;
 use settings::{network::Network, text};
 use tracing::{info, warn};
 
@@ -51,10 +52,7 @@ impl AddressFile {
         let stamp = fs::metadata(&self.path)
             .map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
         let stamp = Some(stamp.unwrap_or_default());
-        let mut last_read = self
-            .last_read
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_read = locked(&self.last_read);
         if std::mem::replace(&mut *last_read, stamp) == stamp {
             return;
         }
