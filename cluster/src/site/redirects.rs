@@ -139,6 +139,12 @@ impl Redirects {
             .or(exact)
     }
 
+    /// Returns the line that applies to `url`, if it sends the visitor elsewhere.
+    pub fn find_redirect(&self, url: RequestUrl<'_>) -> Option<Redirect> {
+        self.find(url)
+            .filter(|line| line.kind == RedirectKind::Redirect)
+    }
+
     /// Returns the first line for `url`, and the line for its other spelling if that takes precedence.
     fn find_both(&self, url: RequestUrl<'_>) -> (Option<Redirect>, Option<Redirect>) {
         if self.lines.is_empty() {

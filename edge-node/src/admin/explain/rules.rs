@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::site::{
-    Site,
-    redirects::{RedirectKind, RequestUrl},
-};
+use cluster::site::{Site, redirects::RequestUrl};
 use serve::visitor::Scheme;
 
 use super::{KeyedRequest, Reasons};
@@ -38,10 +35,7 @@ impl KeyedRequest<'_> {
             host: self.url.host,
             path: self.request.target.path(),
         };
-        let redirect = site
-            .redirects
-            .find(url)
-            .filter(|line| line.kind == RedirectKind::Redirect);
+        let redirect = site.redirects.find_redirect(url);
         let (then, reason) = match (verdict, redirect, site.origin_plan(url, query)) {
             (Verdict::TakenDown { .. } | Verdict::Deny { .. }, ..) => return cached,
             (Verdict::Maintenance, ..) => (

@@ -18,10 +18,7 @@ use cache::{
     policy::{self, CacheControl, Reuse},
     tiers::body_reader::BodyReader,
 };
-use cluster::{
-    object::key::Key,
-    site::redirects::{RedirectKind, RequestUrl},
-};
+use cluster::{object::key::Key, site::redirects::RequestUrl};
 use futures_util::TryStreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::forwarded::HeaderSource;
@@ -115,13 +112,13 @@ impl HostContext {
         let (verdict, checks) =
             site.check_access(visit, query, |address| self.sites.country(address));
         let (settings, is_https) = (site.settings(&forms), self.scheme == Scheme::Https);
-        let redirect = site.redirects.find(RequestUrl {
+        let redirect = site.redirects.find_redirect(RequestUrl {
             is_https,
             host,
             path,
         });
         let is_served = verdict == Verdict::Serve
-            && redirect.is_none_or(|line| line.kind != RedirectKind::Redirect)
+            && redirect.is_none()
             && site.bypass(&forms, &settings.rules, request.headers).is_none()
             && !site.is_in_development(request.now_ms)
             // Only the full path gives every request an ID, and takes tokens out of the target.

@@ -7,10 +7,7 @@ use cache::{
     Source,
     deliver::cache_status::{CacheStatus, Handling},
 };
-use cluster::site::{
-    access::{Action, Count},
-    redirects::RedirectKind,
-};
+use cluster::site::access::{Action, Count};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 
@@ -22,7 +19,7 @@ use crate::{
         request::SiteRequest,
         respond::{body::Payload, build_response},
     },
-    sites::{public_endpoints::SchemeDecision, rules::access::Verdict},
+    sites::public_endpoints::SchemeDecision,
     telemetry::metrics::Outcome,
 };
 
@@ -63,8 +60,7 @@ impl Proxy {
                 "preflight",
             )));
         }
-        let line = site.redirects.find(request.redirect_url());
-        if let Some(line) = line.filter(|line| line.kind == RedirectKind::Redirect) {
+        if let Some(line) = site.redirects.find_redirect(request.redirect_url()) {
             let query = request
                 .sent_target()
                 .split_once('?')
@@ -91,20 +87,17 @@ impl Proxy {
         request: &SiteRequest,
         is_preflight: bool,
     ) -> Result<(), ServeError> {
-        let decisions = &request.decisions;
-        if matches!(decisions.verdict, Verdict::Serve | Verdict::Deny { .. }) {
-            let credentials = (&request.credentials, request.head.uri.path());
-            for (index, rule) in request.site.access.selected(decisions.checks) {
-                // Browsers send a preflight without credentials, and it never reaches the origin.
-                if is_preflight && rule.written.action != Action::Limit {
-                    continue;
-                }
-                let (guard, country) = (&self.services().guard, request.client.country.as_deref());
-                let applied = guard
-                    .apply(rule, request.guarded(), credentials, country)
-                    .await;
-                applied.map_err(|refusal| request.refuse(index, refusal))?;
+        let credentials = (&request.credentials, request.head.uri.path());
+        for (index, rule) in request.site.access.selected(request.decisions.checks) {
+            // Browsers send a preflight without credentials, and it never reaches the origin.
+            if is_preflight && rule.written.action != Action::Limit {
+                continue;
             }
+            let (guard, country) = (&self.services().guard, request.client.country.as_deref());
+            let applied = guard
+                .apply(rule, request.guarded(), credentials, country)
+                .await;
+            applied.map_err(|refusal| request.refuse(index, refusal))?;
         }
         self.fetcher().takedowns.check_request(request)
     }
