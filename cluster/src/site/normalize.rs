@@ -4,18 +4,19 @@
 //! ([`Site::validated`]). In a site that is already stored, or in the configuration of a starting node
 //! ([`settings::tolerating`]), such an entry is kept, and has no effect ([`Site::ineffective_entries`]).
 
+mod paths;
+
 use std::{borrow::Cow, collections::HashSet};
 
 use http::Method;
 use settings::{
     closest_match,
-    host::{matches_any, parse_authority_input, parse_host_input},
-    pattern::{
-        BadPattern, REGEX_FRAGMENTS, UrlPattern, quote_for_error, trim_quotes, without_invisible,
-    },
+    host::{parse_authority_input, parse_host_input},
+    pattern::{quote_for_error, trim_quotes, without_invisible},
     tolerable,
 };
 
+use self::paths::{one_path, path_pattern, path_prefix, url};
 use super::{
     Site,
     access::{Access, Action},
@@ -26,7 +27,6 @@ use super::{
     map::{SiteMap, SiteSet},
     names::{Kind, Pattern, names},
     origin::Origin,
-    path_pattern::PathPattern,
     takedown::Takedown,
 };
 
@@ -312,109 +312,6 @@ fn add_parts(only: &mut Vec<Pattern>) {
     let parts = several.flat_map(|name| name.split_whitespace());
     let parts = parts.filter(|&part| seen.insert(part));
     only.extend(parts.filter_map(|part| Pattern::try_from(part.to_owned()).ok()));
-}
-
-/// Parses a URL or URL prefix of the site.
-fn url<'t>(text: &'t str, hosts: &[String]) -> Result<UrlPattern<'t>, BadPattern> {
-    UrlPattern::read(text, |host| matches_any(&parse_host_input(host), hosts))
-}
-
-/// Normalises a text to a path prefix, or to a pattern with `*`, `:name` or `$`.
-fn path_pattern(text: &str, hosts: &[String]) -> Result<String, String> {
-    let visible = without_invisible(text);
-    let pattern = trim_quotes(&visible);
-    let prefix = pattern.trim_end_matches('*');
-    if !prefix.starts_with(['/', '*']) || PathPattern::new(prefix).is_prefix() {
-        return path_prefix(text, hosts);
-    }
-    let inner = pattern.strip_suffix('$').unwrap_or(pattern);
-    let is_expression = REGEX_FRAGMENTS.iter().any(|part| pattern.contains(part))
-        || inner.contains(['?', '#', '{', '<', '|', '^'])
-        || [".*/", "/.*", ",*", " *"]
-            .iter()
-            .any(|part| pattern.contains(part));
-    if is_expression {
-        return Err(format!(
-            "{} is not a path pattern: only *, :name and a final $ are special; write one pattern per entry, such \
-             as \"*.css\" or \"/blog/:year/*\"",
-            quote_for_error(text)
-        ));
-    }
-    one_path(text, pattern)?;
-    let has_suffix = |segment: &&str| {
-        segment.starts_with(':')
-            && !segment[1..]
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b == b'_')
-    };
-    match inner.split('/').find(has_suffix) {
-        Some(segment) => Err(format!(
-            "{segment:?} is not a :name, which stands for a whole segment; use * instead"
-        )),
-        None => Ok(pattern.to_owned()),
-    }
-}
-
-/// Normalises a text to a path prefix that applies to all `hosts`.
-fn path_prefix(text: &str, hosts: &[String]) -> Result<String, String> {
-    let seen = without_invisible(text);
-    let text = &*seen;
-    let pattern = match url(text, hosts) {
-        Ok(pattern) => pattern,
-        // Paths may begin with two slashes.
-        Err(_) if text.starts_with("//") && !text.contains('*') => return Ok(text.to_owned()),
-        Err(bad) => return Err(bad.to_string()),
-    };
-    let (shown, target) = (quote_for_error(text), &*pattern.target);
-    one_path(text, target)?;
-    let is_only_host = matches!(hosts, [only] if !only.starts_with('*'));
-    if pattern.host.is_some() && !is_only_host {
-        return Err(format!(
-            "{shown} is for one host, but a rule applies to every host of the site; write {target:?}"
-        ));
-    }
-    if let Some((path, _)) = target.split_once('?') {
-        return Err(format!(
-            "{shown} has a query, but a rule matches only the path; write {path:?}"
-        ));
-    }
-    // OData has paths such as `/$metadata`.
-    if let Some(path) = target.strip_suffix('$').filter(|path| !path.ends_with('/')) {
-        return Err(format!(
-            "{shown} ends like a regular expression, but a rule matches a path prefix; write {path:?}"
-        ));
-    }
-    // `/users/:id`, `/users/{id}` and `/users/<id>` are route patterns of web frameworks.
-    let places = [target.find("/:").map(|at| at + 1), target.find(['{', '<'])];
-    if let Some(at) = places.into_iter().flatten().min() {
-        return Err(format!(
-            "{shown} has a placeholder, but a rule matches a path prefix; write {:?}, or %{:02X} for the \
-             character itself",
-            &target[..at],
-            target.as_bytes()[at]
-        ));
-    }
-    Ok(pattern.target.into_owned())
-}
-
-/// Checks that a text has only one path, and nothing after it.
-fn one_path(text: &str, target: &str) -> Result<(), String> {
-    let path = target.split('?').next().unwrap_or_default();
-    let nexts = [" /", ",/", "|/", " http", ",http"];
-    if nexts.iter().any(|next| path.contains(next)) {
-        return Err(format!(
-            "{} has several paths; give each an entry of its own, or write %20, %2C or %7C for the character between them",
-            quote_for_error(text)
-        ));
-    }
-    let plain = target.trim_end_matches([',', ';']);
-    match plain.len() == target.len() {
-        true => Ok(()),
-        false => Err(format!(
-            "{} ends with a list separator; write {plain:?}, or %2C or %3B for the character itself",
-            quote_for_error(text)
-        )),
-    }
 }
 
 /// Parses a list of methods, separated by spaces, commas or bars, into upper case.
