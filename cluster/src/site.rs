@@ -240,7 +240,7 @@ pub struct Site {
     /// Which requests bypass the cache.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bypass: BypassRule,
-    /// Upper limit for the TTL and for `stale-while-revalidate`, whoever sets them.
+    /// Upper limit for the TTL and for `stale-while-revalidate`, from the origin or from a rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_max: Option<Span>,
     /// The path that the origin gets instead of the visitor's; may use `:name` and `:splat` of the pattern.

@@ -35,7 +35,7 @@ const KEYS_MAX: usize = 8;
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
 pub struct Access {
-    /// What happens to a matching request.
+    /// The action for a matching request.
     pub action: Action,
     /// Response status for a denied request: 403 or 451. Absent: 403.
     #[serde(default, skip_serializing_if = "Option::is_none")]

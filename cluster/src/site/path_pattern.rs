@@ -24,7 +24,7 @@ enum Part {
     Star,
 }
 
-/// What may follow the last part of a pattern.
+/// The text that is allowed after the last part of a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     Anything,

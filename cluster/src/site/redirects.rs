@@ -43,13 +43,13 @@ pub struct Redirect {
     pub line: usize,
     /// The response status.
     pub status: u16,
-    /// What the edge does with the target.
+    /// Whether the target is a redirect, a fallback or a rewrite.
     pub kind: RedirectKind,
     /// The target, with its placeholders filled in.
     target: String,
 }
 
-/// What the edge does with the target of a line.
+/// The use of a line's target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RedirectKind {
     /// It sends the visitor there.

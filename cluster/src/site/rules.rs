@@ -118,7 +118,7 @@ pub struct PathRule {
     /// Overrides the site's `origins`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<Origin>,
-    /// Upper limit for the TTL and for `stale-while-revalidate`, whoever sets them.
+    /// Upper limit for the TTL and for `stale-while-revalidate`, from the origin or from a rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_max: Option<Span>,
     /// The path that the origin gets instead of the visitor's; may use `:name` and `:splat` of the pattern.

@@ -190,7 +190,7 @@ impl SignedLink {
     }
 }
 
-/// What a signed link allows.
+/// The scope and expiry time of a signed link.
 #[derive(Clone, Debug, Default)]
 pub struct Grant {
     /// The last Unix time in seconds at which the link is valid.

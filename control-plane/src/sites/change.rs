@@ -86,7 +86,7 @@ pub(crate) struct ChangeContext {
     pub members: Members,
 }
 
-/// What a change needs to know about the cluster's nodes.
+/// The facts about the cluster's nodes that a change is validated against.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Members {
     /// Base URLs of all the nodes' listeners: for clients, peers and operators.

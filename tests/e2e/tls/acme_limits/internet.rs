@@ -54,7 +54,7 @@ pub(super) struct Internet {
     state: Arc<Mutex<State>>,
 }
 
-/// What a test sets up, and what the CA has seen. Times are Unix seconds.
+/// A test's setup, and the CA's records. Times are Unix seconds.
 #[derive(Default)]
 pub(super) struct State {
     /// When each name starts to point to the node.
