@@ -359,6 +359,8 @@ async fn a_revoked_edge_is_excluded_and_the_others_keep_serving() {
         panic!("three edges");
     };
     share([first, second], "after").await;
+    // Gossip may not have reached the restarted edge yet, although the other one knows it.
+    heard_of(first, "edge-2", 0).await.unwrap();
     let control = cluster.control.as_ref().unwrap();
     assert!(!is_alive(control, "edge-3").await.unwrap());
     assert_eq!(first.peers().await.unwrap(), ["edge-2"]);
