@@ -174,14 +174,14 @@ async fn uploads_with_curl(edge: &Node, path: &str, status: u16) {
     for version in ["--http1.1", "--http2-prior-knowledge"] {
         for turn in 0..TRIES {
             let output = [
-                "-sS",
+                "-s",
                 version,
                 "-H",
                 &host,
                 "-H",
                 "expect:",
                 "-w",
-                "%{http_code}",
+                "%{errormsg} %{http_code}",
                 "-o",
                 "/dev/null",
                 "--data-binary",
