@@ -16,7 +16,12 @@ use harness::{
     pattern::Pattern,
 };
 use http::Method;
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinHandle,
+    time::sleep,
+};
 
 use crate::{
     SECOND, heard_of,
@@ -177,6 +182,49 @@ async fn a_body_truncated_by_the_origin_arrives_complete() {
         let ranges: Vec<_> = seen.iter().map(|seen| seen.header("range")).collect();
         assert_eq!(ranges.len(), 2 + failures as usize, "{ranges:?}");
         assert!(ranges[1..].iter().all(Option::is_some), "{ranges:?}");
+    }
+}
+
+/// The shield dies mid-body, and the origin's second response starts like its first. Neither has an ETag.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_is_not_resumed_from_a_response_with_other_headers() {
+    const MONDAY: &str = "Mon, 01 Jun 2020 00:00:00 GMT";
+    const TUESDAY: &str = "Tue, 02 Jun 2020 00:00:00 GMT";
+    let origin = Origin::start().await.expect("a free port");
+    let mut cluster = settled(one_region(2, &origin.url(), Shield::Region)).await;
+    let page = MockResponse::pattern(&Pattern::new(85, 900 << 10)).max_age(600);
+    let with = |name, value| page.clone().header(name, value);
+    let dated = || with("last-modified", MONDAY);
+    let mut visits = Vec::new();
+    for (name, first, second, is_resumed) in [
+        ("same", page.clone(), page.clone(), true),
+        ("id", dated(), dated().header("x-id", "2"), true),
+        ("newer", dated(), with("last-modified", TUESDAY), false),
+        ("nonce", with("x-nonce", "1"), with("x-nonce", "2"), false),
+        (
+            "private",
+            dated(),
+            dated().header("cache-control", "private"),
+            false,
+        ),
+    ] {
+        let path = path_at(&cluster.edges[0], name).await;
+        origin.route(&path, first.slowly(128 << 10, SECOND * 10));
+        let mut stream = TcpStream::connect(cluster.edges[1].http).await.unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_u8().await.unwrap();
+        origin.route(&path, second);
+        visits.push((name, stream, is_resumed));
+    }
+    cluster.edges[0].kill9().await.unwrap();
+    for (name, mut stream, is_resumed) in visits {
+        let received = stream.read_to_end(&mut Vec::new()).await;
+        assert_eq!(
+            received.is_ok_and(|bytes| bytes > 900 << 10),
+            is_resumed,
+            "{name}"
+        );
     }
 }
 

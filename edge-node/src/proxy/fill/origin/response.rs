@@ -181,7 +181,7 @@ impl Fetcher {
     }
 
     /// Splits response headers into those to store and those that only go to the client that caused the fetch.
-    fn split_headers(
+    pub(in crate::proxy::fill) fn split_headers(
         &self,
         request: &SiteRequest,
         status: StatusCode,

@@ -3,7 +3,7 @@
 
 use std::{iter, net::Ipv4Addr, sync::Arc};
 
-use cache::entry;
+use cache::{entry, policy};
 use cluster::object::manifest::{Manifest, PIECE_BYTES};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +20,7 @@ use crate::{
     proxy::fill::{
         from_nodes::trusted,
         pieces,
-        version::{CHANGED, begins_at, strong_etag},
+        version::{CHANGED, begins_at, describes_resent_body, strong_etag},
     },
     sites::forward,
 };
@@ -56,11 +56,12 @@ impl RelayedFill<'_> {
         };
         let pending = self.fetcher.services.upstream.shields.fill(shield, wanted);
         let response = timeout_at(Instant::now() + site_request.shield_timeout(), pending).await;
-        let tag = |headers: &HeaderMap| headers.get(header::ETAG).cloned();
         match response {
             Ok(Ok(ShieldResponse::Object(relayed)))
-                if tag(&entry::headers_of(&relayed.head.about)) == tag(stored)
-                    && relayed.head.about.selected_by == head.selected_by
+                if self.is_continued_by(
+                    relayed.head.about.status,
+                    &entry::headers_of(&relayed.head.about),
+                ) && relayed.head.about.selected_by == head.selected_by
                     && relayed.head.from <= complete_pieces =>
             {
                 let from = u64::from(relayed.head.from) * PIECE_BYTES as u64;
@@ -174,9 +175,29 @@ impl RelayedFill<'_> {
                 ));
             }
         };
-        if response.headers().get(header::ETAG) != stored.get(header::ETAG) {
+        let (status, now) = (StatusCode::OK, self.fetcher.services.now());
+        let (resent, _) = self
+            .fetcher
+            .split_headers(request, response.status(), header_map);
+        let may_be_shared = self.has_known_bytes()
+            || policy::storable(&request.facts(), status, header_map, &request.rules, now).is_ok();
+        if !may_be_shared || !self.is_continued_by(status.as_u16(), &resent) {
             return Err(CHANGED.to_owned());
         }
         Ok((BodySource::Origin(Box::new(response.into_body())), from))
+    }
+
+    /// Checks whether the body of a response with this status and these headers may continue this body.
+    fn is_continued_by(&self, status: u16, headers: &HeaderMap) -> bool {
+        let head = &self.writing.entry().head;
+        match self.has_known_bytes() {
+            true => headers.get(header::ETAG) == head.headers.get(header::ETAG),
+            false => head.status == status && describes_resent_body(&head.headers, headers),
+        }
+    }
+
+    /// Checks whether a strong ETag or the hashes of a manifest identify every byte of the body.
+    fn has_known_bytes(&self) -> bool {
+        self.verifier.is_some() || strong_etag(&self.writing.entry().head.headers).is_some()
     }
 }
