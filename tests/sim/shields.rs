@@ -361,8 +361,29 @@ async fn scenario(seed: u64, commands: HostCommands, facts: Shared, log: LogCapt
     Ok(())
 }
 
-/// One run. Returns the origin requests by number of hops, and the number of truncated responses.
-fn run() -> (BTreeMap<usize, u64>, u64) {
+/// Changes the largest object and cuts all links between edges, while every edge is fetching it.
+async fn change_in_partition(facts: Shared, log: LogCapture) -> Result<()> {
+    ready().await?;
+    let n = OBJECTS - 1;
+    let fetches = EDGES.map(|(edge, _)| fetch(edge, n, &facts, &log));
+    let happens = async {
+        // At the upload limit, one copy of the object takes four seconds.
+        sleep(Duration::from_millis(2_500)).await;
+        facts.lock().unwrap().versions.insert(n, 1);
+        for (index, (edge, _)) in EDGES.into_iter().enumerate() {
+            for (other, _) in &EDGES[..index] {
+                turmoil::partition(edge, *other);
+            }
+        }
+    };
+    let (fetched, ()) = tokio::join!(futures_util::future::try_join_all(fetches), happens);
+    fetched.map(drop)
+}
+
+/// Runs a scenario. Returns the origin requests by number of hops, and the number of truncated responses.
+fn run<F: Future<Output = Result<()>> + 'static>(
+    scenario: impl FnOnce(u64, HostCommands, Shared, LogCapture) -> F,
+) -> (BTreeMap<usize, u64>, u64) {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     write_secret(&secret).unwrap();
@@ -396,7 +417,7 @@ fn run() -> (BTreeMap<usize, u64>, u64) {
             async move { Ok(Box::pin(run_edge(&config, net)).await?) }
         });
     }
-    let (log, _hearing) = LogCapture::begin("edge_node::response_body");
+    let (log, _capturing) = LogCapture::begin("edge_node::proxy::respond::body");
     let story = scenario(simulation.seed, commands.clone(), facts.clone(), log);
     simulation.sim.client("client", async move {
         story.await.map_err(|e| format!("{e:#}").into())
@@ -425,19 +446,26 @@ fn run() -> (BTreeMap<usize, u64>, u64) {
     (facts.requests.clone(), facts.cut)
 }
 
+/// The random scenario reaches this case only rarely.
+#[test]
+fn a_body_whose_version_no_source_has_is_truncated_and_the_log_says_why() {
+    let (_, cut) = run(|_, _, facts, log| change_in_partition(facts, log));
+    assert!(cut > 0);
+}
+
 #[test]
 fn cluster_invariants_hold_under_crashes_partitions_and_origin_changes() {
     let runs = std::env::var_os("SIM_RUNS").and_then(|v| v.to_str()?.parse().ok());
     let (mut requests, mut cut) = (BTreeMap::<usize, u64>::new(), 0);
     for _ in 0..runs.unwrap_or(RUNS) {
-        let (seen, cut_then) = run();
+        let (seen, cut_then) = run(scenario);
         cut += cut_then;
         for (nodes, count) in seen {
             *requests.entry(nodes).or_default() += count;
         }
     }
     println!("requests at the origin, by the nodes that they had been through: {requests:?}");
-    println!("answers that were cut because the origin had changed what was sent: {cut}");
+    println!("responses truncated because the object changed: {cut}");
     let longest = requests.keys().last();
     assert!(
         longest.is_some_and(|nodes| *nodes <= NODES_MAX),
@@ -445,6 +473,6 @@ fn cluster_invariants_hold_under_crashes_partitions_and_origin_changes() {
     );
     assert!(
         requests.contains_key(&NODES_MAX),
-        "nobody came through two homes: {requests:?}"
+        "no request passed two shields: {requests:?}"
     );
 }

@@ -21,7 +21,7 @@ use runtime::{
 use tracing::{
     Event, Metadata,
     field::{Field, Visit},
-    subscriber::DefaultGuard,
+    subscriber::{DefaultGuard, NoSubscriber, set_global_default},
 };
 use tracing_subscriber::{
     EnvFilter, Layer, Registry,
@@ -131,10 +131,12 @@ pub fn sim_clock() -> Clock {
 
 /// Prints log messages that pass the filter in `SIM_LOG`.
 fn log() {
-    if let Some(printing) = printing() {
-        // Installing the log subscriber fails if an earlier simulation has already done so.
-        let _ = Registry::default().with(printing).try_init();
-    }
+    // This fails if an earlier simulation has already installed a subscriber.
+    let _ = match printing() {
+        Some(printing) => set_global_default(Registry::default().with(printing)),
+        // While a `LogCapture` is the only subscriber, tracing disables each message that another thread logs first.
+        None => set_global_default(NoSubscriber::new()),
+    };
 }
 
 fn printing<S>() -> Option<impl Layer<S>>

@@ -277,6 +277,8 @@ struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
     fn capture(&self) -> tracing::subscriber::DefaultGuard {
+        // While there is only one subscriber, tracing disables each message that another thread logs first.
+        let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
         let log = self.clone();
         let subscriber = tracing_subscriber::fmt()
             .with_writer(move || log.clone())
