@@ -123,6 +123,7 @@ pub(crate) fn join(args: &JoinArgs) -> anyhow::Result<()> {
         (Ok((_, admitted)), Some(existing)) => {
             existing.check_same_cluster(&token, &admitted)?;
             existing.store_secret(&admitted)?;
+            existing.record_token(&token)?;
             print_notice(&format!(
                 "{} has the current secret of the cluster {} in {}; {} is unchanged{}",
                 node.id,

@@ -25,10 +25,11 @@ use tempfile::TempDir;
 use crate::{expire, installed, started};
 
 /// The files that a machine keeps when it moves to another cluster.
-const MACHINE_FILES: [&str; 7] = [
+const MACHINE_FILES: [&str; 8] = [
     "LOCK",
     "VERSION",
     "certificates",
+    "invitation",
     "node.key",
     "requests.sock",
     "secret",
@@ -510,7 +511,7 @@ async fn a_node_that_rejoins_keeps_its_configuration_and_gets_the_current_secret
         lost.contains("continues with its existing configuration"),
         "{lost}"
     );
-    let token = fixture.invite("").await;
+    let token = fixture.invite(" --uses 2").await;
     let renewed = fixture.join("fra-1", &token).await.unwrap();
     assert!(renewed.contains("has the current secret"), "{renewed}");
     assert_eq!(names(&secret), names(&present));
@@ -518,6 +519,17 @@ async fn a_node_that_rejoins_keeps_its_configuration_and_gets_the_current_secret
         (mode(&secret), fs::read_to_string(&config).unwrap()),
         (0o600, text.clone())
     );
+    // A container restarts with its newest token even after that is withdrawn. Any other token must be valid.
+    let unused = fixture.invite("").await;
+    for token in [&token, &unused] {
+        let withdraw = format!("nodes withdraw {}", token.parse::<Token>().unwrap().id());
+        fixture.operate(&withdraw).await.unwrap();
+    }
+    let restarted = fixture.join("fra-1", &token).await.unwrap();
+    assert!(restarted.contains("has joined before"), "{restarted}");
+    let refused = fixture.join("fra-1", &unused).await.unwrap_err();
+    assert!(refused.contains("withdrawn"), "{refused}");
+
     let program = &fixture.cluster.edges[0].binary;
     let args = ["--config", config.to_str().unwrap()];
     let mut node = Process::start("fra-1", program, &args, &[]).unwrap();

@@ -20,12 +20,17 @@ use cluster::{
     wire::JoinSettings,
 };
 use edge_node::config::ConfigFile;
-use runtime::process::directory::to_absolute;
+use runtime::process::{
+    directory::to_absolute,
+    replace::{Readers, replace},
+};
 
 use super::{Node, template::token_marker};
 use crate::{ENV_PREFIX, variables};
 
 const HINT: &str = "move it away, or choose other paths with --config and --data-dir";
+/// The file in the data directory that names the invitation with which the node last rejoined.
+const INVITATION_FILE: &str = "invitation";
 
 /// The configuration of a node of the token's cluster.
 pub(super) struct ExistingConfig {
@@ -103,9 +108,19 @@ impl ExistingConfig {
         Ok(())
     }
 
-    /// Checks whether this node joined with this token.
+    /// Records that the node has rejoined with this token. The configuration names only the first one.
+    pub(super) fn record_token(&self, token: &Token) -> anyhow::Result<()> {
+        let path = self.file.node.data_dir.join(INVITATION_FILE);
+        replace(&path, Readers::Everybody, token_marker(token).as_bytes())
+            .with_context(|| path.display().to_string())
+    }
+
+    /// Checks whether this node first joined, or last rejoined, with this token.
     pub(super) fn has_joined_with(&self, token: &Token) -> bool {
-        self.text.contains(&token_marker(token)) && self.secret_file.exists()
+        let marker = token_marker(token);
+        let last = fs::read_to_string(self.file.node.data_dir.join(INVITATION_FILE));
+        let is_known = self.text.contains(&marker) || last.is_ok_and(|last| last == marker);
+        is_known && self.secret_file.exists()
     }
 
     /// Checks that the configuration belongs to the cluster that admitted this machine, not to another one with the

@@ -144,8 +144,8 @@ pub(super) struct ExternalAddresses {
     /// The IP address at which other nodes reach this machine.
     pub(super) nodes: IpAddr,
     pub(super) visitors: IpAddr,
-    /// Whether a control plane observed the address. Otherwise the machine determined it by itself.
-    pub(super) is_observed: bool,
+    /// Whether a control plane observed an address that this machine does not have.
+    pub(super) is_behind_nat: bool,
 }
 
 impl ExternalAddresses {
@@ -156,10 +156,11 @@ impl ExternalAddresses {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => ANY,
         });
-        let external = Self::between(
-            observed.filter(|observed| is_same_family(*observed, gossip)),
-            own.ok(),
-        )?;
+        let observed = observed.filter(|observed| is_same_family(*observed, gossip));
+        let external = Self {
+            is_behind_nat: observed.is_some_and(|ip| UdpSocket::bind((ip, 0)).is_err()),
+            ..Self::between(observed, own.ok())?
+        };
         let v4 = outward_address(Ipv4Addr::UNSPECIFIED.into());
         Some(external.with_v4(listen.http.ip(), v4.ok()))
     }
@@ -171,7 +172,7 @@ impl ExternalAddresses {
         Some(Self {
             nodes,
             visitors: public.unwrap_or(nodes),
-            is_observed: observed.is_some(),
+            is_behind_nat: false,
         })
     }
 
@@ -190,7 +191,7 @@ impl ExternalAddresses {
 
     /// Returns the socket address at which others reach `listener` via `address`, or `None` to use the listen address.
     pub(super) fn at(&self, address: IpAddr, listener: SocketAddr) -> Option<SocketAddr> {
-        let is_open = listener.ip().is_unspecified() || self.is_observed;
+        let is_open = listener.ip().is_unspecified() || self.is_behind_nat;
         // A listener on `[::]` also accepts IPv4.
         let is_accepted = listener.ip() == ANY || is_same_family(address, listener.ip());
         (is_open && is_accepted).then(|| SocketAddr::new(address, listener.port()))
@@ -272,9 +273,8 @@ mod tests {
         assert!(actual.unwrap_err().to_string().contains("1024 or higher"));
     }
 
-    #[test]
-    fn a_bare_gossip_port_uses_the_address_family_of_the_seeds() {
-        let admitted = |seed: &str| JoinSettings {
+    fn admitted(seed: &str) -> JoinSettings {
+        JoinSettings {
             cluster: "cdn".into(),
             secret: String::new(),
             seeds: vec![seed.into()],
@@ -282,7 +282,11 @@ mod tests {
             region: String::new(),
             location: None,
             address: None,
-        };
+        }
+    }
+
+    #[test]
+    fn a_bare_gossip_port_uses_the_address_family_of_the_seeds() {
         let defaults = Defaults::of(true, None);
         for (seed, flag, expected) in [
             ("10.0.0.1:7946", "[::]:7948", "0.0.0.0:7948"),
@@ -320,7 +324,6 @@ mod tests {
                 ExternalAddresses::between(observed.parse().ok(), own.parse().ok()).unwrap();
             let actual = (external.nodes.to_string(), external.visitors.to_string());
             assert_eq!(actual, (nodes.into(), visitors.into()), "{observed} {own}");
-            assert_eq!(external.is_observed, !observed.is_empty());
         }
         assert_eq!(ExternalAddresses::between(None, None), None);
     }
@@ -347,22 +350,24 @@ mod tests {
     }
 
     #[test]
-    fn a_specific_listen_address_is_advertised_unless_another_was_observed() {
-        let address: IpAddr = [198, 51, 100, 7].into();
-        let external = |is_observed| ExternalAddresses {
-            nodes: address,
-            visitors: address,
-            is_observed,
-        };
-        let at = |is_observed, listener: &str| {
-            let at = external(is_observed).at(address, listener.parse().unwrap());
-            at.map(|at| at.to_string())
-        };
-        let expected = Some("198.51.100.7:80".to_owned());
-        assert_eq!(at(false, "[::]:80"), expected);
-        assert_eq!(at(true, "10.0.0.7:80"), expected);
-        assert_eq!(at(false, "127.0.0.2:80"), None);
-        // This listener is not reachable over IPv4.
-        assert_eq!(at(true, "[2001:db8::7]:80"), None);
+    fn a_specific_listen_address_is_advertised_unless_the_machine_is_behind_nat() {
+        let listen = ListenAddresses::of(
+            &args(),
+            &Defaults::of(true, None),
+            &admitted("10.0.0.1:7946"),
+        );
+        for (observed, listener, expected) in [
+            ("127.0.0.1", "[::]:80", Some("127.0.0.1:80")),
+            // The machine has both addresses.
+            ("127.0.0.1", "127.0.0.2:80", None),
+            ("198.51.100.7", "10.0.0.7:80", Some("198.51.100.7:80")),
+            // This listener is not reachable over IPv4.
+            ("198.51.100.7", "[2001:db8::7]:80", None),
+        ] {
+            let external = ExternalAddresses::of(observed.parse().ok(), &listen).unwrap();
+            let at = external.at(external.nodes, listener.parse().unwrap());
+            let at = at.map(|at| at.to_string());
+            assert_eq!(at.as_deref(), expected, "{observed} {listener}");
+        }
     }
 }

@@ -285,7 +285,7 @@ mod tests {
         let config = generated(Some(ExternalAddresses {
             nodes: [10, 0, 0, 7].into(),
             visitors: [198, 51, 100, 7].into(),
-            is_observed: true,
+            is_behind_nat: true,
         }));
         assert_eq!((config.id.as_str(), &*config.region), ("fra-1", "eu"));
         let point = config.location.unwrap();
