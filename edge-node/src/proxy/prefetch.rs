@@ -171,6 +171,13 @@ impl Prefetcher {
         stored: Option<Arc<Entry>>,
     ) -> Result<Option<WarmSource>, PrefetchError> {
         let (outcome, private_response) = match role {
+            // A waiter would keep the other fill in the origin's queue, even if no client wants it.
+            FillRole::Follow(waiter) if !waiter.is_ready() => {
+                return Err(PrefetchError::new(
+                    RetryAdvice::WhenIdle,
+                    "another request is fetching it",
+                ));
+            }
             FillRole::Follow(waiter) => (Some(waiter.outcome().await), None),
             FillRole::Fill(filler) if !self.fetcher.admission.has_spare_capacity() => {
                 // Requests that have joined this fill meanwhile look the object up again.

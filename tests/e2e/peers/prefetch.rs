@@ -269,6 +269,16 @@ async fn clients_come_first_and_a_cancelled_job_stops() {
     })
     .await
     .unwrap();
+    // This client's fill must leave the queue with the client, although both jobs want its object.
+    let url = edge.url("/0");
+    let leaving =
+        tokio::spawn(async move { Client::new().get_with(&url, &[("host", HOST)]).await });
+    eventually("the third client is queued", async || {
+        ensure!(edge.metric("edge_origin_queue", &[]).await? > 0.5);
+        Ok(())
+    })
+    .await
+    .unwrap();
     let urls: Vec<_> = (0..20).map(|n| format!("/{n}")).collect();
     let job = json!({"site": "site", "urls": urls});
     let (first, second) = (submit(control, &job).await, submit(control, &job).await);
@@ -282,6 +292,7 @@ async fn clients_come_first_and_a_cancelled_job_stops() {
     .await
     .unwrap();
     assert_eq!(origin.requests(), u64::from(SLOTS));
+    leaving.abort();
     eventually("nothing of it stays in the queue", async || {
         let queue = edge.metric("edge_origin_queue", &[]).await?;
         ensure!(queue < 0.5, "{queue}");
