@@ -596,10 +596,11 @@ async fn a_disconnected_node_serves_for_a_while_and_catches_up_on_reconnecting()
     // Real time: the outage must outlast the two seconds after which an edge counts as cut off.
     sleep(SECOND * 3).await;
     fixture.next_version();
-    fixture.purger.log(&[url("/a")], false);
+    let purge = fixture.purger.log(&[url("/a")], false);
     // The purge cannot reach the edge.
     assert_eq!(version(edge, "/a").await, (1, true));
     fixture.link.set(Conditions::default());
+    reaches(edge, purge.at.seq).await;
     assert_eq!(version(edge, "/a").await, (2, false));
     assert_eq!(version(edge, "/b").await, (1, true));
 }
