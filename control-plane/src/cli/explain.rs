@@ -43,7 +43,11 @@ fn text(explanation: &Explanation) -> String {
     if explanation.edges.is_empty() && explanation.unanswered.is_empty() {
         return "no edge is running; `control-plane nodes` lists them\n".to_owned();
     }
-    let mut text = format!("{} of site {}\n", explanation.url, explanation.site);
+    let mut text = match explanation.site.as_str() {
+        // Only an edge's response names the site.
+        "" => format!("{}\n", explanation.url),
+        site => format!("{} of site {site}\n", explanation.url),
+    };
     text.extend(explanation.cause.iter().map(|cause| wrapped("", cause)));
     for edge in &explanation.edges {
         let mut line = format!("cached: {}", edge.held);

@@ -75,7 +75,7 @@ fn notes_on_nodes(response: &NodesResponse) -> String {
     }
     for id in &response.without_gossip {
         text += &format!(
-            "no-udp: running, but missing from gossip; open its gossip port (UDP):\n    {id}\n"
+            "no-udp: not in gossip; unless it has just started, open its gossip port (UDP):\n    {id}\n"
         );
     }
     for same in &response.same_id {

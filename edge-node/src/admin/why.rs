@@ -113,8 +113,7 @@ pub(super) fn reasons(case: &Case<'_>) -> Vec<String> {
     }
     let mut why = Vec::new();
     if case.client.is_none() && site.access.iter().any(Access::selects_by_address) {
-        let open =
-            "access rules for addresses and countries were not evaluated: add &client=ADDRESS";
+        let open = "access rules for addresses and countries were not evaluated: add --client or &client=ADDRESS";
         why.push(open.to_owned());
     }
     if !case.is_cacheable() {
