@@ -17,72 +17,41 @@ use harness::{
 
 use crate::installed;
 
-/// How a README command is tested.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Coverage {
-    /// The command is run by the test with this name, verbatim or with other ports and directories.
-    By(&'static str),
-    /// Only its flags are checked, because running it would install software, build images or order certificates.
-    Flags,
-}
-
-/// Every line of the README's shell blocks, without comments, and every inline command.
-const COMMANDS: [(&str, Coverage); 14] = [
-    (
-        "cargo lab",
-        Coverage::By("the_laboratory_answers_as_it_says"),
-    ),
-    (
-        "docker compose up -d --build",
-        Coverage::By("an_own_site_stands_behind_the_edges_of_docker_compose"),
-    ),
+/// Every line of the README's shell blocks, without comments, and every inline command, with the file that runs it.
+const COMMANDS: [(&str, &str); 15] = [
+    ("cargo lab", HERE),
+    ("cargo lab --help", HERE),
+    ("cargo test --workspace --locked", ".ci/run"),
+    ("docker compose up -d --build", ".ci/run"),
     (
         "ORIGIN=https://your-site docker compose up -d --build",
-        Coverage::By("an_own_site_stands_behind_the_edges_of_docker_compose"),
+        ".ci/run",
     ),
     (
         "cargo install --locked --target-dir skerry-build --git REPOSITORY edge-node control-plane",
-        Coverage::Flags,
+        ".ci/release-from-git",
     ),
     (
-        "cargo lab --help",
-        Coverage::By("the_help_of_the_laboratory_needs_no_build"),
+        "sudo setcap cap_net_bind_service=+ep /usr/local/bin/edge-node",
+        ".ci/release",
     ),
-    // `cargo test` is what runs this test suite, so it needs no test of its own.
+    ("edge-node --origin http://localhost:3000", ON_MACHINES),
     (
-        "cargo test --workspace --locked",
-        Coverage::By("every_command_of_the_readme_is_tried"),
+        "edge-node --origin http://localhost:3000 --host www.example.com --https :443 --acme-contact you@example.com",
+        ON_MACHINES,
     ),
-    (ONE_EDGE, Coverage::By("one_edge_serves_a_site")),
-    (ONE_EDGE_FOR_ALL, Coverage::By("one_edge_serves_a_site")),
     (
         "control-plane serve --config control-plane.toml",
-        Coverage::By("the_files_for_a_cluster_are_right"),
+        ON_MACHINES,
     ),
-    (
-        "control-plane nodes invite --uses 3",
-        Coverage::By(THREE_MACHINES),
-    ),
-    ("edge-node join TOKEN", Coverage::By(THREE_MACHINES)),
-    (
-        "edge-node join TOKEN --dns :53",
-        Coverage::By("a_joined_edge_can_be_a_name_server"),
-    ),
-    (
-        "control-plane dns",
-        Coverage::By("a_site_gets_its_wildcard_certificate_before_it_moves_and_no_request_fails"),
-    ),
-    (
-        "control-plane nodes --watch",
-        Coverage::By("the_laboratory_answers_as_it_says"),
-    ),
+    ("control-plane nodes invite --uses 3", ON_MACHINES),
+    ("edge-node join TOKEN", ON_MACHINES),
+    ("edge-node join TOKEN --dns :53", ON_MACHINES),
+    ("control-plane dns", ON_MACHINES),
+    ("control-plane nodes --watch", ON_MACHINES),
 ];
-/// The name of the test that joins three machines into a cluster.
-const THREE_MACHINES: &str =
-    "three_fresh_machines_are_a_cluster_after_a_command_on_each_and_a_token";
-const ONE_EDGE: &str = "edge-node --origin http://localhost:3000";
-const ONE_EDGE_FOR_ALL: &str = "edge-node --origin http://localhost:3000 --host www.example.com --https :443 \
-    --acme-contact you@example.com";
+const HERE: &str = "tests/e2e/docs/readme.rs";
+const ON_MACHINES: &str = "tests/e2e/docs/readme.py";
 const SECRET: &str = "head -c 32 /dev/urandom | base64 > secret && chmod 600 secret";
 
 fn readme() -> String {
@@ -151,47 +120,33 @@ fn every_command_of_the_readme_is_tried() {
     let sentences = readme.split("```").step_by(2);
     let quoted = sentences.flat_map(|text| text.split('`').skip(1).step_by(2));
     let is_command = |text: &&str| {
-        let programs = ["cargo ", "edge-node ", "control-plane "];
+        let programs = ["cargo ", "sudo ", "edge-node ", "control-plane "];
         programs.iter().any(|program| text.starts_with(program))
     };
     let lines = lines.chain(quoted.filter(is_command));
     let documented: BTreeSet<&str> = lines.filter(|line| !line.is_empty()).collect();
     let tried: BTreeSet<&str> = COMMANDS.iter().map(|(line, _)| *line).collect();
     assert_eq!(documented, tried);
-    let here = concat!(
-        include_str!("readme.rs"),
-        include_str!("../security/join.rs"),
-        include_str!("../dns/delegation.rs")
-    );
-    for (line, tried) in COMMANDS {
-        if let Coverage::By(test) = tried {
-            assert!(here.contains(&format!("fn {test}()")), "{line}: {test}");
-        }
+    for (line, file) in COMMANDS {
+        assert!(checkout().join(file).exists(), "{line}: {file}");
     }
 }
 
 #[tokio::test]
-async fn flags_of_commands_that_install_are_known() {
-    let (_, help) = run(&cargo(), &["install", "--help"], &[]).await.unwrap();
-    for (line, _) in COMMANDS
-        .iter()
-        .filter(|(_, tried)| *tried == Coverage::Flags)
-    {
-        let words: Vec<&str> = line.split(' ').collect();
-        assert_eq!(words[..2], ["cargo", "install"]);
-        for word in &words[2..] {
-            match word.starts_with("--") {
-                true => assert!(help.contains(word), "{line}: {word}"),
-                false if matches!(*word, "REPOSITORY" | "skerry-build") => {}
-                // Each package is in the directory of the same name.
-                false => {
-                    let manifest = checkout().join(word).join("Cargo.toml");
-                    let manifest = fs::read_to_string(manifest).unwrap();
-                    assert!(manifest.contains(&format!("name = \"{word}\"")), "{word}");
-                }
-            }
-        }
-    }
+#[cfg_attr(
+    not(feature = "external"),
+    ignore = "needs Python, Pebble, curl, dig and ip"
+)]
+async fn one_edge_and_a_cluster_run_as_printed() {
+    let programs = Binaries::find().await.unwrap();
+    let output = tokio::process::Command::new(installed("python3"))
+        .arg(checkout().join(ON_MACHINES))
+        .args([&programs.edge_node, &programs.control_plane])
+        .output()
+        .await
+        .unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
 }
 
 #[tokio::test]
@@ -368,49 +323,14 @@ async fn the_demo_site_tells_the_truth(port: u16) {
     assert!(response.contains("; hit;"), "{response}");
 }
 
+/// Without flags for the public, an edge must not be reachable from other machines.
 #[tokio::test]
-#[cfg_attr(not(feature = "external"), ignore = "needs curl")]
-async fn one_edge_serves_a_site() {
-    installed("curl");
-    let origin = Origin::start().await.unwrap();
-    origin.route("/", MockResponse::bytes("hello").max_age(60));
+async fn one_edge_listens_on_loopback_and_stores_its_data_in_the_current_directory() {
     let dir = tempfile::tempdir().unwrap();
-
-    // Check the listen address, and the certificate that the second command would order.
-    let check = ONE_EDGE.replace("edge-node", "edge-node check");
-    let checked = shell(&check, dir.path()).await.unwrap();
+    let check = "edge-node check --origin http://localhost:3000";
+    let checked = shell(check, dir.path()).await.unwrap();
     assert!(checked.contains("http = \"127.0.0.1:8080\""), "{checked}");
     assert!(checked.contains("data_dir = \"./data\""), "{checked}");
-    let check = ONE_EDGE_FOR_ALL.replace("edge-node", "edge-node check");
-    let checked = shell(&check, dir.path()).await.unwrap();
-    for part in [
-        "https = \"[::]:443\"",
-        "http = \"[::]:80\"",
-        "tls = \"auto\"",
-        "hosts = [\"www.example.com\"]",
-        "https://acme-v02.api.letsencrypt.org/directory",
-        "a request over plain HTTP is redirected",
-    ] {
-        assert!(checked.contains(part), "{part}: {checked}");
-    }
-
-    let (port, admin) = (free_port(), free_port());
-    let line = ONE_EDGE.replace("http://localhost:3000", &origin.url());
-    let arguments = format!("{line} --listen 127.0.0.1:{port} --admin 127.0.0.1:{admin}");
-    let binary = &Binaries::find().await.unwrap().edge_node;
-    let data = dir.path().join("data").display().to_string();
-    let mut arguments: Vec<&str> = arguments.split(' ').skip(1).collect();
-    arguments.extend(["--data-dir", &data]);
-    let mut edge = Process::start("edge-node", binary, &arguments, &[]).unwrap();
-    let ask = format!("curl -si http://localhost:{port}/");
-    let response = eventually("it answers", async || shell(&ask, dir.path()).await)
-        .await
-        .unwrap();
-    assert!(response.contains("hello"), "{response}");
-    assert!(response.contains("detail=\"origin\""), "{response}");
-    let response = shell(&ask, dir.path()).await.unwrap();
-    assert!(response.contains("; hit;"), "{response}");
-    assert!(edge.terminate().await.unwrap().success());
 }
 
 /// Returns the configuration files for a manually configured cluster, with their names.
@@ -427,17 +347,6 @@ fn files_by_hand() -> Vec<(String, String)> {
 #[tokio::test]
 async fn the_files_for_a_cluster_are_right() {
     let dir = tempfile::tempdir().unwrap();
-    // Only run `check`: serving this configuration would order a certificate and query DNS. Other tests serve it.
-    let served = COMMANDS
-        .iter()
-        .find_map(|(line, _)| line.strip_prefix("control-plane serve "));
-    let check = format!("control-plane check {}", served.unwrap());
-    for block in blocks(&readme(), "toml") {
-        fs::write(dir.path().join("control-plane.toml"), block).unwrap();
-        let control = shell(&check, dir.path()).await.unwrap();
-        assert!(control.contains("https://origin.example.com"), "{control}");
-    }
-
     shell(SECRET, dir.path()).await.unwrap();
     let secret = dir.path().join("secret").display().to_string();
     for (name, text) in files_by_hand() {
@@ -447,7 +356,8 @@ async fn the_files_for_a_cluster_are_right() {
     let edge = shell("edge-node check --config edge.toml", dir.path());
     let edge = edge.await.unwrap();
     assert!(edge.contains("id = \"fra-1\"") && edge.contains("memory = \"1GiB\""));
-    let control = shell(&check, dir.path()).await.unwrap();
+    let check = "control-plane check --config control-plane.toml";
+    let control = shell(check, dir.path()).await.unwrap();
     assert!(control.contains("id = \"control\""), "{control}");
 
     // The file for the systemd unit.
