@@ -19,7 +19,7 @@ const UNPATCHED: &str = "a packaged crate lacks the patched http crate, so it re
 
 /// The program's sources, relative to its package. Only a change to these reruns this script, so a commit alone does
 /// not trigger a rebuild.
-const SOURCES: [&str; 14] = [
+const SOURCES: [&str; 15] = [
     "Cargo.toml",
     "build.rs",
     "src",
@@ -31,6 +31,7 @@ const SOURCES: [&str; 14] = [
     "../cluster/runtime",
     "../cluster/settings",
     "../cluster/src",
+    "../cluster/steering",
     "../third_party",
     "../Cargo.toml",
     "../Cargo.lock",

@@ -23,6 +23,7 @@ mod warm;
 mod watch;
 
 use std::{
+    env::VarsOs,
     ffi::OsString,
     io::{self, Write},
     net::IpAddr,
@@ -312,7 +313,7 @@ fn host_name() -> String {
 }
 
 /// Runs the command, and returns the exit code.
-pub fn run(arguments: Arguments, env: impl Iterator<Item = (OsString, OsString)>) -> ExitCode {
+pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
     let done = match arguments.command {
         Command::Serve(arguments) => serve(&arguments, env),
         Command::Check(arguments) => check(&arguments, env),

@@ -295,12 +295,9 @@ fn serve(args: &ServeArgs) -> anyhow::Result<()> {
             "purge_from has no effect: only control planes accept purges, and cluster.control_plane is empty"
         );
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?;
     let reload = args.clone();
     let reload: Load = Arc::new(move || load(&reload));
-    runtime.block_on(upgrade::run(loaded, reload, activated, args.take_over))
+    upgrade::run(loaded, reload, activated, args.take_over)
 }
 
 /// Loads the configuration to run with. Mistakes that an earlier release accepted are only logged.

@@ -38,7 +38,20 @@ pub type Load = lifecycle::Load<LoadedConfig>;
 /// # Errors
 ///
 /// Returns the problem that the operator has to fix.
-pub async fn run(
+pub fn run(
+    loaded: LoadedConfig,
+    load: Load,
+    activated: Vec<ActivatedSocket>,
+    takes_over: bool,
+) -> anyhow::Result<()> {
+    // An async function is compiled in the crate that polls it. Polling it here saves compiling much of the node twice.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(serve_until_done(loaded, load, activated, takes_over))
+}
+
+async fn serve_until_done(
     loaded: LoadedConfig,
     load: Load,
     activated: Vec<ActivatedSocket>,
