@@ -38,6 +38,19 @@ const PUNCTUATION: &[u8] = b"!\"$'()*,:;@[\\]^`{|}";
 /// Cache keys keep these characters as sent, because an origin may distinguish `,` from `%2C` (RFC 3986 §2.2). Where
 /// URLs are only compared, as in purges and takedowns, this form matches all spellings.
 pub fn decode_punctuation(target: &[u8]) -> Cow<'_, [u8]> {
+    decode_with(target, |byte, is_query| match byte {
+        b'+' | b'&' | b'=' if !is_query => Some(byte),
+        b'<' | b'>' => Some(byte),
+        _ => literal_for(byte, is_query),
+    })
+}
+
+/// Like [`decode_punctuation`], but leaves `+&=<>` encoded. Purges that were stored before an upgrade have this form.
+pub fn decode_basic_punctuation(target: &[u8]) -> Cow<'_, [u8]> {
+    decode_with(target, literal_for)
+}
+
+fn decode_with(target: &[u8], literal_for: impl Fn(u8, bool) -> Option<u8>) -> Cow<'_, [u8]> {
     if !target.contains(&b'%') {
         return Cow::Borrowed(target);
     }

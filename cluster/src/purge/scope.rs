@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, iter};
 use serde::{Deserialize, Serialize};
 use settings::{
     host::normal_host,
-    path::{decode_punctuation, without_dot_segments},
+    path::{decode_basic_punctuation, decode_punctuation, without_dot_segments},
 };
 
 use super::{Position, Record, Scope};
@@ -139,7 +139,8 @@ impl Step {
                     let (host, start) = split(text);
                     let named = canonicalizer.canonicalize(&purge.site, start);
                     // Also use the prefix as written, because it may end inside a percent-encoded character.
-                    for start in [named.canonical(), &decode_punctuation(named.canonical())] {
+                    for start in spellings(named.canonical()) {
+                        let start = &*start;
                         // A prefix may end inside a segment: `/.` is a prefix of `/.well-known`.
                         if !start.ends_with(b".") {
                             let plain = resolved(start);
@@ -191,15 +192,20 @@ fn exact(host: &str, target: &[u8]) -> Vec<Mark> {
     marks.collect()
 }
 
-/// Returns the forms of an object's URL that a purge may match: as stored, with punctuation decoded, and each of these
-/// without dot segments.
+/// Returns the forms of an object's URL that a purge may match: its [`spellings`], with and without dot segments.
 pub(super) fn forms(target: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
-    let plain = Some(decode_punctuation(target)).filter(|plain| **plain != *target);
-    let written = iter::once(Cow::Borrowed(target)).chain(plain);
-    written.flat_map(|target| {
+    spellings(target).flat_map(|target| {
         let resolved = resolved(&target).map(Cow::<[u8]>::Owned);
         iter::once(target).chain(resolved)
     })
+}
+
+/// Returns a target as it is, and with punctuation decoded where that differs.
+fn spellings(target: &[u8]) -> impl Iterator<Item = Cow<'_, [u8]>> {
+    let basic = decode_basic_punctuation(target);
+    let plain = Some(decode_punctuation(target)).filter(|plain| plain.len() < basic.len());
+    let basic = Some(basic).filter(|basic| basic.len() < target.len());
+    iter::once(Cow::Borrowed(target)).chain(basic).chain(plain)
 }
 
 /// Returns the purge table key for the URL prefix `text`. An overlong prefix is truncated, so it purges more.

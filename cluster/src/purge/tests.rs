@@ -213,6 +213,8 @@ fn punctuation_matches_in_any_encoding() {
         ],
         &["/\"a\"?q=x,y", "/%22a%22?q=x%2Cy", "/%22a\"?q=x,y"],
         &["/b/../a(1)", "/a%281%29", "/b/../a%281)"],
+        &["/g++_1+u1.deb", "/g%2b%2b_1%2bu1.deb", "/g++_1%2Bu1.deb"],
+        &["/q&a=<1>", "/q%26a%3D%3C1%3E"],
         &["/café", "/caf%C3%A9", "/caf%c3%a9"],
         &["/list?f[]=1|2", "/list?f%5B%5D=1%7C2", "/list?f[%5d=1|2"],
         &["/go?to=/a+b", "/go?to=%2Fa%20b", "/go?to=/a%20b"],
@@ -243,6 +245,12 @@ fn a_url_is_also_marked_as_it_was_written() {
         let mark = Mark::Exact(scope::hash(scope::Kind::Url, "", form.as_bytes()));
         assert!(marks.contains(&mark), "{form}");
     }
+}
+
+#[test]
+fn an_object_still_matches_the_marks_of_an_older_version() {
+    let mut forms = scope::forms(b"/a%2B%28b%29");
+    assert!(forms.any(|form| *form == *b"/a%2B(b)"));
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! URLs of a site as people write and paste them, for purges and warming jobs. Pure.
 
 use axum::http::Uri;
-use cluster::site::{Site, SiteMap, parse_host_input};
+use cluster::site::{
+    Site, SiteMap, access::Action, parse_host_input, path_pattern::PathPattern, signed::SignedLink,
+};
 use settings::pattern::{UrlPattern, without_invisible};
 
 /// A URL or URL prefix of a site.
@@ -13,7 +15,8 @@ pub(super) struct SiteUrl {
     pub port: Option<String>,
     /// Whether the URL starts with `https:`.
     pub is_https: bool,
-    /// The path and query, with non-ASCII characters percent-encoded, as clients send them.
+    /// The path and query, with non-ASCII characters percent-encoded, as clients send them. The token of a signed link
+    /// is left out, as in cache keys.
     pub target: String,
     /// Whether this is a prefix, which matches every URL that starts with it.
     pub is_prefix: bool,
@@ -48,10 +51,25 @@ impl SiteUrl {
             host: url.host.map(parse_host_input),
             port: port.filter(|port| !port.is_empty()).map(str::to_owned),
             is_https: scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case("https:")),
-            target,
+            target: without_token(&target, site).unwrap_or(target),
             is_prefix: url.is_prefix,
         })
     }
+}
+
+/// Returns a target without its token, if it is a signed link of the site.
+fn without_token(target: &str, site: &Site) -> Option<String> {
+    let (rest, _) = SignedLink::split(target)?;
+    let path = rest.split('?').next()?;
+    let is_in_path = !target.starts_with(path);
+    let matches = |pattern: &String| PathPattern::new(pattern).matches(path.as_bytes());
+    let mut rules = site
+        .access
+        .iter()
+        .filter(|rule| rule.action == Action::Signed);
+    let is_signed =
+        rules.any(|rule| is_in_path || rule.paths.is_empty() || rule.paths.iter().any(matches));
+    is_signed.then_some(rest)
 }
 
 /// Percent-encodes the non-ASCII characters of a path, as clients do.
@@ -74,6 +92,23 @@ mod tests {
     use cluster::site::SiteSet;
 
     use super::*;
+
+    #[test]
+    fn a_signed_link_names_its_object() {
+        let mut site = Site::new("www", &["www.test"], &["http://o:80"]);
+        let sites = SiteMap::of(1, vec![site.clone().into()]).unwrap();
+        let rule = "action = 'signed'\npaths = ['/v/', '/é/']";
+        site.access.push(toml::from_str(rule).unwrap());
+        for (text, expected) in [
+            ("/v/a?token=t&expires=1", "/v/a"),
+            ("/é/a?w=1&token=t&expires=1", "/%C3%A9/a?w=1"),
+            ("/bcdn_token=t&token_path=%2F&expires=1/b/*", "/b/"),
+            ("/b?token=t&expires=1", "/b?token=t&expires=1"),
+        ] {
+            let url = SiteUrl::parse(text, &site, &sites).unwrap();
+            assert_eq!(url.target, expected, "{text}");
+        }
+    }
 
     #[test]
     fn urls_are_read_as_people_paste_them() {
