@@ -286,7 +286,8 @@ fn serve(args: &ServeArgs) -> anyhow::Result<()> {
         tracing::warn!(
             descriptors,
             connections,
-            "the open file limit may be too low for limits.connections"
+            "the open file limit may be too low for limits.connections: raise it to twice as much, with LimitNOFILE or \
+             ulimit -n"
         );
     }
     let mut sites = config.sites.sites.iter();

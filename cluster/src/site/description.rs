@@ -373,7 +373,7 @@ impl Site {
             })
             .collect();
         if !self.access.is_empty() && last.is_none() {
-            sentences.push("every other request is served".to_owned());
+            sentences.push("requests that no rule refuses are served".to_owned());
         }
         sentences.extend(
             self.blocked_by
@@ -576,7 +576,7 @@ mod tests {
                  served",
                 "access rule 2: a request for a path that begins with /admin/ is denied with 403",
                 "access rule 3: a request from United Kingdom (GB) or an unknown country is denied with 451",
-                "every other request is served",
+                "requests that no rule refuses are served",
                 "a 451 response names https://www.example.com/legal as the blocking party",
                 "text and other compressible types of at least 256B that the origin sends uncompressed: the \
                  edge compresses them (br, zstd, gzip)",

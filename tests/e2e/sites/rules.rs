@@ -705,7 +705,7 @@ async fn check_explains_the_rules_before_an_edge_starts() {
         "# - the query parameter utm_… is not part of the cache key, though the origin gets it",
         "# - a request with a cookie session… goes straight to the origin, and nothing is stored",
         "# - access rule 1: a request for a path that begins with /admin/ is denied with 403",
-        "# - every other request is served",
+        "# - requests that no rule refuses are served",
     ] {
         assert!(
             output.lines().any(|line| line == sentence),
