@@ -25,7 +25,7 @@ fetch() {
     case $from in
     https://*) curl -fsSL --proto =https --connect-timeout 20 --speed-time 60 -o "$work/$1" "$from/$1" ;;
     http://*) curl -fsSL --connect-timeout 20 --speed-time 60 -o "$work/$1" "$from/$1" ;;
-    *) cp -- "$from/$1" "$work/$1" ;;
+    *) cp -- "${from#file://}/$1" "$work/$1" ;;
     esac || fail "cannot get $from/$1: --from must be the URL or directory with the files of a release"
 }
 
