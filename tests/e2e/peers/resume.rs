@@ -83,7 +83,8 @@ async fn arrives_complete_after(lose: impl AsyncFnOnce(&Origin, &Node)) {
         .links(EdgeLinks::Perfect)
         .edge_setting("cluster", "offers", "0B")
         .edge_setting("cache", "memory", "4MiB")
-        .edge_setting("cache", "disk", "48MiB");
+        .edge_setting("cache", "disk", "48MiB")
+        .edge_setting("peer", "upload_bytes_per_s", "5MiB");
     let cluster = settled(plan).await;
     let (holder, others) = cluster.edges.split_first().expect("three edges");
     let body = Pattern::new(82, 16 << 20);
@@ -99,17 +100,18 @@ async fn arrives_complete_after(lose: impl AsyncFnOnce(&Origin, &Node)) {
         (heard_of(edge, &holder.id, 1).await).expect("gossip carries the digest");
     }
     let (slow, slower) = (cluster.link(1, 0), cluster.link(2, 0));
-    slow.set(Conditions::limited(2 << 20));
-    slower.set(Conditions::limited(512 << 10));
-    let before = slower.response_bytes();
     let visits = [0, 1].map(|edge: usize| visit(others[edge].url(PATH)));
     eventually("both are sent some of it", async || {
-        let sent = slower.response_bytes() - before;
-        ensure!(sent > 2 << 20, "{sent} bytes");
+        let sent = slow.response_bytes().min(slower.response_bytes());
+        ensure!(sent > 3 << 20, "{sent} bytes");
         Ok(())
     })
     .await
     .expect("both lines are open");
+    // Only the upload limit paces the start. There, each edge cancels its first request and asks for a relay, and the
+    // socket buffers of a limited proxy would hold that response behind seconds of cancelled data.
+    slow.set(Conditions::limited(2 << 20));
+    slower.set(Conditions::limited(512 << 10));
     lose(&origin, holder).await;
     assert!(!visits[1].is_finished());
     slow.set(Conditions::default());
