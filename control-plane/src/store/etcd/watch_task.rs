@@ -138,8 +138,13 @@ impl WatchTask {
             };
             member_revision = member_revision.max(events.header.revision);
             let is_behind = events.created && events.header.revision < self.from;
+            if is_behind && !self.is_lost().await {
+                // Only this member lags, as after its restart. No event was missed.
+                sleep(WATCH_RETRY).await;
+                return StreamEnd::Stalled(member);
+            }
             if events.compact_revision > 0 || is_behind {
-                self.log_missed(is_behind).await;
+                self.log_missed(is_behind);
                 drop(self.events.try_send(WatchEvent::Reset));
                 return StreamEnd::Finished;
             }
@@ -165,12 +170,11 @@ impl WatchTask {
         }
     }
 
-    /// Logs that the receiver must reload its keys. `is_behind` means that the member's revision is below the watch's.
-    async fn log_missed(&self, is_behind: bool) {
-        let has_lost = &self.etcd.0.is_loss_logged;
-        if is_behind && (has_lost.load(Relaxed) || self.is_lost().await) {
+    /// Logs that the receiver must reload its keys. `is_lost` means that etcd's revision is below the watch's.
+    fn log_missed(&self, is_lost: bool) {
+        if is_lost {
             // Log only once: receivers that keep their newer state retry every second.
-            if !has_lost.swap(true, Relaxed) {
+            if !self.etcd.0.is_loss_logged.swap(true, Relaxed) {
                 error!(
                     "etcd has lost changes: stop all control planes, restore etcd from a backup if you have not \
                      already, and start them again"
