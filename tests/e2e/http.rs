@@ -1,6 +1,6 @@
 //! HTTP behaviour as clients and applications see it: caching rules, protocols, compression, malformed messages.
 
-mod applications;
+pub(crate) mod applications;
 mod basics;
 mod compression;
 mod differential;

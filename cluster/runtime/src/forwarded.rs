@@ -69,6 +69,9 @@ pub trait HeaderSource {
     /// Returns the values of all headers with this lower-case name, in order.
     fn values<'a>(&'a self, name: &'a str) -> impl DoubleEndedIterator<Item = &'a [u8]>;
 
+    /// Returns the names of all headers, in any case, and possibly repeated.
+    fn names(&self) -> impl Iterator<Item = &str>;
+
     /// Returns the size of all header lines in HTTP/1.1.
     fn line_bytes(&self) -> usize;
 }
@@ -76,6 +79,10 @@ pub trait HeaderSource {
 impl HeaderSource for HeaderMap {
     fn values<'a>(&'a self, name: &'a str) -> impl DoubleEndedIterator<Item = &'a [u8]> {
         self.get_all(name).iter().map(http::HeaderValue::as_bytes)
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.keys().map(http::HeaderName::as_str)
     }
 
     fn line_bytes(&self) -> usize {

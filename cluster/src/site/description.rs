@@ -273,8 +273,8 @@ impl Site {
         let has_ttl =
             !self.default_ttl.0.is_zero() || self.rule.iter().any(|rule| rule.ttl.is_some());
         if has_ttl && self.privacy.cookies {
-            let sentence = "default_ttl and ttl do not apply to a request with cookies, unless these are stripped, \
-                            part of the cache key, or well-known analytics cookies";
+            let sentence = "default_ttl and ttl do not apply to a request with cookies or other credentials, unless \
+                            these are stripped, part of the cache key, or well-known analytics cookies";
             sentences.push(sentence.to_owned());
         }
         sentences
@@ -557,8 +557,8 @@ mod tests {
                 "under /: responses with status 404 and 500-504 are fresh for 10s unless the origin specifies otherwise",
                 "if several of these paths match, the longest takes precedence; unset keys come from the next \
                  longest, and finally from the site",
-                "default_ttl and ttl do not apply to a request with cookies, unless these are stripped, part \
-                 of the cache key, or well-known analytics cookies",
+                "default_ttl and ttl do not apply to a request with cookies or other credentials, unless these are \
+                 stripped, part of the cache key, or well-known analytics cookies",
                 "each edge sends at most 200 concurrent requests to the origins, and queues 4096 more for up to 5s; \
                  others get a stale object if that is allowed, else 503",
                 "one edge in the cluster fetches uncached objects from the origins, and all others fetch through it \

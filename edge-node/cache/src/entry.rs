@@ -36,7 +36,7 @@ use cluster::{
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use self::{disk_backed::DiskBackedBody, growing::GrowingBody, packed::PackedHeaders};
-use super::policy::{Freshness, Rules, part::Part};
+use super::policy::{Freshness, Rules, credentials, part::Part};
 use crate::Source;
 
 /// Maximum clock skew between nodes; beyond it, they reject each other's messages.
@@ -177,6 +177,12 @@ impl Head {
             author,
             ..self
         }
+    }
+
+    /// Checks whether the response may have been stored for a visitor with credentials although it
+    /// [must not](credentials::is_unchecked).
+    pub fn is_unchecked(&self, rules: &Rules) -> bool {
+        credentials::is_unchecked(&self.freshness, &self.headers, rules)
     }
 
     fn bytes(&self) -> u64 {

@@ -12,7 +12,7 @@ use cluster::{
     purge::CanonicalTarget,
     site::{Site, compression::Coding, rules::QueryRule},
 };
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName};
 use runtime::forwarded::HeaderSource;
 use runtime::forwarded::Scheme;
 use settings::path::octet;
@@ -71,12 +71,16 @@ impl KeyRules {
         names.any(|name| rule.ignore.iter().any(|pattern| pattern.matches(&name)))
     }
 
+    /// Returns the request headers that are part of the key.
+    pub(crate) fn headers(&self) -> &[HeaderName] {
+        &self.headers
+    }
+
     /// Checks whether a request has a cookie that a response may depend on, and that is not part of the key.
-    pub fn has_unkeyed_cookie(&self, request: &impl HeaderSource) -> bool {
+    pub(crate) fn has_unkeyed_cookie(&self, request: &impl HeaderSource) -> bool {
         let is_keyed = |name: &[u8]| self.cookies.iter().any(|keyed| keyed == name);
         let mut sent = request.values("cookie").flat_map(cookie::pairs);
-        !self.headers.contains(&header::COOKIE)
-            && sent.any(|(name, _)| !is_keyed(name) && !cookie::is_analytics(name))
+        sent.any(|(name, _)| !is_keyed(name) && !cookie::is_analytics(name))
     }
 
     /// Compiles the rules of `site`, which must have been validated.
@@ -410,10 +414,9 @@ mod tests {
             ("", "nameless", true),
             ("cookies = ['currency']", "currency=EUR; _ga=1", false),
             ("cookies = ['currency']", "currency=EUR; id=2", true),
-            ("headers = ['Cookie']", "id=2", false),
         ] {
             let mut headers = HeaderMap::new();
-            headers.insert(header::COOKIE, cookie.parse().unwrap());
+            headers.insert("cookie", cookie.parse().unwrap());
             let found = rules(key).has_unkeyed_cookie(&headers);
             assert_eq!(found, is_keyed, "{key} {cookie}");
         }
@@ -435,7 +438,7 @@ mod tests {
     #[test]
     fn a_site_without_rules_keeps_its_keys() {
         let mut headers = HeaderMap::new();
-        headers.insert(header::COOKIE, "a=b".parse().unwrap());
+        headers.insert("cookie", "a=b".parse().unwrap());
         let site = Site::new("www", &["*"], &["http://o"]);
         let key = super::key("www", "a.test", "/x?b&a", &headers, &KeyRules::of(&site));
         assert_eq!(key, Key::of(&[b"www", b"a.test", b"/x?b&a"]));

@@ -5,10 +5,11 @@
 //! ([`reuse`](fn@reuse), [`may_serve_on_error`]) is arithmetic on that. Times are Unix milliseconds.
 //!
 //! - Inputs: a site's [`rules`], cache [`directives`] and their [`targeted`] forms, [`dates`], and each [`validator`].
-//! - Decisions: [`freshness`], [`reuse`](mod@reuse), which [`headers`] are stored, and how a [`part`] of an object is
-//!   combined with another.
+//! - Decisions: [`freshness`], [`reuse`](mod@reuse), what visitors with [`credentials`] share, which [`headers`] are
+//!   stored, and how a [`part`] of an object is combined with another.
 //! - Diagnosis: [`refusals`] records why responses were not stored.
 
+pub mod credentials;
 mod dates;
 pub mod directives;
 mod freshness;
@@ -22,7 +23,7 @@ pub mod validator;
 
 use std::fmt;
 
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 pub use self::{directives::CacheControl, freshness::Freshness, reuse::reuse, rules::Rules};
 pub use self::{
@@ -57,9 +58,9 @@ pub struct RequestFacts<'a> {
     pub method: &'a Method,
     /// Whether the request has `Authorization`.
     pub authorized: bool,
-    /// Whether cookies reach the origin that are neither part of the key nor for analytics. The response may then be
-    /// personal without saying so.
-    pub cookies: bool,
+    /// The names of the request's [credentials](credentials::in_request). With any, the response may be personal
+    /// without saying so.
+    pub credentials: Vec<String>,
     /// The request URL; `None` if its spelling need not be checked.
     pub url: Option<SpelledUrl<'a>>,
     /// The request's `Cache-Control`, or `Pragma`.
@@ -69,10 +70,12 @@ pub struct RequestFacts<'a> {
 impl<'a> RequestFacts<'a> {
     /// Extracts the properties of a request as received.
     pub fn of(method: &'a Method, headers: &HeaderMap) -> Self {
+        let (key, rules) = (KeyRules::default(), Rules::default());
+        let credentials = credentials::in_request(headers, &key, &rules);
         Self {
             method,
             authorized: headers.contains_key(header::AUTHORIZATION),
-            cookies: KeyRules::default().has_unkeyed_cookie(headers),
+            credentials: credentials.map(str::to_owned).collect(),
             url: None,
             cache_control: CacheControl::of_request(headers),
         }
@@ -108,8 +111,8 @@ worded! {
         Vary = "vary",
         /// The origin gives no lifetime, and the status allows no heuristic one.
         NoFreshness = "no-freshness",
-        /// The request had cookies, and the response has no lifetime, or only one from `default_ttl` or `ttl`.
-        Cookies = "cookies",
+        /// The request had credentials, and the response has no lifetime, or only a guessed one.
+        Credentials = "cookies",
         /// The response would be stale at once and has no validator.
         NeverReusable = "never-reusable",
     }
@@ -125,7 +128,7 @@ impl UnstorableReason {
                 | Self::RequestNoStore
                 | Self::Authorization
                 | Self::Spelling
-                | Self::Cookies
+                | Self::Credentials
         )
     }
 }
@@ -180,16 +183,16 @@ pub fn storable(
     if freshness.basis == Basis::Nothing && !allows_heuristic(directives, status) {
         return Err(UnstorableReason::NoFreshness);
     }
-    if request.cookies && is_for_guests(&freshness, headers) {
-        return Err(UnstorableReason::Cookies);
-    }
     if !freshness.is_ever_reusable() && !has_validator(headers) {
         return Err(UnstorableReason::NeverReusable);
     }
-    if request.cookies && may_be_personal(&freshness, headers, rules) {
-        return Err(UnstorableReason::Cookies);
+    if credentials::any_outside_vary(&request.credentials, headers)
+        && credentials::needs_guest(&freshness, headers, rules)
+    {
+        return Err(UnstorableReason::Credentials);
     }
-    if !request.cookies && freshness.stale_if_error.is_zero() && !freshness.was_shareable() {
+    let is_guest = request.credentials.is_empty();
+    if is_guest && freshness.stale_if_error.is_zero() && !freshness.was_shareable() {
         freshness.stale_if_error = STALE_IF_ERROR_DEFAULT;
     }
     Ok(freshness)
@@ -224,30 +227,16 @@ fn check_request_and_status(
     }
 }
 
-/// Checks whether a response may be served only for requests without [cookies](RequestFacts::cookies): its lifetime
-/// comes from the site's `default_ttl` or `ttl`, so the origin has not said that it is the same for every visitor.
-pub fn is_for_guests(freshness: &Freshness, headers: &impl HeaderLines) -> bool {
-    freshness.basis == Basis::Site && !varies_by_cookie(headers)
-}
-
-/// Checks whether a response is never fresh, and the origin does not say that it is the same for every visitor. Its
-/// validator proves nothing then: a personal page often has one ETag for all visitors.
-pub fn may_be_personal(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
-    if freshness.is_shareable() || varies_by_cookie(headers) {
-        return false;
+/// Makes the result of a followed redirect no more shareable than the redirect, whose caching `headers` it has. Without
+/// a lifetime of its own, the origin decides about each request.
+pub fn limit_to_redirect(headers: &mut HeaderMap, rules: &Rules) {
+    let governing = GoverningDirectives::of(headers, &rules.targets);
+    let directives = &governing.directives;
+    let has_lifetime = directives.s_maxage.or(directives.max_age).is_some()
+        || headers.contains_key(header::EXPIRES) && !governing.is_targeted();
+    if !(has_lifetime || directives.no_cache || directives.no_store || directives.private) {
+        headers.append(governing.header, HeaderValue::from_static("no-cache"));
     }
-    let directives = GoverningDirectives::of(headers, &rules.targets).directives;
-    let windows = [
-        directives.s_maxage,
-        directives.stale_while_revalidate,
-        directives.stale_if_error,
-    ];
-    !directives.public && windows.iter().all(Option::is_none)
-}
-
-/// Checks whether the request's cookies are part of the response's variant key.
-fn varies_by_cookie(headers: &impl HeaderLines) -> bool {
-    headers.lists(&header::VARY, b"cookie")
 }
 
 /// The effect of an origin's error response on the stored response for the same URL.
@@ -295,7 +284,7 @@ pub fn fuzz_exchange(data: &[u8]) {
         let mut parts = line.splitn(2, |b| *b == b':');
         let (name, value) = (parts.next().unwrap_or_default(), parts.next());
         let name = http::HeaderName::from_bytes(name);
-        let value = http::HeaderValue::from_bytes(value.unwrap_or_default().trim_ascii());
+        let value = HeaderValue::from_bytes(value.unwrap_or_default().trim_ascii());
         if line.is_empty() {
             map = &mut response;
         } else if let (Ok(name), Ok(value)) = (name, value) {
@@ -309,10 +298,7 @@ pub fn fuzz_exchange(data: &[u8]) {
     for target in &rules.targets {
         forbidden.remove(target);
     }
-    forbidden.append(
-        header::CACHE_CONTROL,
-        http::HeaderValue::from_static("no-store"),
-    );
+    forbidden.append(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     assert!(judge(&forbidden).is_err() || CacheControl::of(&forbidden).must_understand);
     let Ok(freshness) = judged else {
         return;

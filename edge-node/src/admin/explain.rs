@@ -445,6 +445,7 @@ impl KeyedRequest<'_> {
         } = self.admin;
         let fetched_ms = entry.head.fetched_at;
         if self.url.is_outdated(cache, entry)
+            || entry.head.is_unchecked(self.rules)
             || is_slice && cache.predates_invalidation(self.key, fetched_ms)
         {
             return Validity::Gone;

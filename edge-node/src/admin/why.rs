@@ -241,7 +241,7 @@ impl Case<'_> {
         if !self.may_reuse(head) {
             let reason = match self.url.shares(head.status, &head.headers) {
                 true => {
-                    "not for a request with cookies: default_ttl and ttl apply only without them; see strip_cookies"
+                    "not for a request with cookies or other credentials: the origin gave no lifetime; see strip_cookies"
                 }
                 false => {
                     "not for this spelling of the URL: only 2xx responses without a URL in Refresh are shared between \

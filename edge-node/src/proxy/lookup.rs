@@ -202,6 +202,7 @@ impl Fetcher {
         in_slices: impl Fn() -> bool,
     ) -> LookupResult {
         let (cache, query) = (&self.services.cache, self.lookup_request(request));
+        let peers = &self.services.upstream.peers;
         let passes = || request.is_in_passing_group(cache);
         if in_slices() && cache.is_absent(query.key) && !passes() {
             return LookupResult::MissingSlices(None);
@@ -222,7 +223,7 @@ impl Fetcher {
                 Some(role) => LookupResult::missing(Some(part), role, Fwd::Partial),
                 None => LookupResult::Retry,
             },
-            // The stale entry does not suit this request's cookies or URL spelling, so it is not revalidated, but the
+            // The stale entry does not suit this request's credentials or URL spelling, so it is not revalidated, but the
             // new response may replace it.
             Lookup::Stale { entry, role, .. } if !request.may_reuse(&entry.head) => {
                 if request.cache_control.only_if_cached || passes() {
@@ -237,7 +238,8 @@ impl Fetcher {
                 role,
             } => LookupResult::stale(request, entry, role, must_revalidate, cache),
             Lookup::Filling(_) if passes() => LookupResult::Pass,
-            Lookup::Absent(filler) if passes() => {
+            // A peer may have a guest's copy that serves this request too.
+            Lookup::Absent(filler) if passes() && !peers.is_listed(query.key) => {
                 filler.retry_lookups();
                 LookupResult::Pass
             }
@@ -309,7 +311,7 @@ impl Fetcher {
             {
                 FetchResult::Retry
             }
-            // The response may be unshareable only because of the leader's cookies or URL spelling.
+            // The response may be unshareable only because of the leader's credentials or URL spelling.
             Outcome::NotShared
                 if !leads && request.is_outside_passing_group(&self.services.cache) =>
             {
@@ -413,7 +415,7 @@ impl Fetcher {
             let in_time = timeout(OUTAGE_WAIT_MAX, outcome).await;
             return in_time.unwrap_or(Outcome::Failed(error));
         }
-        // For a visitor with cookies, wait for the origin rather than serve the page cached for anonymous visitors.
+        // For a visitor with credentials, wait for the origin rather than serve the page cached for guests.
         if stored.is_some_and(|stored| request.may_differ_from(&stored.head)) {
             return outcome.await;
         }

@@ -397,7 +397,7 @@ impl SiteRequest {
         RequestFacts {
             method: &Method::GET,
             authorized: self.head.headers.contains_key(header::AUTHORIZATION),
-            cookies: self.site.has_cookies(&self.rules, &self.head.headers),
+            credentials: self.site.credentials(&self.rules, &self.head.headers),
             url: Some(self.spelled_url()),
             cache_control: self.cache_control.clone(),
         }

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod by_path;
 pub(crate) mod fast_path;
 pub(crate) mod headers;
+mod nextjs;
 pub(crate) mod origin_plan;
 pub(crate) mod own_names;
 pub(crate) mod path;
@@ -18,10 +19,11 @@ use cache::{
     entry::Head,
     headers::cookie::{self, cookies},
     key::{KeyRules, spelling::SpelledUrl},
-    policy::{self, Rules},
+    policy::{self, Rules, credentials},
 };
 use cluster::site::{
-    Site, path_pattern::PathPattern, redirects::Redirects, rules::Pattern, signed::SignedLink,
+    Site, path_pattern::PathPattern, preset::Preset, redirects::Redirects, rules::Pattern,
+    signed::SignedLink,
 };
 use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
@@ -216,10 +218,10 @@ impl CompiledSite {
         }
     }
 
-    /// Checks whether a request has [cookies that count](policy::RequestFacts::cookies) under the `rules` of its path.
-    pub(crate) fn has_cookies(&self, rules: &Rules, request: &impl HeaderSource) -> bool {
-        let removes = rules.strip_cookies || rules.withhold_cookies;
-        self.config.privacy.cookies && !removes && self.key.has_unkeyed_cookie(request)
+    /// Returns the names of a request's credentials, under the `rules` of its path.
+    pub(crate) fn credentials(&self, rules: &Rules, request: &impl HeaderSource) -> Vec<String> {
+        let names = credentials::in_request(request, &self.key, rules);
+        names.map(str::to_owned).collect()
     }
 
     /// Returns the entry of `bypass.cookies` that a request matches, if any.
@@ -231,8 +233,8 @@ impl CompiledSite {
         self.config.bypass.cookies.iter().find(in_cookies)
     }
 
-    /// Checks whether a stored response may be served to a request. It may be unsuitable for requests with cookies, or
-    /// for another spelling of the `url` that has the same cache key.
+    /// Checks whether a stored response may be served to a request. It may be unsuitable for requests with credentials,
+    /// or for another spelling of the `url` that has the same cache key.
     pub(crate) fn may_reuse(
         &self,
         stored: &Head,
@@ -240,9 +242,19 @@ impl CompiledSite {
         url: SpelledUrl<'_>,
         request: &impl HeaderSource,
     ) -> bool {
-        let is_for_guests = policy::is_for_guests(&stored.freshness, &stored.headers);
-        url.shares(stored.status, &stored.headers)
-            && !(is_for_guests && self.has_cookies(rules, request))
+        let (status, headers) = (stored.status, &stored.headers);
+        let sent = credentials::in_request(request, &self.key, rules);
+        url.shares(status, headers)
+            && !(credentials::is_for_guests(&stored.freshness, status, headers, rules)
+                && credentials::any_outside_vary(sent, headers))
+    }
+
+    /// Returns the other paths whose content the application serves at `path`.
+    fn pages_behind(&self, path: &PathForms<'_>) -> Vec<Vec<u8>> {
+        match self.config.preset {
+            Some(Preset::Nextjs) => path.forms().flat_map(nextjs::pages_of_data).collect(),
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path.
@@ -254,7 +266,11 @@ impl CompiledSite {
     ) -> Option<Bypass<'_>> {
         let rule = &self.config.bypass;
         let mut prefixes = self.bypass_paths.iter().zip(&rule.paths);
-        if let Some((_, written)) = prefixes.find(|(prefix, _)| path.any_matches(prefix)) {
+        let pages = self.pages_behind(path);
+        let matches = |prefix: &PathPattern| {
+            path.any_matches(prefix) || pages.iter().any(|page| prefix.matches(page))
+        };
+        if let Some((_, written)) = prefixes.find(|(prefix, _)| matches(prefix)) {
             return Some(Bypass::Path(written));
         }
         // `Cookie` counts only if some of it reaches the origin.
@@ -444,7 +460,7 @@ mod tests {
                 strips,
                 "{path}"
             );
-            let counts = compiled_site.has_cookies(&rules, &headers);
+            let counts = !compiled_site.credentials(&rules, &headers).is_empty();
             assert_eq!(counts, !strips, "{path}");
             compiled_site.remove_cookies(&rules, true, &mut headers);
             assert_eq!(headers.is_empty(), strips, "{path}");

@@ -57,6 +57,7 @@ use self::{
 pub use self::{
     framing::{is_event_stream, wants_event_stream},
     own_urls::OwnUrls,
+    redirect::Followed,
     response::OriginBody,
 };
 use crate::{

@@ -2,6 +2,7 @@
 
 mod compression;
 mod cookies;
+pub(crate) mod credentials;
 mod diagnostics;
 mod own_names;
 mod ranges;

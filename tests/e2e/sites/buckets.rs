@@ -15,7 +15,11 @@ use http::Method;
 use toml::Table;
 
 use super::rules::edge_with_rules;
-use crate::unshared;
+use crate::{
+    hit,
+    http::applications::credentials::{MEMBERS, file},
+    unshared,
+};
 
 /// Returns the example site with this name, for the tests' host and with `replacements` applied to its text.
 fn documented(name: &str, replacements: &[(&str, &str)]) -> Site {
@@ -78,6 +82,19 @@ async fn a_bucket_gets_only_the_path_ranges_and_conditions() {
     assert_eq!(request.target, "/b/a%2Bb");
     assert_eq!(request.header("host"), Some(&*bucket.address().to_string()));
     assert!(request.header("authorization").unwrap().starts_with("AWS4"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn credentials_do_not_count_because_a_bucket_does_not_get_them() {
+    let bucket = Origin::start().await.unwrap();
+    bucket.route("/b/a.html", file("text/html", "page"));
+    let rules = format!(
+        "origins = [{{ url = '{}', s3 = {{ bucket = 'b', key_id = 'k', secret = 's' }} }}]",
+        bucket.url()
+    );
+    let (_, cluster) = edge_with_rules(&rules).await;
+    hit(&cluster.edges[0], "/a.html", &MEMBERS).await;
+    assert_eq!(bucket.requests(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,6 +18,8 @@ use crate::{lock, vary::VARY_HEADERS_MAX};
 
 /// Maximum number of keys with a recorded reason. The oldest are dropped first. About 200 bytes each.
 const REFUSALS_MAX: usize = 16_384;
+/// Maximum number of characters of request header names in a reason.
+const NAMES_CHARS_MAX: usize = 100;
 
 /// The reasons why responses were not stored, by cache key. A clone-able handle.
 #[derive(Clone, Debug, Default)]
@@ -84,6 +86,14 @@ impl Refusal {
         Self { reason: why, at_ms }
     }
 
+    /// Adds the names of the request's `credentials` to the reason.
+    #[must_use]
+    pub fn with_credentials(mut self, credentials: &[String]) -> Self {
+        let names = credentials.join(", ");
+        self.reason += &format!(" (the request had {names:.NAMES_CHARS_MAX$})");
+        self
+    }
+
     /// Creates the diagnostic record for a body that is not stored because it exceeds the size limit.
     pub fn too_large(length: u64, limit: u64, at_ms: u64) -> Self {
         let (length, limit) = (Bytes(length), Bytes(limit));
@@ -142,10 +152,10 @@ fn describe(
              from query.ignore"
                 .to_owned()
         }
-        UnstorableReason::Cookies => format!(
-            "the last request had cookies, and its response had no lifetime in {header_name} or Expires; \
-             it may be personal, so default_ttl and ttl do not apply; if the path does not depend on \
-             cookies, set strip_cookies = true in a rule for it"
+        UnstorableReason::Credentials => format!(
+            "the last request had cookies or another header that may be a credential, and neither \
+             {header_name} nor a rule allowed sharing its response; if the path is the same for every \
+             visitor, set strip_cookies = true in a rule for it, or remove the header with request_headers"
         ),
         UnstorableReason::MustUnderstand => format!(
             "the origin's last response had `must-understand` in {header_name}, and this cache has no rules \

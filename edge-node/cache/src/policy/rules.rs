@@ -44,6 +44,14 @@ pub struct Rules {
     pub strip_cookies: bool,
     /// Whether cookies outside the cache key are removed from requests that do not bypass the cache.
     pub withhold_cookies: bool,
+    /// Whether the origin gets the visitor's headers. A bucket does not.
+    pub forwards_credentials: bool,
+    /// The request headers that the site removes or replaces, so that the visitor's values unlock nothing.
+    pub replaced_headers: Vec<HeaderName>,
+    /// Whether an [overriding](Ttl::overrides) lifetime is only a [guess](super::credentials::is_guess).
+    pub override_is_guess: bool,
+    /// Whether `s-maxage` is only a guess.
+    pub s_maxage_is_guess: bool,
     /// Which responses are compressed for visitors.
     pub compression: Compression,
 }
@@ -76,6 +84,10 @@ impl Default for Rules {
             fill_whole: true,
             strip_cookies: false,
             withhold_cookies: false,
+            forwards_credentials: true,
+            replaced_headers: Vec::new(),
+            override_is_guess: false,
+            s_maxage_is_guess: false,
             compression: Compression::default(),
         }
     }

@@ -37,6 +37,10 @@ impl HeaderSource for PlainRequest<'_> {
         headers.filter(is_named).map(|header| header.value)
     }
 
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.headers.iter().map(|header| header.name)
+    }
+
     fn line_bytes(&self) -> usize {
         self.headers()
             .map(|(name, value)| name.len() + value.len() + ": \r\n".len())

@@ -67,7 +67,7 @@ pub(super) struct Hit<'a> {
 }
 
 impl Hit<'_> {
-    /// Checks whether the request's cookies and URL spelling allow it to be served this hit.
+    /// Checks whether the request's credentials and URL spelling allow it to be served this hit.
     pub(super) fn is_for(&self, request: &impl HeaderSource) -> bool {
         let (site, stored) = (&self.context.site, &self.entry.head);
         let url = SpelledUrl {
@@ -77,6 +77,7 @@ impl Hit<'_> {
             rules: &site.key,
         };
         site.may_reuse(stored, &self.settings.rules, url, request)
+            && !stored.is_unchecked(&self.settings.rules)
             && !url.is_spelling_redirect(stored.status, &stored.headers)
     }
 

@@ -14,7 +14,12 @@ use cache::{
     deliver::cache_status::{CacheStatus, Fwd},
     entry::{Head, Provenance, meta::SmallObject, packed::PackedHeaders},
     headers::HeaderLines,
-    policy::{self, CacheControl, RequestFacts, headers::is_hop_by_hop, validator},
+    policy::{
+        self, CacheControl, RequestFacts,
+        credentials::{MARK, is_unchecked},
+        headers::is_hop_by_hop,
+        validator,
+    },
 };
 use cluster::{object::key::Key, wire::origin_id};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Version, header};
@@ -81,8 +86,8 @@ struct Miss {
     identity: Identity,
     /// Whether the client accepts a content coding that this node can produce.
     accepts_coding: bool,
-    /// See [`RequestFacts::cookies`].
-    cookies: bool,
+    /// See [`RequestFacts::credentials`].
+    credentials: Vec<String>,
 }
 
 impl FastProxy {
@@ -129,9 +134,7 @@ impl FastProxy {
             received,
             protocol: pending.protocol,
             identity,
-            cookies: context
-                .site
-                .has_cookies(context.site.default_rules(), request),
+            credentials: (context.site).credentials(context.site.default_rules(), request),
             accepts_coding: {
                 let offered = context.site.default_rules().compression.codings();
                 let accepted = request.values(header::ACCEPT_ENCODING.as_str());
@@ -184,7 +187,7 @@ impl FastProxy {
     fn storable(
         &self,
         (context, key): (&HostContext, Key),
-        (accepts_coding, cookies): (bool, bool),
+        (accepts_coding, credentials): (bool, &[String]),
         response: &BorrowedResponse<'_>,
         Moment { ms, as_of }: Moment,
     ) -> Option<(SmallObject, Vec<u8>)> {
@@ -201,7 +204,7 @@ impl FastProxy {
         let facts = RequestFacts {
             method: &Method::GET,
             authorized: false,
-            cookies,
+            credentials: credentials.to_vec(),
             // No URL is needed: a 200 without a `Refresh` header is valid however the client spelled the URL.
             url: None,
             cache_control: CacheControl::default(),
@@ -228,7 +231,10 @@ impl FastProxy {
             author: None,
         };
         let serialized = self.miss_head((context, key), &head, response, is_compressible);
-        let small = SmallObject::in_one_allocation(head, stored_headers(response), response.body)?;
+        let mark =
+            is_unchecked(&freshness, &received, rules).then_some((MARK.0, MARK.1.as_bytes()));
+        let headers = stored_headers(response).chain(mark);
+        let small = SmallObject::in_one_allocation(head, headers, response.body)?;
         Some((small, serialized))
     }
 
@@ -288,7 +294,7 @@ impl Miss {
             protocol,
             identity,
             accepts_coding,
-            cookies,
+            credentials,
         } = self;
         let moment = Moment {
             ms,
@@ -297,7 +303,8 @@ impl Miss {
         let sent = || context.metrics.origin_requests.inc();
         let mut stored = None;
         let mut take = |response: &BorrowedResponse<'_>| {
-            stored = fast.storable((&context, key), (accepts_coding, cookies), response, moment);
+            let request = (accepts_coding, &credentials[..]);
+            stored = fast.storable((&context, key), request, response, moment);
             stored.is_some()
         };
         let fast_path = context.origin_fast_path.as_ref()?;

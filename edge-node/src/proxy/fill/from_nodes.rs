@@ -98,6 +98,7 @@ impl Fetcher {
     pub(in crate::proxy) fn is_usable_here(&self, request: &SiteRequest, head: &Head) -> bool {
         let (cache, now_ms) = (&self.services.cache, self.services.now());
         (head.length).is_none_or(|length| length <= cache.object_bytes_max())
+            && !head.is_unchecked(&request.rules)
             && !cache.distrusted().has(&head.fetched_by, now_ms)
             && vary::matches(&head.selected_by, &request.head.headers)
     }

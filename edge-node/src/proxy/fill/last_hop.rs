@@ -1,5 +1,6 @@
 //! The last hop of a request: from this node to the origins of its path, with rewrites, index files and fallbacks.
 
+use cache::policy::{self, credentials::has_file_type};
 use cluster::{
     object::key::Key,
     site::{normal_host, redirects::RequestUrl},
@@ -7,17 +8,13 @@ use cluster::{
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use upstream::{
     http_client::{self, Body},
-    origin::{OriginBody, OriginError, Origins, queue::OriginSlot},
+    origin::{Followed, OriginBody, OriginError, Origins, queue::OriginSlot},
 };
 
 use crate::sites::{
     forward,
     rules::{CompiledSite, PAGE_TAG, origin_plan::OriginTarget},
 };
-
-/// The beginnings of the media types that are not pages, so that `purge_on_write` leaves them in the cache.
-const STATIC_TYPES: &str = "image/ video/ audio/ font/ text/css text/javascript application/javascript \
-                            application/pdf application/zip application/octet-stream application/wasm";
 
 /// Sends a request with the visitor's URL to the origin; see [`Origins::fetch`].
 pub(in crate::proxy) async fn fetch(
@@ -26,23 +23,21 @@ pub(in crate::proxy) async fn fetch(
     request: Request<Body>,
     slot: OriginSlot,
 ) -> Result<Response<OriginBody>, OriginError> {
-    if site.is_plain() {
-        return origins.fetch(&site.config, key, host, request, slot).await;
-    }
-    let mut response = Box::pin(fetch_by_rules(origins, (site, key, host), request, slot)).await?;
-    if site.purges_pages && response.status() != StatusCode::NOT_MODIFIED {
-        let kind = response
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .map_or(&[][..], HeaderValue::as_bytes);
-        if !STATIC_TYPES
-            .split(' ')
-            .any(|start| kind.starts_with(start.as_bytes()))
-        {
-            response
-                .headers_mut()
-                .append("cache-tag", HeaderValue::from_static(PAGE_TAG));
+    let mut response = match site.is_plain() {
+        true => {
+            origins
+                .fetch(&site.config, key, host, request, slot)
+                .await?
         }
+        false => Box::pin(fetch_by_rules(origins, (site, key, host), request, slot)).await?,
+    };
+    if response.extensions().get::<Followed>().is_some() {
+        policy::limit_to_redirect(response.headers_mut(), site.default_rules());
+    }
+    let is_modified = response.status() != StatusCode::NOT_MODIFIED;
+    if site.purges_pages && is_modified && !has_file_type(response.headers()) {
+        let tag = HeaderValue::from_static(PAGE_TAG);
+        response.headers_mut().append("cache-tag", tag);
     }
     Ok(response)
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use cache::{
     Filler,
     entry::{Entry, Head, Provenance},
-    policy::{self, RequestFacts, refusals::Refusal},
+    policy::{self, RequestFacts, UnstorableReason, refusals::Refusal},
     vary,
 };
 use cluster::membership::node::NodeId;
@@ -127,8 +127,8 @@ impl Fetcher {
         }
     }
 
-    /// Refreshes `entry` with `fresh`, its headers after merging the `received` ones. If they forbid sharing, the entry
-    /// is removed and served one last time to this request. If `fresh` is `None` or varies by more headers, the object
+    /// Refreshes `entry` with `fresh`, its headers after merging the `received` ones. If they may not be stored, only
+    /// this request is served with them. If `fresh` is `None` or varies by more headers, the object
     /// is fetched again.
     async fn renew(
         &self,
@@ -151,8 +151,7 @@ impl Fetcher {
         };
         // This request's own cache directives must not affect the copy that is stored for others.
         let facts = RequestFacts {
-            // An object that is valid for all visitors is also valid for requests with cookies.
-            cookies: request.facts().cookies && !entry.head.freshness.is_shareable_on_error(),
+            credentials: request.renewing_credentials(&entry.head),
             ..RequestFacts::of(&Method::GET, &HeaderMap::new())
         };
         let (status, rules) = (entry.head.status, &*request.rules);
@@ -163,7 +162,10 @@ impl Fetcher {
                 let refusal = Refusal::of(reason, status, &headers, rules, self.services.now());
                 self.refusals.record(request.object.key, refusal);
                 let response = self.last_response(request, entry, headers, withheld);
-                filler.forget_stored().await;
+                // Guests can still revalidate the entry.
+                if reason != UnstorableReason::Credentials {
+                    filler.forget_stored().await;
+                }
                 if let Some(response) = response {
                     let _ = leader.send(response);
                 }

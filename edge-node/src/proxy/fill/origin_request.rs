@@ -149,7 +149,7 @@ impl Fetcher {
     pub(super) fn fill_headers(&self, request: &SiteRequest) -> HeaderMap {
         let mut headers = request.head.headers.clone();
         forward::make_shareable(&mut headers, |name| {
-            request.settings.headers.sets_in_request(name)
+            request.rules.replaced_headers.contains(name)
         });
         let is_whole = !headers.contains_key(header::RANGE);
         if is_whole && forward::is_conditional(&headers) && self.is_known_cacheable(request) {

@@ -226,7 +226,9 @@ impl Fetcher {
         object: &PeerObject,
     ) -> Option<Head> {
         let now_ms = self.services.clock.unix_ms();
-        let (facts, rules) = (request.facts(), &*request.rules);
+        // The response was not made for this request, so its credentials have unlocked nothing.
+        let (mut facts, rules) = (request.facts(), &*request.rules);
+        facts.credentials.clear();
         let distrust = self.services.cache.distrusted();
         let (headers, then_ms) = headers_with_age(&object.manifest, object.age, now_ms);
         let status = entry::status_of(&object.manifest);
@@ -235,6 +237,7 @@ impl Fetcher {
         let fits = policy::reuse(&head.freshness, &request.cache_control, rules, now_ms)
             == Reuse::Fresh
             && self.is_usable_here(request, &head)
+            && request.may_reuse(&head)
             && self.is_unchanged(request, &head)
             && !distrust.has_signed(&head.fetched_by, object.author.as_ref(), now_ms)
             && policy::storable(&facts, head.status, &head.headers, rules, now_ms).is_ok();

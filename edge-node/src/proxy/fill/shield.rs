@@ -110,8 +110,8 @@ impl Fetcher {
         let wanted = ShieldRequest {
             etag: stored.and_then(|entry| entry.head.headers.get(header::ETAG)),
             allows_swarm: true,
-            // A URL that is cacheable without cookies may be private for a visitor with cookies.
-            may_hedge: self.is_known_cacheable(request) && !request.facts().cookies,
+            // A URL that is cacheable for guests may be private for a visitor with credentials.
+            may_hedge: self.is_known_cacheable(request) && !request.has_credentials(),
             ..request.forwarded_request(&headers, on_interim.as_ref())
         };
         let purge_position = self.services.purges.as_of();
@@ -189,8 +189,8 @@ impl Fetcher {
             }
             ShieldResponse::Object(relayed) if !self.is_relayed_newer(request, &relayed.head) => {}
             ShieldResponse::Object(mut relayed) => {
-                let has_cookies = relayed.head.own_headers.is_some() && request.facts().cookies;
-                let head = self.relayed_head(request, &relayed.head, purge_position, has_cookies);
+                let credentials = request.facts().credentials;
+                let head = self.relayed_head(request, &relayed.head, purge_position, credentials);
                 let own_headers = relayed.head.own_headers.take();
                 let Some(head) = head else {
                     debug!(home = %shield.id, "shield's object cannot be stored for this request");
@@ -256,8 +256,8 @@ impl Fetcher {
         shield: &ShieldTarget,
         purge_position: Position,
     ) -> Option<Head> {
-        let has_cookies = request.facts().cookies && !entry.head.freshness.is_shareable_on_error();
-        let mut head = self.relayed_head(request, &reply, purge_position, has_cookies)?;
+        let credentials = request.renewing_credentials(&entry.head);
+        let mut head = self.relayed_head(request, &reply, purge_position, credentials)?;
         let tags = [&head, &entry.head].map(|head| head.headers.get(header::ETAG));
         if head.selected_by != entry.head.selected_by || tags[0] != tags[1] {
             return None;
@@ -382,21 +382,22 @@ impl Fetcher {
             || self.is_newer(request, &entry::headers_of(&reply.about), as_of, "home")
     }
 
-    /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request. `has_cookies`
-    /// says whether the origin generated it for a request with cookies.
+    /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request. The
+    /// `credentials` count if the origin responded to this very request.
     fn relayed_head(
         &self,
         request: &SiteRequest,
         reply: &RelayHead,
         purge_position: Position,
-        has_cookies: bool,
+        mut credentials: Vec<String>,
     ) -> Option<Head> {
         let (rules, now_ms) = (&*request.rules, self.services.now());
         let age = Duration::from_millis(reply.age_ms);
         let (mut headers, then_ms) = headers_with_age(&reply.about, age, now_ms);
         let status = entry::status_of(&reply.about);
+        credentials.retain(|_| reply.own_headers.is_some());
         let facts = RequestFacts {
-            cookies: has_cookies,
+            credentials,
             ..request.facts()
         };
         let freshness = policy::storable(&facts, status, &headers, rules, then_ms).ok()?;

@@ -1,14 +1,16 @@
-//! Requests that have the same cache key, but do not share every response: those with cookies, and those with another
-//! [spelling](cache::key::spelling) of the URL.
+//! Requests that have the same cache key, but do not share every response: those with [`credentials`], and those with
+//! another [spelling](cache::key::spelling) of the URL.
 //!
 //! A response that is not stored for one of these reasons says nothing about other requests. So each of the two groups
 //! has its own hit-for-pass marker, and all other requests are still coalesced.
+
+use std::sync::atomic::Ordering;
 
 use cache::{
     Cache,
     entry::Head,
     key::spelling::SpelledUrl,
-    policy::{self, UnstorableReason},
+    policy::{UnstorableReason, credentials},
 };
 use cluster::object::key::Key;
 use http::StatusCode;
@@ -18,7 +20,7 @@ use super::SiteRequest;
 /// A group of requests with its own hit-for-pass marker.
 #[derive(Clone, Copy)]
 enum Group {
-    Cookies = 1,
+    Credentials = 1,
     OtherSpellings = 2,
 }
 
@@ -33,27 +35,44 @@ impl SiteRequest {
         }
     }
 
-    /// Checks whether the request's cookies and URL spelling allow it to be served the `stored` response.
+    /// Checks whether the request's credentials and URL spelling allow it to be served the `stored` response.
     pub(in crate::proxy) fn may_reuse(&self, stored: &Head) -> bool {
         let (url, headers) = (self.spelled_url(), &self.head.headers);
-        self.site.may_reuse(stored, &self.rules, url, headers)
+        let may_reuse = self.site.may_reuse(stored, &self.rules, url, headers);
+        (self.progress.is_other_audience).fetch_or(!may_reuse, Ordering::Relaxed);
+        may_reuse
     }
 
-    /// Checks whether the request may get a different response than visitors without cookies: it has relevant cookies,
-    /// and the site sets a TTL for its path.
+    /// Checks whether the request has credentials, and guests may get another response from the cache.
     pub(in crate::proxy) fn may_be_personalized(&self) -> bool {
-        self.rules.has_site_ttl() && self.has_cookies()
+        let has_guest_copy = self.progress.is_other_audience.load(Ordering::Relaxed);
+        (has_guest_copy || self.rules.has_site_ttl()) && self.has_credentials()
     }
 
-    /// Checks whether the `stored` response may be served only if the origin fails: it was fetched without cookies, is
-    /// never fresh, and the request has relevant cookies.
+    /// Checks whether the `stored` response may be served only if the origin fails: a guest has fetched it, it is never
+    /// fresh, and the request has credentials.
     pub(in crate::proxy) fn may_differ_from(&self, stored: &Head) -> bool {
-        self.has_cookies()
-            && policy::may_be_personal(&stored.freshness, &stored.headers, &self.rules)
+        credentials::may_be_personal(&stored.freshness, &stored.headers, &self.rules)
+            && credentials::any_outside_vary(self.credential_names(), &stored.headers)
     }
 
-    fn has_cookies(&self) -> bool {
-        self.site.has_cookies(&self.rules, &self.head.headers)
+    /// Returns the credentials that count when the origin has revalidated the `stored` response for this request. None
+    /// do if any visitor may already get it in place of an error. A guess is renewed only by a guest, because the
+    /// origin may have closed the URL to guests since.
+    pub(in crate::proxy) fn renewing_credentials(&self, stored: &Head) -> Vec<String> {
+        let freshness = &stored.freshness;
+        match freshness.is_shareable_on_error() && !credentials::is_guess(freshness, &self.rules) {
+            true => Vec::new(),
+            false => self.facts().credentials,
+        }
+    }
+
+    pub(in crate::proxy) fn has_credentials(&self) -> bool {
+        self.credential_names().next().is_some()
+    }
+
+    fn credential_names(&self) -> impl Iterator<Item = &str> {
+        credentials::in_request(&self.head.headers, &self.site.key, &self.rules)
     }
 
     /// Starts hit-for-pass for the request's group, if the `reason` for not storing a response concerns only that
@@ -68,8 +87,8 @@ impl SiteRequest {
             // Keep coalescing requests while the origin returns errors, to limit its load.
             _ if status.is_server_error() => return false,
             UnstorableReason::Spelling => Group::OtherSpellings,
-            UnstorableReason::Cookies => Group::Cookies,
-            _ if reason.is_persistent() && self.may_be_personalized() => Group::Cookies,
+            UnstorableReason::Credentials => Group::Credentials,
+            _ if reason.is_persistent() && self.may_be_personalized() => Group::Credentials,
             _ => return false,
         };
         cache.start_hit_for_pass(self.marker(group));
@@ -79,13 +98,13 @@ impl SiteRequest {
     /// Checks whether the request belongs to a group for which its key is hit-for-pass.
     pub(in crate::proxy) fn is_in_passing_group(&self, cache: &Cache) -> bool {
         let passes = |group| cache.is_hit_for_pass(self.marker(group));
-        self.has_cookies() && passes(Group::Cookies)
+        self.has_credentials() && passes(Group::Credentials)
             || !self.spelled_url().is_normal() && passes(Group::OtherSpellings)
     }
 
     /// Checks whether the request's key is hit-for-pass for some group, but not for this request.
     pub(in crate::proxy) fn is_outside_passing_group(&self, cache: &Cache) -> bool {
-        let mut groups = [Group::Cookies, Group::OtherSpellings].into_iter();
+        let mut groups = [Group::Credentials, Group::OtherSpellings].into_iter();
         groups.any(|group| cache.is_hit_for_pass(self.marker(group)))
             && !self.is_in_passing_group(cache)
     }

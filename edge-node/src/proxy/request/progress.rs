@@ -27,6 +27,8 @@ pub(in crate::proxy) struct RequestProgress {
     pub(in crate::proxy) is_unshareable: AtomicBool,
     /// Whether the response to the next origin request will probably not be stored, so that it may come over a link.
     pub(in crate::proxy) is_likely_private: AtomicBool,
+    /// Whether the lookup found a response that is only for guests, or for another spelling of the URL.
+    pub(in crate::proxy) is_other_audience: AtomicBool,
     /// Whether the origin has responded to this very request with a response that is stored.
     pub(in crate::proxy) has_reached_origin: AtomicBool,
     /// The response headers that are not stored, such as `Set-Cookie` (RFC 9111 §3.1). Set if the origin responded to

@@ -10,9 +10,10 @@ use cache::policy::rules::{Rules, Ttl};
 use cluster::site::{
     RuleSource, Site,
     path_pattern::PathPattern,
+    preset::Preset,
     rules::{PathRule, RangeMiss, Statuses},
 };
-use http::StatusCode;
+use http::{StatusCode, header};
 use settings::quantity::Span;
 
 use super::{headers::HeaderRules, path::PathForms};
@@ -170,10 +171,28 @@ impl PathSettings {
         for_cache: &[Arc<CompiledRule>],
         honour_client: bool,
     ) -> Arc<Self> {
-        let for_cache: Vec<_> = for_cache.iter().map(|rule| &rule.written).collect();
+        let written: Vec<_> = for_cache.iter().map(|rule| &rule.written).collect();
+        let mut rules = cache_rules(site, &written, honour_client);
+        let headers = HeaderRules::new(matching.iter().map(|rule| &rule.written));
+
+        let with_origins = matching.iter().find_map(|rule| rule.origins.as_deref());
+        let origins = &with_origins.unwrap_or(site).origins;
+        rules.forwards_credentials = origins.iter().any(|origin| origin.s3.is_none());
+        rules.replaced_headers = headers.request_names().cloned().collect();
+        if rules.strip_cookies || rules.withhold_cookies || !site.privacy.cookies {
+            rules.replaced_headers.push(header::COOKIE);
+        }
+        // A preset is not the owner's permission, and a rule for a 200 is none for the redirect behind it.
+        let mut overrides = for_cache
+            .iter()
+            .filter(|rule| rule.written.ttl_override.is_some());
+        rules.override_is_guess = !site.follow_redirects.is_empty()
+            || overrides.any(|rule| rule.source == RuleSource::Preset);
+        // Next.js sends `s-maxage` with every static page, including those that its middleware protects.
+        rules.s_maxage_is_guess = site.preset == Some(Preset::Nextjs);
         Arc::new(Self {
-            rules: Arc::new(cache_rules(site, &for_cache, honour_client)),
-            headers: HeaderRules::new(matching.iter().map(|rule| &rule.written)),
+            rules: Arc::new(rules),
+            headers,
             matching,
         })
     }
@@ -237,6 +256,7 @@ fn cache_rules(site: &Site, rules: &[&PathRule], honour_client: bool) -> Rules {
         strip_cookies: flag(|r| r.strip_cookies).unwrap_or(defaults.strip_cookies),
         withhold_cookies: flag(|r| r.withhold_cookies).unwrap_or(defaults.withhold_cookies),
         compression: site.compression.clone(),
+        ..Rules::default()
     }
 }
 

@@ -70,9 +70,9 @@ impl HeaderRules {
         !self.request.is_empty()
     }
 
-    /// Checks whether this request header has the site's value, not the visitor's.
-    pub(crate) fn sets_in_request(&self, name: &HeaderName) -> bool {
-        self.request.iter().any(|(own, _)| own == name)
+    /// Returns the request headers that have the site's value, not the visitor's.
+    pub(super) fn request_names(&self) -> impl Iterator<Item = &HeaderName> {
+        self.request.iter().map(|(name, _)| name)
     }
 
     /// Edits the headers of a request. One `from_node` keeps the values that the visitor's edge has filled in.

@@ -25,6 +25,10 @@ const USER_AGENT: HeaderValue = HeaderValue::from_static("geo-cdn");
 /// The header by which an edge recognises a request that a redirect has led back to it (RFC 8586).
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
+/// A response extension that marks the result of a followed redirect.
+#[derive(Clone, Copy, Debug)]
+pub struct Followed;
+
 impl Origins {
     /// Returns the object that `response` redirects to, if the site follows that redirect, or else `response` itself.
     pub(super) async fn follow_redirects(
@@ -48,6 +52,7 @@ impl Origins {
         }
         copy_headers(object.headers(), &BODY_HEADERS, &mut headers);
         *object.headers_mut() = headers;
+        object.extensions_mut().insert(Followed);
         Ok(object)
     }
 

@@ -75,10 +75,36 @@ async fn drafts_and_dynamic_pages_stay_private() {
     }
 }
 
-async fn start() -> (Process, Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: Next.js"]
+async fn a_page_behind_middleware_and_its_data_stay_private() {
+    let (_server, cluster) = start().await;
+    let id = std::fs::read_to_string(build().join(".next/BUILD_ID")).unwrap();
+    let member = [("host", HOST), ("cookie", "session=1")];
+    for path in ["/members", &format!("/_next/data/{id}/members.json")] {
+        for edge in &cluster.edges {
+            let page = edge.get_with(path, &member).await.unwrap().text();
+            assert!(page.contains("For members only"), "{page}");
+        }
+        for edge in &cluster.edges {
+            let status = edge.get_with(path, HEADERS).await.unwrap().status;
+            assert_eq!(status, 307, "{path}");
+        }
+    }
+    let data = format!("/_next/data/{id}/price.json");
+    for headers in [HEADERS, &member] {
+        let status = hit(&cluster.edges[0], &data, headers).await.cache_status();
+        assert!(matches!(status.ttl, Some(..=60)), "{status:?}");
+    }
+}
+
+fn build() -> PathBuf {
     let build = std::env::var_os("TESTS_NEXTJS").map(PathBuf::from);
-    let build = build
-        .expect("this test needs a Next.js build: set TESTS_NEXTJS, as `.ci/applications` does");
+    build.expect("this test needs a Next.js build: set TESTS_NEXTJS, as `.ci/applications` does")
+}
+
+async fn start() -> (Process, Cluster) {
+    let build = build();
     let next = build.join("node_modules/next/dist/bin/next");
     let port = free_port();
     let port_flag = format!("--port={port}");

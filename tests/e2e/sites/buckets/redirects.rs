@@ -12,7 +12,12 @@ use harness::{
 use http::Method;
 
 use super::{header_names, send};
-use crate::{hit, sites::rules::edge_with_rules, unshared};
+use crate::{
+    hit,
+    http::applications::credentials::{MEMBERS, file, is_member},
+    sites::rules::edge_with_rules,
+    unshared,
+};
 
 /// Starts an origin, storage at another loopback address, and an edge that follows redirects to that address.
 async fn world(rules: &str) -> (Origin, Origin, Cluster) {
@@ -82,10 +87,47 @@ async fn the_origin_decides_for_each_visitor_and_no_location_is_reused() {
         for (n, request) in requests.iter().enumerate() {
             assert_eq!(request.target, format!("{path}?{n}"));
         }
-        let is_validated = requests
-            .iter()
-            .any(|one| one.header("if-none-match").is_some());
-        assert_eq!(is_validated, directive == "no-cache");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_result_is_shared_only_if_the_redirect_may_be() {
+    for rules in [
+        "",
+        "default_ttl = '1h'",
+        "preset = 'static'",
+        "[[rule]]\nttl_override = '1h'",
+    ] {
+        let (origin, storage, cluster) = world(rules).await;
+        let edge = &cluster.edges[0];
+        let to = format!("{}/blob", storage.url());
+        storage.route(
+            "/blob",
+            file("application/pdf", "object").header("etag", "\"1\""),
+        );
+        origin.route("/public", redirect(&to));
+        origin.route_by("/private", move |request| match is_member(request) {
+            true => redirect(&to).into(),
+            false => MockResponse::status(403).into(),
+        });
+        for member in MEMBERS {
+            let response = edge.get_with("/private", &[member]).await.unwrap();
+            assert_eq!(response.text(), "object");
+            assert_eq!(response.header("cache-control"), Some("no-cache"));
+            assert_eq!(edge.get("/private").await.unwrap().status, 403, "{rules}");
+        }
+        if rules.contains("ttl_override") {
+            assert_eq!(hit(edge, "/public", &[]).await.text(), "object");
+            continue;
+        }
+        // The body is cached, but the origin decides about each request.
+        for _ in 0..3 {
+            assert_eq!(unshared(edge, "/public", &[]).await.text(), "object");
+        }
+        let last = storage.received("/blob").pop().unwrap();
+        assert_eq!(last.header("if-none-match"), Some("\"1\""), "{rules}");
+        origin.route("/public", MockResponse::status(500));
+        assert_eq!(unshared(edge, "/public", &[]).await.status, 500, "{rules}");
     }
 }
 

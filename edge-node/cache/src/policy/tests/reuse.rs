@@ -244,7 +244,7 @@ fn site_sets_stale_if_error_and_heuristics() {
 fn a_response_that_may_be_made_for_one_visitor_does_not_cover_errors() {
     let (cookie, etag) = (("cookie", "a=b"), ("etag", "\"a\""));
     let cc = |value| ("cache-control", value);
-    let refused = Err(UnstorableReason::Cookies);
+    let refused = Err(UnstorableReason::Credentials);
     for (request, headers, expected) in [
         (vec![], vec![etag], Ok(true)),
         (vec![cookie], vec![etag], refused),

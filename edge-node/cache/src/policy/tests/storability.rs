@@ -3,23 +3,94 @@
 use super::*;
 
 #[test]
-fn default_ttl_does_not_store_a_response_to_cookies() {
+fn a_guess_does_not_store_what_a_credential_unlocked() {
+    let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
+    let (cookie, key) = (("cookie", "id=1"), ("x-api-key", "1"));
+    let cc = |value| ("cache-control", value);
+    for (default_ttl_s, sent, received, is_stored) in [
+        (60, vec![cookie], vec![DATE], false),
+        (60, vec![key], vec![("etag", "\"a\"")], false),
+        (60, vec![cookie], vec![cc("public")], false),
+        (60, vec![("cookie", "_ga=1")], vec![DATE], true),
+        (0, vec![cookie], vec![modified], false),
+        (0, vec![key], vec![modified, cc("public")], false),
+        (0, vec![("x-forwarded-user", "a")], vec![modified], false),
+        (
+            0,
+            vec![("authorization", "a")],
+            vec![modified, cc("must-revalidate")],
+            false,
+        ),
+        (0, vec![("sec-fetch-dest", "image")], vec![modified], true),
+        // The origin's permission
+        (0, vec![cookie, key], vec![cc("max-age=9")], true),
+        // `Vary` must name every credential.
+        (60, vec![cookie], vec![("vary", "Accept, Cookie")], true),
+        (0, vec![key], vec![modified, ("vary", "X-Api-Key")], true),
+        (
+            0,
+            vec![cookie, key],
+            vec![modified, ("vary", "Cookie")],
+            false,
+        ),
+        // Never fresh
+        (0, vec![key], vec![("etag", "\"a\"")], false),
+        (0, vec![key], vec![modified, cc("no-cache")], false),
+        (0, vec![key], vec![modified, cc("public, max-age=0")], true),
+    ] {
+        let rules = Rules {
+            default_ttl: Duration::from_secs(default_ttl_s),
+            ..Rules::default()
+        };
+        let request = RequestFacts::of(&Method::GET, &map(&sent));
+        let found = storable(&request, StatusCode::OK, &map(&received), &rules, NOW_MS);
+        let expected = (!is_stored).then_some(UnstorableReason::Credentials);
+        assert_eq!(found.err(), expected, "{sent:?} {received:?}");
+    }
+}
+
+#[test]
+fn only_files_of_guests_serve_visitors_with_credentials() {
+    let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
+    let kind = |value| ("content-type", value);
     let rules = Rules {
         default_ttl: Duration::from_secs(60),
         ..Rules::default()
     };
-    let refused = Some(UnstorableReason::Cookies);
-    for (cookie, header, expected) in [
-        ("id=1", DATE, refused),
-        ("id=1", ("etag", "\"a\""), refused),
-        ("id=1", ("cache-control", "public"), refused),
-        ("id=1", ("cache-control", "max-age=9"), None),
-        ("id=1", ("vary", "Accept, Cookie"), None),
-        ("_ga=1", DATE, None),
+    for (code, headers, is_for_guests) in [
+        (200, vec![modified, kind("Text/CSS; charset=utf-8")], false),
+        (200, vec![modified, kind("image/webp")], false),
+        (200, vec![modified, kind("text/html")], true),
+        (200, vec![modified, kind("application/json")], true),
+        (200, vec![modified], true),
+        (200, vec![kind("image/png")], true),
+        (404, vec![modified, kind("image/png")], true),
+        (200, vec![("cache-control", "max-age=9")], false),
     ] {
-        let request = RequestFacts::of(&Method::GET, &map(&[("cookie", cookie)]));
-        let found = storable(&request, StatusCode::OK, &map(&[header]), &rules, NOW_MS);
-        assert_eq!(found.err(), expected, "{cookie} {header:?}");
+        let (status, headers) = (StatusCode::from_u16(code).unwrap(), map(&headers));
+        let freshness = Freshness::of(status, &headers, &rules, NOW_MS);
+        let found = credentials::is_for_guests(&freshness, status, &headers, &rules);
+        assert_eq!(found, is_for_guests, "{code} {headers:?}");
+    }
+}
+
+#[test]
+fn a_followed_redirect_without_a_lifetime_is_always_validated() {
+    let cc = |value| ("cache-control", value);
+    for (redirect, expected) in [
+        (vec![], "no-cache"),
+        (vec![cc("public")], "public no-cache"),
+        (vec![cc("max-age=9")], "max-age=9"),
+        (vec![cc("s-maxage=9")], "s-maxage=9"),
+        (vec![cc("private")], "private"),
+        (vec![("expires", "Sun, 06 Nov 1994 09:49:37 GMT")], ""),
+        (vec![("cdn-cache-control", "max-age=9")], ""),
+    ] {
+        let mut headers = map(&redirect);
+        limit_to_redirect(&mut headers, &Rules::default());
+        let lines = headers.get_all("cache-control").iter();
+        let lines: Vec<_> = lines.map(|line| line.to_str().unwrap()).collect();
+        assert_eq!(lines.join(" "), expected, "{redirect:?}");
     }
 }
 

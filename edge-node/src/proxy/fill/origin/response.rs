@@ -4,7 +4,7 @@ use cache::{
     BodyWriter, Filler,
     coding::choice,
     entry::{self, Head, Provenance, growing::BodyError},
-    policy::{self, Freshness, UnstorableReason, part::Extent, validator},
+    policy::{self, Freshness, UnstorableReason, credentials, part::Extent, validator},
     vary::{self, Vary},
 };
 use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
@@ -202,13 +202,13 @@ impl Fetcher {
         (stored, withheld)
     }
 
-    /// Builds the `Head` to store with these headers. `freshness` is set if it was already computed from the
-    /// received headers.
+    /// Builds the `Head` to store with these headers, which the policy has found storable for this request. `freshness`
+    /// is set if it was already computed from the received headers.
     pub(super) fn head(
         &self,
         request: &SiteRequest,
         status: StatusCode,
-        headers: HeaderMap,
+        mut headers: HeaderMap,
         freshness: Option<Freshness>,
         moment: Moment,
     ) -> Head {
@@ -217,9 +217,14 @@ impl Fetcher {
             Vary::Headers(header_map) => vary::normal_values(&header_map, &request.head.headers),
             Vary::None | Vary::Any => Vec::new(),
         };
+        let rules = &request.rules;
+        let freshness =
+            freshness.unwrap_or_else(|| Freshness::of(status, &headers, rules, requested_ms));
+        if credentials::is_unchecked(&freshness, &headers, rules) {
+            headers.extend([credentials::mark()]);
+        }
         Head {
-            freshness: freshness
-                .unwrap_or_else(|| Freshness::of(status, &headers, &request.rules, requested_ms)),
+            freshness,
             status,
             headers: headers.into(),
             requested_ms,

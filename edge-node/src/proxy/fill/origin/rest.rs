@@ -82,8 +82,12 @@ impl Fetcher {
         };
         let joined = joined.filter(|(joined, _)| is_storable(&joined.extent));
         let headers = policy::combined(&entry.head.headers, received, targets, self.services.now());
+        let headers = headers.filter(|headers| {
+            let (facts, status) = (request.facts(), StatusCode::OK);
+            policy::storable(&facts, status, headers, &request.rules, moment.ms).is_ok()
+        });
         let (Some((joined, fetched)), Some(mut headers)) = (joined, headers) else {
-            // The response is of another version, or its range cannot be joined.
+            // The response is of another version or not storable, or its range cannot be joined.
             return match request.rules.fill_whole
                 || !request.head.headers.contains_key(header::RANGE)
             {

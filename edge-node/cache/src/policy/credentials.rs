@@ -1,0 +1,148 @@
+//! Credentials, and the rule that a guessed lifetime never shares what one of them unlocked.
+//!
+//! An origin can take any request header for a login, so every header is a credential unless it is known to be none. A
+//! *guest* is a request without credentials.
+
+use http::{HeaderName, HeaderValue, StatusCode, header};
+use runtime::forwarded::HeaderSource;
+
+use super::{Basis, Freshness, Rules, targeted::GoverningDirectives};
+use crate::{headers::HeaderLines, key::KeyRules};
+
+/// The header that is stored with each response that [only a guest may fetch](needs_guest), and its value. Releases up
+/// to 0.2.0 also stored such responses for other visitors. As a header, the mark is signed with the object, and those
+/// releases pass it on.
+pub const MARK: (&str, &str) = ("cdn-checked", "1");
+
+/// Request headers that clients and proxies send on their own, whoever the visitor is. A final `*` matches any ending.
+#[rustfmt::skip]
+const NOT_CREDENTIALS: &[&str] = &[
+    // HTTP
+    "host", "user-agent", "accept", "accept-encoding", "accept-language", "accept-charset", "referer", "origin",
+    "connection", "keep-alive", "te", "upgrade", "http2-settings", "cache-control", "pragma", "priority", "range",
+    "if-range", "if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "content-length",
+    "content-type", "expect", "from", "max-forwards", "alt-used", "early-data", "a-im", "available-dictionary",
+    "want-digest", "want-content-digest", "want-repr-digest",
+    // Browsers and media players
+    "sec-fetch-*", "sec-ch-*", "sec-gpc", "sec-purpose", "sec-speculation-tags", "upgrade-insecure-requests", "dnt",
+    "purpose", "x-purpose", "x-moz", "x-requested-with", "service-worker", "save-data", "device-memory", "downlink",
+    "ect", "rtt", "dpr", "width", "viewport-width", "icy-metadata", "x-playback-session-id", "cmcd-object",
+    "cmcd-request", "cmcd-session", "cmcd-status",
+    // The routers of Next.js
+    "next-url", "x-nextjs-data", "x-middleware-prefetch", "x-deployment-id",
+    // Proxies and tracing
+    "via", "cdn-loop", "forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-port", "x-forwarded-proto",
+    "x-forwarded-scheme", "x-forwarded-server", "x-forwarded-ssl", "x-real-ip", "true-client-ip", "cf-connecting-ip",
+    "cf-ipcountry", "cf-ray", "cf-visitor", "x-request-id", "traceparent", "tracestate", "baggage", "sentry-trace",
+    "x-amzn-trace-id", "x-cloud-trace-context",
+    // The labels with which the client of cache-tests.fyi sends every request
+    "test-id", "test-name", "req-num",
+];
+
+/// The media types of files, as opposed to pages and data. A final `*` matches any ending.
+#[rustfmt::skip]
+const FILE_TYPES: &[&str] = &[
+    "image/*", "video/*", "audio/*", "font/*", "text/css", "text/javascript", "application/javascript",
+    "application/x-javascript", "application/wasm", "application/font-*", "application/vnd.ms-fontobject",
+    "application/pdf", "application/octet-stream", "application/zip", "application/gzip", "application/x-gzip",
+    "application/x-tar", "application/x-xz", "application/zstd", "application/x-7z-compressed",
+    "application/x-iso9660-image", "application/vnd.debian.binary-package", "application/x-debian-package",
+];
+
+/// Returns the names of the request headers that may be credentials, reach the origin, and are not in the cache key.
+pub fn in_request<'a>(
+    request: &'a impl HeaderSource,
+    key: &'a KeyRules,
+    rules: &'a Rules,
+) -> impl Iterator<Item = &'a str> {
+    request.names().filter(move |name| {
+        let is = |other: &HeaderName| name.eq_ignore_ascii_case(other.as_str());
+        !is_listed(name.as_bytes(), NOT_CREDENTIALS)
+            && rules.forwards_credentials
+            && !rules.replaced_headers.iter().chain(key.headers()).any(is)
+            && (!is(&header::COOKIE) || key.has_unkeyed_cookie(request))
+    })
+}
+
+/// Checks whether a `response` may depend on one of these `credentials` without naming it in `Vary`.
+pub fn any_outside_vary(
+    credentials: impl IntoIterator<Item = impl AsRef<str>>,
+    response: &impl HeaderLines,
+) -> bool {
+    let is_named = |name: &str| response.lists(&header::VARY, name.as_bytes());
+    credentials.into_iter().any(|name| !is_named(name.as_ref()))
+}
+
+/// Checks whether a response may be stored only if a guest has fetched it.
+pub fn needs_guest(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
+    is_guess(freshness, rules) || may_be_personal(freshness, headers, rules)
+}
+
+/// Returns the [`MARK`] as a header.
+pub const fn mark() -> (HeaderName, HeaderValue) {
+    (
+        HeaderName::from_static(MARK.0),
+        HeaderValue::from_static(MARK.1),
+    )
+}
+
+/// Checks whether a stored response lacks the [`MARK`] that it needs, so that it may be another visitor's.
+pub fn is_unchecked(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
+    rules.forwards_credentials && needs_guest(freshness, headers, rules) && !headers.has(&mark().0)
+}
+
+/// Checks whether a lifetime is neither the origin's nor the owner's permission to share a response.
+pub const fn is_guess(freshness: &Freshness, rules: &Rules) -> bool {
+    match freshness.basis {
+        Basis::Heuristic | Basis::Site => true,
+        Basis::Rule => rules.override_is_guess,
+        Basis::SMaxage => rules.s_maxage_is_guess,
+        Basis::MaxAge | Basis::Expires | Basis::Nothing => false,
+    }
+}
+
+/// Checks whether a stored response may be served only to guests, because the origin may have another one for other
+/// visitors. A file that a guest has obtained is public.
+pub fn is_for_guests(
+    freshness: &Freshness,
+    status: StatusCode,
+    headers: &impl HeaderLines,
+    rules: &Rules,
+) -> bool {
+    let is_file = || {
+        status == StatusCode::OK && headers.has(&header::LAST_MODIFIED) && has_file_type(headers)
+    };
+    is_guess(freshness, rules) && !freshness.basis.is_explicit() && !is_file()
+}
+
+/// Checks whether a response is never fresh, and the origin does not say that it is the same for every visitor. Its
+/// validator proves nothing then: a personal page often has one ETag for all visitors.
+pub fn may_be_personal(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
+    if freshness.is_shareable() {
+        return false;
+    }
+    let directives = GoverningDirectives::of(headers, &rules.targets).directives;
+    let windows = [
+        directives.s_maxage,
+        directives.stale_while_revalidate,
+        directives.stale_if_error,
+    ];
+    !directives.public && windows.iter().all(Option::is_none)
+}
+
+/// Checks whether a response is an image, a medium, a font, a style sheet, a script or a download.
+pub fn has_file_type(headers: &impl HeaderLines) -> bool {
+    let name = header::CONTENT_TYPE;
+    let value = headers.lines(&name).next();
+    let media_type = value.and_then(|value| value.split(|byte| *byte == b';').next());
+    media_type.is_some_and(|media_type| is_listed(media_type.trim_ascii(), FILE_TYPES))
+}
+
+fn is_listed(name: &[u8], list: &[&str]) -> bool {
+    list.iter().any(|listed| match listed.as_bytes() {
+        [prefix @ .., b'*'] => {
+            (name.get(..prefix.len())).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+        }
+        exact => name.eq_ignore_ascii_case(exact),
+    })
+}

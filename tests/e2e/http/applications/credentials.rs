@@ -1,0 +1,267 @@
+//! A guessed lifetime never shares what a credential unlocked, and public files stay hits.
+
+use std::{fs, net::Ipv4Addr, time::Duration};
+
+use cluster::site::rules::Shield;
+use harness::{
+    doubles::origin::{MockResponse, Origin, ReceivedRequest},
+    nodes::{
+        cluster::{Cluster, Plan},
+        process::{Process, eventually, free_port},
+    },
+};
+use tokio::net::TcpStream;
+
+use crate::{
+    alone_with_clock, heard_of, hit, installed,
+    peers::shield::{one_region, settled},
+    sites::rules::{apply_rules, edge_with_rules, restart_with_rules},
+    stored, text, unshared,
+};
+
+/// Headers that each sign a visitor in.
+pub(crate) const MEMBERS: [(&str, &str); 3] = [
+    ("cookie", "session=1"),
+    ("x-api-key", "1"),
+    ("anything", "1"),
+];
+/// Longer than any guess from `Last-Modified`.
+const TWO_DAYS: Duration = Duration::from_secs(48 * 3600);
+
+pub(crate) fn is_member(seen: &ReceivedRequest) -> bool {
+    (MEMBERS.iter()).any(|(name, value)| seen.header(name) == Some(value))
+}
+
+/// Returns a file as a web server sends it: with `Last-Modified`, and without a lifetime.
+pub(crate) fn file(media_type: &str, body: &'static str) -> MockResponse {
+    MockResponse::bytes(body)
+        .header("content-type", media_type)
+        .header("last-modified", "Mon, 01 Jan 2024 00:00:00 GMT")
+}
+
+/// Starts nginx with `auth_request` in front of `/members/`, and three edges with default settings.
+async fn behind_nginx(dir: &tempfile::TempDir) -> (Process, Cluster) {
+    let (root, port) = (dir.path().display(), free_port());
+    let config = format!(
+        "daemon off; master_process off; pid {root}/pid; error_log stderr;
+         events {{}}
+         http {{
+           access_log off;
+           types {{ text/html html; text/css css; image/png png; }}
+           client_body_temp_path {root}/a; proxy_temp_path {root}/b; fastcgi_temp_path {root}/c;
+           uwsgi_temp_path {root}/d; scgi_temp_path {root}/e;
+           server {{
+             listen 127.0.0.1:{port};
+             root {root};
+             location /members/ {{ auth_request /login; }}
+             location = /login {{
+               set $login $cookie_session$http_x_api_key$http_anything;
+               if ($login = 1) {{ return 204; }}
+               return 401;
+             }}
+           }}
+         }}"
+    );
+    let path = dir.path().join("nginx.conf");
+    fs::write(&path, config).unwrap();
+    let args = ["-p", text(dir.path()), "-c", text(&path)];
+    let nginx = Process::start("nginx", &installed("nginx"), &args, &[]).unwrap();
+    let connect = async || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?);
+    eventually("nginx listens", connect).await.unwrap();
+    let plan = Plan::new(3, &format!("http://127.0.0.1:{port}")).site(|site| site.shield = None);
+    (nginx, settled(plan).await)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs nginx")]
+async fn a_login_in_nginx_protects_static_files_and_public_ones_are_hits() {
+    let dir = tempfile::tempdir().unwrap();
+    let names = ["a.html", "a.css", "a.png"];
+    for folder in ["members", "public"] {
+        fs::create_dir(dir.path().join(folder)).unwrap();
+        for name in names {
+            let path = dir.path().join(folder).join(name);
+            fs::write(&path, folder).unwrap();
+            let file = fs::File::options().write(true).open(path).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH + TWO_DAYS).unwrap();
+        }
+    }
+    let (_nginx, cluster) = behind_nginx(&dir).await;
+    for name in names {
+        let (private, public) = (format!("/members/{name}"), format!("/public/{name}"));
+        for (member, edge) in MEMBERS.iter().zip(&cluster.edges) {
+            let response = edge.get_with(&private, &[*member]).await.unwrap();
+            assert_eq!(response.text(), "members");
+            let part = [*member, ("range", "bytes=0-2")];
+            assert_eq!(edge.get_with(&private, &part).await.unwrap().text(), "mem");
+            for edge in &cluster.edges {
+                for guest in [&[][..], &[(member.0, "session=2")], &part[1..]] {
+                    let response = edge.get_with(&private, guest).await.unwrap();
+                    assert_eq!(response.status, 401, "{private} {guest:?}");
+                }
+            }
+        }
+        for edge in &cluster.edges {
+            assert_eq!(hit(edge, &public, &[]).await.header("cdn-checked"), None);
+            for member in MEMBERS {
+                let response = edge.get_with(&public, &[member]).await.unwrap();
+                assert_eq!(response.text(), "public");
+                assert_eq!(response.cache_status().hit, name != "a.html", "{name}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_preset_or_default_shares_a_members_response() {
+    let s_maxage = MockResponse::bytes("private").header("cache-control", "s-maxage=31536000");
+    for (rules, response) in [
+        ("", file("image/png", "private")),
+        (
+            "stale_while_revalidate = '1h'",
+            file("text/html", "private"),
+        ),
+        ("default_ttl = '1h'", MockResponse::bytes("private")),
+        ("preset = 'static'", file("text/css", "private")),
+        ("preset = 'apt'", file("application/zip", "private")),
+        ("preset = 'nextjs'", s_maxage),
+        // Without a lifetime, the copy would replace the origin's errors.
+        ("", MockResponse::bytes("private").header("etag", "\"1\"")),
+    ] {
+        let (origin, cluster) = edge_with_rules(rules).await;
+        let edge = &cluster.edges[0];
+        origin.route_by("/pool/a", move |seen| match is_member(seen) {
+            true => response.clone().into(),
+            false => MockResponse::status(500).into(),
+        });
+        for member in MEMBERS {
+            let own = edge.get_with("/pool/a", &[member]).await.unwrap();
+            assert_eq!(own.text(), "private");
+            let explained = edge.explain("/pool/a").await.unwrap().to_string();
+            assert!(
+                member != MEMBERS[0] || explained.contains("had cookie)"),
+                "{explained}"
+            );
+            assert_eq!(
+                edge.get("/pool/a").await.unwrap().status,
+                500,
+                "{rules} {member:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_get_their_own_page_and_do_not_remove_the_guests() {
+    let (origin, cluster) = edge_with_rules("").await;
+    let edge = &cluster.edges[0];
+    origin.route_by("/", |seen| {
+        match (is_member(seen), seen.header("x-api-key")) {
+            (true, _) => file("text/html", "member").into(),
+            (false, Some(_)) => MockResponse::status(401).into(),
+            (false, None) => file("text/html", "guest").into(),
+        }
+    });
+    stored(edge, "/").await;
+    for member in MEMBERS {
+        assert_eq!(
+            edge.get_with("/", &[member]).await.unwrap().text(),
+            "member"
+        );
+    }
+    let wrong = edge.get_with("/", &[("x-api-key", "2")]).await.unwrap();
+    assert_eq!(wrong.status, 401);
+    let guest = edge.get("/").await.unwrap();
+    assert!(guest.cache_status().hit && guest.text() == "guest");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_gets_a_public_file_from_a_peer() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a.css", file("text/css", "public"));
+    let cluster = settled(one_region(2, &origin.url(), Shield::None)).await;
+    let [first, second] = &cluster.edges[..] else {
+        unreachable!()
+    };
+    // This starts hit-for-pass for requests with credentials.
+    second.get_with("/a.css", &MEMBERS).await.unwrap();
+    stored(first, "/a.css").await;
+    heard_of(second, &first.id, 1).await.unwrap();
+    assert_eq!(hit(second, "/a.css", &MEMBERS).await.text(), "public");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_does_not_renew_a_file_that_is_no_longer_public() {
+    let (origin, mut cluster) = alone_with_clock().await;
+    restart_with_rules(&mut cluster.edges[0], "stale_if_error = '7d'").await;
+    let edge = &cluster.edges[0];
+    let image = file("image/png", "image").header("etag", "\"1\"");
+    origin.route("/a.png", image.clone());
+    stored(edge, "/a.png").await;
+    origin.route_by("/a.png", move |seen| match is_member(seen) {
+        true => image.clone().into(),
+        false => MockResponse::status(401).into(),
+    });
+    cluster.advance_clock(TWO_DAYS).await.unwrap();
+    for member in MEMBERS {
+        assert_eq!(unshared(edge, "/a.png", &[member]).await.text(), "image");
+        let last = origin.received("/a.png").pop().unwrap();
+        assert_eq!(last.header("if-none-match"), Some("\"1\""));
+    }
+    assert_eq!(edge.get("/a.png").await.unwrap().status, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_does_not_complete_a_guests_part() {
+    let (origin, cluster) = edge_with_rules("range_miss = 'part'").await;
+    let edge = &cluster.edges[0];
+    let video = file("video/mp4", "preview and film").header("etag", "\"1\"");
+    origin.route_by("/a.mp4", move |seen| {
+        match is_member(seen) || seen.header("range") == Some("bytes=0-6") {
+            true => video.clone().into(),
+            false => MockResponse::status(402).into(),
+        }
+    });
+    let preview = hit(edge, "/a.mp4", &[("range", "bytes=0-6")]).await;
+    assert_eq!(preview.text(), "preview");
+    let film = edge.get_with("/a.mp4", &MEMBERS).await.unwrap();
+    assert_eq!(film.text(), "preview and film");
+    assert_eq!(edge.get("/a.mp4").await.unwrap().status, 402);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn headers_in_the_key_or_set_by_the_site_are_not_credentials() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/", file("text/html", "page"));
+    let rules =
+        "key.headers = ['X-Tenant']\nrequest_headers = { X-Site = 'secret', X-Debug = false }";
+    let plan = one_region(2, &origin.url(), Shield::Region).site(|site| apply_rules(site, rules));
+    let cluster = settled(plan).await;
+    for edge in &cluster.edges {
+        hit(edge, "/", &[("x-tenant", "a"), ("x-debug", "1")]).await;
+    }
+    assert_eq!(origin.received("/").len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_of_a_nextjs_page_is_treated_like_the_page() {
+    let (origin, cluster) = edge_with_rules("preset = 'nextjs'\nbypass.paths = ['/members']").await;
+    let edge = &cluster.edges[0];
+    let page = MockResponse::bytes("{}").header("cache-control", "s-maxage=31536000");
+    for path in [
+        "/_next/data/1/members.json",
+        "/_next/data/1/de/members/a.json",
+    ] {
+        origin.route(path, page.clone());
+        let status = edge.get(path).await.unwrap().cache_status();
+        assert_eq!(status.fwd.as_deref(), Some("bypass"), "{path}");
+    }
+    origin.route("/_next/data/1/price.json", page);
+    let status = hit(edge, "/_next/data/1/price.json", &[]).await;
+    assert!(matches!(status.cache_status().ttl, Some(..=60)));
+
+    let script = MockResponse::bytes("").header("cache-control", "public, max-age=31536000");
+    origin.route("/_next/static/a.js", script);
+    let status = hit(edge, "/_next/static/a.js", &MEMBERS).await;
+    assert!(status.cache_status().ttl > Some(30_000_000));
+}
