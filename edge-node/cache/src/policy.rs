@@ -25,6 +25,14 @@ use std::fmt;
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
+use self::{
+    credentials::{is_guess, may_be_personal},
+    freshness::{allows_authorized, allows_heuristic},
+    headers::storable_headers,
+    reuse::STALE_IF_ERROR_DEFAULT,
+    targeted::GoverningDirectives,
+    validator::has_validator,
+};
 pub use self::{directives::CacheControl, freshness::Freshness, reuse::reuse, rules::Rules};
 pub use self::{
     freshness::Basis,
@@ -35,13 +43,6 @@ pub use self::{
     },
     rules::Ttl,
     validator::conditional_headers,
-};
-use self::{
-    freshness::{allows_authorized, allows_heuristic},
-    headers::storable_headers,
-    reuse::STALE_IF_ERROR_DEFAULT,
-    targeted::GoverningDirectives,
-    validator::has_validator,
 };
 use runtime::worded;
 
@@ -186,10 +187,13 @@ pub fn storable(
     if !freshness.is_ever_reusable() && !has_validator(headers) {
         return Err(UnstorableReason::NeverReusable);
     }
-    if credentials::any_outside_vary(&request.credentials, headers)
-        && credentials::needs_guest(&freshness, headers, rules)
-    {
-        return Err(UnstorableReason::Credentials);
+    if credentials::any_outside_vary(&request.credentials, headers) {
+        if is_guess(&freshness, rules) || may_be_personal(&freshness, headers, rules) {
+            return Err(UnstorableReason::Credentials);
+        }
+        // With `public, max-age=0`, the origin checks every request. A client's `max-stale` must not skip that.
+        let window = (directives.stale_while_revalidate).or(directives.stale_if_error);
+        freshness.must_revalidate |= freshness.lifetime.is_zero() && window.is_none();
     }
     let is_guest = request.credentials.is_empty();
     if is_guest && freshness.stale_if_error.is_zero() && !freshness.was_shareable() {

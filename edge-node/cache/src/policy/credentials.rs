@@ -9,8 +9,8 @@ use runtime::forwarded::HeaderSource;
 use super::{Basis, Freshness, Rules, targeted::GoverningDirectives};
 use crate::{headers::HeaderLines, key::KeyRules};
 
-/// The header that is stored with each response that [only a guest may fetch](needs_guest), and its value. Releases up
-/// to 0.2.0 also stored such responses for other visitors. As a header, the mark is signed with the object, and those
+/// The header that is stored with each response that has a guessed lifetime or none, and its value. Releases up to
+/// 0.2.0 stored such responses whoever had requested them. As a header, the mark is signed with the object, and those
 /// releases pass it on.
 pub const MARK: (&str, &str) = ("cdn-checked", "1");
 
@@ -34,7 +34,7 @@ const NOT_CREDENTIALS: &[&str] = &[
     "via", "cdn-loop", "forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-port", "x-forwarded-proto",
     "x-forwarded-scheme", "x-forwarded-server", "x-forwarded-ssl", "x-real-ip", "true-client-ip", "cf-connecting-ip",
     "cf-ipcountry", "cf-ray", "cf-visitor", "x-request-id", "traceparent", "tracestate", "baggage", "sentry-trace",
-    "x-amzn-trace-id", "x-cloud-trace-context",
+    "x-amzn-trace-id", "x-amz-cf-id", "x-cloud-trace-context", "x-original-forwarded-for", "x-scheme", "x-varnish",
     // The labels with which the client of cache-tests.fyi sends every request
     "test-id", "test-name", "req-num",
 ];
@@ -73,11 +73,6 @@ pub fn any_outside_vary(
     credentials.into_iter().any(|name| !is_named(name.as_ref()))
 }
 
-/// Checks whether a response may be stored only if a guest has fetched it.
-pub fn needs_guest(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
-    is_guess(freshness, rules) || may_be_personal(freshness, headers, rules)
-}
-
 /// Returns the [`MARK`] as a header.
 pub const fn mark() -> (HeaderName, HeaderValue) {
     (
@@ -88,7 +83,8 @@ pub const fn mark() -> (HeaderName, HeaderValue) {
 
 /// Checks whether a stored response lacks the [`MARK`] that it needs, so that it may be another visitor's.
 pub fn is_unchecked(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
-    rules.forwards_credentials && needs_guest(freshness, headers, rules) && !headers.has(&mark().0)
+    let needs_mark = is_guess(freshness, rules) || !freshness.is_shareable();
+    needs_mark && rules.forwards_credentials && !headers.has(&mark().0)
 }
 
 /// Checks whether a lifetime is neither the origin's nor the owner's permission to share a response.

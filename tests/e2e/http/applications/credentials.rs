@@ -152,6 +152,28 @@ async fn no_preset_or_default_shares_a_members_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_guest_cannot_skip_the_validation_of_a_members_response() {
+    for rules in ["", "stale_while_revalidate = '1h'"] {
+        let (origin, cluster) = edge_with_rules(rules).await;
+        let edge = &cluster.edges[0];
+        // Express sends this for static files, even behind a login.
+        let private = file("image/png", "private").header("cache-control", "public, max-age=0");
+        origin.route_by("/a", move |seen| match is_member(seen) {
+            true => private.clone().into(),
+            false => MockResponse::status(500).into(),
+        });
+        assert_eq!(
+            edge.get_with("/a", &MEMBERS).await.unwrap().text(),
+            "private"
+        );
+        for directive in ["max-stale", "stale-if-error=600", "no-transform"] {
+            let guest = edge.get_with("/a", &[("cache-control", directive)]).await;
+            assert_eq!(guest.unwrap().status, 500, "{rules} {directive}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn members_get_their_own_page_and_do_not_remove_the_guests() {
     let (origin, cluster) = edge_with_rules("").await;
     let edge = &cluster.edges[0];
