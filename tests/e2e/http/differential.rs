@@ -11,7 +11,7 @@
 //! | variable | default | meaning |
 //! | --- | --- | --- |
 //! | `DIFFERENTIAL_SEED` | 0 | seed of the first scenario; each further scenario has the next seed |
-//! | `DIFFERENTIAL_SCENARIOS` | 30 | number of scenarios |
+//! | `DIFFERENTIAL_SCENARIOS` | 48 | number of scenarios |
 //! | `DIFFERENTIAL_EXAMPLES` | 2 | histories printed for each class of violation |
 
 mod application;
@@ -29,13 +29,13 @@ use futures_util::{StreamExt as _, stream};
 use self::{
     generator::Scenario,
     oracle::Class,
-    runner::{Route, Testbed},
+    runner::{Layout, Route, Testbed},
 };
 
-/// The number of scenarios in the normal tier.
-const SCENARIOS_DEFAULT: u64 = 30;
+/// The number of scenarios in the normal tier: three for each site.
+const SCENARIOS_DEFAULT: u64 = 48;
 /// The number of scenarios in the slow tier.
-const SCENARIOS_SLOW: u64 = 120;
+const SCENARIOS_SLOW: u64 = 160;
 const EXAMPLES_DEFAULT: u64 = 2;
 /// Runs in progress at a time. Each has its own URL.
 const CONCURRENT_RUNS: usize = 16;
@@ -44,29 +44,37 @@ const CONCURRENT_RUNS: usize = 16;
 async fn applications_behave_the_same_behind_edges() {
     let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
     let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
-    check_scenarios(first, count, false).await;
+    check_scenarios(first, count, Layout::Near).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn applications_behave_the_same_over_distance() {
     let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
     let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
-    check_scenarios(first, count, true).await;
+    check_scenarios(first, count, Layout::Distant).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applications_behave_the_same_if_edges_do_not_share_headers() {
+    let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
+    let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
+    check_scenarios(first, count, Layout::SeparateOwners).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
 async fn more_applications_behave_the_same_behind_edges() {
-    check_scenarios(SCENARIOS_DEFAULT, SCENARIOS_SLOW, false).await;
+    check_scenarios(SCENARIOS_DEFAULT, SCENARIOS_SLOW, Layout::Near).await;
 }
 
-async fn check_scenarios(first: u64, count: u64, is_distant: bool) {
+async fn check_scenarios(first: u64, count: u64, layout: Layout) {
     println!("DIFFERENTIAL_SEED={first} DIFFERENTIAL_SCENARIOS={count}");
 
-    let testbed = Arc::new(Box::pin(Testbed::start(is_distant)).await);
+    let testbed = Arc::new(Box::pin(Testbed::start(layout)).await);
     let runs = (first..first + count).flat_map(|seed| {
         let scenario = Arc::new(Scenario::generate(seed));
-        let routes = Route::all().filter(move |route| !is_distant || route.is_measured());
+        let routes =
+            Route::all().filter(move |route| layout == Layout::Near || route.is_measured());
         routes.map(move |route| (scenario.clone(), route))
     });
     let mut runs = stream::iter(runs)

@@ -56,9 +56,11 @@ pub(super) struct Page {
 pub(super) enum Audience {
     Everybody,
     SignedIn,
-    WithoutCookies,
-    WithAuthorization,
-    WithoutAuthorization,
+    /// Visitors who send this header.
+    With(&'static str),
+    Without(&'static str),
+    /// Visitors without the session cookie.
+    SignedOut,
     ForeignReferer,
 }
 
@@ -199,8 +201,8 @@ impl Audience {
     pub(super) const fn header(self) -> Option<&'static str> {
         match self {
             Self::Everybody => None,
-            Self::SignedIn | Self::WithoutCookies => Some("cookie"),
-            Self::WithAuthorization | Self::WithoutAuthorization => Some("authorization"),
+            Self::SignedIn | Self::SignedOut => Some("cookie"),
+            Self::With(name) | Self::Without(name) => Some(name),
             Self::ForeignReferer => Some("referer"),
         }
     }
@@ -210,9 +212,9 @@ impl Audience {
         match self {
             Self::Everybody => true,
             Self::SignedIn => headers.cookie("session").is_some(),
-            Self::WithoutCookies => !headers.has("cookie"),
-            Self::WithAuthorization => headers.has("authorization"),
-            Self::WithoutAuthorization => !headers.has("authorization"),
+            Self::SignedOut => headers.cookie("session").is_none(),
+            Self::With(name) => headers.has(name),
+            Self::Without(name) => !headers.has(name),
             Self::ForeignReferer => headers.get("referer") != Some("https://a.test/"),
         }
     }

@@ -15,15 +15,26 @@ use super::{
 /// The number of visitors in a scenario.
 pub(super) const VISITORS: usize = 5;
 
-/// Request headers that differ between visitors, with their values. An empty value means that the header is absent.
-const VISITOR_HEADERS: [(&str, &[&str]); 7] = [
+/// Request headers that differ between guests, with their values. An empty value means that the header is absent.
+pub(super) const VISITOR_HEADERS: [(&str, &[&str]); 6] = [
     ("accept", &["*/*", "text/html"]),
     ("accept-encoding", &["", "gzip"]),
     ("accept-language", &["", "de", "en"]),
     ("origin", &["", "https://a.test", "https://b.test"]),
     ("referer", &["", "https://a.test/", "https://b.test/"]),
     ("user-agent", &["desktop", "mobile"]),
-    ("x-tenant", &["", "a", "b"]),
+];
+
+/// Request headers by which applications recognise a visitor, besides `Cookie`.
+const LOGIN_HEADERS: [&str; 8] = [
+    "authorization",
+    "authorization",
+    "x-api-key",
+    "private-token",
+    "remote-user",
+    "x-tenant",
+    "sec-member",
+    "accept-ticket",
 ];
 
 /// Spellings of one URL, and last a different URL.
@@ -92,11 +103,15 @@ pub(super) struct PlannedRequest {
 impl Scenario {
     pub(super) fn generate(seed: u64) -> Self {
         let mut generator = Generator(SmallRng::seed_from_u64(seed));
-        let site = generator.pick(&Site::ALL);
+        let site = Site::ALL[usize::try_from(seed).expect("64 bits") % Site::ALL.len()];
+        let login = generator.pick(&LOGIN_HEADERS);
         let respells = site == Site::QueryRules || generator.chance(15);
         let suffixes = if respells { &SUFFIXES } else { &SUFFIXES[..1] };
-        let application = generator.application(site, suffixes);
-        let steps = generator.steps(&application, suffixes);
+        let application = match generator.chance(35) {
+            true => generator.protected_file(site, login),
+            false => generator.application(site, login, suffixes),
+        };
+        let steps = generator.steps(&application, login, suffixes);
         Self {
             seed,
             site,
@@ -109,11 +124,44 @@ impl Scenario {
 struct Generator(SmallRng);
 
 impl Generator {
-    fn application(&mut self, site: Site, suffixes: &[&'static str]) -> Application {
-        let exception = self.chance(25).then(|| self.exception());
+    /// Returns a web server's static file behind a login, by cookie or by the header `login`.
+    fn protected_file(&mut self, site: Site, login: &'static str) -> Application {
+        let guests = self.pick(&[Audience::SignedOut, Audience::Without(login)]);
+        let refusal = Page {
+            status: self.pick(&[302, 401, 403]),
+            caching: &[],
+        };
+        let caching: Caching = match site {
+            Site::Nextjs => &[("cache-control", "max-age=0, s-maxage=3600")],
+            _ => self.pick::<Caching>(&[&[], &[], &[], &[("cache-control", "must-revalidate")]]),
+        };
+        Application {
+            inputs: guests.header().into_iter().collect(),
+            personal_body: false,
+            vary: None,
+            page: Page {
+                status: 200,
+                caching,
+            },
+            exception: Some((guests, refusal)),
+            canonical: None,
+            content: Content::Document,
+            last_modified: true,
+            sets_cookie: None,
+            ..self.application(site, login, &SUFFIXES[..1])
+        }
+    }
+
+    fn application(
+        &mut self,
+        site: Site,
+        login: &'static str,
+        suffixes: &[&'static str],
+    ) -> Application {
+        let exception = self.chance(25).then(|| self.exception(login));
         let mut inputs: Vec<_> = (0..self.pick(&[0, 1, 1, 1, 2]))
             .map(|_| match self.chance(50) {
-                true => self.pick(&["cookie", "cookie", "cookie", "authorization"]),
+                true => self.pick(&["cookie", "cookie", login]),
                 false => self.pick(&VISITOR_HEADERS).0,
             })
             .collect();
@@ -150,7 +198,7 @@ impl Generator {
         };
         let sets_cookie = self.pick(&[
             Audience::Everybody,
-            Audience::WithoutCookies,
+            Audience::Without("cookie"),
             Audience::SignedIn,
         ]);
         Application {
@@ -163,7 +211,7 @@ impl Generator {
             content,
             etag: self.chance(75).then_some(etag),
             weak_etag,
-            last_modified: revision_identifies_body && self.chance(30),
+            last_modified: revision_identifies_body && self.chance(50),
             sets_cookie: self.chance(25).then_some(sets_cookie),
             aged_responses: self.pick(&[0, 0, 0, 1, 3]),
             support: Support {
@@ -178,13 +226,13 @@ impl Generator {
         }
     }
 
-    fn exception(&mut self) -> (Audience, Page) {
+    fn exception(&mut self, login: &'static str) -> (Audience, Page) {
         let (audience, status) = self.pick(&[
             (Audience::SignedIn, 200),
             (Audience::SignedIn, 200),
-            (Audience::WithoutCookies, 302),
-            (Audience::WithAuthorization, 200),
-            (Audience::WithoutAuthorization, 401),
+            (Audience::Without("cookie"), 302),
+            (Audience::With(login), 200),
+            (Audience::Without(login), 401),
             (Audience::ForeignReferer, 302),
             (Audience::ForeignReferer, 403),
         ]);
@@ -196,8 +244,8 @@ impl Generator {
     }
 
     fn caching(&mut self, site: Site) -> Caching {
-        let has_ttl = matches!(site, Site::DefaultTtl | Site::RuleTtl);
-        if self.chance(if has_ttl { 60 } else { 12 }) {
+        let has_ttl = site == Site::DefaultTtl || site.has_ttl() || site.follows_redirects();
+        if self.chance(if has_ttl { 60 } else { 25 }) {
             return &[];
         }
         let group = self.pick::<&[Caching]>(&[&FRESH, &FRESH, &STALE, &UNCACHEABLE]);
@@ -215,10 +263,10 @@ impl Generator {
         }
     }
 
-    fn steps(&mut self, application: &Application, suffixes: &[&str]) -> Vec<Step> {
-        let authorizes = application.inputs.contains(&"authorization") || self.chance(15);
+    fn steps(&mut self, application: &Application, login: &str, suffixes: &[&str]) -> Vec<Step> {
+        let login = (application.inputs.contains(&login) || self.chance(15)).then_some(login);
         let visitors: Vec<_> = (0..VISITORS)
-            .map(|visitor| self.visitor(visitor, authorizes))
+            .map(|visitor| self.visitor(visitor, login))
             .collect();
         let range_percent = self.pick(&[0, 15, 70]);
         let mut steps = Vec::new();
@@ -257,14 +305,17 @@ impl Generator {
     }
 
     /// Returns the headers that a visitor sends with each request.
-    fn visitor(&mut self, visitor: usize, authorizes: bool) -> Headers {
+    fn visitor(&mut self, visitor: usize, login: Option<&str>) -> Headers {
         let chosen = VISITOR_HEADERS.map(|(name, values)| (name, self.pick(values)));
         let present = chosen.into_iter().filter(|(_, value)| !value.is_empty());
         let mut headers: Headers = present.collect();
+        if self.chance(25) {
+            return headers;
+        }
         let cookies = [
             (40, format!("_ga=GA1.1.{visitor}")),
             (20, format!("currency={}", self.pick(&["eur", "usd"]))),
-            (40, format!("session={visitor}")),
+            (50, format!("session={visitor}")),
         ];
         let cookies: Vec<_> = (cookies.into_iter())
             .filter_map(|(percent, cookie)| self.chance(percent).then_some(cookie))
@@ -272,8 +323,9 @@ impl Generator {
         if !cookies.is_empty() {
             headers.set("cookie", cookies.join("; "));
         }
-        if authorizes && self.chance(60) {
-            headers.set("authorization", format!("Bearer {visitor}"));
+        if let Some(name) = login.filter(|_| self.chance(70)) {
+            // Two visitors may share an account.
+            headers.set(name, format!("Bearer {}", visitor % 4));
         }
         headers
     }

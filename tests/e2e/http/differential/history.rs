@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
 use bytes::Bytes;
 
 /// Request header with the index of the visit. It links a request at the origin to the visitor who sent it.
-pub(super) const VISIT_ID: &str = "x-visit";
+/// It is a tracing header, because an unknown one would count as a credential.
+pub(super) const VISIT_ID: &str = "baggage";
 /// Response header with the index of the exchange. A 304 has it too, so in a cached response it names the exchange
 /// that last validated it.
 pub(super) const EXCHANGE_ID: &str = "x-exchange";
@@ -41,6 +42,7 @@ pub(super) struct Visit {
     pub(super) edge: Option<String>,
     pub(super) sent: Tick,
     pub(super) finished: Tick,
+    /// The request, without the cookies that the site removes.
     pub(super) request: Request,
     /// The `Link` headers of 103 responses. `None` over HTTP/2, where edges send no interim responses.
     pub(super) hints: Option<Vec<String>>,
@@ -59,6 +61,8 @@ pub(super) struct Exchange {
     /// The response before conditions, `Range` and HEAD were applied.
     pub(super) full: Response,
     pub(super) response: Response,
+    /// Whether the origin sent a 302 with the caching headers of `response`, and the storage sent its body.
+    pub(super) is_redirected: bool,
 }
 
 impl Exchange {
@@ -164,7 +168,12 @@ impl fmt::Display for History {
             };
             let via = exchange.request.headers.get("via").unwrap_or("nothing");
             let (id, response) = (exchange.id, &exchange.response);
-            let line = format!("    exchange {id} via {via}: {request} => {response}");
+            let redirect = if exchange.is_redirected {
+                "302 to "
+            } else {
+                ""
+            };
+            let line = format!("    exchange {id} via {via}: {request} => {redirect}{response}");
             lines.insert(exchange.received, line);
         }
         lines.values().try_for_each(|line| writeln!(f, "{line}"))

@@ -4,6 +4,9 @@
 //!   has had a cacheable response.
 //! - A visitor receives a response that the origin made for that request, or one that RFC 9111 and the site's rules
 //!   allow to be shared with it.
+//! - A guess never shares what a credential unlocked, whatever RFC 9111 allows. Lifetimes from `Last-Modified`,
+//!   `default_ttl`, `ttl` and presets are guesses.
+//! - The result of a followed redirect is shared only if the redirect may be.
 //!
 //! No rule requires a cache hit or depends on timing, so a slow machine causes no violation unless its nodes take each
 //! other for failed.
@@ -12,8 +15,9 @@ use std::fmt;
 
 use super::{
     application::{Application, LIFETIME_S, Support, VIEW, select},
+    generator::VISITOR_HEADERS,
     history::{
-        EXCHANGE_ID, Exchange, Headers, History, PROXY_HEADERS, Request, Response, Visit,
+        EXCHANGE_ID, Exchange, Headers, History, PROXY_HEADERS, Request, Response, VISIT_ID, Visit,
         difference,
     },
     site::{OBJECT_BYTES_MAX, Site},
@@ -54,8 +58,12 @@ pub(super) enum Class {
     LostResponse,
     /// A visitor received another visitor's uncacheable response, cookie or early hints.
     SharedPrivateResponse,
-    /// A response to a request with cookies was shared because of `default_ttl` or `ttl`.
-    SharedBySiteTtl,
+    /// A response to a request with credentials was shared without the origin's or the owner's permission.
+    SharedByGuess,
+    /// The result of a redirect was shared, although the redirect may not be.
+    SharedAfterRedirect,
+    /// A visitor with credentials received a guest's page because of a guess.
+    PageOfGuest,
     /// The response was made for a different URL or cache key.
     WrongKey,
     /// The response was made for different values of the `Vary` headers.
@@ -251,8 +259,8 @@ impl Oracle<'_> {
         let Some(first) = (own().next()).filter(|e| exchange_id(response) == Some(e.id)) else {
             return Ok(());
         };
-        if first.response.headers.has("set-cookie") && cookie.is_none() {
-            return Err(Class::LostResponse.with("Set-Cookie is missing".into()));
+        if self.keeps_cookie(visit.edge.is_some(), &first.response) != cookie.is_some() {
+            return Err(Class::LostResponse.with("Set-Cookie is missing, or not stripped".into()));
         }
         if first.hint.is_some()
             && is_unchanged(first, visit)
@@ -276,8 +284,14 @@ impl Oracle<'_> {
             Class::WrongVariant
         } else if exchange.full.headers.has("location") && theirs.target != ours.target {
             Class::WrongSpelling
-        } else if self.bypasses(ours) || !self.is_storable(exchange) {
-            self.reason_against_reuse(exchange, Class::SharedPrivateResponse)
+        } else if self.is_unlocked(exchange) && exchange.is_redirected {
+            Class::SharedAfterRedirect
+        } else if self.is_unlocked(exchange) {
+            Class::SharedByGuess
+        } else if self.site.bypasses(ours) || !self.is_storable(exchange) {
+            Class::SharedPrivateResponse
+        } else if self.is_for_guests(exchange) && self.has_credentials(ours, &exchange.full) {
+            Class::PageOfGuest
         } else {
             return Ok(());
         };
@@ -305,12 +319,10 @@ impl Oracle<'_> {
                 && latest.received < post.sent
                 && post.finished < visit.sent
         });
-        let class = if is_invalidated {
-            Class::NotValidated
-        } else if !self.is_reusable(latest) {
-            self.reason_against_reuse(latest, Class::NotValidated)
-        } else {
-            return Ok(());
+        let class = match self.is_reusable(latest) {
+            true if !is_invalidated => return Ok(()),
+            false if latest.is_redirected => Class::SharedAfterRedirect,
+            _ => Class::NotValidated,
         };
         Err(class.with(format!("uses exchange {}", latest.id)))
     }
@@ -350,6 +362,11 @@ impl Oracle<'_> {
             let may_be_weakened = name == "etag" && visit.request.headers.has("accept-encoding");
             let matches = |full: &Response| match (full.headers.get(name), actual) {
                 (Some(sent), Some(actual)) if may_be_weakened && is_weakened(sent, actual) => true,
+                // Caches in front of the edge must not guess a lifetime for the result of a redirect either.
+                (sent, Some(actual)) if name == "cache-control" && latest.is_redirected => {
+                    let with_no_cache = sent.map(|sent| format!("{sent}, no-cache"));
+                    sent == Some(actual) || with_no_cache.as_deref().unwrap_or("no-cache") == actual
+                }
                 (sent, _) => sent == actual,
             };
             let is_optional = match response.status {
@@ -407,30 +424,37 @@ impl Oracle<'_> {
         // A validation may renew a stored response although it sets a cookie: the cookie is not stored.
         let is_validation = exchange.response.status == 304 || request.method == "HEAD";
         let is_forbidden = request.method == "POST"
-            || self.bypasses(request)
+            || self.site.bypasses(request)
+            || self.is_unlocked(exchange)
             || has_directive(&request.headers, "cache-control", "no-store")
             || says("no-store")
             || says("private")
             || response.headers.get("vary") == Some("*")
-            || response.headers.has("set-cookie") && !says("public") && !is_validation
+            || self.keeps_cookie(true, response) && !says("public") && !is_validation
             || request.headers.has("authorization")
                 && !(says("public") || says("s-maxage") || says("must-revalidate"));
         let has_validator = response.headers.has("etag") || response.headers.has("last-modified");
         !is_forbidden && (has_validator || self.has_lifetime(exchange))
     }
 
+    /// Checks whether a response still has `Set-Cookie` after the site's rules, if it passes an edge.
+    fn keeps_cookie(&self, passes_edge: bool, response: &Response) -> bool {
+        response.headers.has("set-cookie") && !(passes_edge && self.site == Site::StripCookies)
+    }
+
     /// Checks whether a stored response may be used without validation (RFC 9111 §4.2, RFC 5861 §3).
     fn is_reusable(&self, exchange: &Exchange) -> bool {
         let response = &exchange.full;
-        // The heuristic lifetime is a day, which exceeds any `Age`.
+        // The heuristic lifetime is a day, and that of packages a month. Both exceed any `Age`.
         let outlives_age = has_edge_directive(response, "stale-while-revalidate")
+            || self.site == Site::Apt && self.is_overridden(response)
             || !has_explicit_lifetime(response) && response.headers.has("last-modified");
         self.has_lifetime(exchange) && (outlives_age || !response.headers.has("age"))
     }
 
     fn has_lifetime(&self, exchange: &Exchange) -> bool {
         let response = &exchange.full;
-        if self.site == Site::TtlOverride && response.status < 300 {
+        if self.is_overridden(response) {
             return true;
         }
         if has_explicit_lifetime(response) {
@@ -438,46 +462,66 @@ impl Oracle<'_> {
             let mut directives = response.headers.list(governing_header(response));
             return directives.any(|directive| directive.ends_with(&lifetime));
         }
-        response.headers.has("last-modified")
-            || self.site_ttl_applies(response) && !self.has_personal_cookies(exchange)
+        let has_site_ttl = match self.site {
+            Site::DefaultTtl => HEURISTICALLY_CACHEABLE.contains(&response.status),
+            site => site.has_ttl() && response.status < 300,
+        };
+        // Nothing gives a lifetime to a plain 302.
+        !exchange.is_redirected && (has_site_ttl || response.headers.has("last-modified"))
     }
 
-    fn site_ttl_applies(&self, response: &Response) -> bool {
-        !has_explicit_lifetime(response)
-            && match self.site {
-                Site::DefaultTtl => HEURISTICALLY_CACHEABLE.contains(&response.status),
-                Site::RuleTtl => response.status < 300,
-                _ => false,
-            }
+    fn is_overridden(&self, response: &Response) -> bool {
+        self.site.has_override() && response.status < 300
     }
 
-    /// Returns [`Class::SharedBySiteTtl`] if that describes a forbidden reuse of `exchange`, else `otherwise`.
-    fn reason_against_reuse(&self, exchange: &Exchange, otherwise: Class) -> Class {
-        match self.site_ttl_applies(&exchange.full) && self.has_personal_cookies(exchange) {
-            true => Class::SharedBySiteTtl,
-            false => otherwise,
+    /// Checks whether the origin or the owner's own rule allows sharing a response, whoever requested it.
+    fn has_permission(&self, exchange: &Exchange) -> bool {
+        let response = &exchange.full;
+        if self.is_overridden(response) {
+            return self.site == Site::TtlOverride;
         }
+        let says = |directive| has_edge_directive(response, directive);
+        has_explicit_lifetime(response)
+            && (self.has_lifetime(exchange) || says("public"))
+            && !(self.site == Site::Nextjs && says("s-maxage"))
     }
 
-    /// Checks for cookies that are neither analytics cookies nor part of the cache key, by `key.cookies` or `Vary`.
-    fn has_personal_cookies(&self, exchange: &Exchange) -> bool {
-        let mut names = exchange.request.headers.cookies().map(|(name, _)| name);
-        !exchange
-            .full
-            .headers
-            .list("vary")
-            .any(|name| name == "cookie")
-            && names
-                .any(|name| name != "_ga" && !(self.site == Site::RuleTtl && name == "currency"))
+    /// Checks whether a credential may have unlocked the response, and only a guess would share it.
+    fn is_unlocked(&self, exchange: &Exchange) -> bool {
+        !self.has_permission(exchange) && self.has_credentials(&exchange.request, &exchange.full)
     }
 
-    fn bypasses(&self, request: &Request) -> bool {
-        self.site == Site::TtlOverride && request.headers.cookie("session").is_some()
+    /// Checks whether a response with a guessed lifetime is a page, which may differ for a visitor with credentials.
+    fn is_for_guests(&self, exchange: &Exchange) -> bool {
+        let response = &exchange.full;
+        let is_file = response.status == 200
+            && response.headers.has("last-modified")
+            && response.headers.get("content-type") == Some("image/png");
+        let is_guessed = self.is_overridden(response) || !has_explicit_lifetime(response);
+        is_guessed && self.has_lifetime(exchange) && !self.has_permission(exchange) && !is_file
+    }
+
+    /// Checks for any header or cookie that guests do not send, and that is in neither the cache key nor `Vary`.
+    fn has_credentials(&self, request: &Request, response: &Response) -> bool {
+        let is_personal =
+            |name| name != "_ga" && !(self.site.has_currency_in_key() && name == "currency");
+        let is_credential = |name: &str| match name {
+            "cookie" => request.headers.cookies().any(|(name, _)| is_personal(name)),
+            "cache-control" | "host" | VISIT_ID => false,
+            _ => {
+                let others = VISITOR_HEADERS.map(|(name, _)| name);
+                ![&others[..], &SELECTORS, &PROXY_HEADERS]
+                    .concat()
+                    .contains(&name)
+            }
+        };
+        let is_in_vary = |name| response.headers.list("vary").any(|listed| listed == name);
+        (request.headers.iter()).any(|(name, _)| is_credential(name) && !is_in_vary(name))
     }
 
     fn key<'r>(&self, request: &'r Request) -> (String, Option<&'r str>) {
         let currency = request.headers.cookie("currency");
-        let currency = currency.filter(|_| self.site == Site::RuleTtl);
+        let currency = currency.filter(|_| self.site.has_currency_in_key());
         (self.url(request), currency)
     }
 
@@ -486,8 +530,10 @@ impl Oracle<'_> {
         let target = request.target.replace("%7E", "~");
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let mut parameters: Vec<_> = query.split('&').collect();
-        if self.site == Site::QueryRules {
+        if matches!(self.site, Site::QueryRules | Site::Static | Site::Wordpress) {
             parameters.retain(|parameter| !parameter.starts_with("fbclid="));
+        }
+        if self.site == Site::QueryRules {
             parameters.sort_unstable();
         }
         format!("{path}?{}", parameters.join("&"))

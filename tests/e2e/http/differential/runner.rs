@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use harness::{
-    doubles::origin::{Origin, ReceivedRequest, Script},
+    doubles::origin::{MockResponse, Origin, ReceivedRequest, Script},
     links::{proxy::Proxy, region::REGIONS},
     nodes::cluster::{Cluster, EdgeLinks, Plan},
 };
@@ -22,7 +22,7 @@ use super::{
     application::State,
     client::{Client, Protocol},
     generator::{PlannedRequest, Scenario, Step, VISITORS},
-    history::{Exchange, History, Request, Tick, VISIT_ID, Visit},
+    history::{Exchange, History, Request, Response, Tick, VISIT_ID, Visit},
     site::{Site, without_request_rules, without_response_rules},
 };
 use crate::{peers::shield, started};
@@ -31,6 +31,14 @@ const SHIELD_MODES: [&str; 4] = ["auto", "region", "cluster", "none"];
 /// The origin's delay before the headers and before the body while requests are concurrent, so that edges coalesce
 /// them. No check depends on it.
 const OVERLAP_DELAY: Duration = Duration::from_millis(20);
+/// The response headers that come from the storage if the origin redirects to it.
+const STORAGE_HEADERS: [&str; 5] = [
+    "content-length",
+    "content-range",
+    "content-type",
+    "etag",
+    "last-modified",
+];
 
 /// How the requests of a run reach the origin.
 #[derive(Clone, Copy, Debug)]
@@ -73,9 +81,21 @@ impl fmt::Display for Route {
     }
 }
 
-/// One origin, one standalone edge and one cluster, shared by all runs. The cluster has each site once per shield mode.
+/// The kind of cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    Near,
+    /// Two edges are in Frankfurt, and the others and the origin in Virginia.
+    Distant,
+    /// The edges have `peer.share_headers = false`.
+    SeparateOwners,
+}
+
+/// One origin with its storage, one standalone edge and one cluster, shared by all runs. The cluster has each site once
+/// per shield mode.
 pub(super) struct Testbed {
     origin: Origin,
+    _storage: Origin,
     alone: Cluster,
     cluster: Cluster,
     runs: Runs,
@@ -85,31 +105,24 @@ pub(super) struct Testbed {
 type Runs = Arc<Mutex<HashMap<String, Arc<Mutex<Run>>>>>;
 
 impl Testbed {
-    /// Starts the servers. If the cluster `is_distant`, two of its edges are in Frankfurt, and the others and the origin
-    /// in Virginia.
-    pub(super) async fn start(is_distant: bool) -> Self {
+    /// Starts the servers.
+    pub(super) async fn start(layout: Layout) -> Self {
         let runs = Runs::default();
-        let routes = runs.clone();
-        let respond = move |seen: &ReceivedRequest| {
-            let seen = &without_request_rules(seen);
-            let directory = seen.target.split('/').nth(1).unwrap_or_default();
-            let run = routes.lock().unwrap().get(directory).cloned();
-            match run {
-                Some(run) => run.lock().unwrap().respond(seen),
-                // A background request that has outlived its run. An error would count as an outage of the origin.
-                None => harness::doubles::origin::MockResponse::status(404).into(),
-            }
-        };
-        let origin = Origin::start_by((Ipv4Addr::LOCALHOST, 0).into(), respond);
-        let origin = origin.await.unwrap();
+        let storage = server(&runs, |run, seen| run.send_from_storage(seen)).await;
+        let url = storage.url();
+        let origin = server(&runs, move |run, seen| run.respond(seen, &url)).await;
 
         let mut alone = Plan::standalone(&origin.url());
         (alone.edge_settings).insert("site".into(), sites(&origin.url(), &SHIELD_MODES[..1]));
         // With two regions of two edges, a request can pass through both levels of shields.
         let mut cluster = Plan::new(4, &origin.url()).edge_setting("peer", "audits", "10%");
         cluster.regions = [0, 0, 1, 1].map(|region| REGIONS[region]).to_vec();
-        if is_distant {
-            cluster.links = EdgeLinks::Delayed { origin: REGIONS[1] };
+        match layout {
+            Layout::Near => {}
+            Layout::Distant => cluster.links = EdgeLinks::Delayed { origin: REGIONS[1] },
+            Layout::SeparateOwners => {
+                cluster = cluster.edge_setting("peer", "share_headers", false)
+            }
         }
         let mut cluster = cluster.prepare().await.unwrap();
         let address = cluster
@@ -126,6 +139,7 @@ impl Testbed {
         shield::settle(&cluster).await;
         Self {
             origin,
+            _storage: storage,
             alone,
             cluster,
             runs,
@@ -183,7 +197,8 @@ impl Testbed {
         let server: SocketAddr = edge.map_or_else(|| self.origin.address(), |edge| edge.http);
         let site = run.lock().unwrap().scenario.site;
         let mut request = planned.request.clone();
-        request.target = format!("/{directory}{}", request.target);
+        // The preset `apt` takes files under `/pool/` for packages.
+        request.target = format!("/{directory}/pool{}", request.target);
         request.headers.set("host", host(site, shield));
         request.headers.set(VISIT_ID, id);
 
@@ -191,6 +206,9 @@ impl Testbed {
         let (hints, mut response) = client.send(server, &request).await;
         if site == Site::PathRules && edge.is_some() {
             response = response.and_then(without_response_rules);
+        }
+        if edge.is_some() {
+            request = site.without_removed_cookies(request);
         }
         Visit {
             id,
@@ -203,6 +221,26 @@ impl Testbed {
             response: response.map_err(|error| format!("{error:#}")),
         }
     }
+}
+
+/// Starts a server that lets the run of each request respond to it.
+async fn server(
+    runs: &Runs,
+    respond: impl Fn(&mut Run, &ReceivedRequest) -> Script + Send + Sync + 'static,
+) -> Origin {
+    let runs = runs.clone();
+    let respond = move |seen: &ReceivedRequest| {
+        let seen = &without_request_rules(seen);
+        let directory = seen.target.split('/').nth(1).unwrap_or_default();
+        let run = runs.lock().unwrap().get(directory).cloned();
+        match run {
+            Some(run) => respond(&mut run.lock().unwrap(), seen),
+            // A background request that has outlived its run. An error would count as an outage of the origin.
+            None => MockResponse::status(404).into(),
+        }
+    };
+    let server = Origin::start_by((Ipv4Addr::LOCALHOST, 0).into(), respond);
+    server.await.unwrap()
 }
 
 /// Returns the configuration of all sites, for each of `shields`.
@@ -249,7 +287,7 @@ impl Run {
         self.clock
     }
 
-    fn respond(&mut self, seen: &ReceivedRequest) -> Script {
+    fn respond(&mut self, seen: &ReceivedRequest, storage: &str) -> Script {
         let received = self.tick();
         let headers = seen.headers.iter().map(|(n, v)| (n.as_str(), v.as_str()));
         let request = Request {
@@ -266,6 +304,10 @@ impl Run {
         let full = application.full_response(&request, state);
         let exchange = Exchange {
             id,
+            is_redirected: self.scenario.site.follows_redirects()
+                && request.headers.has("via")
+                && request.method != "POST"
+                && full.status == 200,
             received,
             hint: (application.early_hints).then(|| format!("</{id}.css>; rel=preload")),
             response: application.response(&request, &full),
@@ -273,16 +315,36 @@ impl Run {
             full,
         };
         let delay = OVERLAP_DELAY * u32::from(self.is_concurrent);
-        let parts = serialize(&exchange, application.chunked).map(|part| (delay, part));
+        let mut response = exchange.response.clone();
+        if exchange.is_redirected {
+            let directory = seen.target.split('/').nth(1).unwrap();
+            response.headers = response.headers.without(&STORAGE_HEADERS);
+            (response.headers).set("location", format!("{storage}/{directory}/{id}"));
+            response.headers.set("content-length", 0);
+            (response.status, response.body) = (302, Bytes::new());
+        }
+        let parts = serialize(response, exchange.hint.as_deref(), application.chunked);
         self.exchanges.push(exchange);
-        Script::Parts(parts.into())
+        Script::Parts(parts.map(|part| (delay, part)).into())
+    }
+
+    /// Sends the body of the exchange that redirected here. Storage calls every object public.
+    fn send_from_storage(&self, seen: &ReceivedRequest) -> Script {
+        let id: usize = seen.target.rsplit('/').next().unwrap().parse().unwrap();
+        let mut response = self.exchanges[id].response.clone();
+        let headers = response.headers.iter();
+        let own = headers.filter(|(name, _)| STORAGE_HEADERS.contains(name));
+        response.headers = own
+            .chain([("cache-control", "public, max-age=3600")])
+            .collect();
+        let parts = serialize(response, None, self.scenario.application.chunked);
+        Script::Parts(parts.map(|part| (Duration::ZERO, part)).into())
     }
 }
 
 /// Returns the headers, with early hints before them, and the body in HTTP/1.1 syntax.
-fn serialize(exchange: &Exchange, chunked: bool) -> [Bytes; 2] {
-    let response = &exchange.response;
-    let (mut headers, mut body) = (response.headers.clone(), response.body.clone());
+fn serialize(response: Response, hint: Option<&str>, chunked: bool) -> [Bytes; 2] {
+    let (mut headers, mut body) = (response.headers, response.body);
     headers.set("date", httpdate::fmt_http_date(Clock::system().now()));
     if chunked && response.status != 206 && !body.is_empty() {
         headers = headers.without(&["content-length"]);
@@ -291,7 +353,7 @@ fn serialize(exchange: &Exchange, chunked: bool) -> [Bytes; 2] {
         body = [size.as_bytes(), &body, b"\r\n0\r\n\r\n"].concat().into();
     }
     let mut head = String::new();
-    if let Some(link) = &exchange.hint {
+    if let Some(link) = hint {
         head += &format!("HTTP/1.1 103 Early Hints\r\nlink: {link}\r\n\r\n");
     }
     head += &format!("HTTP/1.1 {} Status\r\n", response.status);

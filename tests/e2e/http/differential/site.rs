@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use harness::doubles::origin::ReceivedRequest;
 
-use super::history::Response;
+use super::history::{Request, Response};
 
 const PATH_RULES: &str = "
     redirects = '/old /new'
@@ -33,10 +33,22 @@ pub(super) enum Site {
     PartialMisses,
     /// A rewrite, headers, redirects and a rate limit, none of which changes what is cached.
     PathRules,
+    /// `ttl` and `strip_cookies`.
+    StripCookies,
+    /// Like [`Self::RuleTtl`], with `withhold_cookies` and a bypass for the cookie `session`.
+    WithholdCookies,
+    /// The origin redirects to a storage server instead of sending a body.
+    Redirects,
+    /// The same with `ttl_override`, which does not cover the redirect's status.
+    RedirectsWithOverride,
+    Static,
+    Wordpress,
+    Nextjs,
+    Apt,
 }
 
 impl Site {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 16] = [
         Self::Default,
         Self::DefaultTtl,
         Self::RuleTtl,
@@ -45,6 +57,14 @@ impl Site {
         Self::SmallObjects,
         Self::PartialMisses,
         Self::PathRules,
+        Self::StripCookies,
+        Self::WithholdCookies,
+        Self::Redirects,
+        Self::RedirectsWithOverride,
+        Self::Static,
+        Self::Wordpress,
+        Self::Nextjs,
+        Self::Apt,
     ];
 
     /// Returns the site's cache rules as TOML.
@@ -60,7 +80,66 @@ impl Site {
             Self::SmallObjects => format!("object_max = '{OBJECT_BYTES_MAX}B'"),
             Self::PartialMisses => "range_miss = 'part'".into(),
             Self::PathRules => PATH_RULES.into(),
+            Self::StripCookies => "rule = [{ ttl = '1h', strip_cookies = true }]".into(),
+            Self::WithholdCookies => "rule = [{ ttl = '1h', withhold_cookies = true }]
+                key.cookies = ['currency']
+                bypass.cookies = ['session']"
+                .into(),
+            Self::Redirects => "follow_redirects = ['127.0.0.1']".into(),
+            Self::RedirectsWithOverride => {
+                Self::Redirects.rules() + "\nrule = [{ ttl_override = '1h' }]"
+            }
+            Self::Static | Self::Wordpress | Self::Nextjs | Self::Apt => {
+                format!("preset = '{self:?}'").to_lowercase()
+            }
         }
+    }
+
+    /// Checks whether a `ttl` covers the site's 2xx responses.
+    pub(super) const fn has_ttl(self) -> bool {
+        use Site::{RuleTtl, Static, StripCookies, WithholdCookies, Wordpress};
+        matches!(
+            self,
+            RuleTtl | StripCookies | WithholdCookies | Static | Wordpress
+        )
+    }
+
+    /// Checks whether a `ttl_override` covers the site's 2xx responses.
+    pub(super) const fn has_override(self) -> bool {
+        matches!(
+            self,
+            Self::TtlOverride | Self::RedirectsWithOverride | Self::Apt
+        )
+    }
+
+    pub(super) const fn follows_redirects(self) -> bool {
+        matches!(self, Self::Redirects | Self::RedirectsWithOverride)
+    }
+
+    pub(super) const fn has_currency_in_key(self) -> bool {
+        matches!(self, Self::RuleTtl | Self::WithholdCookies)
+    }
+
+    pub(super) fn bypasses(self, request: &Request) -> bool {
+        matches!(self, Self::TtlOverride | Self::WithholdCookies)
+            && request.headers.cookie("session").is_some()
+    }
+
+    /// Returns a visitor's request without the cookies that the origin must not get.
+    pub(super) fn without_removed_cookies(self, mut request: Request) -> Request {
+        let withholds = matches!(self, Self::WithholdCookies | Self::Wordpress)
+            && request.method != "POST"
+            && !self.bypasses(&request);
+        if self == Self::StripCookies || withholds {
+            let currency = request.headers.cookie("currency");
+            let kept = currency.filter(|_| self.has_currency_in_key());
+            let kept = kept.map(|value| format!("currency={value}"));
+            request.headers = request.headers.without(&["cookie"]);
+            if let Some(kept) = kept {
+                request.headers.set("cookie", kept);
+            }
+        }
+        request
     }
 }
 
