@@ -1,8 +1,8 @@
 //! A rolling upgrade of a cluster from the released version: what visitors and operators notice, and what an
 //! eavesdropper can read.
 //!
-//! `TESTS_RELEASED` names a directory with the released programs; `.ci/run` builds them. Without it, these tests
-//! fail.
+//! `TESTS_RELEASED` and `TESTS_LATEST` name directories with released programs; `.ci/run` builds them. Without them,
+//! these tests fail.
 
 use std::{
     net::SocketAddr,
@@ -29,7 +29,12 @@ use serde_json::json;
 use tokio::{task::JoinSet, time::sleep};
 use toml::{Table, Value};
 
-use crate::security::tokens::{call, command};
+use crate::{
+    hit,
+    http::applications::credentials::{MEMBERS, file, is_member},
+    security::tokens::{call, command},
+    sites::rules::apply_rules,
+};
 
 const EDGES: usize = 3;
 /// The number of pages. Each is a miss at every edge after each purge.
@@ -59,6 +64,32 @@ struct Service {
 }
 
 impl Service {
+    async fn start() -> (Arc<Self>, Origin) {
+        let (service, origin) = (Arc::<Self>::default(), Origin::start().await.unwrap());
+        for n in 0..PAGES {
+            let service = service.clone();
+            origin.route_by(&format!("/page-{n}"), move |seen| {
+                let version = service.version.load(SeqCst);
+                let text = format!("{}, {WORDS}, version {version}", seen.path());
+                MockResponse::bytes(text).max_age(600).into()
+            });
+        }
+        (service, origin)
+    }
+
+    /// Opens all edges, and starts the visitors.
+    async fn start_visitors(self: &Arc<Self>, cluster: &Cluster) -> JoinSet<()> {
+        let mut visitors = JoinSet::new();
+        let edges = [0, 1, 2].map(|edge: usize| cluster.edges[edge].http);
+        for edge in 0..EDGES {
+            self.open(edge, true).await;
+        }
+        for visitor in 0..VISITORS {
+            visitors.spawn(self.clone().visit(edges, visitor * 7));
+        }
+        visitors
+    }
+
     /// Requests pages until the future is dropped.
     async fn visit(self: Arc<Self>, edges: [SocketAddr; EDGES], first: u64) {
         let client = Client::new();
@@ -189,15 +220,7 @@ async fn plaintext_nodes(control: &Node) -> Result<Vec<String>> {
 async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
     let released = Binaries::released();
     let present = Binaries::find().await.unwrap();
-    let (service, origin) = (Arc::<Service>::default(), Origin::start().await.unwrap());
-    for n in 0..PAGES {
-        let service = service.clone();
-        origin.route_by(&format!("/page-{n}"), move |seen| {
-            let version = service.version.load(SeqCst);
-            let text = format!("{}, {WORDS}, version {version}", seen.path());
-            MockResponse::bytes(text).max_age(600).into()
-        });
-    }
+    let (service, origin) = Service::start().await;
     let mut cluster = prepared(Plan::new(EDGES, &origin.url()), &origin.url()).await;
     let mut recorder = Recorder::default();
     cluster.record_with(&mut recorder).await.unwrap();
@@ -217,14 +240,7 @@ async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
     let (_, output) = run(&present.control_plane, &nodes, &[]).await.unwrap();
     assert!(output.contains("clear: this control plane is"), "{output}");
 
-    let mut visitors = JoinSet::new();
-    let edges = [0, 1, 2].map(|edge: usize| cluster.edges[edge].http);
-    for edge in 0..EDGES {
-        service.open(edge, true).await;
-    }
-    for visitor in 0..VISITORS {
-        visitors.spawn(service.clone().visit(edges, visitor * 7));
-    }
+    let mut visitors = service.start_visitors(&cluster).await;
     let words = Traces::new([("words", WORDS.as_bytes())]);
     service.renew(cluster.control()).await;
     eventually("released nodes can be read", async || {
@@ -317,6 +333,102 @@ async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
         assert!(forged < 0.5, "{} blames honest nodes", edge.id);
     }
     println!("{} answers", service.responses.load(SeqCst));
+}
+
+/// Adds a route that responds to members with `response`, and to guests with 401.
+fn protect(origin: &Origin, path: &str, response: MockResponse) {
+    origin.route_by(path, move |seen| match is_member(seen) {
+        true => response.clone().into(),
+        false => MockResponse::status(401).into(),
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+async fn upgraded_edges_serve_beside_the_latest_release_without_its_leaks() {
+    let (latest, present) = (Binaries::latest(), Binaries::find().await.unwrap());
+    let (service, origin) = Service::start().await;
+    origin.route("/lasting", MockResponse::bytes("lasting").max_age(3600));
+    origin.route("/a.css", file("text/css", "public"));
+    let mut cluster = prepared(Plan::new(EDGES, &origin.url()), &origin.url()).await;
+    for node in cluster.edges.iter_mut().chain(&mut cluster.control) {
+        node.run_with(&latest);
+    }
+    cluster.start().await.unwrap();
+    cluster.settled().await.unwrap();
+    // Several keys, so that each edge is likely to be a shield.
+    let private: Vec<_> = (0..9).map(|n| format!("/private-{n}.png")).collect();
+    for path in &private {
+        protect(&origin, path, file("image/png", "private"));
+        for edge in &cluster.edges {
+            hit(edge, path, &MEMBERS[..1]).await;
+            assert_eq!(edge.get(path).await.unwrap().text(), "private");
+        }
+    }
+    for edge in &cluster.edges {
+        hit(edge, "/lasting", &[]).await;
+    }
+    let fetched = origin.received("/lasting").len();
+
+    let mut visitors = service.start_visitors(&cluster).await;
+    for (step, id) in ["edge-1", "control", "edge-2", "edge-3"].iter().enumerate() {
+        upgrade(&mut cluster, &service, id, present).await;
+        service.renew(cluster.control()).await;
+        cluster.settled().await.unwrap();
+        for edge in &cluster.edges[..step.max(1)] {
+            for path in &private {
+                let member = edge.get_with(path, &MEMBERS[..1]).await.unwrap();
+                assert_eq!(member.text(), "private");
+                let guest = edge.get(path).await.unwrap();
+                assert_eq!(guest.status, 401, "{path} at {} after {id}", edge.id);
+            }
+            hit(edge, "/a.css", &[]).await;
+        }
+    }
+    visitors.shutdown().await;
+    service.has_not_failed();
+    for edge in &cluster.edges {
+        assert_eq!(edge.get("/lasting").await.unwrap().text(), "lasting");
+    }
+    assert_eq!(origin.received("/lasting").len(), fetched);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+async fn private_responses_that_the_latest_release_stored_are_not_served() {
+    let (origin, storage) = (
+        Origin::start().await.unwrap(),
+        Origin::start().await.unwrap(),
+    );
+    storage.route("/blob", file("application/zip", "private"));
+    let redirect = MockResponse::status(302).header("location", storage.url() + "/blob");
+    let plain = MockResponse::bytes("private");
+    let data = plain.clone().header("cache-control", "s-maxage=31536000");
+    let follow = "follow_redirects = ['127.0.0.1']";
+    let with_override = format!("{follow}\n[[rule]]\nttl_override = '1h'");
+    for (rules, path, response) in [
+        ("default_ttl = '1h'", "/page", &plain),
+        (follow, "/download", &redirect),
+        (&with_override, "/overridden", &redirect),
+        ("preset = 'apt'", "/pool/a.deb", &plain),
+        ("preset = 'nextjs'", "/_next/data/1/a.json", &data),
+    ] {
+        protect(&origin, path, response.clone());
+        let plan = Plan::standalone(&origin.url()).site(|site| apply_rules(site, rules));
+        let mut cluster = plan.prepare().await.unwrap();
+        let edge = &mut cluster.edges[0];
+        edge.run_with(&Binaries::latest());
+        edge.start().await.unwrap();
+        hit(edge, path, &MEMBERS[1..2]).await;
+        edge.terminate().await.unwrap();
+        edge.start().await.unwrap();
+        assert_eq!(edge.get(path).await.unwrap().text(), "private", "{path}");
+
+        edge.terminate().await.unwrap();
+        edge.run_with(Binaries::find().await.unwrap());
+        edge.start().await.unwrap();
+        assert_eq!(edge.get(path).await.unwrap().status, 401, "{path}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

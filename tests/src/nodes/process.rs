@@ -82,7 +82,16 @@ impl Binaries {
         Self::named_by("TESTS_RELEASED")
     }
 
-    /// Returns the programs of the previous release (`1bbe82aa`), from the directory `TESTS_PREVIOUS`.
+    /// Returns the programs of 0.2.0 (`9ba2bb40`), from the directory `TESTS_LATEST`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the variable is not set, or the directory lacks a program.
+    pub fn latest() -> Self {
+        Self::named_by("TESTS_LATEST")
+    }
+
+    /// Returns the programs of 0.1.0 (`1bbe82aa`), from the directory `TESTS_PREVIOUS`.
     ///
     /// # Panics
     ///
