@@ -19,10 +19,13 @@ use x509_parser::{
     prelude::FromDer as _,
 };
 
-use crate::tls::Identity;
+use crate::{site::Site, tls::Identity};
 
 /// Maximum size of a PEM chain or key: enough for a dozen certificates with 100 names each.
 pub const PEM_BYTES_MAX: usize = 256 << 10;
+/// The start of the first line of a [restricted](Certificate::restricted_to) chain. PEM parsers skip such text (RFC 7468
+/// §2), so the restriction survives every store, backup and older release that the chain passes through.
+const RESTRICTION: &str = "Only for the sites that name it in tls, and for:";
 
 /// A certificate chain with its private key; cheap to clone. The serialized form, `{"chain": PEM, "key": PEM}`, is
 /// secret.
@@ -87,6 +90,24 @@ impl Certificate {
             not_after_s,
             issuer: issuer.into(),
             identity,
+        })
+    }
+
+    /// Restricts the certificate to `sites`, and to the sites that name it in `tls`.
+    ///
+    /// # Errors
+    ///
+    /// The chain becomes too large.
+    pub fn restricted_to(&self, sites: &[String]) -> Result<Self, BadCertificate> {
+        let chain = format!("{RESTRICTION} {}\n{}", sites.join(" "), self.chain);
+        Self::read(&chain, &self.key)
+    }
+
+    /// Checks whether a site that does not name the certificate in `tls` may be served with it. `None` stands for an
+    /// unknown site.
+    pub fn may_serve(&self, site: Option<&Site>) -> bool {
+        split_restriction(&self.chain).is_none_or(|(sites, _)| {
+            site.is_some_and(|site| sites.split(' ').any(|name| name == site.name))
         })
     }
 
@@ -204,6 +225,11 @@ impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Certificate({})", self.names.join(", "))
     }
+}
+
+/// Splits a [restricted](Certificate::restricted_to) chain into the list of its sites and the chain as it was uploaded.
+pub fn split_restriction(chain: &str) -> Option<(&str, &str)> {
+    chain.strip_prefix(RESTRICTION)?.split_once('\n')
 }
 
 /// Returns the subject alternative names. Clients ignore the common name (RFC 9525 §2).

@@ -40,12 +40,12 @@ pub(crate) enum Permission {
     Read,
     /// Read access to site traffic, which includes visitors' URLs. Needs credentials even if other reads are public.
     Usage,
-    /// Read access to purge receipts: any valid credentials, or none if reads are public.
+    /// Read access to purge receipts: like [`Permission::Read`], but a [`Role::Purge`] token has it for its sites.
     Receipt,
     /// Permission to purge. Once the site is known, [`Caller::check_site`] checks the permission for that site.
     Purge,
-    /// Read access to a certificate's status: like [`Permission::Read`], but any [`Role::Certificates`] token also has
-    /// it.
+    /// Read access to a certificate's status: like [`Permission::Read`], but a [`Role::Certificates`] token has it
+    /// for its certificates.
     CertificateStatus,
     /// Permission to change certificates. The handler checks the specific one ([`Caller::check_certificate`]).
     Certificate,
@@ -158,12 +158,9 @@ pub(crate) enum AccessError {
     LocalOnly,
     #[error("{name} may not do this: it requires {needed}")]
     Role { name: String, needed: &'static str },
-    #[error("{name} may not purge site {site:?}, only {allowed}")]
-    Site {
-        name: String,
-        site: String,
-        allowed: String,
-    },
+    /// The message leaves out the other site's name, which the caller may not know.
+    #[error("{name} may not purge this site, only {allowed}")]
+    Site { name: String, allowed: String },
     #[error("{name} may not change certificate {certificate:?}, only {allowed}")]
     Certificate {
         name: String,
@@ -275,8 +272,9 @@ impl Caller {
                 "a token with role read or admin",
             ),
             Permission::Receipt => (
-                public_read || !matches!(self.rights, Rights::Anonymous { .. }),
-                "any token",
+                all || public_read
+                    || matches!(self.rights, Rights::Read | Rights::Node | Rights::Sites(_)),
+                "a token with role read, purge or admin",
             ),
             Permission::Purge => (
                 all || matches!(self.rights, Rights::Sites(_) | Rights::Node),
@@ -322,7 +320,6 @@ impl Caller {
             Rights::Sites(sites) if !sites.iter().any(|allowed_name| allowed_name == site) => {
                 Err(AccessError::Site {
                     name: self.name.clone(),
-                    site: site.chars().take(64).collect(),
                     allowed: sites.join(", "),
                 })
             }
@@ -346,14 +343,14 @@ impl Caller {
     pub(crate) fn check_certificate(
         &self,
         certificate: &str,
-        used_by: &[&str],
+        used_by: &[String],
     ) -> Result<(), AccessError> {
         let Rights::Certificates { names, sites } = &self.rights else {
             return Ok(());
         };
         // If several sites use the certificate, the token must name all of them.
-        let covers_all_sites = !used_by.is_empty()
-            && (used_by.iter()).all(|site| sites.iter().any(|allowed_name| allowed_name == site));
+        let covers_all_sites =
+            !used_by.is_empty() && used_by.iter().all(|site| sites.contains(site));
         if names.iter().any(|allowed_name| allowed_name == certificate) || covers_all_sites {
             return Ok(());
         }
@@ -462,7 +459,7 @@ mod tests {
             (
                 Permission::Receipt,
                 false,
-                &["admin", "purge", "read", "certificates", "node", "first"],
+                &["admin", "purge", "read", "node", "first"],
             ),
             (
                 Permission::CertificateStatus,
@@ -512,7 +509,7 @@ mod tests {
             assert_eq!(other.is_err(), name == "purge", "{name}");
             if let Err(error) = other {
                 let reported = error.to_string();
-                let words = "purge-token may not purge site \"blog\", only www, shop";
+                let words = "purge-token may not purge this site, only www, shop";
                 assert_eq!(reported, words);
             }
         }
@@ -542,7 +539,8 @@ mod tests {
                 ("other", &["shop"], true),
                 ("other", &["shop", "blog"], false),
             ] {
-                let checked = caller.check_certificate(certificate, used_by);
+                let used_by: Vec<_> = used_by.iter().map(|&site: &&str| site.to_owned()).collect();
+                let checked = caller.check_certificate(certificate, &used_by);
                 assert_eq!(checked.is_ok(), is_own || !is_limited, "{name} {used_by:?}");
                 if let Err(error) = checked {
                     let allowed =

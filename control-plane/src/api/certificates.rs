@@ -17,7 +17,7 @@ use axum::{
     routing::{get, post},
 };
 use cluster::{
-    certificate::{Certificate, PEM_BYTES_MAX},
+    certificate::{Certificate, PEM_BYTES_MAX, split_restriction},
     wire::{
         CERTIFICATES, CertificateKind, CertificatePut, CertificatePutResponse, CertificateState,
         CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES,
@@ -32,11 +32,14 @@ use super::{
     sites::{author, precondition, precondition_to_remove, version_etag},
 };
 use crate::{
-    access::rights::Caller,
+    access::{
+        rights::{Caller, Permission},
+        tokens::Role,
+    },
     certificates::{
         CertificatesError,
         status::View,
-        upload::{check_name, validate},
+        upload::{check_name, confine, validate},
     },
     sites::Precondition,
     store::{StoreError, json},
@@ -101,11 +104,31 @@ async fn status(app: &App, id: &str) -> Result<CertificateStatus, ApiError> {
     Ok(status.ok_or_else(|| CertificatesError::Unknown(truncated(id)))?)
 }
 
+/// Returns the status of a certificate that the caller may change. It learns nothing about others, not even whether
+/// they exist.
+async fn own_status(app: &App, caller: &Caller, id: &str) -> Result<CertificateStatus, ApiError> {
+    let status = status(app, id).await;
+    let mut sites = users(app, id);
+    sites.extend(status.iter().flat_map(|status| status.sites.clone()));
+    caller.check_certificate(id, &sites)?;
+    status
+}
+
 /// Responds with one certificate, including its chain.
-async fn show(State(app): State<Arc<App>>, PathName(id): PathName) -> Result<Response, ApiError> {
-    let mut status = status(&app, &id).await?;
+async fn show(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(id): PathName,
+) -> Result<Response, ApiError> {
+    let mut status = match caller.check(Permission::Read, app.config.api.public_read) {
+        Ok(()) => status(&app, &id).await?,
+        Err(_) => own_status(&app, &caller, &id).await?,
+    };
     let snapshot = app.certificates.snapshot();
-    status.chain = snapshot.get(&id).map(|stored| stored.chain.clone());
+    status.chain = snapshot.get(&id).map(|stored| {
+        let uploaded = split_restriction(&stored.chain).map(|(_, chain)| chain);
+        uploaded.unwrap_or(&stored.chain).to_owned()
+    });
     Ok(([(ETAG, version_etag(status.version))], Json(status)).into_response())
 }
 
@@ -118,16 +141,20 @@ async fn replace(
 ) -> Result<Response, ApiError> {
     check_name(&id).map_err(invalid_field)?;
     let sites = app.sites.snapshot();
-    let sites = sites.map().sites();
-    check_caller(&app, &caller, &id)?;
+    caller.check_certificate(&id, &users(&app, &id))?;
     let expected = precondition(&headers)?;
-    let certificate = read(&body).await?;
+    let before = app.certificates.snapshot().get(&id).cloned();
+    let mut certificate = read(&body).await?;
+    if caller.role() == Some(Role::Certificates) {
+        let (before, scope) = (before.as_deref(), caller.scope());
+        certificate = confine(&id, certificate, before, scope, sites.map())
+            .map_err(|reason| ApiError::field(StatusCode::FORBIDDEN, "certificate", reason))?;
+    }
+    let sites = sites.map().sites();
     let now_s = app.clock.unix_ms() / 1000;
     let warnings = validate(&id, &certificate, sites.iter().map(AsRef::as_ref), now_s);
     let warnings = warnings.map_err(invalid_field)?;
 
-    let snapshot = app.certificates.snapshot();
-    let before = snapshot.get(&id).cloned();
     let opened = (before.as_ref()).and_then(|stored| app.certificates.decrypt(&id, stored).ok());
     let is_same = opened.is_some_and(|snapshot| {
         snapshot.chain() == certificate.chain() && snapshot.key() == certificate.key()
@@ -180,17 +207,17 @@ async fn remove(
     PathName(id): PathName,
     headers: HeaderMap,
 ) -> Result<Json<CertificatePutResponse>, ApiError> {
-    check_caller(&app, &caller, &id)?;
+    let users = users(&app, &id);
+    caller.check_certificate(&id, &users)?;
     let snapshot = app.certificates.snapshot();
     let stored = snapshot.get(&id).cloned();
     let stored = stored.ok_or_else(|| CertificatesError::Unknown(truncated(&id)))?;
     let mut warnings = Vec::new();
     match CertificateKind::id(&id) {
         CertificateKind::Uploaded(_) => {
-            let users = users(&app, &id);
             if !users.is_empty() {
                 let reason = format!(
-                    "the certificate is in use by {}: change their `tls` first (`control-plane sites apply`)",
+                    "the certificate is in use by {}: change their `tls` or `client_certificate` first",
                     users.join(", ")
                 );
                 return Err(ApiError::new(StatusCode::CONFLICT, reason));
@@ -222,15 +249,13 @@ async fn renew(
     PathName(id): PathName,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let snapshot = status(&app, &id).await?;
-    let sites: Vec<_> = snapshot.sites.iter().map(String::as_str).collect();
-    caller.check_certificate(&id, &sites)?;
+    let snapshot = own_status(&app, &caller, &id).await?;
     let conflict = match (CertificateKind::id(&id), snapshot.state) {
         (CertificateKind::Uploaded(_), _) => Some(
             "an uploaded certificate cannot be renewed automatically: upload a new one".to_owned(),
         ),
         (_, CertificateState::Impossible) => snapshot.advice,
-        _ if sites.is_empty() => Some("no site needs it any more".to_owned()),
+        _ if snapshot.sites.is_empty() => Some("no site needs it any more".to_owned()),
         _ => None,
     };
     if let Some(conflict) = conflict {
@@ -243,18 +268,13 @@ async fn renew(
     Ok((StatusCode::ACCEPTED, Json(now)).into_response())
 }
 
-/// Returns the sites that use an uploaded certificate.
+/// Returns the sites that use an uploaded certificate, for visitors or for origins.
 fn users(app: &App, id: &str) -> Vec<String> {
     let sites = app.sites.snapshot();
     let sites = sites.map().sites().iter();
-    let users = sites.filter(|site| site.tls.as_deref() == Some(id));
+    let id = Some(id.to_owned());
+    let users = sites.filter(|site| site.tls == id || site.client_certificate == id);
     users.map(|site| site.name.clone()).collect()
-}
-
-fn check_caller(app: &App, caller: &Caller, id: &str) -> Result<(), ApiError> {
-    let users = users(app, id);
-    let users: Vec<_> = users.iter().map(String::as_str).collect();
-    Ok(caller.check_certificate(id, &users)?)
 }
 
 #[derive(Debug, Deserialize)]

@@ -113,7 +113,7 @@ fn redirect(
     let scheme_at = |edge: &RankedEdge| {
         let name = || url_host(&steer::location(&edge.https, &selected.host, "/"));
         let serves_https = !edge.https.is_empty();
-        let is_certified = serves_https && app.identities.is_certified(&name());
+        let is_certified = serves_https && app.identities.is_certified(&name(), &selected.site);
         steer::edge_scheme(is_https, selected.site.http, serves_https, is_certified)
     };
     ranked.retain(|edge| steer::leads_to_site(edge, map.sites(), || scheme_at(edge)));

@@ -7,6 +7,8 @@ use std::{
 
 use async_trait::async_trait;
 use cluster::{
+    certificate::Certificate,
+    site::Site,
     tls::{ClientSchemes, Identities, Identity},
     wire::CertificateKind,
 };
@@ -38,9 +40,7 @@ struct Entry {
     /// The version of the certificate set in which this certificate was stored.
     version: u64,
     id: String,
-    from_s: u64,
-    until_s: u64,
-    identity: Identity,
+    certificate: Certificate,
 }
 
 impl TlsIdentities {
@@ -53,12 +53,12 @@ impl TlsIdentities {
         }
     }
 
-    /// Checks whether there is a valid certificate for `name`.
-    pub(crate) fn is_certified(&self, name: &str) -> bool {
+    /// Checks whether there is a valid certificate for `name` that `site` may use.
+    pub(crate) fn is_certified(&self, name: &str, site: &Site) -> bool {
         let now_s = self.clock.unix_ms() / 1000;
         let table = self.table();
-        let best = table.best(name, None, ClientSchemes::default(), now_s);
-        best.is_some_and(|entry| entry.until_s > now_s)
+        let best = table.best(name, Some(site), ClientSchemes::default(), now_s);
+        best.is_some_and(|certificate| certificate.not_after_s() > now_s)
     }
 
     fn table(&self) -> Arc<Table> {
@@ -101,9 +101,7 @@ impl Table {
                         },
                         version: stored.version,
                         id: id.clone(),
-                        from_s: stored.not_before_s,
-                        until_s: stored.not_after_s,
-                        identity: certificate.identity().clone(),
+                        certificate,
                     }),
                     Err(error) => {
                         warn!(%error, "cannot load a certificate for the TLS listener");
@@ -119,33 +117,31 @@ impl Table {
         table
     }
 
-    /// Selects the best certificate for `name`. In order of priority: the client can use it, it has not expired, its
-    /// validity has begun, the site's `tls` selects it, it matches the name exactly, and it expires last.
+    /// Selects the best certificate for `name` that `site` may use. In order of priority: the client can use it, it has
+    /// not expired, its validity has begun, the site's `tls` selects it, it matches the name exactly, and it expires last.
     fn best(
         &self,
         name: &str,
-        tls: Option<&str>,
+        site: Option<&Site>,
         client: ClientSchemes<'_>,
         now_s: u64,
-    ) -> Option<&Entry> {
+    ) -> Option<&Certificate> {
         let parent = name.split_once('.').map(|(_, parent)| parent);
         let wildcard = parent.and_then(|parent| self.by_name.get(&format!("*.{parent}")));
         let exact = self.by_name.get(name).into_iter().flatten();
+        let tls = site.and_then(|site| site.tls.as_deref());
+        let is_named = |entry: &Entry| tls == Some(&*entry.tls);
         let all = exact
             .map(|entry| (true, entry))
-            .chain(wildcard.into_iter().flatten().map(|entry| (false, entry)));
+            .chain(wildcard.into_iter().flatten().map(|entry| (false, entry)))
+            .filter(|(_, entry)| is_named(entry) || entry.certificate.may_serve(site));
         let best = all.max_by_key(|(is_exact, entry)| {
-            let is_named = tls == Some(&*entry.tls);
-            let validity = (entry.until_s > now_s, entry.from_s <= now_s);
-            (
-                client.accepts(&entry.identity),
-                validity,
-                is_named,
-                *is_exact,
-                entry.until_s,
-            )
+            let (certificate, until_s) = (&entry.certificate, entry.certificate.not_after_s());
+            let is_usable = client.accepts(certificate.identity());
+            let validity = (until_s > now_s, certificate.not_before_s() <= now_s);
+            (is_usable, validity, is_named(entry), *is_exact, until_s)
         });
-        best.map(|(_, entry)| &**entry)
+        best.map(|(_, entry)| &entry.certificate)
     }
 }
 
@@ -158,12 +154,11 @@ impl Identities for TlsIdentities {
     fn find_for(&self, name: Option<&str>, client: ClientSchemes<'_>) -> Option<Identity> {
         let name = name?;
         let sites = self.sites.borrow().clone();
-        let site = sites.map().select(name);
-        let tls = site.as_ref().and_then(|site| site.site.tls.as_deref());
+        let site = sites.map().select(name).map(|selected| selected.site);
         let now_s = self.clock.unix_ms() / 1000;
         let table = self.table();
-        let best = table.best(name, tls, client, now_s)?;
-        Some(best.identity.clone())
+        let best = table.best(name, site.as_deref(), client, now_s)?;
+        Some(best.identity().clone())
     }
 
     async fn wait(&self, name: &str) -> Result<Identity, String> {

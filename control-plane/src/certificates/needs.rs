@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
-    certificate::names::{AUTO, INTERNAL, is_public, strip_brackets},
+    certificate::{
+        names::{AUTO, INTERNAL, is_public, strip_brackets},
+        split_restriction,
+    },
     site::Site,
     wire::{CERTIFICATES_MAX, CertificateKind},
 };
@@ -261,11 +264,11 @@ fn host_of(id: &str) -> &str {
     }
 }
 
-/// Checks whether any known certificate covers this host or wildcard.
+/// Checks whether any unrestricted certificate covers this host or wildcard.
 pub(super) fn is_covered(host: &str, snapshot: &Snapshot) -> bool {
-    snapshot
-        .all()
-        .any(|(_, stored)| covers(&stored.names, host))
+    snapshot.all().any(|(_, stored)| {
+        covers(&stored.names, host) && split_restriction(&stored.chain).is_none()
+    })
 }
 
 /// Returns the hosts of a site that a certificate with these names does not cover.

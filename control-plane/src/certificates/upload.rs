@@ -1,14 +1,17 @@
 //! Validation of uploaded certificates. Pure.
 
+use std::collections::HashSet;
+
 use cluster::{
     certificate::{
         Certificate,
-        names::{AUTO, INTERNAL},
+        names::{AUTO, INTERNAL, strip_brackets},
+        split_restriction,
     },
-    site::Site,
+    site::{Site, SiteMap},
 };
 
-use super::needs::uncovered;
+use super::{needs::uncovered, snapshot::StoredCertificate};
 
 /// Maximum length of a certificate name.
 const NAME_BYTES_MAX: usize = 64;
@@ -36,6 +39,57 @@ pub(crate) fn check_name(name: &str) -> Result<(), Refusal> {
         }
         _ => Ok(()),
     }
+}
+
+/// Keeps an upload by a `certificates` token from changing other sites, and returns the certificate to store as `id` in
+/// place of `before`. `own_sites` and `own_ids` are the sites and certificates that the token lists.
+///
+/// Refusing the hosts of other sites is not enough, because a site may get one of the names later. So the certificate is
+/// also [restricted](Certificate::restricted_to), unless the token lists it and adds no name to an unrestricted one.
+pub(crate) fn confine(
+    id: &str,
+    certificate: Certificate,
+    before: Option<&StoredCertificate>,
+    (own_sites, own_ids): (&[String], &[String]),
+    sites: &SiteMap,
+) -> Result<Certificate, String> {
+    let mut affected = certificate.names().to_vec();
+    if let Some(before) = before {
+        affected.retain(|name| !before.names.contains(name));
+        let served = split_restriction(&before.chain).map(|(sites, _)| sites.split_whitespace());
+        if served.is_none() && affected.is_empty() && own_ids.iter().any(|own| own == id) {
+            return Ok(certificate);
+        }
+        // Other sites must not lose the stored certificate either.
+        if served.is_none_or(|mut sites| sites.any(|site| !own_sites.contains(&site.into()))) {
+            affected.extend_from_slice(&before.names);
+        }
+    }
+    if let Some(name) = foreign_name(id, &affected, own_sites, sites) {
+        return Err(format!(
+            "the new or the stored certificate is for {name}, which matches a host of another site: leave that name \
+             out, or upload it with an admin token"
+        ));
+    }
+    let restricted = certificate.restricted_to(own_sites);
+    restricted.map_err(|error| error.to_string())
+}
+
+/// Finds a name that matches a host of a site which neither has `id` as its `tls` nor is in `own_sites`.
+pub(crate) fn foreign_name<'a>(
+    id: &str,
+    names: &'a [String],
+    own_sites: &[String],
+    sites: &SiteMap,
+) -> Option<&'a String> {
+    let is_other = |site: &Site| site.tls.as_deref() != Some(id) && !own_sites.contains(&site.name);
+    let others = sites.sites().iter().filter(|site| is_other(site));
+    let hosts = others.flat_map(|site| &site.hosts);
+    let wildcard = |host: &String| Some(format!("*.{}", host.split_once('.')?.1));
+    let mut taken: HashSet<_> = hosts.clone().filter_map(wildcard).collect();
+    taken.extend(hosts.map(|host| strip_brackets(host).to_owned()));
+    let selects_other = |name: &str| sites.select(name).is_some_and(|one| is_other(&one.site));
+    (names.iter()).find(|name| taken.contains(*name) || selects_other(name))
 }
 
 /// Checks a certificate against the sites that use it, and returns warnings.
@@ -141,6 +195,32 @@ mod tests {
         }
         for name in ["", "..", "A", "a b", "auto", "internal", "auto:a.test"] {
             assert!(check_name(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn names_that_match_a_host_of_another_site_are_found() {
+        for (own, other, name, is_foreign) in [
+            ("shop.a.test", "blog.a.test", "shop.a.test", false),
+            ("shop.a.test", "blog.a.test", "free.a.test", false),
+            ("shop.a.test", "blog.a.test", "blog.a.test", true),
+            ("shop.a.test", "blog.a.test", "*.a.test", true),
+            ("*.a.test", "blog.a.test", "*.a.test", true),
+            ("*.a.test", "x.blog.a.test", "*.a.test", false),
+            ("shop.a.test", "*.a.test", "shop.a.test", false),
+            ("shop.a.test", "*.a.test", "x.y.a.test", true),
+            ("shop.a.test", "*.a.test", "*.shop.a.test", true),
+            ("shop.a.test", "*", "free.test", true),
+            ("shop.a.test", "[2001:db8::1]", "2001:db8::1", true),
+        ] {
+            let sites = vec![site(&[own]).into(), Site::new("blog", &[other], &[]).into()];
+            let (sites, names) = (SiteMap::of(1, sites).unwrap(), [name.to_owned()]);
+            let found = foreign_name("www", &names, &[], &sites);
+            assert_eq!(found.is_some(), is_foreign, "{name} with {own} and {other}");
+            assert_eq!(
+                foreign_name("www", &names, &["blog".to_owned()], &sites),
+                None
+            );
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use cluster::{certificate::Certificate, tls::ClientSchemes};
+use cluster::{certificate::Certificate, site::Site, tls::ClientSchemes};
 
 /// The source of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,13 +69,13 @@ impl CertificateTable {
         Self { all, by_name }
     }
 
-    /// Selects the certificate for `name` (lower case). The criteria, in order: usable by the client, currently valid,
-    /// named by the site's `tls`, an exact match for the name, latest expiry. An expired certificate is better than
-    /// none, because the visitor's browser can then report the problem.
+    /// Selects the certificate for `name` (lower case), among those that `site` may use. The criteria, in order: usable
+    /// by the client, currently valid, named by the site's `tls`, an exact match for the name, latest expiry. An expired
+    /// certificate is better than none, because the visitor's browser can then report the problem.
     pub(super) fn choose(
         &self,
         name: &str,
-        tls: Option<&str>,
+        site: Option<&Site>,
         client: ClientSchemes<'_>,
         now_s: u64,
     ) -> Option<&SourcedCertificate> {
@@ -84,16 +84,18 @@ impl CertificateTable {
             .map(|(_, parent)| format!("*.{parent}"));
         let exact = self.by_name.get(name).into_iter().flatten();
         let wider = wildcard.and_then(|wildcard| self.by_name.get(&wildcard));
+        let tls = site.and_then(|site| site.tls.as_deref());
+        let is_named = |at: usize| tls == Some(&*self.all[at].tls);
         let candidates = exact
             .map(|at| (true, *at))
-            .chain(wider.into_iter().flatten().map(|at| (false, *at)));
+            .chain(wider.into_iter().flatten().map(|at| (false, *at)))
+            .filter(|(_, at)| is_named(*at) || self.all[*at].certificate.may_serve(site));
         let best = candidates.max_by_key(|(is_exact, at)| {
             let candidate = &self.all[*at];
             let until_s = candidate.certificate.not_after_s();
-            let is_named = tls.is_some_and(|tls| tls == candidate.tls);
             (
                 candidate.fitness(client, now_s),
-                is_named,
+                is_named(*at),
                 *is_exact,
                 until_s,
             )
@@ -102,7 +104,7 @@ impl CertificateTable {
     }
 
     /// Selects the certificate for clients without SNI: the first valid one in the configuration, otherwise the one
-    /// that expires last.
+    /// that expires last. Restricted certificates are the last resort.
     pub(super) fn without_name(
         &self,
         client: ClientSchemes<'_>,
@@ -118,6 +120,7 @@ impl CertificateTable {
             let all = self.all.iter();
             all.max_by_key(|candidate| {
                 (
+                    candidate.certificate.may_serve(None),
                     candidate.fitness(client, now_s),
                     candidate.certificate.not_after_s(),
                 )
@@ -165,8 +168,12 @@ mod tests {
             ("old", &["www.a.test"], 1),
         ]);
         // On day 13, all certificates but the last are valid.
-        let chosen = |name: &str, tls| {
-            let candidate = table.choose(name, tls, ClientSchemes::default(), 13 * DAY)?;
+        let chosen = |name: &str, tls: Option<&str>| {
+            let site = Site {
+                tls: tls.map(str::to_owned),
+                ..Site::default()
+            };
+            let candidate = table.choose(name, Some(&site), ClientSchemes::default(), 13 * DAY)?;
             Some((
                 &*candidate.tls,
                 candidate.certificate.not_after_s() / DAY - 7,
@@ -218,5 +225,31 @@ mod tests {
             assert_eq!(chosen.unwrap().tls, tls);
             assert_eq!(table.without_name(client, day * DAY).unwrap().tls, tls);
         }
+    }
+
+    #[test]
+    fn a_restricted_certificate_serves_only_its_sites() {
+        let mut all = table(&[("wild", &["*.a.test"], 10), ("shop", &["x.a.test"], 12)]).all;
+        all[1].source = Source::ControlPlane;
+        all[1].certificate = all[1]
+            .certificate
+            .restricted_to(&["own".to_owned()])
+            .unwrap();
+        all[0].source = Source::ControlPlane;
+        let (table, client) = (CertificateTable::new(all), ClientSchemes::default());
+        for (name, tls, best) in [
+            ("own", None, "shop"),
+            ("other", Some("shop"), "shop"),
+            ("other", None, "wild"),
+            ("other", Some("auto"), "wild"),
+        ] {
+            let site = Site {
+                tls: tls.map(str::to_owned),
+                ..Site::new(name, &[], &[])
+            };
+            let chosen = table.choose("x.a.test", Some(&site), client, 13 * DAY);
+            assert_eq!(chosen.unwrap().tls, best, "{name} {tls:?}");
+        }
+        assert_eq!(table.without_name(client, 13 * DAY).unwrap().tls, "wild");
     }
 }

@@ -44,7 +44,7 @@ impl Identities for Certificates {
             Err(reason) => reason,
         };
         // Fall back to an expired certificate, so that the visitor's browser can report the problem.
-        match self.0.best(name, None, ClientSchemes::default()) {
+        match self.0.best(name, ClientSchemes::default()) {
             Some(expired) => {
                 self.0.log_expired(name, &expired, &reason);
                 Ok(expired.certificate.identity().clone())
@@ -66,38 +66,25 @@ impl Shared {
             let default = table.without_name(client, self.now_s())?;
             return Some(default.certificate.identity().clone());
         };
-        let sites = self.parts.sites.load();
-        let site = sites.select(name);
-        let tls = site
-            .as_ref()
-            .and_then(|site| site.site.config.tls.as_deref());
-        let selected = self.best(name, tls, client)?;
+        let selected = self.best(name, client)?;
         // A site with `tls = "internal"` gets no other certificate, because the internal CA can issue one immediately.
-        let is_other = self.parts.is_standalone
-            && tls == Some(INTERNAL)
-            && selected.source != Source::Internal;
+        let is_other = selected.source != Source::Internal && self.issues_on_demand(name);
         let is_valid = selected.certificate.not_after_s() > self.now_s();
         (is_valid && !is_other).then(|| selected.certificate.identity().clone())
     }
 
     /// Checks whether the internal CA issues a certificate for `name` on demand.
     fn issues_on_demand(&self, name: &str) -> bool {
-        let sites = self.parts.sites.load();
-        let site = sites.select(name);
+        let site = || self.parts.sites.load().select(name);
         self.parts.is_standalone
-            && site.is_some_and(|site| site.site.config.tls.as_deref() == Some(INTERNAL))
+            && site().is_some_and(|site| site.site.config.tls.as_deref() == Some(INTERNAL))
     }
 
-    fn best(
-        &self,
-        name: &str,
-        tls: Option<&str>,
-        client: ClientSchemes<'_>,
-    ) -> Option<SourcedCertificate> {
-        self.table
-            .load()
-            .choose(name, tls, client, self.now_s())
-            .cloned()
+    fn best(&self, name: &str, client: ClientSchemes<'_>) -> Option<SourcedCertificate> {
+        let selected = self.parts.sites.load().select(name);
+        let site = selected.as_ref().map(|selected| &*selected.site.config);
+        let table = self.table.load();
+        table.choose(name, site, client, self.now_s()).cloned()
     }
 
     /// Returns why there is no certificate for `name` yet, and orders one if allowed.
