@@ -1,6 +1,6 @@
 //! Validates site changes and computes the resulting registry. No I/O.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use axum::http::Uri;
 use cluster::{
@@ -21,6 +21,8 @@ use super::{
 const NODES_SHOWN_MAX: usize = 10;
 /// Maximum size of a site as JSON. With its author and version, it must fit into one store value.
 pub(crate) const SITE_BYTES_MAX: usize = 1_000 << 10;
+/// The only directory on edges whose files a site from the API may name.
+const API_FILES_DIR: &str = "/etc/cdn/api-files";
 
 /// A requested change of one site.
 #[derive(Clone, Debug)]
@@ -297,7 +299,7 @@ fn check_site(
         }
         check_size(site)?;
         check_private_origins(site, &context.private)?;
-        check_no_edge_files(site)?;
+        check_edge_files(site, before.site(name))?;
     }
     Ok(())
 }
@@ -312,18 +314,37 @@ pub(crate) fn check_size(site: &Site) -> Result<(), SiteRejection> {
     Ok(())
 }
 
-/// Checks that a site submitted through the API does not make edges read address lists from their disks.
-fn check_no_edge_files(site: &Site) -> Result<(), BadSite> {
-    if site.access.iter().all(|rule| rule.addresses_file.is_none()) {
+/// Checks that a site submitted through the API makes edges read only files in [`API_FILES_DIR`]. Otherwise it could
+/// send any file to an origin, or learn from errors which files exist. It may keep the files of its `current` version,
+/// which earlier releases accepted.
+fn check_edge_files(site: &Site, current: Option<&Site>) -> Result<(), BadSite> {
+    let kept = current.map(edge_files).unwrap_or_default();
+    let is_allowed =
+        |file: &Path| file.parent() == Some(Path::new(API_FILES_DIR)) && file.file_name().is_some();
+    let mut files = edge_files(site).into_iter();
+    let Some((field, file)) =
+        files.find(|one| !kept.contains(one) && !is_allowed(Path::new(one.1)))
+    else {
         return Ok(());
-    }
+    };
     Err(BadSite {
         site: site.name.clone(),
-        field: "access.addresses_file",
-        reason: "is not allowed through the API, because it reads a file on each edge; use `addresses`, or define the \
-                 site in the control plane's configuration file"
-            .to_owned(),
+        field,
+        reason: format!(
+            "{file:?} is not allowed through the API, because it reads a file on each edge; put the file in \
+             {API_FILES_DIR}/ there, or define the site in the control plane's configuration file"
+        ),
     })
+}
+
+/// Returns the files that a site makes edges read, each with its key.
+fn edge_files(site: &Site) -> Vec<(&'static str, &String)> {
+    let header =
+        (site.origin_header.iter()).map(|header| ("origin_header.value_file", &header.value_file));
+    let lists = (site.access.iter()).map(|rule| ("access.addresses_file", &rule.addresses_file));
+    let keys = header.chain(lists).chain([("ca_file", &site.ca_file)]);
+    keys.filter_map(|(key, file)| Some((key, file.as_ref()?)))
+        .collect()
 }
 
 /// Returns the version after `version`. It is at least the current time, so it increases even if the store is lost.
@@ -741,6 +762,68 @@ mod tests {
             let context = context(&["http://192.0.2.7:8080"]);
             let refused = plan(&Snapshot::default(), &edits, &context, NOW_MS).unwrap_err();
             assert!(refused.to_string().contains(message), "{refused}");
+        }
+    }
+
+    /// Returns a site for each key that names a file on the edges, with that key.
+    fn with_file(file: &str) -> [(&'static str, SiteEdit); 3] {
+        [
+            (
+                "ca_file",
+                format!("ca_file = '{file}'\n[[rule]]\norigins = ['https://o.example.com']"),
+            ),
+            (
+                "origin_header.value_file",
+                format!("[origin_header]\nname = 'X-Secret'\nvalue_file = '{file}'"),
+            ),
+            (
+                "access.addresses_file",
+                format!("[[access]]\naction = 'deny'\naddresses_file = '{file}'"),
+            ),
+        ]
+        .map(|(key, keys)| (key, with_keys(&keys)))
+    }
+
+    #[test]
+    fn api_sites_name_files_in_one_directory_only() {
+        for (file, is_allowed) in [
+            ("/etc/cdn/api-files/a", true),
+            ("/etc/cdn/secret", false),
+            ("/etc/cdn/api-files/../secret", false),
+            ("/etc/cdn/api-files/..", false),
+            ("/etc/cdn/api-files/", false),
+            ("/etc/cdn/api-files-old/a", false),
+            ("etc/cdn/api-files/a", false),
+            ("secret", false),
+        ] {
+            for action in [SiteAction::Put, SiteAction::Rollback { to: 1 }] {
+                for (key, edit) in with_file(file) {
+                    let edits = [(SiteEdit { action, ..edit }, Precondition::Anything)];
+                    let refused = plan(&Snapshot::default(), &edits, &context(&[]), NOW_MS).err();
+                    assert_eq!(refused.is_none(), is_allowed, "{key} = {file}: {refused:?}");
+                    assert!(refused.is_none_or(|error| error.to_string().contains(key)));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_stored_site_keeps_its_file_but_cannot_name_another() {
+        for ((key, stored), (_, other)) in with_file("/srv/a").into_iter().zip(with_file("/srv/b"))
+        {
+            let mut site = stored.site.unwrap();
+            let records = [("a".to_owned(), Arc::new(Record::put(1, site.clone())))].into();
+            let before = Snapshot::new(1, 1, &records, &PrivateOrigins::default()).unwrap();
+            site.hosts.push("b.test".to_owned());
+            for (edit, is_allowed) in [(put(site), true), (other, false)] {
+                let planned = plan(
+                    &before,
+                    &[(edit, Precondition::Anything)],
+                    &context(&[]),
+                    NOW_MS,
+                );
+                assert_eq!(planned.is_ok(), is_allowed, "{key}");
+            }
         }
     }
 }
