@@ -6,7 +6,7 @@
 //! - [`access`]: which requests are served, with [`htpasswd`] and [`signed`] links; [`takedown`]: content that is
 //!   blocked with 451; [`switches`]: maintenance;
 //! - [`https`]: HTTPS and plain HTTP settings;
-//! - [`privacy`]: which client data origins get;
+//! - [`privacy`]: which client data origins get; [`hidden`]: values that need a token to read;
 //! - [`compression`]: which responses edges compress;
 //! - [`private_origins`]: which private addresses are allowed as origins;
 //! - `normalize`: normalisation of user input; `names`: name patterns; `countries`: country codes;
@@ -19,6 +19,7 @@ pub mod compression;
 pub mod content;
 pub mod credentials;
 pub mod headers;
+pub mod hidden;
 pub mod htpasswd;
 pub mod https;
 pub mod origin;

@@ -295,6 +295,7 @@ fn resources() -> Router<Arc<App>> {
         .route(dns::DNS, get(dns::status))
         .route(dns::DNS_EXPLAIN, get(dns::explain))
         .route(NODES, get(nodes::list))
+        .route(nodes::TARGETS, get(nodes::targets))
         .route(JOIN, post(nodes::join))
         .route(MISBEHAVIOUR_REPORTS, post(misbehaviour_reports::receive))
         .merge(drain::routes())
@@ -349,7 +350,7 @@ async fn count_responses(State(app): State<Arc<App>>, request: Request, next: Ne
         PEERS => "peers",
         EDGES => "edges",
         dns::DNS | dns::DNS_EXPLAIN => "dns",
-        JOIN => "nodes",
+        JOIN | nodes::TARGETS => "nodes",
         path if path.starts_with(NODES) => "nodes",
         path if path.starts_with(SITES) => "sites",
         path if path.starts_with(CERTIFICATES) => "certificates",

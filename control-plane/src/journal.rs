@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use cluster::wire::SiteDifference;
+use cluster::{
+    site::hidden::{HIDDEN, HIDDEN_KEYS},
+    wire::SiteDifference,
+};
 use runtime::sync::locked;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -85,6 +88,19 @@ impl Entry {
     /// Checks whether only administrators may see the entry.
     pub(crate) fn is_confidential(&self) -> bool {
         matches!(&*self.kind, "token" | "invitation")
+    }
+
+    /// Hides values from readers without a token. A stored value may be cut-off JSON, so all of it is hidden if it
+    /// or its field mentions one of the [`HIDDEN_KEYS`].
+    pub(crate) fn hide(&mut self) {
+        for one in &mut self.diff {
+            for value in one.removed.iter_mut().chain(&mut one.added) {
+                let text = format!("{} {value}", one.field);
+                if HIDDEN_KEYS.iter().any(|key| text.contains(key)) {
+                    *value = HIDDEN.into();
+                }
+            }
+        }
     }
 
     /// Checks whether both entries describe the same change. Their timestamps may differ slightly.

@@ -80,6 +80,7 @@ impl Site {
     ///
     /// The site is invalid, or no request can match one of its entries. The reason says what to write instead.
     pub fn validated(&self) -> Result<Self, BadSite> {
+        self.check_not_hidden()?;
         let (site, flaws) = self.normalize_entries();
         for flaw in flaws {
             tolerable(Err(self.bad(flaw)))?;

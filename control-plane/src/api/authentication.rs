@@ -31,12 +31,13 @@ use tracing::info;
 
 use super::{
     ApiError, App,
+    nodes::TARGETS,
     session::{self, CredentialSource},
 };
 use crate::{
     access::{
         keyring::KeyringError,
-        rights::{self, AccessError, Caller, Credentials, Permission},
+        rights::{self, AccessError, BACKUP, Caller, Credentials, Permission},
         tokens::TokensError,
     },
     api::connection::OverLink,
@@ -77,7 +78,8 @@ async fn identify(
     request: Request,
 ) -> Result<(Request, Caller), Box<Response>> {
     refuse_plain_node(app, from, &request)?;
-    let needed = rights::required_permission(request.method().as_str(), request.uri().path());
+    let path = request.uri().path();
+    let needed = rights::required_permission(request.method().as_str(), path);
     let headers = request.headers();
     let token = token(headers);
     let now = app.keyring.now_ms();
@@ -99,18 +101,18 @@ async fn identify(
         node,
         is_local: is_local(from, headers),
     };
+    // Prometheus on this machine finds the edges without a token.
+    let public_read = app.config.api.public_read || (path == TARGETS && credentials.is_local);
     let caller = rights::caller(&tokens, credentials, now)
-        .and_then(|caller| {
-            caller
-                .check(needed, app.config.api.public_read)
-                .map(|()| caller)
-        })
+        .and_then(|caller| caller.check(needed, public_read).map(|()| caller))
         .map_err(|refused| match refused {
             AccessError::NoToken if session::has_cookie(headers) => AccessError::SessionEnded,
             refused => refused,
         })
         .map_err(|refused| Box::new(error_response(&refused)))?;
-    if caller.is_bootstrap() && matches!(needed, Permission::Authenticated | Permission::Usage) {
+    let is_private =
+        matches!(needed, Permission::Authenticated | Permission::Usage) || path == BACKUP;
+    if caller.is_bootstrap() && is_private {
         session::check_host(headers).map_err(|error| Box::new(error.into_response()))?;
     }
     let is_change = !matches!(*request.method(), Method::GET | Method::HEAD);
@@ -122,6 +124,13 @@ async fn identify(
         true => Ok((verify_body(request).await?, caller)),
         false => Ok((request, caller)),
     }
+}
+
+/// Checks whether the caller may see [hidden](cluster::site::hidden) values: it could read all sites even without
+/// `api.public_read`, and is not another site's page in a browser on this machine.
+pub(super) fn sees_secrets(caller: &Caller, headers: &HeaderMap) -> bool {
+    caller.check(Permission::Read, false).is_ok()
+        && (!caller.is_bootstrap() || session::check_host(headers).is_ok())
 }
 
 /// Verifies the signature of a request that claims to come from a node, and records that node's clock skew.

@@ -11,6 +11,7 @@ use std::{
 use axum::{
     Json,
     extract::{Query, State, rejection::QueryRejection},
+    http::HeaderMap,
 };
 use cluster::{
     purge::{Purge, Scope},
@@ -19,7 +20,9 @@ use cluster::{
 use serde::Deserialize;
 
 use super::{
-    ApiError, App, blocking,
+    ApiError, App,
+    authentication::sees_secrets,
+    blocking,
     extract::bad_query,
     purges::{RECEIPTS_MAX, recent},
 };
@@ -55,6 +58,7 @@ pub(super) struct ChangesQuery {
 pub(super) async fn page(
     State(app): State<Arc<App>>,
     caller: Caller,
+    headers: HeaderMap,
     query: Result<Query<ChangesQuery>, QueryRejection>,
 ) -> Result<Json<Vec<Entry>>, ApiError> {
     let Query(query) = query.map_err(|error| bad_query(&error, &["before", "site", "limit"]))?;
@@ -74,7 +78,11 @@ pub(super) async fn page(
     if caller.check(Permission::Admin, false).is_err() {
         entries.retain(|entry| !entry.is_confidential());
     }
-    Ok(Json(newest(entries, query.before, limit)))
+    let mut entries = newest(entries, query.before, limit);
+    if !sees_secrets(&caller, &headers) {
+        entries.iter_mut().for_each(Entry::hide);
+    }
+    Ok(Json(entries))
 }
 
 /// Returns the newest entries older than `before`. Among equal timestamps, the entry listed later counts as newer.

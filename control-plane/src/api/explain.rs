@@ -10,6 +10,7 @@ use axum::{
 };
 use cluster::{
     membership::node::{NodeId, Role},
+    site::hidden::HIDDEN,
     wire::{EXPLAIN, ErrorResponse, ExplainResponse, StoredObject},
 };
 use schemars::JsonSchema;
@@ -204,8 +205,18 @@ impl EdgeExplanation {
             ttl_s: stored.as_ref().map(|stored| stored.ttl_s),
             grace_s: stored.map(|stored| stored.stale_while_revalidate_s),
             then: reported.then,
-            why: reported.why,
+            why: reported.why.into_iter().map(hide_values).collect(),
         }
+    }
+}
+
+/// Cuts a reason before the header values of an access rule, which edges of 0.2.0 do not hide.
+fn hide_values(reason: String) -> String {
+    match reason.match_indices(": ").nth(1) {
+        Some((at, _)) if reason.starts_with("access rule") && !reason.contains(HIDDEN) => {
+            format!("{}: {HIDDEN}", &reason[..at])
+        }
+        _ => reason,
     }
 }
 
@@ -323,6 +334,23 @@ mod tests {
             ),
         ] {
             assert_eq!(with_scheme(query, scheme), target);
+        }
+    }
+
+    #[test]
+    fn header_values_from_older_edges_are_hidden() {
+        let rule = "access rule 1 of site a: a request with X-Key";
+        let hidden = format!("{rule}: {HIDDEN}");
+        assert_eq!(
+            hide_values(format!("{rule}: 3f9c and X-B: 2a is denied")),
+            hidden
+        );
+        for reason in [
+            format!("{hidden} is denied with 403"),
+            format!("{rule} is denied with 403"),
+            "not stored 3 s ago: Cache-Control: private".to_owned(),
+        ] {
+            assert_eq!(hide_values(reason.clone()), reason);
         }
     }
 }

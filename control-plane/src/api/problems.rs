@@ -10,7 +10,7 @@ use std::{
 
 use axum::{Json, extract::State, http::StatusCode};
 use cluster::{
-    certificate::names::is_public,
+    certificate::{names::is_public, split_restriction},
     membership::node::{NodeId, Role},
     site::Site,
     wire::{ALL_ORIGINS, HEALTH, Machine, NodeStatus},
@@ -22,7 +22,7 @@ use super::{
     nodes::{duplicate_ids, overdue_purges},
 };
 use crate::{
-    certificates::needs::uncovered,
+    certificates::{needs::uncovered, upload::foreign_name},
     doctor::{
         DiskUse, Facts, Health, MissingPurges, NameCache, NodeFacts, Problem, Report, StoreFacts,
         UncoveredHosts, public_hosts,
@@ -141,6 +141,8 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         store_id: trust.store,
         certificates: certificates.map_or_else(|_| Vec::new(), |(_, statuses)| statuses),
         uncovered: all_uncovered(app),
+        overreaching: overreaching(app),
+        public_api: (app.config.api.public_read).then_some(app.config.listen.http),
         store: store_facts(app),
         addresses,
         zone: zone(app),
@@ -234,6 +236,25 @@ fn all_uncovered(app: &App) -> Vec<UncoveredHosts> {
             certificate: name.clone(),
             hosts,
         })
+    });
+    found.collect()
+}
+
+/// Returns the unrestricted certificates that a token uploaded for its sites, each with a name of another site.
+fn overreaching(app: &App) -> Vec<(String, String)> {
+    let (certificates, sites) = (app.certificates.snapshot(), app.sites.snapshot());
+    let tokens = app.keyring.tokens().unwrap_or_default();
+    let tokens = tokens.in_order();
+    let found = certificates.all().filter_map(|(id, stored)| {
+        let token = tokens.iter().find(|token| token.name == stored.by)?;
+        if token.sites.is_empty()
+            || token.certificates.contains(id)
+            || split_restriction(&stored.chain).is_some()
+        {
+            return None;
+        }
+        let name = foreign_name(id, &stored.names, &token.sites, sites.map())?;
+        Some((id.clone(), name.clone()))
     });
     found.collect()
 }

@@ -78,6 +78,8 @@ pub(super) struct SessionStatus {
     certificates: Vec<String>,
     /// Whether the user may read sites, nodes and purges, and subscribe to events.
     reads: bool,
+    /// Whether anyone who can reach the API may read sites, nodes and purges without a token.
+    public_read: bool,
     /// The name of the cluster.
     cluster: String,
     /// The ID of this control plane.
@@ -104,6 +106,7 @@ impl SessionStatus {
             reads: caller
                 .check(Permission::Read, app.config.api.public_read)
                 .is_ok(),
+            public_read: app.config.api.public_read,
             cluster: app.config.cluster_name.clone(),
             node: app.config.id.clone(),
             version: env!("CDN_VERSION"),

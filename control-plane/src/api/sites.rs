@@ -21,6 +21,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use bytes::Bytes;
 use cluster::{
     purge::{Purge, Scope},
     site::{Site, keys::KEYS},
@@ -37,7 +38,9 @@ use self::{
     brief::BriefList,
 };
 use super::{
-    ApiError, App, blocking,
+    ApiError, App,
+    authentication::sees_secrets,
+    blocking,
     error::truncated,
     extract::{FullBody, PathName, from_json, members},
 };
@@ -77,6 +80,7 @@ pub(super) fn routes() -> Router<Arc<App>> {
 /// a MAC.
 async fn list(
     State(app): State<Arc<App>>,
+    caller: Caller,
     query: Result<Query<ListQuery>, QueryRejection>,
     uri: Uri,
     headers: HeaderMap,
@@ -93,6 +97,12 @@ async fn list(
         // With thousands of sites, this would block a runtime thread for too long.
         let list = blocking(move || json(&BriefList::of(&now))).await?;
         return Ok(([(CONTENT_TYPE, JSON)], list).into_response());
+    }
+    if !sees_secrets(&caller, &headers) {
+        let now = now.clone();
+        if let Some(sites) = blocking(move || Some((now.version(), now.hidden_json()?))).await? {
+            return hidden_list(sites, &headers);
+        }
     }
     // Nodes of the first preview release do not send `keys`. Clients that are not nodes get all site settings.
     let generation = keys.or_else(|| headers.contains_key(NODE_HEADER).then_some(1));
@@ -112,10 +122,7 @@ async fn list(
         ),
         None => (version_etag(now.version()), now.json()),
     };
-    let is_not_modified = members(&headers, IF_NONE_MATCH)
-        .map(|tag| tag.trim_start_matches("W/"))
-        .any(|tag| tag == etag || tag == "*");
-    let mut response = if is_not_modified {
+    let response = if is_not_modified(&headers, &etag) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         // Computing the MAC over thousands of sites would block a runtime thread for too long.
@@ -127,10 +134,27 @@ async fn list(
         };
         blocking(move || app.signed_response(&uri, body())).await?
     };
-    response.headers_mut().insert(ETAG, etag);
-    let no_cache = HeaderValue::from_static("no-cache");
-    response.headers_mut().insert(CACHE_CONTROL, no_cache);
-    Ok(response)
+    Ok(([(ETAG, etag)], [(CACHE_CONTROL, "no-cache")], response).into_response())
+}
+
+/// Responds with sites that have hidden values. An edge must never apply them, so the response has no MAC.
+fn hidden_list((version, sites): (u64, Bytes), headers: &HeaderMap) -> Result<Response, ApiError> {
+    if headers.contains_key(NODE_HEADER) {
+        let reason = "only nodes with a valid signature get the sites' secrets: check this node's clock and cluster \
+            secret, and whether it was revoked";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+    let etag = version_etag(format!("{version}-hidden"));
+    let response = match is_not_modified(headers, &etag) {
+        true => StatusCode::NOT_MODIFIED.into_response(),
+        false => ([(CONTENT_TYPE, JSON)], sites).into_response(),
+    };
+    Ok(([(ETAG, etag)], [(CACHE_CONTROL, "no-cache")], response).into_response())
+}
+
+fn is_not_modified(headers: &HeaderMap, etag: &HeaderValue) -> bool {
+    let mut tags = members(headers, IF_NONE_MATCH).map(|tag| tag.trim_start_matches("W/"));
+    tags.any(|tag| tag == etag || tag == "*")
 }
 
 /// The query of `GET /v1/sites`. Unknown parameters are ignored, as in earlier versions.
@@ -154,6 +178,7 @@ struct VersionQuery {
 /// Responds with the current or an earlier version of one site.
 async fn show(
     State(app): State<Arc<App>>,
+    caller: Caller,
     PathName(name): PathName,
     query: Result<Query<VersionQuery>, QueryRejection>,
     headers: HeaderMap,
@@ -168,7 +193,10 @@ async fn show(
             (site, record.version)
         }
     };
-    let shown = body::site_response(&site, &headers)?;
+    let shown = match sees_secrets(&caller, &headers) {
+        true => body::site_response(&site, &headers)?,
+        false => body::site_response(&site.hidden(), &headers)?,
+    };
     let vary = HeaderValue::from_static("accept");
     Ok(([(ETAG, version_etag(version)), (VARY, vary)], shown).into_response())
 }

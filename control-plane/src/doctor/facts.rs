@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -54,6 +54,10 @@ pub(crate) struct Facts {
     pub certificates: Vec<CertificateStatus>,
     /// Uploaded certificates that do not cover all hosts of a site that names them.
     pub uncovered: Vec<UncoveredHosts>,
+    /// The IDs of unrestricted certificates that a token uploaded for its sites, each with a name of another site.
+    pub overreaching: Vec<(String, String)>,
+    /// The address of the API, if reading needs no token.
+    pub public_api: Option<SocketAddr>,
     pub store: StoreFacts,
     /// The addresses of host names; an empty set if a name does not resolve. Names that are missing here are unknown.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,

@@ -1,5 +1,6 @@
 //! The rules of the [doctor](super): each finds one kind of problem. No I/O.
 
+mod access;
 mod links;
 mod machines;
 mod misbehaviour_reports;
@@ -84,6 +85,8 @@ const RULES: &[Rule] = &[
     nodes::no_site,
     nodes::not_ready,
     nodes::versions,
+    access::public_api,
+    access::certificates,
     links::plain,
     links::refused,
     links::left_behind,

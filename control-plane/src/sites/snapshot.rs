@@ -118,6 +118,8 @@ struct PreparedSite {
     /// The record's site, with its switches and the private addresses allowed for its origins filled in.
     site: Arc<Site>,
     json: Vec<u8>,
+    /// The JSON for readers without a token, if it differs from `json`.
+    hidden_json: Option<Vec<u8>>,
     /// The JSON for each older generation of site settings, where it differs from `json`.
     legacy_json: BTreeMap<u32, Vec<u8>>,
 }
@@ -129,9 +131,14 @@ impl PreparedSite {
         site.set_switches(record.switches.clone());
         site.check()?;
         let before = (1..KEYS).filter_map(|known| Some((known, site.json_for(known)?)));
+        let json =
+            |site: &Site| serde_json::to_vec(site).expect("sites are plain data with text keys");
         Ok(Self {
             legacy_json: before.collect(),
-            json: serde_json::to_vec(&site).expect("sites are plain data with text keys"),
+            hidden_json: Some(&site.hidden())
+                .filter(|hidden| **hidden != site)
+                .map(json),
+            json: json(&site),
             site: Arc::new(site),
             record: record.clone(),
         })
@@ -317,6 +324,14 @@ impl Snapshot {
     /// Returns the site set as JSON.
     pub(crate) fn json(&self) -> Bytes {
         self.json.clone()
+    }
+
+    /// Returns the site set as JSON with [hidden](Site::hidden) values, or `None` if no site has any.
+    pub(crate) fn hidden_json(&self) -> Option<Bytes> {
+        let sites = self.sites.iter();
+        let json = sites.map(|site| site.hidden_json.as_deref().unwrap_or(&site.json));
+        let differs = self.sites.iter().any(|site| site.hidden_json.is_some());
+        differs.then(|| set_json(self.version(), json))
     }
 
     /// Returns the site set as JSON for a node that supports site settings up to `generation`, or `None` if the node

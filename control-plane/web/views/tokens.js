@@ -9,6 +9,7 @@ import { ago, band, day, h, plural, press, put, say, span, state, table, td } fr
 const ROLES = { purge: 'Purge sites', certificates: 'Upload certificates', read: 'Read only', admin: 'Full access' };
 const LIVES = { '30d': '30 days', '90d': '90 days', '365d': 'A year', '': 'Never' };
 const GRACES = { '0s': 'immediately', '1h': 'after an hour', '1d': 'after a day', '7d': 'after a week' };
+const PUBLIC = 'Anyone who can reach this port can read the sites, their origins, the nodes and the purges without a token. To prevent that, set api.public_read = false.';
 
 /** Splits the input at whitespace and commas. */
 const names = (control) => control.value.split(/[\s,]+/).filter(Boolean);
@@ -73,7 +74,8 @@ export default async function tokens() {
   async function draw(isKnown = false) {
     if (!isKnown) list = await api.tokens();
     fit();
-    lead.textContent = list.length ? `${plural(list.length, 'token')}. Every change is logged with the token that made it.` : 'None yet. Until one exists, only the control plane’s own machine has access, without restrictions.';
+    const changes = list.length ? `${plural(list.length, 'token')}. Every change is logged with the token that made it.` : 'None yet. Until one exists, anyone on the control plane’s own machine can change everything.';
+    lead.textContent = `${changes} ${me.public_read ? PUBLIC : 'Other machines need a token to read.'}`;
     all.hidden = !list.length;
     put(rows, list.length > 0 && table('cards roomy', ['Token', 'Role', 'Created', 'State', h('span', { class: 'unseen' }, 'Actions')], list.map((one) => {
       const grace = select('grace', GRACES, '1h');

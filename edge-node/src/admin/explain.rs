@@ -1,7 +1,8 @@
 //! `GET /explain?url=…`: how this node would handle a request, and why.
 //!
 //! The explained request is a GET with the headers of the `/explain` request itself. `&method=`, `&client=ADDRESS` and
-//! any number of `&header=Name:value` modify it.
+//! any number of `&header=Name:value` modify it. The listener has no authentication, so the header values of a site's
+//! rules are [hidden](cluster::site::hidden).
 
 mod rules;
 
@@ -27,7 +28,7 @@ use cluster::{
     membership::node::NodeId,
     object::{key::Key, manifest::hash_in_hex},
     purge::{Hit, Position, Verdict},
-    site::{https::PlainHttp, takedown::Takedown},
+    site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
 };
 use serde::Serialize;
 use serve::visitor::{Scheme, Visitor};
@@ -323,8 +324,7 @@ async fn explain_keyed(
         site: site.config.name.clone(),
         host: url.host.to_owned(),
         key: key.to_string(),
-        stored: stored
-            .map(|entry| StoredReport::of(entry, sources.validity, request.rules, now_ms)),
+        stored: stored.map(|entry| StoredReport::of(entry, sources.validity, request, now_ms)),
         purges: PurgeReport::of(&admin.purges, url.named(), stored),
         slices: sources.slices,
         holders: sources.holders,
@@ -493,7 +493,7 @@ impl KeyedRequest<'_> {
                     StoredReport::of(
                         &entry,
                         self.validity(&entry, true),
-                        rules,
+                        self,
                         admin.clock.unix_ms(),
                     )
                 }),
@@ -617,14 +617,15 @@ impl PurgeReport {
 }
 
 impl StoredReport {
-    fn of(entry: &Entry, validity: Validity, rules: &Rules, now_ms: u64) -> Self {
+    fn of(entry: &Entry, validity: Validity, request: &KeyedRequest<'_>, now_ms: u64) -> Self {
         let head = &entry.head;
         let (is_valid, ttl_s) = (validity == Validity::Good, head.freshness.ttl_s(now_ms));
         let grace_s = |window: Duration| match validity {
             Validity::Gone => 0,
             _ => window.as_secs(),
         };
-        let window = policy::stale_if_error(&head.freshness, &CacheControl::default(), rules);
+        let window =
+            policy::stale_if_error(&head.freshness, &CacheControl::default(), request.rules);
         let text = |name| Some(head.headers.get(name)?.to_str().ok()?.to_owned());
         Self {
             tier: match entry.body {
@@ -640,9 +641,10 @@ impl StoredReport {
                 .selected_by
                 .iter()
                 .map(|(name, value)| {
-                    let value = value
-                        .as_ref()
-                        .map(|v| String::from_utf8_lossy(v).into_owned());
+                    let value = value.as_ref().map(|value| match request.sets_header(name) {
+                        true => HIDDEN.to_owned(),
+                        false => String::from_utf8_lossy(value).into_owned(),
+                    });
                     (name.clone(), value)
                 })
                 .collect(),

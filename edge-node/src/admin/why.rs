@@ -104,7 +104,7 @@ pub(super) fn reasons(case: &Case<'_>) -> Vec<String> {
         return vec![format!("taken down by site {}: {description}", site.name)];
     }
     if let Verdict::Deny { rule, .. } = case.verdict {
-        let description = site.access.get(rule).map(Access::describe);
+        let description = site.access.get(rule).map(|rule| rule.hidden().describe());
         let (number, description) = (rule + 1, description.unwrap_or_default());
         return vec![format!(
             "access rule {number} of site {}: {description}",

@@ -471,7 +471,13 @@ async fn check_purges(client: &mut SchemaClient<'_>) {
 async fn check_diagnostics(client: &mut SchemaClient<'_>) {
     let all = "/v1/purges";
     client.get(all, "/v1/purges?last=2&receipts=true").await;
-    for path in ["/v1/changes", "/v1/origins", "/v1/problems", "/v1/doctor"] {
+    for path in [
+        "/v1/changes",
+        "/v1/targets",
+        "/v1/origins",
+        "/v1/problems",
+        "/v1/doctor",
+    ] {
         client.get(path, path).await;
     }
     let (explain, url) = ("/v1/explain", "/v1/explain?url=http://site.test/a");

@@ -217,11 +217,17 @@ impl Publisher {
     async fn changes(&mut self) {
         let (app, before) = (self.app.clone(), mem::take(&mut self.changes));
         let found = blocking(move || new_events(&app.journal.entries(), &before)).await;
-        let Ok((known, confidential, others)) = found else {
+        let Ok((known, [confidential, others, hidden])) = found else {
             return;
         };
         self.changes = known;
-        self.send_all(&others, Rights::Read);
+        if !others.is_empty() {
+            let (others, hidden) = (others.concat().into(), hidden.concat().into());
+            self.app
+                .live
+                .clients
+                .send_or(&others, Rights::Usage, &hidden);
+        }
         self.send_all(&confidential, Rights::Admin);
     }
 
@@ -234,19 +240,18 @@ impl Publisher {
     }
 }
 
-/// Returns the keys of all entries, and events for the entries that are not in `before`: first the admin-only events,
-/// then the others.
-fn new_events(
-    entries: &[Entry],
-    before: &BTreeSet<String>,
-) -> (BTreeSet<String>, Vec<Bytes>, Vec<Bytes>) {
+/// Returns the keys of all entries, and events for the entries that are not in `before`: the admin-only events, the
+/// others, and the others with hidden values.
+fn new_events(entries: &[Entry], before: &BTreeSet<String>) -> (BTreeSet<String>, [Vec<Bytes>; 3]) {
     let fresh = entries
         .iter()
         .filter(|entry| !before.contains(&entry_key(entry)));
-    let (confidential, others): (Vec<_>, Vec<_>) = fresh.partition(|entry| entry.is_confidential());
-    let events = |some: Vec<&Entry>| some.into_iter().map(|one| event("change", one)).collect();
+    let (confidential, others): (Vec<_>, Vec<_>) = fresh.cloned().partition(Entry::is_confidential);
+    let mut hidden = others.clone();
+    hidden.iter_mut().for_each(Entry::hide);
+    let events = |some: Vec<Entry>| some.iter().map(|one| event("change", one)).collect();
     let known = entries.iter().map(entry_key).collect();
-    (known, events(confidential), events(others))
+    (known, [confidential, others, hidden].map(events))
 }
 
 /// Returns a key that uniquely identifies a journal entry.

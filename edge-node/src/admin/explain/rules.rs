@@ -12,10 +12,18 @@ impl KeyedRequest<'_> {
     /// Describes the settings of the rules that match the path.
     pub(super) fn describe_rules(&self) -> Vec<String> {
         let settings = self.site.settings(self.path);
-        let rules = settings.matching.iter();
+        let (site, rules) = (&self.site.config, settings.matching.iter());
         rules
-            .flat_map(|rule| self.site.config.describe_rule(rule.source, &rule.written))
+            .flat_map(|rule| site.describe_rule(rule.source, &rule.written.hidden()))
             .collect()
+    }
+
+    /// Checks whether a rule sets this request header.
+    pub(super) fn sets_header(&self, name: &str) -> bool {
+        let settings = self.site.settings(self.path);
+        let rules = settings.matching.iter();
+        let mut names = rules.flat_map(|rule| rule.written.request_headers.keys());
+        names.any(|set| set.eq_ignore_ascii_case(name))
     }
 
     /// Adds the steps before and after the cache to the `cached` reasons, or replaces these if a step responds itself.
@@ -28,7 +36,8 @@ impl KeyedRequest<'_> {
         let (site, query) = (self.site, self.request.target.query());
         let rules = site.access.selected(checks);
         let mut why: Vec<_> = rules
-            .map(|(index, rule)| format!("access rule {}: {}", index + 1, rule.written.describe()))
+            .map(|(index, rule)| (index + 1, rule.written.hidden()))
+            .map(|(number, rule)| format!("access rule {number}: {}", rule.describe()))
             .collect();
         let url = RequestUrl {
             is_https: self.spelled.scheme == Scheme::Https,

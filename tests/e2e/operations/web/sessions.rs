@@ -70,7 +70,13 @@ async fn the_first_token_is_created_and_rotated_in_the_ui() {
     let control = cluster.control.as_ref().unwrap();
     let mut page = Page::start(&chromium).await.unwrap();
     page.open(&control.url("/#/tokens")).await.unwrap();
-    page.wait_for_text(&["None yet", "Live"]).await.unwrap();
+    page.wait_for_text(&[
+        "None yet",
+        "Anyone who can reach this port can read",
+        "Live",
+    ])
+    .await
+    .unwrap();
     page.fill("Name", "ops").await.unwrap();
     page.click("Create the token").await.unwrap();
     page.wait_for_text(&["Secret for ops"]).await.unwrap();
