@@ -100,7 +100,8 @@ main() {
 
     if [ "$program" = control-plane ]; then
         config=/etc/cdn/control-plane.toml
-        [ -e $config ] || printf '[node]\ndata_dir = "/var/lib/control-plane"\n' >$config
+        # The packages of 0.2.0 do not create this file.
+        [ -e $config ] || printf '[node]\ndata_dir = "/var/lib/control-plane"\n\n[api]\npublic_read = false\n' >$config
         start
     elif [ $# -gt 0 ]; then
         "$bin/edge-node" join "$@" --no-start

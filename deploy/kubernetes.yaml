@@ -12,6 +12,8 @@ data:
     gossip = "0.0.0.0:7945"
     [cluster]
     secret_file = "/run/cluster/secret"
+    [api]
+    public_read = false
 
     [[site]]
     name = "www"

@@ -79,7 +79,6 @@ services:
     command: [bash, /monitoring/discover.sh, /tmp/edges.yml]
     environment:
       NODE_ID: ${NODE_ID}
-      DISCOVERY_TOKEN: ${DISCOVERY_TOKEN:-}
     # A new volume gets the permissions of its mount point, and every user can write to /tmp.
     volumes: ["./monitoring:/monitoring:ro", "targets:/tmp"]
     read_only: true

@@ -369,6 +369,27 @@ async fn the_files_for_a_cluster_are_right() {
     assert!(checked.contains("/var/lib/control-plane"), "{checked}");
 }
 
+#[test]
+fn every_example_configuration_turns_public_reading_off() {
+    for path in [
+        "README.md",
+        "docs/tutorial.md",
+        "docs/deploy.md",
+        "install.sh",
+        "deploy/debian/postinst",
+        "deploy/control-plane.toml",
+        "deploy/compose/first/config/control-plane.toml",
+        "deploy/kubernetes.yaml",
+    ] {
+        let text = page(path).replace("\\n", "\n");
+        let mut lines = text.lines().map(str::trim);
+        assert!(
+            lines.any(|line| line.starts_with("public_read = false")),
+            "{path}"
+        );
+    }
+}
+
 /// An edge and a control plane with the example files share neither a port nor a directory.
 #[test]
 fn both_programs_fit_on_one_machine() {
