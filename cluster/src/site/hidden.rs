@@ -94,9 +94,9 @@ mod tests {
             "rule = [{ headers = { X-Key = '314159' } }]",
             "rule = [{ request_headers = { Authorization = 'Bearer 314159' } }]",
             "rule = [{ origins = [{ url = 'http://s3.test', s3 = { bucket = 'b', key_id = '314159', secret = 's' } }] }]",
-            "access = [{ action = 'allow', headers = { X-Key = '314159' } }]",
+            "access = [{ action = 'allow', headers = { X-Key = '314159' } }, { action = 'deny' }]",
             "access = [{ action = 'deny', headers = { X-Key = '314159*' } }]",
-            "access = [{ action = 'allow', agents = ['monitor-314159'] }]",
+            "access = [{ action = 'allow', agents = ['monitor-314159'] }, { action = 'deny' }]",
         ] {
             let hidden = site(keys).validated().unwrap().hidden();
             let json = serde_json::to_string(&hidden).unwrap();
