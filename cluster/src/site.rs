@@ -3,6 +3,7 @@
 //! - [`origin`]: where its objects come from; [`credentials`]: the secret that edges send to origins;
 //! - [`rules`]: settings by path, and cache keys; [`path_pattern`]: how they select paths; [`preset`]: ready-made
 //!   rules; [`headers`]: changes to headers, and CORS; [`redirects`]; [`content`]: text from files;
+//!   [`secret`]: the text of keys;
 //! - [`access`]: which requests are served, with [`htpasswd`] and [`signed`] links; [`takedown`]: content that is
 //!   blocked with 451; [`switches`]: maintenance;
 //! - [`https`]: HTTPS and plain HTTP settings;
@@ -29,6 +30,7 @@ pub mod privacy;
 pub mod private_origins;
 pub mod redirects;
 pub mod rules;
+pub mod secret;
 pub mod signed;
 pub mod switches;
 pub mod takedown;
@@ -390,7 +392,7 @@ impl Site {
 
     /// Checks whether a path of a rule is more than a prefix.
     pub fn has_patterns(&self) -> bool {
-        let of_access = self.access.iter().flat_map(|rule| &rule.paths);
+        let of_access = self.access.iter().flat_map(|rule| &*rule.paths);
         let of_rules = self.rule.iter().map(|rule| &rule.path);
         let mut paths = of_access.chain(of_rules).chain(&self.bypass.paths);
         paths.any(|path| !PathPattern::new(path).is_prefix())

@@ -25,8 +25,8 @@ pub use self::{
     },
     dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, challenge_name},
     inspection::{
-        ALL_ORIGINS, EXPLAIN, EdgeHealth, ExplainResponse, HEALTH, HEALTH_PROBLEMS_MAX,
-        OriginProblem, Outage, RefusedLink, StoredObject, origin_id,
+        ALL_ORIGINS, AddressFileProblem, EXPLAIN, EdgeHealth, ExplainResponse, HEALTH,
+        HEALTH_PROBLEMS_MAX, OriginProblem, Outage, RefusedLink, StoredObject, origin_id,
     },
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,

@@ -324,6 +324,7 @@ impl Sites {
                     site.set_switches(Switches::default());
                 }
                 switches::check_unset(&site)?;
+                site.check_secrets()?;
                 edit.site = Some(sealed(site, &secret)?);
             }
             Ok((edit, expected))

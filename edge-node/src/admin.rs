@@ -130,6 +130,10 @@ impl Admin {
             disk_limit_bytes: disk.limit_bytes,
             origins: self.upstream.origins.failing(),
             lacks_certificates: self.missing_certificates(),
+            address_files: (self.sites.load().address_files())
+                .filter_map(|file| file.problem())
+                .take(HEALTH_PROBLEMS_MAX)
+                .collect(),
             refused_links: self.links.as_ref().map_or_else(Vec::new, Links::refusals),
             stores: self.stores(),
         }

@@ -75,7 +75,7 @@ use self::{
 use crate::{
     certificates::Certificates,
     config::Config,
-    sites::forward,
+    sites::{forward, rules::origin_plan::FALLBACK},
     telemetry::{metrics::Outcome, records::Records},
 };
 
@@ -232,7 +232,6 @@ impl Proxy {
             &site_request.site().privacy,
             &site_request.object.host,
         );
-        in_flight.hide_token(&site_request);
         let site_request = Arc::new(site_request);
         let origin_response = self.serve(&site_request, upgrade, Some(body)).await;
         let response = self.finish(&site_request, origin_response, closes).await;
@@ -267,6 +266,16 @@ impl Proxy {
         if let Some(interim) = &request.client.interim {
             interim.end().await;
         }
+        let result = match result {
+            Ok(response)
+                if request.site.guards_substitutes && response.headers().contains_key(FALLBACK) =>
+            {
+                let checking =
+                    Box::pin(self.check_access(request, request.decisions.fallback, false));
+                checking.await.map(|()| response)
+            }
+            result => result,
+        };
         let (mut response, error) = match result {
             Ok(response) => (response, None),
             Err(error) => {

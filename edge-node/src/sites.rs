@@ -5,7 +5,7 @@ pub(crate) mod forward;
 pub(crate) mod public_endpoints;
 pub(crate) mod rules;
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc};
+use std::{collections::HashMap, net::IpAddr, path::Path, sync::Arc};
 
 use cache::key;
 use cluster::{
@@ -115,10 +115,14 @@ impl Sites {
         Self { map, ..self }
     }
 
-    /// Reads the address lists whose files have changed. Blocks.
-    pub(crate) fn refresh_address_files(&self) {
-        let files = self.compiled.values().flat_map(|site| site.access.files());
-        files.for_each(AddressFile::refresh);
+    /// Reads the address lists whose files have changed, and keeps copies in `data_dir`. Blocks.
+    pub(crate) fn refresh_address_files(&self, data_dir: &Path) {
+        self.address_files().for_each(|file| file.refresh(data_dir));
+    }
+
+    /// Returns the address lists in files, of all sites.
+    pub(crate) fn address_files(&self) -> impl Iterator<Item = &AddressFile> {
+        self.compiled.values().flat_map(|site| site.access.files())
     }
 
     /// Returns a copy that uses another geo database.

@@ -1,5 +1,6 @@
 //! Access rules: which requests a site serves, limits, or serves only after a login, a signature or a challenge. No I/O.
 
+mod condition;
 mod limit;
 
 use http::Method;
@@ -7,12 +8,17 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{host::host_error, network::Network};
 
-pub use self::limit::{Count, Per, Rate};
+pub use self::{
+    condition::Condition,
+    limit::{Count, Per, Rate},
+};
 use super::{
     content::Content,
     field_error::{FieldError, TEXT_BYTES_MAX, bounded, each, patterns},
     headers::{self, HeaderSetting, HeaderSettings},
     htpasswd,
+    path_pattern::{DecodedPath, PathPattern},
+    secret,
 };
 
 /// The value in [`Access::countries`] for addresses with an unknown country.
@@ -41,33 +47,33 @@ pub struct Access {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
     /// Path patterns. The path is normalised before it is compared.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub paths: Vec<String>,
-    /// Methods.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub methods: Vec<String>,
+    #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    pub paths: Condition<Vec<String>>,
+    /// Methods. `GET` includes `HEAD`.
+    #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    pub methods: Condition<Vec<String>>,
     /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, or one address.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub addresses: Vec<Network>,
+    #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    pub addresses: Condition<Vec<Network>>,
     /// A file on each edge with more networks, one per line. Not allowed in the API.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses_file: Option<String>,
     /// Countries of the client's address (ISO 3166-1 alpha-2); `??` if the geo database has none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub countries: Vec<String>,
+    #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    pub countries: Condition<Vec<String>>,
     /// Hosts of the site, such as `staging.example.com` or `*.example.com`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub hosts: Vec<String>,
+    #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    pub hosts: Condition<Vec<String>>,
     /// Parts of `User-Agent`, in any case. `@ai` stands for well-known AI crawlers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub agents: Vec<String>,
+    #[serde(default, skip_serializing_if = "Condition::is_absent")]
+    pub agents: Condition<Vec<String>>,
     /// Request headers that must all match: a value, a prefix with `*`, `true` for any value, `false` for none.
     #[serde(
         default,
         deserialize_with = "names_or_table",
-        skip_serializing_if = "HeaderSettings::is_empty"
+        skip_serializing_if = "Condition::is_absent"
     )]
-    pub headers: HeaderSettings,
+    pub headers: Condition<HeaderSettings>,
     /// For `limit`: the sustained rate, such as `10/s` or `5/10m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Rate>,
@@ -114,7 +120,9 @@ pub enum Action {
 }
 
 /// Reads a table of headers, or a list of names that match with any value, as in `bypass.headers`.
-fn names_or_table<'de, D: serde::Deserializer<'de>>(value: D) -> Result<HeaderSettings, D::Error> {
+fn names_or_table<'de, D: serde::Deserializer<'de>>(
+    value: D,
+) -> Result<Condition<HeaderSettings>, D::Error> {
     #[derive(Deserialize)]
     #[serde(
         untagged,
@@ -124,11 +132,15 @@ fn names_or_table<'de, D: serde::Deserializer<'de>>(value: D) -> Result<HeaderSe
         Table(HeaderSettings),
         Names(Vec<String>),
     }
-    Ok(match Written::deserialize(value)? {
+    let entries = match Written::deserialize(value)? {
         Written::Table(table) => table,
         Written::Names(names) => (names.into_iter())
             .map(|name| (name, HeaderSetting::Flag(true)))
             .collect(),
+    };
+    Ok(Condition {
+        entries,
+        is_written: true,
     })
 }
 
@@ -141,6 +153,36 @@ impl Access {
     /// Checks whether the rule's conditions depend on the visitor's address.
     pub fn selects_by_address(&self) -> bool {
         !self.addresses.is_empty() || self.addresses_file.is_some() || !self.countries.is_empty()
+    }
+
+    /// Checks whether the rule's conditions depend only on the URL and the method.
+    pub fn is_for_everybody(&self) -> bool {
+        !self.selects_by_address() && self.headers.is_empty() && self.agents.is_empty()
+    }
+
+    /// Checks whether the rule's paths include that of `target`, as it is written. Compiles the patterns.
+    pub fn has_path(&self, target: &str) -> bool {
+        let path = DecodedPath::new(target.split('?').next().unwrap_or_default().as_bytes());
+        let matches = |own: &String| PathPattern::new(own).matches(&path);
+        self.paths.is_empty() || self.paths.iter().any(matches)
+    }
+
+    /// Returns a condition of an `allow` rule that was left empty. Such a rule matches nobody.
+    pub fn blank_condition(&self) -> Option<&'static str> {
+        let is_blank = |value: &HeaderSetting| secret::is_placeholder(&value.to_string());
+        let has_file = self.addresses_file.is_some();
+        let conditions = [
+            ("access.paths", self.paths.is_blank()),
+            ("access.methods", self.methods.is_blank()),
+            ("access.addresses", self.addresses.is_blank() && !has_file),
+            ("access.countries", self.countries.is_blank()),
+            ("access.hosts", self.hosts.is_blank()),
+            ("access.agents", self.agents.is_blank()),
+            ("access.headers", self.headers.is_blank()),
+            ("access.headers", self.headers.values().any(is_blank)),
+        ];
+        let (field, _) = conditions.into_iter().find(|(_, is_blank)| *is_blank)?;
+        (self.action == Action::Allow).then_some(field)
     }
 
     /// Returns [`Self::agents`] with `@ai` replaced by its names.

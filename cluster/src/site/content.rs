@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::text;
 
-use super::{BadSite, Site, field_error::FieldError};
+use super::{BadSite, Site, field_error::FieldError, secret};
 use crate::crypto::{
     sealed::{self, UnsealError},
     secret::ClusterSecret,
@@ -115,6 +115,35 @@ impl Site {
         of_access.chain(of_buckets.map(|secret| ("origins.s3.secret", secret)))
     }
 
+    /// Reduces the text of each key to the secret in it. Returns the secrets in plain text that anyone could guess.
+    pub(super) fn normalize_secrets(&mut self) -> Vec<FieldError> {
+        let mut mistakes = Vec::new();
+        if let Some(value) = self.origin_header.iter().find_map(|own| own.value.as_ref()) {
+            mistakes.extend(secret::mistake(value).map(|why| ("origin_header.value", why.into())));
+        }
+        for (field, content) in self.secrets_mut() {
+            if let Content::Text(text) = content
+                && field != "access.users"
+            {
+                match secret::mistake(secret::parse(text)) {
+                    Some(why) => mistakes.push((field, why.into())),
+                    None => *text = secret::parse(text).to_owned(),
+                }
+            }
+        }
+        mistakes
+    }
+
+    /// Rejects secrets in plain text that anyone could guess. [`Site::validated`] cannot see them once they are sealed.
+    ///
+    /// # Errors
+    ///
+    /// A secret is a file name or a placeholder.
+    pub fn check_secrets(&mut self) -> Result<(), BadSite> {
+        let mistake = self.normalize_secrets().into_iter().next();
+        mistake.map_or(Ok(()), |mistake| Err(self.bad(mistake)))
+    }
+
     /// Checks whether the site has anything that [`Site::seal`] encrypts.
     pub fn has_secrets(&self) -> bool {
         let mut buckets = self.all_origins().flat_map(|origin| &origin.s3);
@@ -130,7 +159,7 @@ impl Site {
             .for_each(|header| header.hide());
         for (_, secret) in self.secrets_mut() {
             if let Content::Text(text) = secret {
-                "hidden".clone_into(text);
+                secret::HIDDEN.clone_into(text);
             }
         }
     }

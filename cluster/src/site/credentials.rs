@@ -66,7 +66,7 @@ impl OriginHeader {
     /// Replaces a value in plain text by the word "hidden".
     pub fn hide(&mut self) {
         if let Some(value) = &mut self.value {
-            "hidden".clone_into(value);
+            super::secret::HIDDEN.clone_into(value);
         }
     }
 

@@ -19,7 +19,7 @@ use settings::{
 use self::paths::{one_path, path_pattern, path_prefix, url};
 use super::{
     Site,
-    access::{Access, Action},
+    access::{Access, Action, Condition},
     countries,
     field_error::{BadSite, FieldError},
     headers::normalize_cors,
@@ -55,6 +55,9 @@ const COOKIE_PREFIXES: [&str; 8] = [
 const SESSIONS: [&str; 3] = ["PHPSESSID", "JSESSIONID", "ASP.NET_SessionId"];
 /// Campaign tracking parameters, such as `utm_source`.
 const CAMPAIGNS: &str = "utm_*";
+/// The error for an [empty condition](Access::blank_condition).
+const BLANK_CONDITION: &str = "is empty or a placeholder, so this allow rule matches nobody; fill it in, remove the \
+                               rule, or remove the key to match every request";
 
 impl SiteSet {
     /// Normalises and validates the sites of a configuration file.
@@ -114,7 +117,8 @@ impl Site {
         flaws.into_iter().map(|problem| self.bad(problem)).collect()
     }
 
-    pub(super) fn bad(&self, (field, reason): FieldError) -> BadSite {
+    /// Returns the error for a field of this site, and the reason.
+    pub fn bad(&self, (field, reason): FieldError) -> BadSite {
         BadSite {
             site: self.name.clone(),
             field,
@@ -136,7 +140,7 @@ impl Site {
             .for_each(normalize_cors);
         site.follow_redirects = hosts(&self.follow_redirects);
         for rule in &mut site.access {
-            rule.hosts = hosts(&rule.hosts);
+            *rule.hosts = hosts(&rule.hosts);
         }
         site.origin_host = site.origin_host.as_deref().map(parse_authority_input);
         if let Some(tls) = &mut site.tls
@@ -151,6 +155,7 @@ impl Site {
         let misread = self.all_origins().filter_map(Origin::likely_mistake);
         flaws.extend(misread.map(|reason| ("origins", reason)));
         site.normalize_rules(&mut flaws);
+        flaws.extend(site.normalize_secrets());
         let own = self.object_max.map(|size| ("object_max", size));
         let of_rules = self.rule.iter().filter_map(|rule| rule.object_max);
         let sizes = own
@@ -169,7 +174,7 @@ impl Site {
             let reason = format!("{host:?} is not a host; write \"*\" for every host");
             flaws.push(("hosts", reason));
         }
-        let mut of_access = self.access.iter().flat_map(|rule| &rule.hosts);
+        let mut of_access = self.access.iter().flat_map(|rule| &*rule.hosts);
         if let Some(host) = of_access.find(|host| !host.starts_with('*') && !self.has_host(host)) {
             flaws.push((
                 "access.hosts",
@@ -217,6 +222,8 @@ impl Site {
             });
             clear_wildcards(rule);
         }
+        let blank = self.access.iter().filter_map(Access::blank_condition);
+        flaws.extend(blank.map(|field| (field, BLANK_CONDITION.to_owned())));
         flaws.extend(ineffective_allow_rules(&self.access));
         let mut note = |field, list: &mut Vec<Pattern>, kind| {
             each(field, list, |text| names(&text.to_string(), kind), flaws);
@@ -366,7 +373,7 @@ fn clear_wildcards(rule: &mut Access) {
     for list in [&mut rule.methods, &mut rule.countries] {
         let is_every = |entry: &String| WILDCARD_WORDS.contains(&entry.as_str());
         if list.iter().any(is_every) {
-            list.clear();
+            *list = Condition::default();
         }
     }
 }
@@ -713,6 +720,47 @@ mod tests {
             several.hosts = vec![every.to_owned()];
             let error = several.validated().unwrap_err();
             assert!(error.reason.contains("write \"*\""), "{error}");
+        }
+    }
+
+    #[test]
+    fn empty_condition_of_an_allow_rule_is_rejected_and_survives_serialization() {
+        let conditions = "paths = [] | methods = [] | addresses = [] | countries = [] | hosts = [] | hosts = [''] | agents = [] | \
+                          headers = {} | headers = [] | headers.X-Key = ' ' | headers.X-Key = 'hidden'";
+        for condition in conditions.split(" | ") {
+            let text =
+                format!("[[access]]\naction = 'allow'\n{condition}\n[[access]]\naction = 'deny'");
+            let error = site(&text).validated().unwrap_err();
+            assert!(
+                error.reason.contains("matches nobody"),
+                "{condition}: {error}"
+            );
+            let json = serde_json::to_string(&site(&text).normalized()).unwrap();
+            let stored: Site = serde_json::from_str(&json).unwrap();
+            assert_eq!(stored.check(), Ok(()), "{condition}");
+            assert_eq!(stored.access[0].blank_condition(), Some(error.field));
+        }
+        site(&denied("paths = []")).validated().unwrap();
+    }
+
+    #[test]
+    fn secrets_that_anyone_can_guess_are_rejected_but_stay_valid() {
+        for (text, field) in [
+            (
+                "access = [{ action = 'signed', keys = ['KEY='] }]",
+                "access.keys",
+            ),
+            (
+                "origin_header = { name = 'X-Key', value = 'hidden' }",
+                "origin_header.value",
+            ),
+            (
+                "[[rule]]\norigins = [{ url = 'http://s3.test', s3 = { bucket = 'b', key_id = 'i', secret = 's3.key' } }]",
+                "origins.s3.secret",
+            ),
+        ] {
+            assert_eq!(site(text).validated().unwrap_err().field, field);
+            assert_eq!(site(text).normalized().check(), Ok(()), "{text}");
         }
     }
 

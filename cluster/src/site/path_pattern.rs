@@ -3,25 +3,29 @@
 //! A pattern is a path prefix in which `*` matches any text, `:name` one segment, and a final `$` the end of the path.
 //! A character and its percent-encoded form are the same, except that `%2F` in a path is not a slash.
 
-use std::{fmt::Write, ops::Range};
+use std::{borrow::Cow, fmt::Write, ops::Range};
 
+use memchr::{memchr, memmem::Finder};
 use settings::path::octet;
 
 /// The name of the last `*`, or else of the rest of the path.
 const SPLAT: &str = "splat";
+/// The byte that stands for `%2F` in decoded text. No server accepts it in a path.
+const ENCODED_SLASH: u8 = 0;
 
 /// A compiled path pattern.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct PathPattern {
     parts: Vec<Part>,
     end: End,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 enum Part {
-    Literal(Literal),
+    Literal(DecodedPath<'static>),
     Segment(String),
-    Star,
+    /// A `*`, with a search for the text that follows it.
+    Star(Box<Finder<'static>>),
 }
 
 /// The text that is allowed after the last part of a pattern.
@@ -33,12 +37,9 @@ enum End {
     NothingOrDollar,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Literal {
-    decoded: Box<[u8]>,
-    /// The positions in `decoded` of slashes that were written as `%2F`.
-    encoded_slashes: Vec<usize>,
-}
+/// A path in the form that patterns compare, so that it is decoded only once for all of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DecodedPath<'a>(Cow<'a, [u8]>);
 
 impl PathPattern {
     /// Compiles a pattern. One whose last segment has text after a `*`, such as `*.css`, must match to the end.
@@ -60,7 +61,7 @@ impl PathPattern {
     /// Compiles a plain prefix, in which no character is special.
     pub fn prefix(text: &str) -> Self {
         Self {
-            parts: vec![Part::Literal(Literal::new(text))],
+            parts: vec![Part::Literal(DecodedPath::new(text.as_bytes().to_vec()))],
             end: End::Anything,
         }
     }
@@ -73,7 +74,12 @@ impl PathPattern {
             let special = [text.find('*'), name].into_iter().flatten().min();
             let (literal, rest) = text.split_at(special.unwrap_or(text.len()));
             if !literal.is_empty() {
-                parts.push(Part::Literal(Literal::new(literal)));
+                let literal = DecodedPath::new(literal.as_bytes().to_vec());
+                if let Some(Part::Star(finder)) = parts.last_mut() {
+                    let exact = literal.0.split(|byte| *byte == ENCODED_SLASH).next();
+                    **finder = Finder::new(exact.unwrap_or_default()).into_owned();
+                }
+                parts.push(Part::Literal(literal));
             }
             text = match name_at(rest) {
                 Some(name) => {
@@ -81,7 +87,7 @@ impl PathPattern {
                     &rest[1 + name.len()..]
                 }
                 None => {
-                    parts.extend((!rest.is_empty()).then_some(Part::Star));
+                    parts.extend((!rest.is_empty()).then(|| Part::Star(Finder::new("").into())));
                     rest.trim_start_matches('*')
                 }
             };
@@ -103,8 +109,8 @@ impl PathPattern {
     /// rules, the one with the greater pair takes precedence.
     pub fn specificity(&self) -> (usize, usize) {
         let length = |part: &Part| match part {
-            Part::Literal(literal) => literal.decoded.len(),
-            Part::Segment(_) | Part::Star => 0,
+            Part::Literal(literal) => literal.0.len(),
+            Part::Segment(_) | Part::Star(_) => 0,
         };
         // Every path starts with a slash, so `*.css` and `/*.css` are equally specific.
         let prefix = self.parts.first().map_or(0, length);
@@ -117,14 +123,15 @@ impl PathPattern {
     }
 
     /// Checks whether `path` matches.
-    pub fn matches(&self, path: &[u8]) -> bool {
-        self.scan(path, |_, _| {}).is_some()
+    pub fn matches(&self, path: &DecodedPath<'_>) -> bool {
+        self.scan(&path.0, |_, _| {}).is_some()
     }
 
-    /// Matches `path`, and returns where the match ends. Reports the text of each part, again after backtracking.
+    /// Matches a decoded path, and returns where the match ends. Reports the text of each part, again after
+    /// backtracking.
     fn scan(&self, path: &[u8], mut found: impl FnMut(usize, Range<usize>)) -> Option<usize> {
-        // Only the last `*` ever needs to grow, so the time is at most the product of both lengths.
-        let mut star: Option<(usize, Range<usize>)> = None;
+        // Only the last `*` ever needs to grow.
+        let mut star: Option<(usize, &Finder<'_>, Range<usize>)> = None;
         let (mut index, mut at) = (0, 0);
         loop {
             let rest = &path[at..];
@@ -133,19 +140,19 @@ impl PathPattern {
                 None => None,
                 Some(Part::Literal(literal)) => literal.length_in(rest),
                 Some(Part::Segment(_)) => {
-                    let length = rest.iter().take_while(|byte| **byte != b'/').count();
-                    (length > 0).then_some(length)
+                    Some(memchr(b'/', rest).unwrap_or(rest.len())).filter(|length| *length > 0)
                 }
-                Some(Part::Star) => {
-                    star = Some((index, at..at));
+                Some(Part::Star(finder)) => {
+                    star = Some((index, finder, at..at));
                     Some(0)
                 }
             };
             let text = match length {
                 Some(length) => at..at + length,
                 None => {
-                    let (of, text) = star.as_mut().filter(|(_, text)| text.end < path.len())?;
-                    text.end += decode_first(&path[text.end..]).1;
+                    let (of, finder, text) = star.as_mut()?;
+                    let from = (text.end + 1).max(self.earliest_end(*of, path));
+                    text.end = from + finder.find(path.get(from..)?)?;
                     index = *of;
                     text.clone()
                 }
@@ -153,6 +160,16 @@ impl PathPattern {
             at = text.end;
             found(index, text);
             index += 1;
+        }
+    }
+
+    /// Returns the first position in `path` at which the `*` with this index can end. With it, `*.css` takes the same
+    /// time for a path of any length.
+    fn earliest_end(&self, star: usize, path: &[u8]) -> usize {
+        match (&self.parts[star + 1..], self.end) {
+            ([], End::Nothing) => path.len(),
+            ([Part::Literal(last)], End::Nothing) => path.len().saturating_sub(last.0.len()),
+            _ => 0,
         }
     }
 
@@ -166,7 +183,7 @@ impl PathPattern {
     fn position(&self, name: &str) -> Option<usize> {
         self.parts.iter().rposition(|part| match part {
             Part::Segment(own) => own == name,
-            Part::Star => name == SPLAT,
+            Part::Star(_) => name == SPLAT,
             Part::Literal(_) => false,
         })
     }
@@ -175,18 +192,20 @@ impl PathPattern {
     /// never starts with two slashes, which would name a host.
     pub fn fill(&self, path: &str, template: &str) -> Option<String> {
         let mut texts = vec![0..0; self.parts.len()];
-        let end = self.scan(path.as_bytes(), |index, text| texts[index] = text)?;
+        let (path, decoded) = (path.as_bytes(), DecodedPath::new(path.as_bytes()));
+        let end = self.scan(&decoded.0, |index, text| texts[index] = text)?;
+        let sent_length = |length| (0..length).fold(0, |at, _| at + decode_first(&path[at..]).1);
         let (mut filled, mut rest) = (String::new(), template);
         while let Some(at) = rest.find(':') {
             escape(&rest.as_bytes()[..at], b"", &mut filled);
             let name = name_at(&rest[at..]).unwrap_or_default();
             let text = match self.position(name) {
                 Some(index) => Some(texts[index].clone()),
-                None => (name == SPLAT).then_some(end..path.len()),
+                None => (name == SPLAT).then_some(end..decoded.0.len()),
             };
             let special: &[u8] = if filled.contains('?') { b"&+=;" } else { b"" };
-            match text {
-                Some(text) => escape(&path.as_bytes()[text], special, &mut filled),
+            match text.map(|text| sent_length(text.start)..sent_length(text.end)) {
+                Some(text) => escape(&path[text], special, &mut filled),
                 None => filled.push_str(&rest[at..=at + name.len()]),
             }
             rest = &rest[at + 1 + name.len()..];
@@ -201,11 +220,11 @@ impl PathPattern {
         let mut path = String::new();
         for part in &self.parts {
             match part {
-                Part::Literal(literal) => escape(&literal.decoded, b"%?#", &mut path),
-                Part::Segment(_) | Part::Star => path.push_str("sample"),
+                Part::Literal(literal) => escape(&literal.0, b"%?#", &mut path),
+                Part::Segment(_) | Part::Star(_) => path.push_str("sample"),
             }
         }
-        path
+        path.replace("%00", "/")
     }
 }
 
@@ -214,47 +233,45 @@ impl End {
         match self {
             Self::Anything => true,
             Self::Nothing => rest.is_empty(),
-            Self::NothingOrDollar => rest.is_empty() || decode_first(rest).0 == b'$',
+            Self::NothingOrDollar => matches!(rest, [] | [b'$', ..]),
         }
     }
 }
 
-impl Literal {
-    fn new(text: &str) -> Self {
-        let (mut decoded, mut encoded_slashes) = (Vec::new(), Vec::new());
-        let mut rest = text.as_bytes();
+impl<'a> DecodedPath<'a> {
+    /// Decodes a path. One without escapes needs no allocation.
+    pub fn new(path: impl Into<Cow<'a, [u8]>>) -> Self {
+        let path = path.into();
+        if !path.contains(&b'%') {
+            return Self(path);
+        }
+        let (mut decoded, mut rest) = (Vec::with_capacity(path.len()), &*path);
         while !rest.is_empty() {
             let (byte, length) = decode_first(rest);
-            if byte == b'/' && length > 1 {
-                encoded_slashes.push(decoded.len());
-            }
             decoded.push(byte);
             rest = &rest[length..];
         }
-        Self {
-            decoded: decoded.into(),
-            encoded_slashes,
-        }
+        Self(decoded.into())
     }
 
-    /// Returns the length of this text at the start of `path`, if it is there.
+    /// Returns the decoded bytes.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns the length of this text if `path` starts with it. A `%2F` in the text matches a slash too.
     fn length_in(&self, path: &[u8]) -> Option<usize> {
-        let mut at = 0;
-        for (index, wanted) in self.decoded.iter().enumerate() {
-            let (byte, length) = decode_first(path.get(at..).filter(|rest| !rest.is_empty())?);
-            let is_hidden_slash = byte == b'/' && length > 1;
-            if byte != *wanted || is_hidden_slash && !self.encoded_slashes.contains(&index) {
-                return None;
-            }
-            at += length;
-        }
-        Some(at)
+        let mut pairs = self.0.iter().zip(path.get(..self.0.len())?);
+        let is_same =
+            pairs.all(|(own, byte)| own == byte || (*own, *byte) == (ENCODED_SLASH, b'/'));
+        is_same.then_some(self.0.len())
     }
 }
 
 /// Returns the first byte of `text`, percent-decoded, and its encoded length.
 fn decode_first(text: &[u8]) -> (u8, usize) {
     match text {
+        [b'%', b'2', b'F' | b'f', ..] => (ENCODED_SLASH, 3),
         [b'%', high, low, ..] => octet(*high, *low).map_or((b'%', 1), |byte| (byte, 3)),
         _ => (text.first().copied().unwrap_or_default(), 1),
     }
@@ -286,6 +303,23 @@ mod tests {
 
     use super::*;
 
+    fn matches(pattern: &PathPattern, path: &str) -> bool {
+        pattern.matches(&DecodedPath::new(path.as_bytes()))
+    }
+
+    #[test]
+    fn long_path_takes_few_steps() {
+        for filler in ["a", ".", "/", "/p", ".cs", "%20", "%2F"] {
+            let path = format!("/s/{}", filler.repeat(20_000));
+            let path = DecodedPath::new(path.as_bytes());
+            for pattern in ["*.css", "/s/*", "*/pool/", "*aaaab*.js", "/:a/:b/*/x$"] {
+                let mut steps = 0;
+                PathPattern::new(pattern).scan(path.as_bytes(), |_, _| steps += 1);
+                assert!(steps < 10, "{pattern} {filler}: {steps}");
+            }
+        }
+    }
+
     #[test]
     fn patterns_match_by_extension_segment_and_end() {
         for (pattern, matching, others) in [
@@ -307,13 +341,14 @@ mod tests {
             ("/café%2Fb", "/caf%c3%a9%2fb /café/b", "/cafe/b"),
             ("/a%2Ab", "/a*b /a%2ab", "/axb"),
             ("*20", "/a20", "/a%20"),
+            ("*a%2Fb/", "/aa%2Fb/ /aa/b/", "/aab/ /a/b%2F"),
         ] {
             let compiled = PathPattern::new(pattern);
             for path in matching.split(' ') {
-                assert!(compiled.matches(path.as_bytes()), "{pattern} {path}");
+                assert!(matches(&compiled, path), "{pattern} {path}");
             }
             for path in others.split(' ') {
-                assert!(!compiled.matches(path.as_bytes()), "{pattern} {path}");
+                assert!(!matches(&compiled, path), "{pattern} {path}");
             }
         }
     }
@@ -337,6 +372,7 @@ mod tests {
     fn captures_fill_a_template_and_never_name_a_host() {
         for (pattern, path, template, expected) in [
             ("/api/", "/api/a%20b/c", "/v2/:splat", "/v2/a%20b/c"),
+            ("/é/*.md", "/%C3%A9/%61%2F.md", "/:splat", "/%61%2F"),
             ("/b/:y/*", "/b/26/x/y", "/p/:y-1/:splat", "/p/26-1/x/y"),
             ("/*/x/*.md", "/a/x/b/c.md", "/:splat.html", "/b/c.html"),
             ("/old/*", "/old//evil.test", "/:splat", "/evil.test"),
@@ -368,7 +404,7 @@ mod tests {
         #[test]
         fn agrees_with_exhaustive_search(pattern in "[ab/*]{0,7}", path in "[ab/]{0,9}") {
             let expected = matches_naively(pattern.as_bytes(), path.as_bytes());
-            prop_assert_eq!(PathPattern::whole(&pattern).matches(path.as_bytes()), expected);
+            prop_assert_eq!(matches(&PathPattern::whole(&pattern), &path), expected);
         }
     }
 }

@@ -3,11 +3,12 @@
 mod line;
 mod rows;
 
-use std::{borrow::Cow, collections::HashMap};
+use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use settings::path::decoded_bytes;
 
 use self::line::Line;
+use super::path_pattern::DecodedPath;
 
 /// Maximum number of lines without a pattern, which are found by one lookup.
 const EXACT_MAX: usize = 10_000;
@@ -47,6 +48,8 @@ pub struct Redirect {
     pub kind: RedirectKind,
     /// The target, with its placeholders filled in.
     target: String,
+    /// The target as it is written.
+    pub template: Arc<str>,
 }
 
 /// The use of a line's target.
@@ -72,7 +75,7 @@ impl Redirect {
     }
 
     /// Returns the URL that a visitor at `from` requests next, if this is a redirect.
-    fn next<'a>(&'a self, from: RequestUrl<'a>) -> Option<RequestUrl<'a>> {
+    pub fn next<'a>(&'a self, from: RequestUrl<'a>) -> Option<RequestUrl<'a>> {
         let url = self.target.split(['?', '#']).next()?;
         let (absolute, path) = line::split_url(url);
         let (is_https, host) = absolute.unwrap_or((from.is_https, from.host));
@@ -130,6 +133,13 @@ impl Redirects {
         self.lines.is_empty()
     }
 
+    /// Returns the targets of the rewrites and fallbacks, as they are written.
+    pub(super) fn served_targets(&self) -> Vec<&str> {
+        let is_served = |line: &&Line| line.kind != RedirectKind::Redirect;
+        let lines = self.lines.iter().filter(is_served);
+        lines.map(|line| &*line.target).collect()
+    }
+
     /// Returns the first line that matches `url`. The path with or without a trailing slash is tried last, unless that
     /// leads back to `url`.
     pub fn find(&self, url: RequestUrl<'_>) -> Option<Redirect> {
@@ -156,7 +166,8 @@ impl Redirects {
             return (None, None);
         }
         let first = |path: &str| {
-            let matches = |index: &&usize| self.lines[**index].matches(RequestUrl { path, ..url });
+            let decoded = DecodedPath::new(path.as_bytes());
+            let matches = |index: &&usize| self.lines[**index].matches(url, &decoded);
             let firsts = [literal, &self.patterns].map(|lines| lines.iter().find(matches));
             self.lines[*firsts.into_iter().flatten().min()?].apply(path)
         };

@@ -3,10 +3,11 @@
 //! The token is in the query (`/a.mp4?token=…&expires=…`), or in a first path segment that relative URLs inherit
 //! (`/bcdn_token=…&expires=…/a.mp4`).
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::Uri;
+use memchr::memmem;
 use ring::{digest, hmac};
 use settings::{network::masked, path::decoded};
 
@@ -103,12 +104,7 @@ impl SignedLink {
     /// # Errors
     ///
     /// No key gives this token, or it has expired.
-    pub fn verify(
-        &self,
-        keys: &[String],
-        legacy: bool,
-        bearer: Bearer<'_>,
-    ) -> Result<(), LinkError> {
+    pub fn verify(&self, keys: &[&str], legacy: bool, bearer: Bearer<'_>) -> Result<(), LinkError> {
         let lists = |name| {
             let list = self.parameters.get(name).filter(|list| !list.is_empty())?;
             let is_own = |code: &str| {
@@ -125,7 +121,7 @@ impl SignedLink {
             .map_or([Some(&*self.path), plain.as_deref()], |path| {
                 [Some(path), None]
             });
-        let is_signed = |key: &String| {
+        let is_signed = |key: &&str| {
             let mut paths = paths.into_iter().flatten();
             paths.any(|path| self.is_signed_by(key, path, legacy, bearer.address))
         };
@@ -188,6 +184,44 @@ impl SignedLink {
             .collect();
         pairs.join("&")
     }
+}
+
+/// Returns a URL, or a text that ends with one, without the token of a signed link. The token is recognised by its form,
+/// so this needs no site, and leaves an application's own `token` parameter alone.
+pub fn without_token(url: &str) -> Cow<'_, str> {
+    if !has_token(url.as_bytes()) {
+        return Cow::Borrowed(url);
+    }
+    let (path, query) = url.split_once('?').unwrap_or((url, ""));
+    let (base, rest) = path.split_at(path.find(IN_PATH).unwrap_or(path.len()));
+    let rest = rest.trim_start_matches('/');
+    let (in_path, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let names = ["token=", "bcdn_token=", "expires=", "token_"];
+    let is_kept = |pair: &&str| !pair.is_empty() && !names.iter().any(|own| pair.starts_with(own));
+    let pairs = in_path.split('&').chain(query.split('&'));
+    let query = pairs.filter(is_kept).collect::<Vec<_>>().join("&");
+    let separator = if query.is_empty() { "" } else { "?" };
+    Cow::Owned([base, path, separator, &query].concat())
+}
+
+/// Does the same as [`without_token`] for a header value.
+pub fn value_without_token(url: &[u8]) -> Cow<'_, [u8]> {
+    match has_token(url) {
+        true => Cow::Owned(
+            without_token(&String::from_utf8_lossy(url))
+                .bytes()
+                .collect(),
+        ),
+        false => Cow::Borrowed(url),
+    }
+}
+
+/// Checks whether a URL has the token of a signed link, in either place and either format.
+pub fn has_token(url: &[u8]) -> bool {
+    let has = |text: &str| memmem::find(url, text.as_bytes()).is_some();
+    let is_legacy = |pair: &[u8]| pair.strip_prefix(b"token=").map(<[u8]>::len) == Some(MAC_CHARS);
+    let has_legacy = || has("expires=") && url.split(|byte| b"?&".contains(byte)).any(is_legacy);
+    url.contains(&b'=') && (has("token=HS256-") || has("bcdn_token=") || has_legacy())
 }
 
 /// The scope and expiry time of a signed link.
@@ -273,7 +307,7 @@ mod tests {
             country: Some("DE"),
             now_s: 1_900_000_000,
         };
-        let keys = ["old".to_owned(), "example-key".to_owned()];
+        let keys = ["old", "example-key"];
         link.verify(&keys, legacy, bearer).map(|()| clean)
     }
 
@@ -300,6 +334,35 @@ mod tests {
         let in_path =
             format!("/bcdn_token={PREFIX}&token_path=%2Fv%2F&w=a%20b&expires=2000000000/v/1.ts");
         assert_eq!(verify(&in_path, "::1", false).unwrap(), "/v/1.ts?w=a%20b");
+    }
+
+    #[test]
+    fn tokens_are_removed_from_urls() {
+        for (url, expected) in [
+            (format!("/a?token={PLAIN}&expires=1"), "/a"),
+            (
+                format!("GET /a?b=1&token={V4}&token_path=%2F&expires=1&c"),
+                "GET /a?b=1&c",
+            ),
+            (
+                format!("https://a.test/a?expires=1&token={LEGACY}"),
+                "https://a.test/a",
+            ),
+            (
+                format!("http://a.test/bcdn_token={LEGACY}&expires=1/v/a?b"),
+                "http://a.test/v/a?b",
+            ),
+            (
+                format!("http://a.test/bcdn_token={PREFIX}&expires="),
+                "http://a.test",
+            ),
+            (
+                "/reset?token=mine&expires=1".to_owned(),
+                "/reset?token=mine&expires=1",
+            ),
+        ] {
+            assert_eq!(without_token(&url), expected, "{url}");
+        }
     }
 
     #[test]

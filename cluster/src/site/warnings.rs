@@ -6,6 +6,8 @@ use serde_json::{Map, Value};
 
 use super::{
     Site,
+    access::{Access, Action},
+    content::Content,
     rules::{PathRule, Statuses},
 };
 
@@ -13,6 +15,8 @@ use super::{
 const PATH_AND_TTL_KEYS: [&str; 4] = ["path", "status", "ttl", "ttl_override"];
 /// The rule keys whose entries are merged by name.
 const MERGED_KEYS: [&str; 3] = ["headers", "request_headers", "errors"];
+/// Length below which a signing key can be found by trying all of them against one link.
+const KEY_BYTES_MIN: usize = 16;
 
 impl Site {
     /// Returns warnings for the operator, each with its fix.
@@ -21,7 +25,40 @@ impl Site {
         warnings.extend(self.origins_on_wrong_port());
         warnings.extend(self.shadowed_keys());
         warnings.extend(self.overrides_with_cookies());
+        warnings.extend(self.open_access_rules());
         warnings
+    }
+
+    /// Returns warnings about access rules that protect less than they seem to.
+    pub(super) fn open_access_rules(&self) -> Vec<String> {
+        let (own, redirects) = (self.own_rule(), self.parse_redirects().unwrap_or_default());
+        let rules = self.rule.iter().chain([&own]);
+        let of_rules = rules.flat_map(|rule| rule.rewrite.iter().chain(&rule.fallback));
+        let mut targets = redirects.served_targets();
+        targets.extend(of_rules.map(String::as_str).filter(|to| !to.is_empty()));
+        let is_hidden = |by: &Access, target: &str| {
+            let allows = |rule: &Access| rule.action == Action::Allow && rule.has_path(target);
+            by.has_path(target) && !self.access.iter().any(allows)
+        };
+        let is_short = |key: &str| key.trim().len() < KEY_BYTES_MIN;
+        let warning = |(rule, number): (&Access, usize)| {
+            let text = match rule.action {
+                Action::Allow if rule.conditions().is_empty() && number < self.access.len() => {
+                    "has no condition, so the rules after it have no effect: add a condition, or remove it".to_owned()
+                }
+                Action::Deny if rule.is_for_everybody() && rule.methods.is_empty() => format!(
+                    "denies {}, but a rewrite or fallback serves it under another URL: unless that is intended, deny \
+                     that URL too",
+                    targets.iter().find(|target| is_hidden(rule, target))?
+                ),
+                Action::Signed if rule.keys.iter().filter_map(Content::text).any(is_short) => {
+                    "has a key that is short enough to guess: create one with `openssl rand -hex 32`".to_owned()
+                }
+                _ => return None,
+            };
+            Some(format!("access rule {number} {text}"))
+        };
+        self.access.iter().zip(1..).filter_map(warning).collect()
     }
 
     /// Returns warnings about paths where `ttl_override` would share responses to requests with cookies.
@@ -208,6 +245,41 @@ mod tests {
             assert!(message.contains(intended.unwrap_or_default()), "{message}");
             let words = site.describe();
             assert!(warnings.iter().all(|one| words.contains(one)), "{words:?}");
+        }
+    }
+
+    #[test]
+    fn warns_about_access_rules_that_protect_less_than_they_seem_to() {
+        let deny = "{ action = 'deny', paths = ['/in/'] }";
+        let office = "{ action = 'allow', addresses = ['10.0.0.0/8'] }";
+        for (keys, access, expected) in [
+            (
+                "",
+                format!("{{ action = 'allow' }}, {deny}"),
+                "rule 1 has no condition",
+            ),
+            ("", format!("{deny}, {{ action = 'allow' }}"), ""),
+            (
+                "",
+                "{ action = 'signed', keys = ['short'] }".into(),
+                "short enough to guess",
+            ),
+            (
+                "redirects = '/a/* /in/:splat 200!'",
+                deny.into(),
+                "denies /in/:splat",
+            ),
+            ("fallback = '/in/a'", deny.into(), "denies /in/a"),
+            ("fallback = '/in/a'", format!("{office}, {deny}"), ""),
+            ("rewrite = '/:splat'", deny.into(), ""),
+        ] {
+            let known = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']";
+            let site: Site =
+                toml::from_str(&format!("{known}\n{keys}\naccess = [{access}]")).unwrap();
+            let warnings = site.validated().unwrap().warnings().concat();
+            assert_eq!(warnings.is_empty(), expected.is_empty(), "{keys} {access}");
+            assert!(warnings.contains(expected), "{warnings}");
+            assert!(site.describe_as_comments().contains(expected), "{warnings}");
         }
     }
 

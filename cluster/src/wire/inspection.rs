@@ -43,6 +43,8 @@ pub struct EdgeHealth {
     pub origins: Vec<OriginProblem>,
     /// The certificates that the edge's sites need but it lacks; at most [`HEALTH_PROBLEMS_MAX`].
     pub lacks_certificates: Vec<String>,
+    /// The address lists whose files are missing or invalid; at most [`HEALTH_PROBLEMS_MAX`].
+    pub address_files: Vec<AddressFileProblem>,
     /// The connections with other nodes that the edge refused in the last ten minutes; at most [`HEALTH_PROBLEMS_MAX`].
     pub refused_links: Vec<RefusedLink>,
     /// The stores that the edge's sites, certificates and untrusted nodes come from.
@@ -67,6 +69,16 @@ pub struct RefusedLink {
     pub other: String,
     /// The reason, in which "it" refers to the other end.
     pub why: String,
+}
+
+/// An `addresses_file` that an edge cannot load.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AddressFileProblem {
+    /// The file's path, and the reason.
+    pub error: String,
+    /// Whether the edge uses an earlier version of the list.
+    pub has_previous: bool,
 }
 
 /// A failing origin.

@@ -2,7 +2,10 @@
 
 use axum::http::Uri;
 use cluster::site::{
-    Site, SiteMap, access::Action, parse_host_input, path_pattern::PathPattern, signed::SignedLink,
+    Site, SiteMap,
+    access::{Access, Action},
+    parse_host_input,
+    signed::{SignedLink, has_token},
 };
 use settings::pattern::{UrlPattern, without_invisible};
 
@@ -60,15 +63,9 @@ impl SiteUrl {
 /// Returns a target without its token, if it is a signed link of the site.
 fn without_token(target: &str, site: &Site) -> Option<String> {
     let (rest, _) = SignedLink::split(target)?;
-    let path = rest.split('?').next()?;
-    let is_in_path = !target.starts_with(path);
-    let matches = |pattern: &String| PathPattern::new(pattern).matches(path.as_bytes());
-    let mut rules = site
-        .access
-        .iter()
-        .filter(|rule| rule.action == Action::Signed);
-    let is_signed =
-        rules.any(|rule| is_in_path || rule.paths.is_empty() || rule.paths.iter().any(matches));
+    let mut rules = site.access.iter();
+    let is_link = |rule: &Access| has_token(target.as_bytes()) || rule.has_path(&rest);
+    let is_signed = rules.any(|rule| rule.action == Action::Signed && is_link(rule));
     is_signed.then_some(rest)
 }
 

@@ -2,9 +2,9 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use cluster::site::signed::{Grant, sign};
+use cluster::site::{secret, signed};
 use runtime::clock::Clock;
 use settings::{quantity::Span, text};
 
@@ -44,15 +44,19 @@ impl Sign {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let file = || format!("--key-file: {}", self.key_file.display());
         let key = text::read(&self.key_file, KEY_FILE_BYTES_MAX).with_context(file)?;
-        ensure!(!key.trim().is_empty(), "{} is empty", file());
-        let grant = Grant {
+        let key = secret::parse(&key);
+        let several = key.contains('\n').then_some("must be one line of text");
+        if let Some(mistake) = several.or_else(|| secret::mistake(key)) {
+            bail!("{}: the key {mistake}", file());
+        }
+        let grant = signed::Grant {
             expires: (Clock::system().unix_ms() / 1000).saturating_add(self.expires.0.as_secs()),
             token_path: self.path.clone(),
             address: self.address,
             countries: self.countries.clone(),
             in_path: self.in_path,
         };
-        let link = sign(&key, &self.url, &grant).map_err(|reason| anyhow!(reason))?;
+        let link = signed::sign(key, &self.url, &grant).map_err(|reason| anyhow!(reason))?;
         print(&format!("{link}\n"))
     }
 }

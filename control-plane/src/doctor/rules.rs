@@ -101,6 +101,7 @@ const RULES: &[Rule] = &[
     machines::store,
     sites::older_nodes,
     sites::switches,
+    sites::address_files,
     sites::origins,
     sites::certificates,
     names::dns,

@@ -266,6 +266,8 @@ impl fmt::Display for Provenance {
 pub struct PreparedHead {
     /// The rules under which the headers were computed.
     pub rules: Arc<Rules>,
+    /// Whether access rules have made the headers private.
+    pub is_private: bool,
     /// The requests for which the headers are valid, if URLs in them are rewritten; `None`: all requests.
     pub scope: Option<Box<PreparedScope>>,
     /// The headers of a hit on the whole body.

@@ -309,7 +309,7 @@ async fn explain_keyed(
     let (stored, now_ms) = (sources.stored.as_deref(), admin.clock.unix_ms());
     let reasons = match decision {
         SchemeDecision::Serve => {
-            let (verdict, checks) = request.check_access(url.host, sites);
+            let (verdict, checks) = request.check_access(sites);
             let reasons = request.reasons(&sources, verdict, now_ms);
             let reasons = reasons.with_trust(admin, key, stored, now_ms);
             request.with_rules(reasons, (verdict, checks), now_ms)
@@ -505,11 +505,11 @@ impl KeyedRequest<'_> {
     }
 
     /// Evaluates the site's access rules.
-    fn check_access(&self, host: &str, sites: &Sites) -> (access::Verdict, access::Checks) {
+    fn check_access(&self, sites: &Sites) -> (access::Verdict, access::Checks) {
         let visit = AccessRequest {
             path: self.path,
             method: &self.request.method,
-            host,
+            url: self.request_url(),
             headers: &self.request.sent_headers,
             client: self.request.client,
         };

@@ -403,12 +403,17 @@ mod tests {
         let site: Site = toml::from_str(&format!("{base}{rules}")).unwrap();
         let compiled_site = CompiledSite::new(Arc::new(site), true);
         let (method, path, fields) = request;
+        let url = cluster::site::redirects::RequestUrl {
+            is_https: false,
+            host: "a.test",
+            path,
+        };
         let (method, path) = (method.parse().unwrap(), PathForms::of(path.as_bytes()));
         let headers = map(fields);
         let visit = AccessRequest {
             path: &path,
             method: &method,
-            host: "a.test",
+            url,
             headers: &headers,
             client: None,
         };

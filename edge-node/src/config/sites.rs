@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use cluster::{
     geo::{GeoDb, GeoError},
     membership::Membership,
-    site::{BadSite, Site, SiteMap, SiteSet},
+    site::{BadSite, Site, SiteMap, SiteSet, secret},
 };
 use runtime::process::{json_file, write_behind::WriteBehind};
 use tokio::task::{JoinError, spawn_blocking};
@@ -29,6 +29,9 @@ pub enum SitesError {
     /// A site has an invalid value.
     #[error(transparent)]
     Site(#[from] BadSite),
+    /// An address list has never been valid.
+    #[error("access.addresses_file: {0}")]
+    AddressFile(String),
     /// The geo database cannot be used.
     #[error("geo.database: {0}")]
     Geo(#[from] GeoError),
@@ -103,7 +106,8 @@ pub(crate) fn compile(
 ) -> Result<Sites, SitesError> {
     let needed = config.counts_countries || map.sites().iter().any(|site| site.uses_countries());
     for site in map.sites() {
-        match check_credentials(config, site) {
+        warn_of_guessable_keys(config, site);
+        match check_origin_credentials(config, site) {
             Ok(()) => {}
             // Fail for sites from this node's configuration file, which the operator can fix right away.
             Err(flaw) if map.version() == 0 => return Err(flaw.into()),
@@ -117,8 +121,13 @@ pub(crate) fn compile(
         open_geo => open_geo,
     };
     let sites = before.updated(map, config.cache.honour_client_reload, geo);
-    sites.refresh_address_files();
-    Ok(sites)
+    sites.refresh_address_files(&config.data_dir);
+    let unknown = (sites.address_files().filter_map(|file| file.problem()))
+        .find(|problem| !problem.has_previous);
+    match unknown.filter(|_| sites.version() == 0) {
+        Some(problem) => Err(SitesError::AddressFile(problem.error)),
+        None => Ok(sites),
+    }
 }
 
 /// Checks that this node has the files and certificates that a site needs, as far as that is known
@@ -128,19 +137,19 @@ pub(crate) fn compile(
 ///
 /// Fails if a file or certificate is missing or cannot be used.
 pub fn check_credentials(config: &Config, site: &Site) -> Result<(), BadSite> {
-    let bad = |(field, reason)| BadSite {
-        site: site.name.clone(),
-        field,
-        reason,
-    };
-    credentials::check_files(site).map_err(bad)?;
     for file in site
         .access
         .iter()
         .filter_map(|rule| rule.addresses_file.as_ref())
     {
-        Ranges::read(Path::new(file)).map_err(|reason| bad(("access.addresses_file", reason)))?;
+        Ranges::read(Path::new(file))
+            .map_err(|reason| site.bad(("access.addresses_file", reason)))?;
     }
+    check_origin_credentials(config, site)
+}
+
+fn check_origin_credentials(config: &Config, site: &Site) -> Result<(), BadSite> {
+    credentials::check_files(site).map_err(|problem| site.bad(problem))?;
     let has = |name: &String| {
         let mut own = config.certificates.iter();
         // With a control plane, the certificate need not be in the configuration: it may be delivered later.
@@ -149,7 +158,7 @@ pub fn check_credentials(config: &Config, site: &Site) -> Result<(), BadSite> {
     match &site.client_certificate {
         Some(name) if !has(name) => {
             let reason = format!("no [[certificate]] has `name = {name:?}`");
-            Err(bad(("client_certificate", reason)))
+            Err(site.bad(("client_certificate", reason)))
         }
         _ => Ok(()),
     }
@@ -189,6 +198,16 @@ pub(crate) fn with_own_names(
     match view.as_ref().and_then(|view| view.node(&config.id)) {
         Some(me) => sites.with_own_names(me),
         None => sites,
+    }
+}
+
+/// Logs the signing keys that this node ignores. Only an edge decrypts those that an earlier release has stored.
+fn warn_of_guessable_keys(config: &Config, site: &Site) {
+    let cluster_secret = config.cluster.as_ref().map(|cluster| &cluster.secret);
+    let keys = site.access.iter().flat_map(|rule| &rule.keys);
+    let mut texts = keys.filter_map(|key| site.reveal(key, cluster_secret).ok());
+    if let Some(mistake) = texts.find_map(|text| secret::mistake(secret::parse(&text))) {
+        warn!(site = site.name, "ignoring a signing key that {mistake}");
     }
 }
 

@@ -164,7 +164,8 @@ impl Parts {
         let (sites, certificates) = (&self.sites, &self.certificates);
         let mut tasks = JoinSet::new();
         tasks.spawn(workers::checks::run(upstream.clone(), sites.clone()));
-        tasks.spawn(workers::address_files::follow(sites.clone()));
+        let data_dir = self.config.load().data_dir.clone();
+        tasks.spawn(workers::address_files::follow(sites.clone(), data_dir));
         tasks.spawn(workers::geo::follow(sites.clone()));
         tasks.spawn(self.floods.clone().run_logger());
         if let Some(membership) = membership {

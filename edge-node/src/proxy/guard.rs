@@ -12,6 +12,7 @@ use cluster::{
         Site,
         access::{Action, Count, DIFFICULTY_DEFAULT, Per, Rate},
         path_pattern::PathPattern,
+        secret,
         signed::{Bearer, LinkError, SignedLink},
     },
 };
@@ -22,7 +23,7 @@ use tokio::time::Instant;
 use self::{
     challenge::Holder,
     limiter::{Counter, Limiter, Quota},
-    passwords::{LoginError, Passwords},
+    passwords::{LoginError, Passwords, basic_credentials},
 };
 use crate::sites::rules::{access::AccessRule, path::PathForms};
 
@@ -149,7 +150,9 @@ impl AccessGuard {
             Some(Per::Header(name)) => request.headers.get(name).map(HeaderValue::as_bytes),
             Some(Per::Address) | None => None,
         };
-        Some(match value {
+        // One user's credentials have many spellings.
+        let credentials = value.and_then(basic_credentials);
+        Some(match credentials.as_deref().or(value) {
             Some(value) => self.limiter.counter((rule.id, value), quota, now),
             None => self
                 .limiter
@@ -176,9 +179,8 @@ impl AccessGuard {
             Quota::new(LOGIN_FAILURES, None),
         );
         let failures = || self.limiter.counter(key, quota, Instant::now());
-        let verified = self
-            .passwords
-            .verify(authorization, (rule.id, users), failures);
+        let from = (&*request.site.name, client(request.address));
+        let verified = (self.passwords).verify(authorization, from, (rule.id, users), failures);
         verified.await.map_err(|error| match error {
             LoginError::Wrong => Refusal::Other(Kind::Login),
             LoginError::TooMany(wait) => Refusal::Limited(wait),
@@ -201,7 +203,10 @@ impl AccessGuard {
             (credentials.link.as_ref()).filter(|(link, _)| link.token_path().is_none_or(covers));
         let (link, _) = link.ok_or(Refusal::Other(Kind::BadLink))?;
         let reveal = |key| request.site.reveal(key, self.secret.as_ref()).ok();
-        let keys: Vec<_> = rule.written.keys.iter().filter_map(reveal).collect();
+        let texts: Vec<_> = rule.written.keys.iter().filter_map(reveal).collect();
+        // Earlier releases have stored keys that are rejected today.
+        let keys = texts.iter().map(|text| secret::parse(text));
+        let keys: Vec<_> = keys.filter(|key| secret::mistake(key).is_none()).collect();
         let bearer = Bearer {
             address: request.address,
             country,

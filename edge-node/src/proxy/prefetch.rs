@@ -293,6 +293,7 @@ fn check_rules(request: &SiteRequest) -> Result<(), PrefetchError> {
         Verdict::Deny { rule, .. } => {
             never(&format!("access rule {} of the site denies it", rule + 1))
         }
+        Verdict::TooLong => never("its path is too long"),
         Verdict::Maintenance => never("the site is in maintenance"),
         Verdict::TakenDown { .. } => never("the site has taken it down"),
         Verdict::Serve if request.decisions.bypasses => never("the site bypasses the cache for it"),

@@ -86,6 +86,8 @@ pub(in crate::proxy) struct RuleDecisions {
     pub(in crate::proxy) verdict: Verdict,
     /// The access rules that the request must pass first.
     pub(in crate::proxy) checks: Checks,
+    /// The verdict and the access rules that apply in addition if the response is the URL's fallback.
+    pub(in crate::proxy) fallback: (Verdict, Checks),
     /// Whether the request bypasses the cache.
     pub(in crate::proxy) bypasses: bool,
     /// Whether the request is served, redirected or refused because of its scheme.

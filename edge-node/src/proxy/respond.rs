@@ -19,6 +19,7 @@ use cache::{
     entry::{Body, Entry, Provenance},
     policy::{self, Freshness},
 };
+use cluster::site::signed::without_token;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use runtime::request_error::{ERROR_TYPE, Kind, RETRY_AFTER, ServeError};
 use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
@@ -264,7 +265,8 @@ impl Proxy {
         closes: bool,
     ) -> Response<Payload> {
         let (status, message) = (error.status(), error.sentence());
-        tracing::debug!(what, side = ?error.side(), kind = error.token(), detail = error.detail, "sending error response");
+        let what = without_token(&what).into_owned();
+        tracing::debug!(what, side = ?error.side(), kind = error.token(), detail = &*without_token(&error.detail), "sending error response");
         let trace = |request: &SiteRequest| request.trace(Outcome::Error, Source::Memory, status);
         let siteless = || Trace::new(Outcome::Error, Source::Memory, status);
         let mut trace = request.map_or_else(siteless, trace);

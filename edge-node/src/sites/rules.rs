@@ -22,15 +22,19 @@ use cache::{
     policy::{self, Rules, credentials},
 };
 use cluster::site::{
-    Site, path_pattern::PathPattern, preset::Preset, redirects::Redirects, rules::Pattern,
-    signed::SignedLink,
+    Site,
+    path_pattern::PathPattern,
+    preset::Preset,
+    redirects::Redirects,
+    rules::Pattern,
+    signed::{SignedLink, has_token},
 };
 use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
 
 use self::{
     access::{AccessList, AccessRequest, Checks, Verdict},
-    by_path::{PathSettings, RuleList},
+    by_path::{CompiledRule, PathSettings, RuleList},
     fast_path::FastPathScope,
     path::PathForms,
     response_edits::ResponseEdits,
@@ -64,6 +68,8 @@ pub(crate) struct CompiledSite {
     pub uses_countries: bool,
     /// Whether a rule sets `purge_on_write`.
     pub purges_pages: bool,
+    /// Whether the origin may get another path than the visitor's, to which other access rules apply.
+    pub guards_substitutes: bool,
     /// The names of the request headers that rules read, besides those in `bypass.headers`.
     read_headers: Vec<String>,
     bypass_paths: Vec<PathPattern>,
@@ -93,7 +99,13 @@ impl CompiledSite {
         let purges_pages = by_path
             .all()
             .any(|rule| rule.written.purge_on_write == Some(true));
+        let has_target = |rule: &CompiledRule| {
+            let rule = &rule.written;
+            rule.rewrite.is_some() || rule.index.is_some() || rule.fallback.is_some()
+        };
         Self {
+            guards_substitutes: site.access.iter().any(|rule| !rule.paths.is_empty())
+                && (site.redirects.is_some() || by_path.all().any(has_target)),
             fast_path_scope: FastPathScope::of(&site),
             whole_key: key.splits().then(|| key.unsplit()),
             takedowns: Takedowns::new(&site, &key),
@@ -116,10 +128,10 @@ impl CompiledSite {
         }
     }
 
-    /// Returns all forms of a request's path that the rules need; only one if there are no rules.
+    /// Returns all forms of a request's path that the rules need; none if there are no rules.
     pub(crate) fn path_forms<'p>(&self, path: &'p [u8]) -> PathForms<'p> {
         match self.is_plain() {
-            true => PathForms::as_sent(path),
+            true => PathForms::default(),
             false => PathForms::of(path),
         }
     }
@@ -161,10 +173,11 @@ impl CompiledSite {
         query: Option<&str>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
     ) -> (Verdict, Checks) {
-        if let Some(index) = self
-            .takedowns
-            .of_url(visit.path, query, visit.host, &self.key)
-        {
+        let (path, host) = (visit.path, visit.url.host);
+        if path.is_too_long {
+            return (Verdict::TooLong, Checks::default());
+        }
+        if let Some(index) = self.takedowns.of_url(path, query, host, &self.key) {
             return (Verdict::TakenDown { index }, Checks::default());
         }
         if let Some(maintenance) = &self.config.maintenance {
@@ -173,18 +186,21 @@ impl CompiledSite {
                 return (Verdict::Maintenance, Checks::default());
             }
         }
-        self.access.evaluate(visit, country)
+        let (verdict, mut checks) = self.access.evaluate(visit, None, &country);
+        checks.is_private |= self.config.maintenance.is_some();
+        match self.check_substitute(visit, |plan| plan.target, country) {
+            Some((other, more)) if verdict == Verdict::Serve => (other, checks.and(more)),
+            _ => (verdict, checks),
+        }
     }
 
-    /// Takes the token out of a request target, if its path needs signed links. Returns the target without it.
+    /// Takes the token out of a request target, if the site has signed links. Returns the target without it. On a path
+    /// that needs none, an application's own `token` parameter stays.
     pub(crate) fn split_link(&self, target: &str) -> Option<(String, SignedLink)> {
         self.access.signed().next()?;
         let (rest, link) = SignedLink::split(target)?;
-        let path = rest.split('?').next()?;
-        // A playlist with a token in its path may link to public files.
-        let is_in_path = !target.starts_with(path);
-        let forms = PathForms::of(path.as_bytes());
-        (is_in_path || self.access.signed().any(|rule| rule.has_path(&forms)))
+        let forms = PathForms::of(rest.split('?').next()?.as_bytes());
+        (has_token(target.as_bytes()) || self.access.signed().any(|rule| rule.has_path(&forms)))
             .then_some((rest, link))
     }
 
@@ -250,11 +266,10 @@ impl CompiledSite {
     }
 
     /// Returns the other paths whose content the application serves at `path`.
-    fn pages_behind(&self, path: &PathForms<'_>) -> Vec<Vec<u8>> {
-        match self.config.preset {
-            Some(Preset::Nextjs) => path.forms().flat_map(nextjs::pages_of_data).collect(),
-            _ => Vec::new(),
-        }
+    fn pages_behind(&self, path: &PathForms<'_>) -> Vec<PathForms<'static>> {
+        let forms = (path.forms()).filter(|_| self.config.preset == Some(Preset::Nextjs));
+        let pages = forms.flat_map(|form| nextjs::pages_of_data(form.as_bytes()));
+        pages.map(PathForms::only).collect()
     }
 
     /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path.
@@ -267,8 +282,11 @@ impl CompiledSite {
         let rule = &self.config.bypass;
         let mut prefixes = self.bypass_paths.iter().zip(&rule.paths);
         let pages = self.pages_behind(path);
-        let matches = |prefix: &PathPattern| {
-            path.any_matches(prefix) || pages.iter().any(|page| prefix.matches(page))
+        let matches = |prefix| {
+            pages
+                .iter()
+                .chain([path])
+                .any(|path| path.any_matches(prefix))
         };
         if let Some((_, written)) = prefixes.find(|(prefix, _)| matches(prefix)) {
             return Some(Bypass::Path(written));

@@ -15,9 +15,19 @@ use harness::{
     },
 };
 use http::Method;
+use serde_json::json;
 
-use super::rules::{apply_rules, edge_with_rules};
-use crate::{installed, operations::access_log::access, started, stored, text};
+use super::{
+    registry,
+    rules::{apply_rules, edge_with_rules},
+    switches::responds,
+};
+use crate::{
+    installed,
+    operations::access_log::access,
+    security::tokens::{call, command},
+    started, stored, text,
+};
 
 /// Runs `edge-node check` on a site with these rules, in `dir`. Returns whether it passed, and its output.
 async fn check(edge: &Node, dir: &Path, rules: &str) -> (bool, String) {
@@ -108,6 +118,100 @@ async fn check_prints_presets_hides_secrets_and_names_bad_lines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn api_refuses_empty_conditions_and_keys_that_anyone_can_guess() {
+    let origin = Origin::start().await.unwrap();
+    let cluster = registry::cluster(0, &origin).await;
+    for (rule, expected) in [
+        (
+            json!({"action": "allow", "addresses": []}),
+            "matches nobody",
+        ),
+        (json!({"action": "allow", "addresses": null}), "addresses"),
+        (json!({"action": "allow", "headers": []}), "matches nobody"),
+        (
+            json!({"action": "signed", "keys": ["video.key"]}),
+            "file name",
+        ),
+        (
+            json!({"action": "signed", "keys": ["hidden"]}),
+            "placeholder",
+        ),
+    ] {
+        let mut site = registry::site(&origin);
+        site["access"] = json!([rule, {"action": "deny"}]);
+        let response = call(
+            cluster.control.as_ref().unwrap(),
+            Method::PUT,
+            "/v1/sites/api",
+            None,
+            &site,
+        )
+        .await;
+        let text = response.text();
+        assert!(response.status == 422 && text.contains(expected), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_address_list_outlasts_a_site_change_and_a_restart() {
+    let (origin, dir) = (Origin::start().await.unwrap(), tempfile::tempdir().unwrap());
+    origin.route("/", MockResponse::bytes("page"));
+    let file = dir.path().join("blocked.txt");
+    let deny = format!(
+        "{{ action = 'deny', addresses_file = '{}' }}",
+        file.display()
+    );
+    for plan in [Plan::standalone(&origin.url()), Plan::new(1, &origin.url())] {
+        fs::write(&file, "192.0.2.1\n").unwrap();
+        let plan = plan.edge_setting("listen", "trusted_proxies", vec!["127.0.0.1"]);
+        let mut cluster =
+            started(plan.site(|site| apply_rules(site, &format!("access = [{deny}]")))).await;
+        fs::write(&file, "<html>503 Service Unavailable</html>\n").unwrap();
+
+        let node = cluster.control.as_mut().unwrap_or(&mut cluster.edges[0]);
+        let mut config = node.read_config().unwrap();
+        let changed = format!("access = [{{ action = 'deny', paths = ['/new'] }}, {deny}]");
+        let site = config["site"][0].as_table_mut().unwrap();
+        site.extend(changed.parse::<toml::Table>().unwrap());
+        node.write_config(&config).unwrap();
+        node.process().signal_reload();
+        let edge = &mut cluster.edges[0];
+        responds(edge, "/new", 403).await;
+        assert_eq!(edge.get("/").await.unwrap().status, 200);
+
+        edge.terminate().await.unwrap();
+        edge.start().await.unwrap();
+        for (address, status) in [("192.0.2.1", 403), ("192.0.2.2", 200)] {
+            let response = edge.get_with("/", &[("x-forwarded-for", address)]).await;
+            assert_eq!(response.unwrap().status, status, "{address}");
+        }
+        if let Some(control) = &cluster.control {
+            let reported = eventually("doctor names the file", async || {
+                let (_, output) = command(control, &["doctor"], None).await;
+                ensure!(output.contains("blocked.txt:"), "{output}");
+                Ok(())
+            });
+            reported.await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_path_is_refused_only_if_it_is_ambiguous() {
+    let (_origin, cluster) =
+        edge_with_rules("access = [{ action = 'deny', paths = ['*.sql'] }]").await;
+    for (length, end, status) in [
+        (60_000, ".sql", 403),
+        (8_000, ".%2573ql", 403),
+        (9_000, ".%2573ql", 414),
+    ] {
+        let path = format!("/{}{end}", "a".repeat(length));
+        let response = cluster.edges[0].get(&path).await.unwrap();
+        assert_eq!(response.status, status, "{length} {end}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn address_list_follows_its_file_and_survives_a_bad_one() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("blocked.txt");
@@ -166,24 +270,27 @@ async fn tokens_stay_out_of_the_access_log_and_links_expire() {
         )
         .unwrap();
         // `Pragma` keeps a request off the fast path.
-        for headers in [&[][..], &[("pragma", "a")]] {
+        let referer = ("referer", &*format!("http://{HOST}{link}"));
+        for headers in [&[referer][..], &[referer, ("pragma", "a")]] {
             assert_eq!(
                 edge.get_with(&link, headers).await.unwrap().status,
                 status,
                 "{link}"
             );
         }
+        let unknown = edge.get_with(&link, &[("host", "unknown.test")]).await;
+        assert_eq!(unknown.unwrap().status, 421);
     }
     let logged = eventually("all requests are logged", async || {
         let text = fs::read_to_string(&log)?;
-        ensure!(text.lines().count() == 6, "{text}");
+        ensure!(text.lines().count() == 9, "{text}");
         Ok(text)
     });
     let logged = logged.await.unwrap();
     assert!(
         logged
             .lines()
-            .all(|line| line.contains("\"GET /a?b=1 HTTP/1.1\"")),
+            .all(|line| line.contains("\"GET /a?b=1 HTTP/1.1\"") && !line.contains("HS256")),
         "{logged}"
     );
 }

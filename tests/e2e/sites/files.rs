@@ -68,7 +68,8 @@ async fn files_of_the_configuration_are_read_beside_it_and_again_on_reload() {
     fs::write(dir.join("_redirects"), "/old /new 301\n").unwrap();
     let (status, output) = run(&control.binary, &check, &[]).await.unwrap();
     assert!(!status.success() && output.contains("link.key"), "{output}");
-    fs::write(dir.join("link.key"), format!("{KEY}\n")).unwrap();
+    let env_file = format!("\u{FEFF}# links\r\nexport KEY=\"{KEY}\"\r\n");
+    fs::write(dir.join("link.key"), env_file).unwrap();
     let (status, output) = run(&control.binary, &check, &[]).await.unwrap();
     assert!(status.success() && !output.contains(KEY), "{output}");
 

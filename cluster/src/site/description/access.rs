@@ -16,6 +16,7 @@ impl Access {
             conditions => format!("a request {}", conditions.join(" ")),
         };
         match self.action {
+            Action::Allow if self.blank_condition().is_some() => "no request matches".to_owned(),
             Action::Allow => format!("{requests} is served"),
             Action::Deny => format!("{requests} is denied with {}", self.denied_with()),
             Action::Limit => format!("{requests} counts {}", self.describe_limit()),
@@ -40,7 +41,7 @@ impl Access {
         format!("on each edge{when} towards a limit of {rate} per {per}, with a burst of {burst}")
     }
 
-    pub(super) fn conditions(&self) -> Vec<String> {
+    pub(in crate::site) fn conditions(&self) -> Vec<String> {
         let place = |code: &String| match countries::name(code) {
             _ if code == UNKNOWN_COUNTRY => "an unknown country".to_owned(),
             Some(name) => format!("{name} ({code})"),

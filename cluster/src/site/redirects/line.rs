@@ -1,12 +1,17 @@
 //! One line of a list of redirects: `from to [status]`, separated by spaces or as a CSV row.
 
+use std::sync::Arc;
+
 use settings::{
     host::{parse_authority_input, parse_host_input},
     pattern::quote_for_error,
 };
 
 use super::{Redirect, RedirectKind, RequestUrl};
-use crate::site::{field_error::valid_host, path_pattern::PathPattern};
+use crate::site::{
+    field_error::valid_host,
+    path_pattern::{DecodedPath, PathPattern},
+};
 
 /// Maximum length of a source or a target.
 const URL_BYTES_MAX: usize = 2_048;
@@ -17,9 +22,9 @@ pub(super) struct Line {
     pub source: PathPattern,
     /// The source's host, and whether its scheme is `https`.
     absolute: Option<(bool, String)>,
-    target: String,
+    pub target: Arc<str>,
     status: u16,
-    kind: RedirectKind,
+    pub kind: RedirectKind,
 }
 
 impl Line {
@@ -59,7 +64,7 @@ impl Line {
         let (absolute, source) = parse_source(from, is_own)?;
         Ok(Self {
             number,
-            target: parse_target(to, &source, kind)?,
+            target: parse_target(to, &source, kind)?.into(),
             source,
             absolute,
             status,
@@ -72,10 +77,11 @@ impl Line {
         Some((*is_https, host))
     }
 
-    /// Checks whether the line applies to `url`. A source with `https://` applies to plain HTTP too.
-    pub(super) fn matches(&self, url: RequestUrl<'_>) -> bool {
+    /// Checks whether the line applies to `path` on the host of `url`. A source with `https://` applies to plain HTTP
+    /// too.
+    pub(super) fn matches(&self, url: RequestUrl<'_>, path: &DecodedPath<'_>) -> bool {
         let is_for = |(is_https, host)| host == url.host && (is_https || !url.is_https);
-        self.scheme_and_host().is_none_or(is_for) && self.source.matches(url.path.as_bytes())
+        self.scheme_and_host().is_none_or(is_for) && self.source.matches(path)
     }
 
     pub(super) fn apply(&self, path: &str) -> Option<Redirect> {
@@ -84,6 +90,7 @@ impl Line {
             status: self.status,
             kind: self.kind,
             target: self.source.fill(path, &self.target)?,
+            template: self.target.clone(),
         })
     }
 }

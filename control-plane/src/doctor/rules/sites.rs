@@ -67,6 +67,22 @@ pub(super) fn switches(facts: &Facts) -> Vec<Finding> {
     found
 }
 
+/// Finds edges that cannot load an address list.
+pub(super) fn address_files(facts: &Facts) -> Vec<Finding> {
+    let findings = facts.health_reports().filter_map(|(node, health)| {
+        let worst = (health.address_files.iter()).min_by_key(|file| file.has_previous)?;
+        let (kind, effect) = match worst.has_previous {
+            true => (Severity::Warn, "uses the previous version"),
+            false => (Severity::Bad, "its rules fail closed"),
+        };
+        let id = &node.status.id;
+        let summary = format!("{id} cannot load an address list, and {effect}");
+        let hint = format!("Correct the file on that edge: {}", worst.error);
+        Some(Finding::new(format!("addresses-{id}"), kind, summary, hint).at(id))
+    });
+    findings.collect()
+}
+
 /// Finds origins that edges report as failing.
 pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
     let mut failing: BTreeMap<(&str, &str), Vec<(&NodeId, &OriginProblem)>> = BTreeMap::new();

@@ -39,13 +39,13 @@ impl KeyedRequest<'_> {
             .map(|(index, rule)| (index + 1, rule.written.hidden()))
             .map(|(number, rule)| format!("access rule {number}: {}", rule.describe()))
             .collect();
-        let url = RequestUrl {
-            is_https: self.spelled.scheme == Scheme::Https,
-            host: self.url.host,
-            path: self.request.target.path(),
-        };
+        let url = self.request_url();
         let redirect = site.redirects.find_redirect(url);
         let (then, reason) = match (verdict, redirect, site.origin_plan(url, query)) {
+            (Verdict::TooLong, ..) => (
+                "rejected with 414".to_owned(),
+                "a path with escapes or dot segments may have 8 KiB".to_owned(),
+            ),
             (Verdict::TakenDown { .. } | Verdict::Deny { .. }, ..) => return cached,
             (Verdict::Maintenance, ..) => (
                 "rejected with 503".to_owned(),
@@ -82,6 +82,14 @@ impl KeyedRequest<'_> {
             is_never_stored: true,
             then,
             why,
+        }
+    }
+
+    pub(super) fn request_url(&self) -> RequestUrl<'_> {
+        RequestUrl {
+            is_https: self.spelled.scheme == Scheme::Https,
+            host: self.url.host,
+            path: self.request.target.path(),
         }
     }
 

@@ -34,6 +34,8 @@ use crate::{
         access::{AccessRequest, Checks, Verdict},
         by_path::PathSettings,
         headers::Variables,
+        origin_plan::FALLBACK,
+        response_edits::controls_caches,
     },
 };
 
@@ -56,7 +58,7 @@ pub(super) struct Hit<'a> {
     pub(super) entry: Arc<Entry>,
     pub(super) settings: Cow<'a, Arc<PathSettings>>,
     /// The access rules that the request must still pass.
-    checks: Checks,
+    pub(super) checks: Checks,
     /// See [`HitRequest::headers`].
     headers: &'a HeaderMap,
     /// Whether the request is a HEAD, which always describes the uncompressed body.
@@ -86,7 +88,9 @@ impl Hit<'_> {
         if self.settings.headers.varies {
             let variables = self.context.variables(self.visitor);
             let own = self.settings.headers.for_request(self.headers, &variables);
-            own.for_each(|(name, value)| add(name, value));
+            let targets = &self.settings.rules.targets;
+            own.filter(|(name, _)| !(self.checks.is_private && controls_caches(name, targets)))
+                .for_each(|(name, value)| add(name, value));
         }
     }
 }
@@ -103,23 +107,24 @@ impl HostContext {
             None => (request.target, None),
         };
         let forms = site.path_forms(path.as_bytes());
+        let is_https = self.scheme == Scheme::Https;
+        let url = RequestUrl {
+            is_https,
+            host,
+            path,
+        };
         let visit = AccessRequest {
             path: &forms,
             method: request.method,
-            host,
+            url,
             headers: request.headers,
             client: request.visitor.known_address(),
         };
         let (verdict, checks) =
             site.check_access(visit, query, |address| self.sites.country(address));
-        let (settings, is_https) = (site.settings(&forms), self.scheme == Scheme::Https);
-        let redirect = site.redirects.find_redirect(RequestUrl {
-            is_https,
-            host,
-            path,
-        });
+        let settings = site.settings(&forms);
         let is_served = verdict == Verdict::Serve
-            && redirect.is_none()
+            && site.redirects.find_redirect(url).is_none()
             && site.bypass(&forms, &settings.rules, request.headers).is_none()
             && !site.is_in_development(request.now_ms)
             // Only the full path gives every request an ID, and takes tokens out of the target.
@@ -170,6 +175,7 @@ impl FastProxy {
         if reuse != Reuse::Fresh
             || entry.head.part.is_some()
             || settings.error_page(entry.head.status).is_some()
+            || site.guards_substitutes && entry.head.headers.contains_key(FALLBACK)
         {
             return None;
         }

@@ -21,7 +21,7 @@ use cache::{
         validator,
     },
 };
-use cluster::{object::key::Key, wire::origin_id};
+use cluster::{object::key::Key, site::signed::has_token, wire::origin_id};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Version, header};
 use runtime::forwarded::HeaderSource as _;
 use serve::{
@@ -355,6 +355,7 @@ fn can_forward_unchanged(request: &PlainRequest<'_>) -> bool {
     !request.is_head
         && request.target.bytes().all(is_target_byte)
         && !request.headers().any(|(name, _)| needs_rules(name))
+        && !request.values("referer").any(has_token)
 }
 
 /// Checks whether `byte` may appear in a target that is forwarded unparsed: the characters that RFC 3986 §2 allows in

@@ -110,11 +110,10 @@ impl FastProxy {
     pub(super) fn serve_on_full_path(
         &self,
         connection: &Arc<Connection>,
-        mut in_flight: InFlightRequest,
+        in_flight: InFlightRequest,
         request: SiteRequest,
         filler: Option<Filler>,
     ) -> PendingResponse {
-        in_flight.hide_token(&request);
         // Allocate outside the future to keep the future small.
         let (fast, request) = (self.clone(), Arc::new(request));
         let work = async move { Some(fast.run_full_path(&request, filler).await) };

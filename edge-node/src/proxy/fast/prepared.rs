@@ -24,7 +24,10 @@ use runtime::forwarded::HeaderSource;
 use super::{FastProxy, hit::Hit, write::write_head};
 use crate::sites::{
     forward,
-    rules::own_names::{self, VisitedUrl},
+    rules::{
+        own_names::{self, VisitedUrl},
+        response_edits::make_private,
+    },
 };
 
 impl FastProxy {
@@ -136,10 +139,11 @@ impl FastProxy {
         let (mut head, mut not_modified) = (Vec::new(), Vec::new());
         write_head(plan.head.status, &headers, &mut head);
         let mut headers_304 = conditional::not_modified_headers(&headers);
-        (hit.settings.headers).edit_response(StatusCode::NOT_MODIFIED, &mut headers_304);
+        apply_settings(hit, StatusCode::NOT_MODIFIED, &mut headers_304);
         write_head(StatusCode::NOT_MODIFIED, &headers_304, &mut not_modified);
         Arc::new(PreparedHead {
             rules: hit.settings.rules.clone(),
+            is_private: hit.checks.is_private,
             scope: validity_scope(hit),
             headers,
             timed: ArcSwapOption::empty(),
@@ -170,14 +174,23 @@ impl FastProxy {
             https_port: self.services().endpoints.https_port(),
         };
         (hit.context.site.edits).apply(&mut headers, visited, &self.proxy.state.via);
-        hit.settings.headers.edit_response(status, &mut headers);
+        apply_settings(hit, status, &mut headers);
         headers
+    }
+}
+
+/// Makes the changes to the headers of a hit that depend on its path.
+fn apply_settings(hit: &Hit<'_>, status: StatusCode, headers: &mut HeaderMap) {
+    hit.settings.headers.edit_response(status, headers);
+    if hit.checks.is_private {
+        make_private(headers, &hit.settings.rules.targets);
     }
 }
 
 /// Checks whether the prepared response headers in `head` are still valid for `hit`.
 fn fits(head: &PreparedHead, hit: &Hit<'_>) -> bool {
     Arc::ptr_eq(&head.rules, &hit.settings.rules)
+        && head.is_private == hit.checks.is_private
         && head.scope.as_deref().is_none_or(|only| {
             only.host == hit.visitor.host
                 && only.port == hit.visitor.port

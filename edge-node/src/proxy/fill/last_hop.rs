@@ -13,7 +13,10 @@ use upstream::{
 
 use crate::sites::{
     forward,
-    rules::{CompiledSite, PAGE_TAG, origin_plan::OriginTarget},
+    rules::{
+        CompiledSite, PAGE_TAG,
+        origin_plan::{FALLBACK, OriginTarget},
+    },
 };
 
 /// Sends a request with the visitor's URL to the origin; see [`Origins::fetch`].
@@ -85,12 +88,10 @@ async fn fetch_by_rules(
     match second.filter(|_| response.status() == StatusCode::NOT_FOUND) {
         Some((parts, fallback)) if let Some(slot) = OriginSlot::held_elsewhere(&plan.site) => {
             // The first response holds the request's slot until the second has its headers.
-            send(
-                Request::from_parts(parts, http_client::empty()),
-                Some(fallback),
-                slot,
-            )
-            .await
+            let request = Request::from_parts(parts, http_client::empty());
+            let mut response = send(request, Some(fallback), slot).await?;
+            response.headers_mut().insert(FALLBACK, 1.into());
+            Ok(response)
         }
         _ => Ok(response),
     }

@@ -7,7 +7,10 @@ use cache::{
     Source,
     deliver::cache_status::{CacheStatus, Handling},
 };
-use cluster::site::access::{Action, Count};
+use cluster::site::{
+    access::{Action, Count},
+    normal_host,
+};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 
@@ -19,7 +22,10 @@ use crate::{
         request::SiteRequest,
         respond::{body::Payload, build_response},
     },
-    sites::public_endpoints::SchemeDecision,
+    sites::{
+        public_endpoints::SchemeDecision,
+        rules::access::{Checks, Verdict},
+    },
     telemetry::metrics::Outcome,
 };
 
@@ -51,7 +57,9 @@ impl Proxy {
             .settings
             .headers
             .preflight(&head.method, &head.headers);
-        self.check_access(request, preflight.is_some()).await?;
+        let decision = (request.decisions.verdict, request.decisions.checks);
+        self.check_access(request, decision, preflight.is_some())
+            .await?;
         if let Some(headers) = preflight {
             return Ok(Some(self.own_response(
                 request,
@@ -61,10 +69,15 @@ impl Proxy {
             )));
         }
         if let Some(line) = site.redirects.find_redirect(request.redirect_url()) {
-            let query = request
-                .sent_target()
-                .split_once('?')
-                .map(|(_, query)| query);
+            // The token of a signed link must stay with the site.
+            let is_own =
+                |host: String| host == request.object.host || site.config.hosts.contains(&host);
+            let next = line.next(request.redirect_url());
+            let target = match next.is_some_and(|next| is_own(normal_host(next.host))) {
+                true => request.sent_target(),
+                false => request.target(),
+            };
+            let query = target.split_once('?').map(|(_, query)| query);
             let location = HeaderValue::try_from(line.target(query));
             let location = location.map_err(|error| ServeError::new(Kind::BadTarget, error))?;
             let mut headers = HeaderMap::from_iter([(header::LOCATION, location)]);
@@ -82,13 +95,19 @@ impl Proxy {
         }
     }
 
-    async fn check_access(
+    /// Applies a decision of the access rules.
+    ///
+    /// # Errors
+    ///
+    /// A rule refuses the request.
+    pub(in crate::proxy) async fn check_access(
         &self,
         request: &SiteRequest,
+        (verdict, checks): (Verdict, Checks),
         is_preflight: bool,
     ) -> Result<(), ServeError> {
         let credentials = (&request.credentials, request.head.uri.path());
-        for (index, rule) in request.site.access.selected(request.decisions.checks) {
+        for (index, rule) in request.site.access.selected(checks) {
             // Browsers send a preflight without credentials, and it never reaches the origin.
             if is_preflight && rule.written.action != Action::Limit {
                 continue;
@@ -99,7 +118,7 @@ impl Proxy {
                 .await;
             applied.map_err(|refusal| request.refuse(index, refusal))?;
         }
-        self.fetcher().takedowns.check_request(request)
+        self.fetcher().takedowns.check_request(request, verdict)
     }
 
     /// Counts a request that the cache cannot serve for the limits on misses, once.

@@ -4,8 +4,8 @@ use cache::{
     coding::etag,
     policy::{CacheControl, Rules},
 };
-use cluster::site::{access::Action, redirects::RequestUrl};
-use http::{Method, header};
+use cluster::site::{access::Action, redirects::RequestUrl, signed};
+use http::{HeaderValue, Method, header};
 use serve::visitor::Scheme;
 use upstream::origin::wants_event_stream;
 
@@ -45,21 +45,24 @@ impl SiteRequest {
         let visit = AccessRequest {
             path: &path,
             method: &head.method,
-            host: &host,
+            url: RequestUrl {
+                is_https: caller.visitor.scheme == Scheme::Https,
+                host: &host,
+                path: head.uri.path(),
+            },
             headers: &head.headers,
             client: caller.visitor.known_address(),
         };
-        let (verdict, checks) =
-            site.check_access(visit, head.uri.query(), |address| sites.country(address));
+        let country = |address| sites.country(address);
+        let (verdict, checks) = site.check_access(visit, head.uri.query(), country);
+        let fallback = site.check_substitute(visit, |plan| plan.fallback, country);
         let settings = site.settings(&path).into_owned();
         let rules = settings.rules.clone();
         let decisions = RuleDecisions {
             verdict,
             // For another node's request, the visitor's edge has applied them.
-            checks: caller
-                .identity
-                .as_ref()
-                .map_or_else(Checks::default, |_| checks),
+            checks: (caller.identity.as_ref()).map_or_else(Checks::default, |_| checks),
+            fallback: fallback.unwrap_or_default(),
             bypasses: site.bypass(&path, &rules, &head.headers).is_some()
                 || site.is_in_development(validity.now_ms),
             scheme: caller.decision,
@@ -158,11 +161,12 @@ impl Credentials {
     /// Keeps the headers for the access rules in `checks`. A login's `Authorization` moves out of the request, because
     /// nothing would be cached with it.
     fn take_headers(&mut self, site: &CompiledSite, checks: Checks, head: &mut RequestHead) {
+        self.sent_headers = (!checks.is_empty()).then(|| head.headers.clone());
+        self.authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let mut rules = site.access.selected(checks);
         if rules.any(|(_, rule)| rule.written.action == Action::Login) {
-            self.authorization = head.headers.remove(header::AUTHORIZATION);
+            head.headers.remove(header::AUTHORIZATION);
         }
-        self.sent_headers = (!checks.is_empty()).then(|| head.headers.clone());
     }
 }
 
@@ -180,6 +184,13 @@ impl RequestHead {
             // RFC 9110 §14.2: ranges apply only to GET.
             for name in [header::RANGE, header::IF_RANGE] {
                 headers.remove(name);
+            }
+        }
+        // The referring page may have a signed link, even one of another site.
+        for (name, value) in headers.iter_mut() {
+            if name == header::REFERER && signed::has_token(value.as_bytes()) {
+                let url = HeaderValue::from_bytes(&signed::value_without_token(value.as_bytes()));
+                *value = url.unwrap_or_else(|_| HeaderValue::from_static(""));
             }
         }
         if site.is_plain() {

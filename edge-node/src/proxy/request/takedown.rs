@@ -20,14 +20,19 @@ use crate::{
 pub(crate) struct TakedownCheck(pub(in crate::proxy) Arc<Services>);
 
 impl TakedownCheck {
-    /// Checks whether a request may be served.
+    /// Checks whether a request with this verdict may be served.
     ///
     /// # Errors
     ///
     /// Fails if an access rule denies the request or its URL is taken down.
-    pub(in crate::proxy) fn check_request(&self, request: &SiteRequest) -> Result<(), ServeError> {
-        match request.decisions.verdict {
+    pub(in crate::proxy) fn check_request(
+        &self,
+        request: &SiteRequest,
+        verdict: Verdict,
+    ) -> Result<(), ServeError> {
+        match verdict {
             Verdict::Serve => Ok(()),
+            Verdict::TooLong => Err(ServeError::new(Kind::TargetTooLong, "ambiguous path")),
             Verdict::Maintenance => Err(ServeError::new(Kind::Maintenance, "")),
             Verdict::TakenDown { index } => Err(self.takedown_error(request, index)),
             Verdict::Deny { status, rule } => {
@@ -52,6 +57,7 @@ impl TakedownCheck {
     ) -> Result<(), ServeError> {
         match request.decisions.verdict {
             Verdict::TakenDown { index } => Err(self.takedown_error(request, index)),
+            Verdict::TooLong => self.check_request(request, Verdict::TooLong),
             Verdict::Serve | Verdict::Maintenance | Verdict::Deny { .. } => Ok(()),
         }
     }

@@ -1,14 +1,13 @@
 //! The last steps of a site's rules: error pages, then response headers.
 
 use bytes::Bytes;
-use cluster::site::access::Action;
 use http::{HeaderMap, HeaderValue, Response, header};
 use runtime::request_error::{Kind, ServeError};
 
 use super::body::Payload;
 use crate::{
     proxy::{Proxy, guard::Refusal, request::SiteRequest},
-    sites::rules::headers::set,
+    sites::rules::{headers::set, origin_plan::FALLBACK, response_edits::make_private},
 };
 
 /// `Retry-After` during maintenance, in seconds.
@@ -35,6 +34,8 @@ impl Proxy {
         self.use_error_page(request, response, error, refusal);
         let (status, rules) = (response.status(), &request.settings.headers);
         let headers = response.headers_mut();
+        let is_private = request.decisions.checks.is_private
+            || request.decisions.fallback.1.is_private && headers.contains_key(FALLBACK);
         if request.rules.strip_cookies {
             // The origin saw no cookies, so it may start a new session, which would replace the visitor's.
             headers.remove(header::SET_COOKIE);
@@ -46,10 +47,14 @@ impl Proxy {
                 headers.append(name, value);
             }
         }
-        let mut checks = request.site.access.selected(request.decisions.checks);
-        if checks.any(|(_, rule)| matches!(rule.written.action, Action::Login | Action::Signed)) {
-            cache::policy::headers::remove(headers, |name| request.rules.targets.contains(name));
-            make_private(headers);
+        if is_private {
+            make_private(headers, &request.rules.targets);
+        }
+        if error.is_some() {
+            headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        }
+        if request.credentials.link.is_some() {
+            hide_referrer(headers);
         }
         let (name, value) = match (refusal, error.map(|error| error.kind)) {
             (Some(Refusal::Limited(wait)), _) => (
@@ -173,26 +178,13 @@ fn accepts_html(request: &HeaderMap) -> bool {
     })
 }
 
-/// Forbids shared caches downstream to store a response, and keeps the directives for browsers.
-fn make_private(headers: &mut HeaderMap) {
-    let lines = headers
-        .get_all(header::CACHE_CONTROL)
-        .iter()
-        .filter_map(|line| line.to_str().ok());
-    let kept = lines
-        .flat_map(|line| line.split(','))
-        .map(str::trim)
-        .filter(|directive| {
-            let name = directive
-                .split('=')
-                .next()
-                .unwrap_or_default()
-                .to_ascii_lowercase();
-            // A quoted list of headers would not survive the split.
-            !["", "public", "private", "s-maxage"].contains(&&*name) && !directive.contains('"')
-        });
-    let directives: Vec<_> = ["private"].into_iter().chain(kept).collect();
-    let value =
-        HeaderValue::try_from(directives.join(", ")).expect("the parts come from a header value");
-    headers.insert(header::CACHE_CONTROL, value);
+/// Keeps browsers from sending the URL of a response, which has a token, to other hosts.
+fn hide_referrer(headers: &mut HeaderMap) {
+    let last = headers.get_all(header::REFERRER_POLICY).iter().next_back();
+    if !last.is_some_and(|policy| policy == "no-referrer" || policy == "same-origin") {
+        headers.insert(
+            header::REFERRER_POLICY,
+            HeaderValue::from_static("strict-origin"),
+        );
+    }
 }

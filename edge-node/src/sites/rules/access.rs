@@ -9,7 +9,8 @@ use cluster::site::{
     Site,
     access::{Access, Action, Per, UNKNOWN_COUNTRY},
     headers::HeaderSetting,
-    path_pattern::PathPattern,
+    path_pattern::{DecodedPath, PathPattern},
+    redirects::RequestUrl,
     rules::RULES_MAX,
 };
 use http::{HeaderMap, HeaderValue, Method, header};
@@ -31,6 +32,8 @@ pub(crate) struct AccessRule {
     paths: Vec<PathPattern>,
     agents: Option<AhoCorasick>,
     file: Option<AddressFile>,
+    /// Whether this is an `allow` rule with an empty condition, which matches nobody.
+    is_blank: bool,
 }
 
 /// The properties of a request that access rules use.
@@ -40,24 +43,36 @@ pub(crate) struct AccessRequest<'a> {
     pub path: &'a PathForms<'a>,
     /// The method.
     pub method: &'a Method,
-    /// The host without scheme and port.
-    pub host: &'a str,
+    /// The visitor's URL.
+    pub url: RequestUrl<'a>,
     /// The headers; at least those that [`AccessList::headers`] names.
     pub headers: &'a HeaderMap,
     /// The client's address. If it is unknown, no rule about addresses or countries matches.
     pub client: Option<IpAddr>,
 }
 
+/// A path that the origin gets in place of the visitor's.
+#[derive(Debug)]
+pub(super) struct Substitute<'a> {
+    /// The path as the site's rules have it, with its placeholders.
+    pub template: DecodedPath<'a>,
+    /// Whether a request for this path gets the same file. If not, only the rules that name the path concern the file.
+    pub is_own_url: bool,
+}
+
 /// The decision of a site's rules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The request is served, if it passes its [`Checks`].
+    #[default]
     Serve,
     /// The requested object is taken down.
     TakenDown {
         /// The index of the takedown.
         index: usize,
     },
+    /// The path is too long for the rules to be applied.
+    TooLong,
     /// The site is in maintenance.
     Maintenance,
     /// The request is denied.
@@ -69,15 +84,27 @@ pub(crate) enum Verdict {
     },
 }
 
-/// The limits, logins, signed links and challenges that apply to a request: one bit for each rule.
+/// The conditions under which a request is served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Checks(u128);
+pub(crate) struct Checks {
+    /// The limits, logins, signed links and challenges that apply: one bit for each rule.
+    rules: u128,
+    /// Whether other visitors may be refused the response, so that shared caches downstream must not store it.
+    pub is_private: bool,
+}
 
 const _: () = assert!(RULES_MAX <= u128::BITS as usize);
 
 impl Checks {
     pub(crate) fn is_empty(self) -> bool {
-        self.0 == 0
+        self.rules == 0
+    }
+
+    pub(super) fn and(self, other: Self) -> Self {
+        Self {
+            rules: self.rules | other.rules,
+            is_private: self.is_private || other.is_private,
+        }
     }
 }
 
@@ -92,30 +119,33 @@ impl AccessList {
         )
     }
 
-    /// Applies the rules. `country` is called only if a rule that otherwise matches needs it, and returns `None` for an
-    /// unknown country.
+    /// Applies the rules to the visitor's path, or to a `substitute` for it. `country` is called only if a rule that
+    /// otherwise matches needs it, and returns `None` for an unknown country.
     pub(super) fn evaluate<'a>(
         &self,
         visit: AccessRequest<'_>,
+        substitute: Option<&Substitute<'_>>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
     ) -> (Verdict, Checks) {
-        let mut checks = Checks::default();
+        let (mut checks, mut is_allowed, mut allows_some) = (Checks::default(), false, false);
         let rules = self.0.iter().enumerate();
-        for (index, rule) in rules.filter(|(_, rule)| rule.matches(visit, &country)) {
+        for (index, rule) in rules.filter(|(_, rule)| rule.has_url(visit)) {
+            if substitute.is_some_and(|path| !rule.guards(visit, path, allows_some)) {
+                continue;
+            }
+            // The rules after this visitor's `allow` still decide whether others are refused.
+            checks.is_private |= rule.is_private();
+            let is_match = !is_allowed && rule.has_visitor(visit, &country);
             match rule.written.action {
-                Action::Allow => break,
+                Action::Allow if rule.written.is_for_everybody() && !rule.is_blank => break,
+                Action::Allow => (is_allowed, allows_some) = (is_allowed || is_match, true),
+                _ if !is_match => {}
                 Action::Deny => {
-                    let status = rule.written.denied_with();
-                    return (
-                        Verdict::Deny {
-                            status,
-                            rule: index,
-                        },
-                        checks,
-                    );
+                    let (status, rule) = (rule.written.denied_with(), index);
+                    return (Verdict::Deny { status, rule }, checks);
                 }
                 Action::Limit | Action::Login | Action::Signed | Action::Challenge => {
-                    checks.0 |= 1 << index
+                    checks.rules |= 1 << index
                 }
             }
         }
@@ -130,7 +160,7 @@ impl AccessList {
         self.0
             .iter()
             .enumerate()
-            .filter(move |(index, _)| checks.0 >> index & 1 == 1)
+            .filter(move |(index, _)| checks.rules >> index & 1 == 1)
     }
 
     /// Returns the rules that ask for signed links.
@@ -184,6 +214,7 @@ impl AccessRule {
                 .collect(),
             agents: (!rule.agents.is_empty()).then(agents),
             file: rule.addresses_file.as_deref().map(AddressFile::new),
+            is_blank: rule.blank_condition().is_some(),
             written: rule.clone(),
         }
     }
@@ -197,14 +228,60 @@ impl AccessRule {
         self.paths.is_empty() || self.paths.iter().any(matches)
     }
 
-    fn matches<'a>(
+    /// Checks the conditions that are the same for all visitors of a URL.
+    fn has_url(&self, visit: AccessRequest<'_>) -> bool {
+        let rule = &self.written;
+        let is_method = |own: &String| {
+            own == visit.method.as_str() || own == "GET" && visit.method == Method::HEAD
+        };
+        let stops_robots = rule.action == Action::Challenge
+            || rule.action != Action::Allow && self.agents.is_some();
+        (rule.methods.is_empty() || rule.methods.iter().any(is_method))
+            && self.has_path(visit.path)
+            && (rule.hosts.is_empty() || matches_any(visit.url.host, &rule.hosts))
+            && !(stops_robots && visit.path.forms().all(is_for_robots))
+    }
+
+    /// Checks whether the rule, which matches a substitute path, also applies under the visitor's URL. `allows_some`
+    /// tells whether an earlier rule opens that path to some visitors.
+    fn guards(&self, visit: AccessRequest<'_>, path: &Substitute<'_>, allows_some: bool) -> bool {
+        // Denying everybody all paths that a rewrite can give makes them internal, as `internal` does in nginx.
+        let is_internal = || {
+            let mut matching = self.paths.iter().filter(|own| visit.path.any_matches(own));
+            self.written.is_for_everybody()
+                && !allows_some
+                && matching.all(|own| own.matches(&path.template))
+        };
+        match self.written.action {
+            Action::Allow => true,
+            Action::Limit | Action::Challenge => false,
+            // The visitor's own URL has passed this rule.
+            _ if self.paths.is_empty() && (!path.is_own_url || self.agents.is_some()) => false,
+            Action::Deny => !is_internal(),
+            Action::Login | Action::Signed => true,
+        }
+    }
+
+    /// Checks whether the rule keeps content from some visitors. Anyone can change `User-Agent` or solve a challenge.
+    fn is_private(&self) -> bool {
+        let rule = &self.written;
+        match rule.action {
+            Action::Login | Action::Signed => true,
+            Action::Deny => {
+                self.agents.is_none() || rule.selects_by_address() || !rule.headers.is_empty()
+            }
+            Action::Allow | Action::Limit | Action::Challenge => false,
+        }
+    }
+
+    /// Checks the conditions that differ between visitors.
+    fn has_visitor<'a>(
         &self,
         visit: AccessRequest<'_>,
         country: &impl Fn(IpAddr) -> Option<&'a str>,
     ) -> bool {
         let rule = &self.written;
         let restricts = rule.action != Action::Allow;
-        let is_method = |own: &String| own == visit.method.as_str();
         let inside = |address| {
             // A list that could not be read fails closed.
             let is_listed = |file: &AddressFile| file.contains(address).unwrap_or(restricts);
@@ -219,10 +296,7 @@ impl AccessRule {
             let mut agents = visit.headers.get_all(header::USER_AGENT).iter();
             agents.any(|agent| names.is_match(agent.as_bytes()))
         };
-        let stops_robots = rule.action == Action::Challenge || restricts && self.agents.is_some();
-        (rule.methods.is_empty() || rule.methods.iter().any(is_method))
-            && self.has_path(visit.path)
-            && (rule.hosts.is_empty() || matches_any(visit.host, &rule.hosts))
+        !self.is_blank
             && (rule.addresses.is_empty() && self.file.is_none()
                 || visit.client.is_some_and(inside))
             && self.agents.as_ref().is_none_or(is_agent)
@@ -230,13 +304,13 @@ impl AccessRule {
                 .headers
                 .iter()
                 .all(|(name, wanted)| has_header(visit.headers, name, wanted))
-            && !(stops_robots && visit.path.forms().all(is_for_robots))
             && (rule.countries.is_empty() || visit.client.is_some_and(among))
     }
 }
 
 /// Checks whether robots must reach a path: crawlers read `robots.txt`, and CAs validate the origin's certificate.
-fn is_for_robots(path: &[u8]) -> bool {
+fn is_for_robots(path: &DecodedPath<'_>) -> bool {
+    let path = path.as_bytes();
     path == b"/robots.txt" || path.starts_with(b"/.well-known/acme-challenge/")
 }
 
@@ -266,6 +340,14 @@ origins = ['http://o']
         AccessList::new(&toml::from_str(&site).unwrap())
     }
 
+    fn url(path: &str) -> RequestUrl<'_> {
+        RequestUrl {
+            is_https: true,
+            host: "a.test",
+            path,
+        }
+    }
+
     fn country(address: IpAddr) -> Option<&'static str> {
         match address {
             IpAddr::V4(v4) if v4.octets()[0] == 1 => Some("FR"),
@@ -280,12 +362,12 @@ origins = ['http://o']
             path: &PathForms::of(path.as_bytes()),
             method: &method.parse().unwrap(),
             client: client.parse().ok(),
-            host: "a.test",
+            url: url(path),
             headers: &HeaderMap::new(),
         };
-        match rules.evaluate(visit, country).0 {
-            Verdict::Serve | Verdict::TakenDown { .. } | Verdict::Maintenance => None,
+        match rules.evaluate(visit, None, country).0 {
             Verdict::Deny { status, rule } => Some((status, rule + 1)),
+            _ => None,
         }
     }
 
@@ -356,10 +438,10 @@ origins = ['http://o']
             path: &PathForms::of(b"/b"),
             method: &Method::GET,
             client: Some([1, 1, 1, 1].into()),
-            host: "a.test",
+            url: url("/b"),
             headers: &HeaderMap::new(),
         };
         let never = |_| panic!("the country must not be looked up");
-        assert_eq!(rules.evaluate(visit, never).0, Verdict::Serve);
+        assert_eq!(rules.evaluate(visit, None, never).0, Verdict::Serve);
     }
 }

@@ -1,15 +1,24 @@
 //! Which origins a URL goes to, and under which path. Only the node that makes the last hop applies this, so cache keys
 //! and purges never depend on it. No I/O.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use cluster::site::{
     Site,
+    path_pattern::DecodedPath,
     redirects::{RedirectKind, RequestUrl},
 };
-use http::{StatusCode, Uri};
+use http::{HeaderName, StatusCode, Uri};
 
-use super::{CompiledSite, by_path::CompiledRule, path::PathForms};
+use super::{
+    CompiledSite,
+    access::{AccessRequest, Checks, Substitute, Verdict},
+    by_path::CompiledRule,
+    path::PathForms,
+};
+
+/// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
+pub(crate) const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
 
 /// How a URL is fetched.
 #[derive(Debug)]
@@ -28,6 +37,8 @@ pub(crate) struct OriginTarget {
     pub uri: Uri,
     /// Whether the page is served with the status 404.
     pub is_not_found: bool,
+    /// The target as it is written, with its placeholders; `/` for an index file.
+    pub template: Arc<str>,
 }
 
 impl CompiledSite {
@@ -48,7 +59,9 @@ impl CompiledSite {
             path.others()
                 .all(|form| first(form) == first(path.canonical()))
         };
-        if !agrees(|rule| rule.origins.is_some()) || !agrees(|rule| rule.written.rewrite.is_some())
+        if path.is_too_long
+            || !agrees(|rule| rule.origins.is_some())
+            || !agrees(|rule| rule.written.rewrite.is_some())
         {
             return None;
         }
@@ -60,30 +73,37 @@ impl CompiledSite {
         // A line of the redirects comes before the rules.
         let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
             let line = line.as_ref().filter(|line| line.kind == kind);
-            let of_line =
-                line.map(|line| (line.target(None), line.status == StatusCode::NOT_FOUND));
+            let of_line = line.map(|line| {
+                (
+                    line.target(None),
+                    line.status == StatusCode::NOT_FOUND,
+                    line.template.clone(),
+                )
+            });
             let of_rule = || {
                 let (rule, target) =
                     settings.first(|rule| Some((rule, template(rule).as_ref()?)))?;
                 // An empty value turns off that of a less specific rule.
-                rule.pattern
+                let filled = rule
+                    .pattern
                     .fill(url.path, target)
-                    .filter(|_| !target.is_empty())
+                    .filter(|_| !target.is_empty());
+                Some((filled?, false, target.as_str().into()))
             };
-            of_line.or_else(|| Some((of_rule()?, false)))
+            of_line.or_else(of_rule)
         };
         let target = match choose(RedirectKind::Rewrite, |rule| &rule.written.rewrite) {
             Some(rewritten) if climbs(&rewritten.0) => return None,
             None if index.is_empty() || !url.path.ends_with('/') => None,
             None => Some(OriginTarget::new(
-                (url.path.to_owned(), false),
+                (url.path.to_owned(), false, "/".into()),
                 index,
                 query,
             )?),
             Some(rewritten) => Some(OriginTarget::new(rewritten, index, query)?),
         };
         let fallback = choose(RedirectKind::Fallback, |rule| &rule.written.fallback);
-        let fallback = fallback.filter(|(target, _)| !climbs(target));
+        let fallback = fallback.filter(|(target, ..)| !climbs(target));
         Some(OriginPlan {
             site: (settings.first(|rule| rule.origins.as_ref()))
                 .unwrap_or(&self.config)
@@ -92,12 +112,40 @@ impl CompiledSite {
             fallback: fallback.and_then(|fallback| OriginTarget::new(fallback, index, query)),
         })
     }
+
+    /// Applies the access rules to the target that `choose` takes from a request's plan, if there is one.
+    pub(crate) fn check_substitute<'a>(
+        &self,
+        visit: AccessRequest<'_>,
+        choose: fn(OriginPlan) -> Option<OriginTarget>,
+        country: impl Fn(IpAddr) -> Option<&'a str>,
+    ) -> Option<(Verdict, Checks)> {
+        if !self.guards_substitutes || self.redirects.find_redirect(visit.url).is_some() {
+            return None;
+        }
+        let plan = self.origin_plan(visit.url, None)?;
+        let (site, target) = (plan.site.clone(), choose(plan)?);
+        let path = &PathForms::of(target.uri.path().as_bytes());
+        let direct = self.settings(path);
+        let origins = direct.first(|rule| rule.origins.as_ref());
+        let mut origins = origins.unwrap_or(&self.config).origins.iter();
+        // At another origin, the same path is another file.
+        origins.find(|origin| site.origins.iter().any(|own| own.url == origin.url))?;
+        let substitute = Substitute {
+            template: DecodedPath::new(target.template.split('?').next()?.as_bytes()),
+            is_own_url: direct
+                .first(|rule| rule.written.rewrite.as_ref())
+                .is_none_or(String::is_empty),
+        };
+        let visit = AccessRequest { path, ..visit };
+        Some(self.access.evaluate(visit, Some(&substitute), country))
+    }
 }
 
 impl OriginTarget {
     /// Completes a target with the `index` file of a directory, and with the visitor's `query` unless it has one.
     fn new(
-        (target, is_not_found): (String, bool),
+        (target, is_not_found, template): (String, bool, Arc<str>),
         index: &str,
         query: Option<&str>,
     ) -> Option<Self> {
@@ -109,12 +157,17 @@ impl OriginTarget {
             .concat()
             .parse()
             .ok()?;
-        Some(Self { uri, is_not_found })
+        Some(Self {
+            uri,
+            is_not_found,
+            template,
+        })
     }
 }
 
 /// Checks whether a server may find a `..` segment in the path of `target`.
 fn climbs(target: &str) -> bool {
     let path = target.split('?').next().unwrap_or_default();
-    PathForms::of(path.as_bytes()).climbs
+    let path = PathForms::of(path.as_bytes());
+    path.climbs || path.is_too_long
 }

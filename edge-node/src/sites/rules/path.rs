@@ -3,11 +3,13 @@
 use std::borrow::Cow;
 
 use cache::key::{self, percent::decoded};
-use cluster::site::path_pattern::PathPattern;
+use cluster::site::path_pattern::{DecodedPath, PathPattern};
 
 /// Maximum number of times that a path is decoded. An origin decodes it once, and a server in front of the origin may
 /// have done so before; no server is known to do it more often.
 const DECODINGS_MAX: usize = 3;
+/// Maximum length of a path that has several forms, because each takes time. nginx and Apache accept no longer path.
+const AMBIGUOUS_BYTES_MAX: usize = 8 << 10;
 
 /// Escapes a path or query that an operator wrote, so that it can be sent.
 pub(super) fn sendable(written: &str) -> String {
@@ -22,30 +24,38 @@ pub(super) fn sendable(written: &str) -> String {
 }
 
 /// The forms of a request's path.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PathForms<'a> {
-    canonical: Cow<'a, [u8]>,
+    canonical: DecodedPath<'a>,
     /// The other forms in which an origin may read the path: percent-decoded, or with dot segments resolved.
-    others: Vec<Vec<u8>>,
+    others: Vec<DecodedPath<'a>>,
     /// Whether a form has a `..` segment.
     pub(super) climbs: bool,
+    /// Whether the path is too long to compute its other forms. It must not be served.
+    pub(super) is_too_long: bool,
 }
 
 impl<'a> PathForms<'a> {
     /// Computes the forms of a path. Most paths have only one, and need no allocation.
     pub(crate) fn of(path: &'a [u8]) -> Self {
+        let is_plain = is_plain(path);
+        if !is_plain && path.len() > AMBIGUOUS_BYTES_MAX {
+            return Self {
+                is_too_long: true,
+                ..Self::default()
+            };
+        }
         let canonical = key::canonical(path);
         let (mut others, mut climbs) = (Vec::new(), false);
-        if !is_plain(path) {
+        if !is_plain {
             let mut plain = canonical.clone();
             for _ in 0..=DECODINGS_MAX {
                 let mut segments = plain.split(|b| matches!(b, b'/' | b'\\'));
                 climbs |= segments.any(|segment| segment == b".." || segment.starts_with(b"..;"));
                 for parameters in [true, false] {
                     let resolved = resolved(&plain, parameters);
-                    if *resolved != *canonical && !others.contains(&resolved) {
-                        others.push(resolved);
-                    }
+                    let form = (*resolved != *canonical).then(|| DecodedPath::new(resolved));
+                    others.extend(form.filter(|form| !others.contains(form)));
                 }
                 let next = decoded(&plain).into_owned();
                 if *next == *plain {
@@ -55,23 +65,23 @@ impl<'a> PathForms<'a> {
             }
         }
         Self {
-            canonical,
+            canonical: DecodedPath::new(canonical),
             others,
             climbs,
+            is_too_long: false,
         }
     }
 
-    /// Uses the path only as it was sent, for sites without path rules.
-    pub(super) fn as_sent(path: &'a [u8]) -> Self {
+    /// Uses one form of another path as the only form.
+    pub(super) fn only(form: Vec<u8>) -> Self {
         Self {
-            canonical: Cow::Borrowed(path),
-            others: Vec::new(),
-            climbs: false,
+            canonical: DecodedPath::new(form),
+            ..Self::default()
         }
     }
 
     /// Returns the cache key form.
-    pub(super) fn canonical(&self) -> &[u8] {
+    pub(super) fn canonical(&self) -> &DecodedPath<'a> {
         &self.canonical
     }
 
@@ -86,19 +96,19 @@ impl<'a> PathForms<'a> {
     }
 
     /// Returns all forms, starting with the cache key form.
-    pub(super) fn forms(&self) -> impl Iterator<Item = &[u8]> {
-        std::iter::once(&*self.canonical).chain(self.others())
+    pub(super) fn forms(&self) -> impl Iterator<Item = &DecodedPath<'a>> {
+        std::iter::once(&self.canonical).chain(self.others())
     }
 
     /// Returns all forms except the cache key form.
-    pub(super) fn others(&self) -> impl Iterator<Item = &[u8]> {
-        self.others.iter().map(Vec::as_slice)
+    pub(super) fn others(&self) -> impl Iterator<Item = &DecodedPath<'a>> {
+        self.others.iter()
     }
 }
 
 /// Checks whether every server interprets the path in the same way.
 fn is_plain(path: &[u8]) -> bool {
-    !path.iter().any(|b| matches!(b, b'%' | b'\\' | b';'))
+    !b"%\\;".iter().any(|byte| path.contains(byte))
         && !path.windows(2).any(|two| matches!(two, b"//" | b"/."))
 }
 
@@ -206,9 +216,7 @@ mod tests {
 
     #[test]
     fn a_prefix_may_be_written_as_people_read_it() {
-        let [read, sent] = ["/café au lait/", "/caf%c3%a9%20au%20lait/"].map(PathPattern::new);
-        assert_eq!(read, sent);
-        for prefix in [read, sent] {
+        for prefix in ["/café au lait/", "/caf%c3%a9%20au%20lait/"].map(PathPattern::new) {
             assert!(PathForms::of(b"/caf%C3%A9%20au%20lait/1").all_match(&prefix));
             assert!(PathForms::of("/café%20au%20lait/1".as_bytes()).any_matches(&prefix));
         }

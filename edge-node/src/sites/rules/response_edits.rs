@@ -8,7 +8,10 @@ use cluster::{purge::TAG_HEADERS, site::Site};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serve::visitor::Scheme;
 
-use super::own_names::{OriginNames, VisitedUrl};
+use super::{
+    origin_plan::FALLBACK,
+    own_names::{OriginNames, VisitedUrl},
+};
 
 /// The headers to remove from, rewrite in and add to a site's responses.
 #[derive(Debug)]
@@ -24,7 +27,7 @@ impl ResponseEdits {
     /// Compiles the edits of `site`, which has been validated. `targets` are its targeted cache headers (RFC 9213).
     pub(super) fn new(site: &Site, targets: &[HeaderName]) -> Self {
         // The origin's alternative services would send visitors past this node, or to a port that it does not have.
-        let mut removed = vec![header::ALT_SVC, credentials::mark().0];
+        let mut removed = vec![header::ALT_SVC, FALLBACK, credentials::mark().0];
         // A CDN in front may want the targeted headers, but `Surrogate-Control` is for the nearest surrogate only.
         let forwards_targets = site.forward_targets.unwrap_or(true);
         let is_consumed = |target: &&HeaderName| !forwards_targets || **target == SURROGATE_CONTROL;
@@ -85,6 +88,33 @@ impl ResponseEdits {
     fn hsts(&self, scheme: Scheme) -> Option<&HeaderValue> {
         self.hsts.as_ref().filter(|_| scheme == Scheme::Https)
     }
+}
+
+/// Forbids shared caches downstream to store a response, and keeps the directives for browsers. `targets` are the site's
+/// targeted cache headers.
+pub(crate) fn make_private(headers: &mut HeaderMap, targets: &[HeaderName]) {
+    let is_kept = |directive: &&str| {
+        let name = directive.split('=').next().unwrap_or_default();
+        // A quoted list of headers would not survive the split.
+        !["", "public", "private", "s-maxage"].contains(&&*name.to_ascii_lowercase())
+            && !directive.contains('"')
+    };
+    let lines = headers.get_all(header::CACHE_CONTROL).iter();
+    let sent = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
+    let directives: Vec<_> = iter::once("private")
+        .chain(sent.map(str::trim).filter(is_kept))
+        .collect();
+    let value =
+        HeaderValue::try_from(directives.join(", ")).expect("the parts come from a header value");
+    headers::remove(headers, |name| controls_caches(name, targets));
+    headers.insert(header::CACHE_CONTROL, value);
+}
+
+/// Checks whether a response header can make a shared cache store the response.
+pub(crate) fn controls_caches(name: &HeaderName, targets: &[HeaderName]) -> bool {
+    name.as_str().ends_with("cache-control")
+        || ["surrogate-control", "edge-control", "x-accel-expires"].contains(&name.as_str())
+        || targets.contains(name)
 }
 
 /// Appends this node's member to `Via`, as one line. It is the only edit of a response without a site.

@@ -65,7 +65,10 @@ impl Takedowns {
                             query: query.clone(),
                             index,
                         };
-                        all.urls.entry(form.to_vec()).or_default().push(url);
+                        all.urls
+                            .entry(form.as_bytes().to_vec())
+                            .or_default()
+                            .push(url);
                     }
                 }
                 None => {}
@@ -108,7 +111,9 @@ impl Takedowns {
             };
             own_host && own_query()
         };
-        let mut found = path.forms().filter_map(|form| self.urls.get(form));
+        let mut found = path
+            .forms()
+            .filter_map(|form| self.urls.get(form.as_bytes()));
         found.find_map(|urls| Some(urls.iter().find(fits)?.index))
     }
 

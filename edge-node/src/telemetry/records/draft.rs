@@ -3,7 +3,10 @@
 
 use std::{io::Write as _, net::IpAddr};
 
-use cluster::site::privacy::Privacy;
+use cluster::site::{
+    privacy::Privacy,
+    signed::{value_without_token, without_token},
+};
 use http::{HeaderMap, StatusCode};
 use runtime::forwarded::HeaderSource;
 use serve::{
@@ -94,7 +97,7 @@ impl Draft {
         self.response.clear();
         self.words.clear();
         self.word(0, head.method);
-        self.word(1, head.target);
+        self.word(1, &without_token(head.target));
         if let Some(identity) = &self.identity {
             self.words.push_str(identity.id());
             self.word_ends[2] = self.words.len();
@@ -146,9 +149,9 @@ impl Draft {
         match (words.next().filter(is_method), words.next()) {
             (Some(method), Some(target)) if !method.is_empty() => {
                 draft.word(0, method);
-                draft.word(1, target);
+                draft.word(1, &without_token(target));
             }
-            _ => draft.word(1, &line),
+            _ => draft.word(1, &without_token(&line)),
         }
         let end = draft.words.len();
         draft.word_ends[2..].fill(end);
@@ -161,15 +164,6 @@ impl Draft {
         self.visitor = self.visitor.and_then(anonymize);
         self.words.truncate(self.word_ends[3]);
         self.words.push_str(host);
-    }
-
-    /// Replaces the request target.
-    pub(crate) fn set_target(&mut self, target: &str) {
-        let old = self.word_ends[0]..self.word_ends[1];
-        for end in &mut self.word_ends[1..] {
-            *end = *end + target.len() - old.len();
-        }
-        self.words.replace_range(old, target);
     }
 
     /// Appends a part of the serialized response headers, if the access log needs them.
@@ -266,7 +260,8 @@ impl Draft {
 
     fn field(&mut self, at: usize, fields: &impl HeaderSource, name: &str) {
         let value = fields.values(name).next();
-        self.fields.extend_from_slice(value.unwrap_or_default());
+        self.fields
+            .extend_from_slice(&value_without_token(value.unwrap_or_default()));
         self.field_ends[at] = self.fields.len();
     }
 
@@ -282,7 +277,7 @@ impl Draft {
             if n > 0 {
                 self.fields.extend_from_slice(between);
             }
-            self.fields.extend_from_slice(value);
+            self.fields.extend_from_slice(&value_without_token(value));
         }
         self.field_ends[at] = self.fields.len();
     }

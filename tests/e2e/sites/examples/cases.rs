@@ -113,15 +113,16 @@ pub(super) const CASES: &[Case] = &[
     example(
         "Maintenance and development mode",
         r"
-        GET /a | x-forwarded-for: 10.1.2.3 | =200  cached
+        GET /a | x-forwarded-for: 10.1.2.3 | =200  cached  <cache-control: private, max-age=600;
         GET /a | | =503  <retry-after: 300;  !<html
         GET /a?<script> | accept: text/html | =503  <h1>Down for maintenance  !<script",
     ),
     example(
         "Allow and deny",
         r"
-        GET /admin/a    | x-forwarded-for: 10.1.2.3 | =200  cached
-        GET /admin/a    | x-deploy-key: 3f9c2a | =200  cached
+        GET /admin/a    | x-forwarded-for: 10.1.2.3 | =200  cached  <cache-control: private, max-age=600;
+        GET /admin/a    | x-deploy-key: 3f9c2a | =200  cached  <cache-control: private, max-age=600;
+        GET /a          | | =200  cached  <cache-control: public, max-age=600;
         GET /admin/a    | x-deploy-key: 3f9c2 | =403
         GET /admin/a    | accept: text/html | =403  <h1>Forbidden
         GET /a/db.sql   | | =403
@@ -132,7 +133,7 @@ pub(super) const CASES: &[Case] = &[
     example(
         "Crawlers",
         r"
-        GET /a | user-agent: Mozilla/5.0 (compatible; Googlebot/2.1) | =200  cached
+        GET /a | user-agent: Mozilla/5.0 (compatible; Googlebot/2.1) | =200  cached  <cache-control: public
         GET /a | user-agent: facebookexternalhit/1.1 | =200
         GET /a | user-agent: Mozilla/5.0 (compatible; gptbot/1.2) | =403
         GET /a | user-agent: MJ12bot | =403
@@ -141,7 +142,7 @@ pub(super) const CASES: &[Case] = &[
     example(
         "Address lists",
         r"
-        GET /a | | =200  cached
+        GET /a | | =200  cached  <cache-control: private
         GET /a | x-forwarded-for: 192.0.2.9 | =403
         GET /a | x-forwarded-for: 2001:db8::1 | =403",
     ),
@@ -195,6 +196,8 @@ pub(super) const CASES: &[Case] = &[
         GET /v/a.mp4 | | =403  bad-link
         GET /bcdn_token=HS256-f__lMEZVWV8JzLksMk1rsLO5_aONc7Gflk5APfGXC0s&token_path=%2Fv%2F&w=a%20b&expires=2000000000/v/1.ts | | =200  cached  got GET /v/1.ts?w=a%20b;
         GET /bcdn_token=HS256-f__lMEZVWV8JzLksMk1rsLO5_aONc7Gflk5APfGXC0s&token_path=%2Fv%2F&w=a%20b&expires=2000000000/v/../v2/1.ts | | =403
+        GET /a?token=HS256-other&expires=2000000000&b | | got GET /a?b;  <referrer-policy: strict-origin;
+        GET /b | referer: http://a.test/v/a?token=HS256-other&expires=2000000000&c | >referer: http://a.test/v/a?c;  !<referrer-policy
         GET /a?token=mine | | got GET /a?token=mine;",
     ),
     Case {
@@ -227,5 +230,155 @@ pub(super) const CASES: &[Case] = &[
         rows: r"
             GET /img/a        | | =200
             GET /img../secret | | =400",
+    },
+    Case {
+        name: "an allow rule with an empty condition matches nobody",
+        rules: "access = [
+            { action = 'allow', addresses = [] }, { action = 'allow', countries = [] }, { action = 'allow', paths = [] },
+            { action = 'allow', methods = [] }, { action = 'allow', hosts = [''] }, { action = 'allow', agents = [] },
+            { action = 'allow', headers = {} }, { action = 'allow', headers = { X-Key = '' } },
+            { action = 'allow', paths = ['/open'], methods = ['*'] }, { action = 'deny', paths = [] }]",
+        rows: r"
+            GET /a    | | =403
+            GET /open | | =200",
+    },
+    Case {
+        // The links are signed with the three keys, in this order.
+        name: "a file name or a placeholder is not a key",
+        rules: "access = [{ action = 'signed', keys = ['video.key', 'hidden', 'export KEY=\"example-key\"'] }]",
+        rows: r"
+            GET /v/a.mp4?token=HS256-y7GY90RFKRmgU9_KrLxuYGCt7cTT1rSx7veS8AQc3GQ&expires=2000000000 | | =403
+            GET /v/a.mp4?token=HS256-ramEuaQttKftTOa3236DC_gN2zjhrfxABMlzMLRya6k&expires=2000000000 | | =403
+            GET /v/a.mp4?token=HS256-htH-4lAxXI9pD5pMODdJ927Jr8oTBIk8_VKluL2UUq0&expires=2000000000 | | =200",
+    },
+    Case {
+        name: "a rule for GET covers HEAD",
+        rules: "access = [
+            { action = 'allow', paths = ['/open'], methods = ['GET'] },
+            { action = 'login', paths = ['/staging'], methods = ['GET'], users = { file = \"htpasswd\" } },
+            { action = 'deny', paths = ['/open', '/closed'], methods = ['GET'] },
+            { action = 'deny', paths = ['/open'] }]",
+        rows: r"
+            HEAD /open    | | =200
+            HEAD /staging | | =401
+            HEAD /closed  | | =403
+            POST /closed  | | =200",
+    },
+    Case {
+        name: "a limit counts by the header that a login removes",
+        rules: "access = [
+            { action = 'login', users = { file = \"htpasswd\" } },
+            { action = 'limit', rate = '2/h', per = 'header:Authorization' }]",
+        rows: r"
+            GET /a | authorization: Basic YW5uOnNlY3JldA== & x-forwarded-for: 192.0.2.1 | =200  !>authorization
+            GET /a | authorization: Basic YW5uOnNlY3JldA== & x-forwarded-for: 192.0.2.2 | =200
+            GET /a | authorization: BASIC YW5uOnNlY3JldA== & x-forwarded-for: 192.0.2.3 | =429",
+    },
+    Case {
+        name: "index files and rewrites keep the protection of their files",
+        rules: "index = 'index.html'
+            redirects = \"/docs/* /manual/:splat 200!\\n/lost /manual/a 404!\\n/team/old/ /new\"
+            rule = [{ path = '/any/', rewrite = '/:splat' }]
+            access = [
+                { action = 'login', paths = ['/manual/', '/team/*.html'], users = { file = \"htpasswd\" } },
+                { action = 'signed', paths = ['/film/'], keys = ['example-key'] },
+                { action = 'allow', paths = ['/admin/'], addresses = ['10.0.0.0/8'] },
+                { action = 'deny', paths = ['/admin/', '/.git', '/draft/index.html'] }]",
+        rows: r"
+            GET /team/       | authorization: Basic YW5uOnNlY3JldA== | =200  cached  <cache-control: private  !>authorization
+            GET /team/       | | =401
+            GET /team/old/   | | =301
+            GET /draft/      | | =403
+            GET /docs/a      | authorization: Basic YW5uOnNlY3JldA== | =200  cached  got GET /manual/a;
+            GET /docs/a      | | =401
+            GET /lost        | | =401
+            GET /any/admin/a | x-forwarded-for: 10.1.2.3 | =200  cached  <cache-control: private
+            GET /any/admin/a | | =403
+            GET /any/%2Egit  | | =403
+            GET /any/film/a  | | =403  bad-link
+            GET /any/film/a?token=HS256-_o2LUSEnj-9hG8m7RkUG8Bwu8WbTVSbS7xmE3YL5cXs&expires=2000000000 | | =200  got GET /film/a;
+            GET /any/a       | | =200  cached  <cache-control: public",
+    },
+    Case {
+        name: "a fallback keeps the protection of its file",
+        rules: "fallback = '/app/index.html'
+            redirects = '/shop/* /admin/missing.html 404'
+            access = [
+                { action = 'login', paths = ['/app/'], users = { file = \"htpasswd\" } },
+                { action = 'allow', addresses = ['10.0.0.0/8'] }, { action = 'deny', paths = ['/admin/'] }]",
+        rows: r"
+            GET /a         | | =200  cached  <cache-control: public
+            GET /gone      | | =401  <www-authenticate  !got GET
+            GET /gone      | authorization: Basic YW5uOnNlY3JldA== | =200  cached  got GET /app/index.html;  <cache-control: private  !cdn-fallback
+            GET /gone      | | =401  !got GET
+            GET /gone      | range: bytes=0-3 | =401
+            GET /gone      | if-none-match: * | =401
+            HEAD /gone     | | =401
+            GET /shop/gone | x-forwarded-for: 10.1.2.3 | =404  cached  got GET /admin/missing.html;
+            GET /shop/gone | | =403  !got GET",
+    },
+    Case {
+        name: "a rewrite may lead to an internal path, or to another origin",
+        rules: "rule = [
+                { path = '/pub/', rewrite = '/internal/:splat' },
+                { path = '/api/', rewrite = '/v2/:splat', origins = ['http://10.0.0.7:8080'] }]
+            access = [
+                { action = 'deny', paths = ['/internal/', '/internal/secret/'] },
+                { action = 'login', paths = ['/v2/'], users = { file = \"htpasswd\" } }]",
+        rows: r"
+            GET /internal/a   | | =403
+            GET /pub/a        | | =200  cached  got GET /internal/a;  <cache-control: public
+            GET /pub/secret/a | | =403
+            GET /api/a        | | =200  api got GET /v2/a;",
+    },
+    Case {
+        name: "a rewrite of the whole site keeps its public paths",
+        rules: "rewrite = '/site/:splat'
+            access = [{ action = 'allow', paths = ['/public/'] }, { action = 'login', users = { file = \"htpasswd\" } }]",
+        rows: r"
+            GET /public/a | | =200  cached  got GET /site/public/a;  <cache-control: public
+            GET /a        | | =401",
+    },
+    Case {
+        name: "shared caches must not store restricted responses",
+        rules: "[site.headers]
+            Cache-Control = 'public, s-maxage=9, max-age=5'
+            CDN-Cache-Control = 'max-age=9'
+            Surrogate-Control = 'max-age=9'
+            Cloudflare-CDN-Cache-Control = 'max-age=9, {scheme}'
+            [[site.access]]
+            action = 'allow'
+            addresses = ['10.0.0.0/8']
+            [[site.access]]
+            action = 'deny'
+            paths = ['/film']
+            countries = ['US']
+            [[site.access]]
+            action = 'login'
+            paths = ['/staging']
+            users = { file = \"htpasswd\" }",
+        rows: r"
+            GET /film    | | =200  cached  <cache-control: private, max-age=5;  !=9
+            GET /film    | if-none-match: * | =304  cached  <cache-control: private, max-age=5;  !=9
+            GET /film    | range: bytes=0-3 | =206  cached  <cache-control: private, max-age=5;  !=9
+            HEAD /film   | | =200  <cache-control: private, max-age=5;  !=9
+            GET /film    | x-forwarded-for: 8.8.8.8 | =403  <cache-control: no-store;  !=9
+            GET /staging | x-forwarded-for: 10.1.2.3 | =200  cached  <cache-control: private, max-age=5;  !=9
+            GET /a       | | =200  cached  <cache-control: public, s-maxage=9  <cdn-cache-control: max-age=9;",
+    },
+    Case {
+        name: "a token stays with its site",
+        rules: "headers.Referrer-Policy = 'unsafe-url'
+            redirects = \"/v/a.mp4 https://other.test/a\\n/v/old /v/new\"
+            access = [{ action = 'signed', keys = ['example-key'] }]",
+        rows: r"
+            GET /v/a.mp4?token=HS256-htH-4lAxXI9pD5pMODdJ927Jr8oTBIk8_VKluL2UUq0&expires=2000000000 | | <location: https://other.test/a;  <referrer-policy: strict-origin;
+            GET /v/old?token=HS256-aCr_3tWvPZFhyvsb8U6Hr1-Qs2C8xIShGUjkP72EQIU&expires=2000000000 | | <location: /v/new?token=HS256-",
+    },
+    Case {
+        name: "a site without rules gets no token in Referer",
+        rules: "server_timing = false",
+        rows: r"
+            GET /a | referer: http://a.test/bcdn_token=HS256-other&expires=2000000000/v/a | >referer: http://a.test/v/a;",
     },
 ];

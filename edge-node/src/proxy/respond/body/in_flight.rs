@@ -12,12 +12,9 @@ use super::{
     Payload, Trace,
     trace::{Account, InFlightGuard},
 };
-use crate::{
-    proxy::request::SiteRequest,
-    telemetry::{
-        metrics::{Outcome, SiteMetrics},
-        records::identity::Identity,
-    },
+use crate::telemetry::{
+    metrics::{Outcome, SiteMetrics},
+    records::identity::Identity,
 };
 
 /// A request that has no response yet. Dropping it means that the client has left: the request is counted and recorded
@@ -39,17 +36,6 @@ impl InFlightRequest {
         account.site = Some(site.clone());
         if let Some(draft) = &mut account.draft {
             draft.set_site(privacy, host);
-        }
-    }
-
-    /// Keeps the token of a signed link out of the request's access record.
-    pub(in crate::proxy) fn hide_token(&mut self, request: &SiteRequest) {
-        let draft = self
-            .0
-            .as_mut()
-            .and_then(|(account, _)| account.draft.as_mut());
-        if let Some(draft) = draft.filter(|_| request.credentials.link.is_some()) {
-            draft.set_target(request.target());
         }
     }
 

@@ -1,4 +1,5 @@
-//! A list of networks in a file on this node, which is read again when it changes.
+//! A list of networks in a file on this node, which is read again when it changes. The last valid list outlasts
+//! changes of the sites, and restarts.
 
 use std::{
     fs,
@@ -9,14 +10,18 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use runtime::sync::locked;
+use cluster::wire::AddressFileProblem;
+use runtime::{
+    process::replace::{Readers, replace_concurrently},
+    sync::locked,
+};
 use settings::{network::Network, text};
 use tracing::{info, warn};
 
 /// Maximum file size: about two million networks.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// The identity of a version of a file: its inode, size and modification time. All zero if the file is missing.
+/// The identity of a version of a file: its inode, size and change time. All zero if the file is missing.
 type Stamp = (u64, u64, i64, i64);
 
 /// The file of an `addresses_file` setting.
@@ -25,6 +30,8 @@ pub(crate) struct AddressFile {
     path: PathBuf,
     /// The last valid content.
     ranges: ArcSwapOption<Ranges>,
+    /// Why the current file cannot be used.
+    error: ArcSwapOption<String>,
     last_read: Mutex<Option<Stamp>>,
 }
 
@@ -38,8 +45,17 @@ impl AddressFile {
         Self {
             path: path.into(),
             ranges: ArcSwapOption::empty(),
+            error: ArcSwapOption::empty(),
             last_read: Mutex::default(),
         }
+    }
+
+    /// Returns why the current file cannot be used, if so.
+    pub(crate) fn problem(&self) -> Option<AddressFileProblem> {
+        Some(AddressFileProblem {
+            error: self.error.load_full()?.to_string(),
+            has_previous: self.ranges.load().is_some(),
+        })
     }
 
     /// Checks whether `address` is listed. Returns `None` if the file has never been valid.
@@ -47,36 +63,47 @@ impl AddressFile {
         Some(self.ranges.load().as_ref()?.contains(address))
     }
 
-    /// Reads the file if it has changed. If it is invalid, the previous list stays. Blocks.
-    pub(crate) fn refresh(&self) {
+    /// Reads the file if it has changed, and keeps a copy in `data_dir`. If it is invalid, the previous list stays.
+    /// Blocks.
+    pub(crate) fn refresh(&self, data_dir: &Path) {
         let stamp = fs::metadata(&self.path)
-            .map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
+            .map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
         let stamp = Some(stamp.unwrap_or_default());
         let mut last_read = locked(&self.last_read);
         if std::mem::replace(&mut *last_read, stamp) == stamp {
             return;
         }
+        let name = blake3::hash(self.path.as_os_str().as_encoded_bytes()).to_hex();
+        let copy = data_dir.join(format!("addresses-{}.txt", &name[..16]));
         match Ranges::read(&self.path) {
-            Ok(ranges) => {
+            Ok((ranges, text)) => {
                 info!(file = %self.path.display(), ranges = ranges.0.len(), "address list loaded");
                 self.ranges.store(Some(Arc::new(ranges)));
+                self.error.store(None);
+                if let Err(error) = replace_concurrently(&copy, Readers::Umask, text.as_bytes()) {
+                    warn!(%error, file = %copy.display(), "cannot save a copy of the address list");
+                }
             }
-            Err(error) if self.ranges.load().is_some() => {
-                warn!(error, "cannot load address list; keeping the previous one")
+            Err(error) => {
+                let saved = || Some(Arc::new(Ranges::read(&copy).ok()?.0));
+                let previous = self.ranges.load_full().or_else(saved);
+                let effect = match previous {
+                    Some(_) => "keeping the previous one",
+                    None => "its rule allows nobody, or restricts everybody",
+                };
+                self.ranges.store(previous);
+                self.error.store(Some(Arc::new(error.clone())));
+                warn!(error, "cannot load address list; {effect}");
             }
-            Err(error) => warn!(
-                error,
-                "cannot load address list; its rule allows nobody, or restricts everybody"
-            ),
         }
     }
 }
 
 impl Ranges {
-    /// Reads a file. Blocks.
-    pub(crate) fn read(path: &Path) -> Result<Self, String> {
+    /// Reads a file, and returns its text too. Blocks.
+    pub(crate) fn read(path: &Path) -> Result<(Self, String), String> {
         let text = text::read(path, FILE_BYTES_MAX).map_err(|error| error.to_string());
-        let ranges = text.and_then(|text| Self::parse(&text));
+        let ranges = text.and_then(|text| Ok((Self::parse(&text)?, text)));
         ranges.map_err(|reason| format!("{}: {reason}", path.display()))
     }
 

@@ -7,6 +7,8 @@ mod variable;
 
 use std::{io::Write as _, time::Duration};
 
+use cluster::site::signed::value_without_token;
+
 pub(super) use self::second::Second;
 use self::{
     escape::{Escape, push_address, push_number, push_seconds},
@@ -169,7 +171,10 @@ impl Format {
                 Part::Value(variable) => self.value(*variable, record, draft, second, line),
                 Part::Cookie(at, name) => self.escape.push_word(draft.cookie(*at, name), line),
                 Part::Sent(name) => {
-                    let values: Vec<_> = draft.response_values(name).collect();
+                    let values: Vec<_> = draft
+                        .response_values(name)
+                        .map(value_without_token)
+                        .collect();
                     self.escape.push(&values.join(&b", "[..]), line);
                 }
             }
