@@ -55,7 +55,7 @@ pub struct Access {
     /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, or one address.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
     pub addresses: Condition<Vec<Network>>,
-    /// A file on each edge with more networks, one per line. Not allowed in the API.
+    /// A file on each edge with more networks, one per line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses_file: Option<String>,
     /// Countries of the client's address (ISO 3166-1 alpha-2); `??` if the geo database has none.

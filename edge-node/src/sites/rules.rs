@@ -188,10 +188,15 @@ impl CompiledSite {
         }
         let (verdict, mut checks) = self.access.evaluate(visit, None, &country);
         checks.is_private |= self.config.maintenance.is_some();
-        match self.check_substitute(visit, |plan| plan.target, country) {
-            Some((other, more)) if verdict == Verdict::Serve => (other, checks.and(more)),
-            _ => (verdict, checks),
-        }
+        let pages = self.pages_behind(path);
+        let of_page =
+            |path| (self.access).evaluate(AccessRequest { path, ..visit }, None, &country);
+        let of_target = self.check_substitute(visit, |plan| plan.target, &country);
+        let others = pages.iter().map(of_page).chain(of_target);
+        others.fold((verdict, checks), |first, (other, more)| match first {
+            (Verdict::Serve, checks) => (other, checks.and(more)),
+            refused => refused,
+        })
     }
 
     /// Takes the token out of a request target, if the site has signed links. Returns the target without it. On a path

@@ -267,8 +267,15 @@ async fn headers_in_the_key_or_set_by_the_site_are_not_credentials() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_of_a_nextjs_page_is_treated_like_the_page() {
-    let (origin, cluster) = edge_with_rules("preset = 'nextjs'\nbypass.paths = ['/members']").await;
+    let rules = "preset = 'nextjs'\nbypass.paths = ['/members']\naccess = [{ action = 'deny', paths = ['/staff/'] }]";
+    let (origin, cluster) = edge_with_rules(rules).await;
     let edge = &cluster.edges[0];
+    for path in [
+        "/_next/data/1/staff.json",
+        "/_next/data/1/en/st%61ff/a.json",
+    ] {
+        assert_eq!(edge.get(path).await.unwrap().status, 403, "{path}");
+    }
     let page = MockResponse::bytes("{}").header("cache-control", "s-maxage=31536000");
     for path in [
         "/_next/data/1/members.json",
