@@ -4,7 +4,8 @@
 //! - [`process`] handles logging, signals, systemd, files in the data directory, and passing sockets to a new process.
 //! - [`clients`] counts connections per address, and [`forwarded`] reads the headers that proxies add.
 //! - [`request_error`] lists the errors that a request can end with; the listeners, the cache and the proxy all raise them.
-//! - [`log_limit`] limits the rate of log messages, and [`sync`] has helpers for mutexes and watch channels.
+//! - [`log_limit`] limits the rate of log messages, and a [`token_bucket`] any other rate.
+//! - [`sync`] has helpers for mutexes and watch channels.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
@@ -19,3 +20,4 @@ pub mod process;
 pub mod request_error;
 pub mod sync;
 pub mod timer;
+pub mod token_bucket;

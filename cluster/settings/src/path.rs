@@ -83,6 +83,18 @@ fn literal_for(byte: u8, is_query: bool) -> Option<u8> {
     }
 }
 
+/// Percent-encodes the bytes of `text` that `is_kept` rejects, and all that are not ASCII.
+pub fn encoded(text: impl AsRef<[u8]>, is_kept: impl Fn(u8) -> bool) -> String {
+    let mut encoded = String::with_capacity(text.as_ref().len());
+    for &byte in text.as_ref() {
+        match byte.is_ascii() && is_kept(byte) {
+            true => encoded.push(char::from(byte)),
+            false => encoded.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    encoded
+}
+
 /// Decodes two hex digits.
 pub fn octet(high: u8, low: u8) -> Option<u8> {
     let digit = |byte: u8| char::from(byte).to_digit(16);

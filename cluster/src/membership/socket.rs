@@ -16,6 +16,7 @@ use chitchat::{
     ChitchatMessage, Deserializable, Serializable,
     transport::{Socket, Transport},
 };
+use runtime::token_bucket::TokenBucket;
 use runtime::{clock::Clock, net::Datagrams};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, warn};
@@ -186,22 +187,17 @@ struct RateLimiter {
     swept_at: Instant,
 }
 
-#[derive(Clone, Copy)]
-struct TokenBucket {
-    datagrams: f64,
-    at: Instant,
-}
-
 impl RateLimiter {
     /// Datagrams per second per source: enough for a hundred nodes behind one address, at a gossip interval of 200 ms.
     const PER_SECOND: f64 = 5_000.0;
     const BURST: f64 = 10_000.0;
+    const FULL: TokenBucket = TokenBucket::new(Self::PER_SECOND, Self::BURST);
     const SOURCES_MAX: usize = 1024;
 
     fn new(now: Instant) -> Self {
         Self {
             sources: HashMap::new(),
-            others: TokenBucket::full(now),
+            others: Self::FULL,
             swept_at: now,
         }
     }
@@ -215,33 +211,15 @@ impl RateLimiter {
         }
         let has_capacity = !full || self.sources.len() < Self::SOURCES_MAX;
         let allowance = if has_capacity {
-            self.sources
-                .entry(source)
-                .or_insert_with(|| TokenBucket::full(now))
+            self.sources.entry(source).or_insert(Self::FULL)
         } else {
             &mut self.others
         };
         if allowance.refill(now) < 1.0 {
             return false;
         }
-        allowance.datagrams -= 1.0;
+        allowance.tokens -= 1.0;
         true
-    }
-}
-
-impl TokenBucket {
-    fn full(now: Instant) -> Self {
-        Self {
-            datagrams: RateLimiter::BURST,
-            at: now,
-        }
-    }
-
-    fn refill(&mut self, now: Instant) -> f64 {
-        let earned = now.duration_since(self.at).as_secs_f64() * RateLimiter::PER_SECOND;
-        self.datagrams = (self.datagrams + earned).min(RateLimiter::BURST);
-        self.at = now;
-        self.datagrams
     }
 }
 

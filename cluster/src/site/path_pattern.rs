@@ -3,10 +3,10 @@
 //! A pattern is a path prefix in which `*` matches any text, `:name` one segment, and a final `$` the end of the path.
 //! A character and its percent-encoded form are the same, except that `%2F` in a path is not a slash.
 
-use std::{borrow::Cow, fmt::Write, ops::Range};
+use std::{borrow::Cow, ops::Range};
 
 use memchr::{memchr, memmem::Finder};
-use settings::path::octet;
+use settings::path::{encoded, octet};
 
 /// The name of the last `*`, or else of the rest of the path.
 const SPLAT: &str = "splat";
@@ -288,13 +288,8 @@ fn name_at(text: &str) -> Option<&str> {
 
 /// Appends `text`, with the bytes that a URL cannot contain and those in `special` percent-encoded.
 pub(super) fn escape(text: &[u8], special: &[u8], url: &mut String) {
-    for byte in text {
-        match byte.is_ascii_graphic() && !b"\\\"<>".contains(byte) && !special.contains(byte) {
-            true => url.push(char::from(*byte)),
-            // Writing to memory does not fail.
-            false => drop(write!(url, "%{byte:02X}")),
-        }
-    }
+    let is_special = |byte| b"\\\"<>".contains(&byte) || special.contains(&byte);
+    *url += &encoded(text, |byte| byte.is_ascii_graphic() && !is_special(byte));
 }
 
 #[cfg(test)]

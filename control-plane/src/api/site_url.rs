@@ -39,7 +39,7 @@ impl SiteUrl {
             selected.is_some_and(|selected| selected.site.name == site.name)
         };
         let url = UrlPattern::read(text, is_own).map_err(|error| error.to_string())?;
-        let target = percent_encode(&url.target);
+        let target = settings::path::encoded(&*url.target, |_| true);
         if target.parse::<Uri>().is_err() {
             return Err(
                 "the path has a character that is invalid in a URL; write a space as %20".into(),
@@ -67,21 +67,6 @@ fn without_token(target: &str, site: &Site) -> Option<String> {
     let is_link = |rule: &Access| has_token(target.as_bytes()) || rule.has_path(&rest);
     let is_signed = rules.any(|rule| rule.action == Action::Signed && is_link(rule));
     is_signed.then_some(rest)
-}
-
-/// Percent-encodes the non-ASCII characters of a path, as clients do.
-fn percent_encode(path: &str) -> String {
-    if path.is_ascii() {
-        return path.to_owned();
-    }
-    let mut text = String::with_capacity(path.len() * 3);
-    for byte in path.bytes() {
-        match byte.is_ascii() {
-            true => text.push(char::from(byte)),
-            false => text.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    text
 }
 
 #[cfg(test)]

@@ -255,16 +255,8 @@ pub(super) fn path_of(resource: &str, name: &str) -> String {
 
 /// Percent-encodes text for use as a path segment or a query value.
 pub(super) fn encoded(text: &str) -> String {
-    let mut encoded = String::new();
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => {
-                encoded.push(char::from(byte));
-            }
-            _ => encoded.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    encoded
+    let is_kept = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    settings::path::encoded(text, is_kept)
 }
 
 /// Parses a control plane's JSON response.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use cluster::{membership::node::NodeId, object::key::Key};
+use runtime::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 /// Nodes of a region that must request an object within two windows to make it hot there.
@@ -97,33 +98,19 @@ fn hash(text: &str) -> u64 {
 /// A budget of bytes per second. One object may overdraw it, so that large objects are possible; nothing more is then
 /// allowed until the average is back within the budget.
 #[derive(Debug)]
-pub(super) struct Budget {
-    bytes_per_s: u64,
-    left: f64,
-    at: Option<Instant>,
-}
+pub(super) struct Budget(TokenBucket);
 
 impl Budget {
     /// Creates a budget of `bytes_per_s` on average, which accumulates for at most one second.
     pub(super) fn new(bytes_per_s: u64) -> Self {
-        Self {
-            bytes_per_s,
-            left: bytes_per_s as f64,
-            at: None,
-        }
+        Self(TokenBucket::new(bytes_per_s as f64, bytes_per_s as f64))
     }
 
     /// Deducts `bytes` and returns true, unless the budget is exhausted.
     pub(super) fn take(&mut self, bytes: u64, now: Instant) -> bool {
-        let most = self.bytes_per_s as f64;
-        let since = self
-            .at
-            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        self.at = Some(now);
-        self.left = (self.left + most * since.as_secs_f64()).min(most);
-        let is_left = self.left > 0.0;
+        let is_left = self.0.refill(now) > 0.0;
         if is_left {
-            self.left -= bytes as f64;
+            self.0.tokens -= bytes as f64;
         }
         is_left
     }

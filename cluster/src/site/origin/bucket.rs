@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use settings::path::decoded;
+use settings::path::{decoded, encoded};
 
 use crate::site::{content::Content, field_error::FieldError};
 
@@ -48,14 +48,8 @@ impl Bucket {
         if key.len() > KEY_BYTES_MAX || !key.split('/').all(is_name) {
             return None;
         }
-        let mut path = format!("/{}/", self.bucket);
-        for byte in key.bytes() {
-            match byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte) {
-                true => path.push(byte.into()),
-                false => path.push_str(&format!("%{byte:02X}")),
-            }
-        }
-        Some(path)
+        let is_kept = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
+        Some(format!("/{}/{}", self.bucket, encoded(key, is_kept)))
     }
 
     /// Removes the whitespace that is often pasted along with a value.

@@ -13,14 +13,7 @@ const AMBIGUOUS_BYTES_MAX: usize = 8 << 10;
 
 /// Escapes a path or query that an operator wrote, so that it can be sent.
 pub(super) fn sendable(written: &str) -> String {
-    let mut sendable = String::with_capacity(written.len());
-    for byte in written.bytes() {
-        match byte {
-            b'!'..=b'~' => sendable.push(char::from(byte)),
-            _ => sendable.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    sendable
+    settings::path::encoded(written, |byte| byte.is_ascii_graphic())
 }
 
 /// The forms of a request's path.

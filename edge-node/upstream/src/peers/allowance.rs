@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use cluster::object::digest::UPDATE_BYTES_MAX;
+use runtime::token_bucket::TokenBucket;
 use tokio::time::Instant;
 
 /// Sustained rate per peer: 2 Mbit/s, which costs 0.1 % of a CPU. The deltas of a peer that stores and evicts ten
@@ -15,18 +16,17 @@ const BURST_BYTES: f64 = UPDATE_BYTES_MAX as f64;
 /// The token bucket of one peer.
 #[derive(Debug)]
 pub(super) struct DigestRateLimit {
-    /// The remaining bytes; negative after a digest that exceeded them.
-    bytes: f64,
-    at: Instant,
+    bytes: TokenBucket,
     is_throttled: bool,
 }
 
 impl DigestRateLimit {
     /// Creates a full bucket.
     pub(super) fn new(now: Instant) -> Self {
+        let mut bytes = TokenBucket::new(BYTES_PER_S_MAX, BURST_BYTES);
+        bytes.refill(now);
         Self {
-            bytes: BURST_BYTES,
-            at: now,
+            bytes,
             is_throttled: false,
         }
     }
@@ -34,12 +34,10 @@ impl DigestRateLimit {
     /// Charges `bytes`. Returns how long the next pull must wait, and whether the peer has just started to exceed the
     /// limit.
     pub(super) fn spend(&mut self, bytes: usize, now: Instant) -> (Duration, bool) {
-        let earned = now.saturating_duration_since(self.at).as_secs_f64() * BYTES_PER_S_MAX;
-        self.at = now;
-        self.bytes = (self.bytes + earned).min(BURST_BYTES) - bytes as f64;
-        let wait = Duration::from_secs_f64((-self.bytes).max(0.0) / BYTES_PER_S_MAX);
+        self.bytes.tokens = self.bytes.refill(now) - bytes as f64;
+        let wait = Duration::from_secs_f64((-self.bytes.tokens).max(0.0) / BYTES_PER_S_MAX);
         let was_throttled = self.is_throttled;
-        let is_calm = self.bytes >= BURST_BYTES / 2.0;
+        let is_calm = self.bytes.tokens >= BURST_BYTES / 2.0;
         self.is_throttled = !wait.is_zero() || was_throttled && !is_calm;
         (wait, self.is_throttled && !was_throttled)
     }

@@ -6,25 +6,23 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use bytes::{Buf, Bytes};
-use runtime::net::BoxStream;
+use bytes::BytesMut;
+use runtime::net::{BoxStream, PrefixedStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A connection on which a request was sent and part of the response was read. The HTTP client writes its copy of the
 /// request, which is discarded, and reads the response from the start.
 pub(crate) struct HandoffStream {
-    read: Bytes,
-    stream: BoxStream,
+    stream: PrefixedStream,
     /// Whether the HTTP client has written its request. Before that, it would treat a response as unsolicited.
     request_written: bool,
     reader: Option<Waker>,
 }
 
 impl HandoffStream {
-    pub(super) fn new(read: Bytes, stream: BoxStream) -> Self {
+    pub(super) fn new(read: BytesMut, stream: BoxStream) -> Self {
         Self {
-            read,
-            stream,
+            stream: PrefixedStream::new(read, stream),
             request_written: false,
             reader: None,
         }
@@ -41,13 +39,7 @@ impl AsyncRead for HandoffStream {
             self.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
-        if self.read.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(context, buffer);
-        }
-        let length = self.read.len().min(buffer.remaining());
-        buffer.put_slice(&self.read[..length]);
-        self.read.advance(length);
-        Poll::Ready(Ok(()))
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
