@@ -21,7 +21,7 @@ use std::{
     collections::{BTreeSet, HashMap},
     io,
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -42,6 +42,7 @@ use self::{
 use runtime::{
     debug_by_name,
     net::{BoxStream, Net},
+    sync::locked,
 };
 
 use crate::{
@@ -380,10 +381,6 @@ impl Links {
     pub async fn watch_plain(self) {
         self.0.policy.watch().await;
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Checks whether a TLS client received something other than TLS.

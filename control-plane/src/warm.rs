@@ -131,7 +131,7 @@ impl Warming {
     ) -> Result<WarmStatus, JobError> {
         let now = self.0.clock.unix_ms();
         let (record, forgotten) = {
-            let mut jobs = self.jobs();
+            let mut jobs = locked(&self.0.jobs);
             if jobs.values().filter(|record| record.is_running()).count() >= RUNNING_MAX {
                 return Err(JobError::TooMany);
             }
@@ -165,7 +165,7 @@ impl Warming {
             }
         });
         if let Err(error) = written.await {
-            self.jobs().remove(&record.job.id);
+            locked(&self.0.jobs).remove(&record.job.id);
             return Err(JobError::Disk(error));
         }
         let (id, site) = (&record.job.id, &record.job.site);
@@ -182,7 +182,10 @@ impl Warming {
 
     /// Returns the status of all jobs, newest first, without their lists of failed URLs.
     pub(crate) fn statuses(&self) -> Vec<WarmStatus> {
-        let mut all: Vec<_> = self.jobs().values().map(|record| record.status()).collect();
+        let mut all: Vec<_> = locked(&self.0.jobs)
+            .values()
+            .map(|record| record.status())
+            .collect();
         all.sort_by_key(|status| std::cmp::Reverse(status.taken_at));
         let nodes = all.iter_mut().flat_map(|status| &mut status.nodes);
         nodes.for_each(|node| node.failures.clear());
@@ -211,7 +214,7 @@ impl Warming {
                 _ = ticks.tick() => self.save_all().await,
             }
             while work.try_join_next().is_some() {}
-            let records: Vec<_> = self.jobs().values().cloned().collect();
+            let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
             for record in records {
                 if record.is_running() && !std::mem::replace(&mut record.run().is_claimed, true) {
                     work.spawn(drive(record, topology.clone(), edges.clone()));
@@ -222,7 +225,7 @@ impl Warming {
 
     /// Saves all unsaved progress.
     pub(crate) async fn save_all(&self) {
-        let records: Vec<_> = self.jobs().values().cloned().collect();
+        let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
         for record in records {
             if let Err(error) = self.save(&record).await {
                 warn!(id = record.job.id, %error, "cannot save the progress of a warming job");
@@ -232,7 +235,7 @@ impl Warming {
 
     /// Rewrites the files of all jobs after they have disappeared.
     pub(crate) async fn rewrite_files(&self) -> io::Result<()> {
-        let records: Vec<_> = self.jobs().values().cloned().collect();
+        let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
         for record in records {
             // Write only the job file here; the next periodic save writes the job's progress file.
             record.run().is_unsaved = true;
@@ -265,11 +268,7 @@ impl Warming {
     }
 
     fn record(&self, id: &str) -> Option<Arc<Record>> {
-        self.jobs().get(id).cloned()
-    }
-
-    fn jobs(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Record>>> {
-        locked(&self.0.jobs)
+        locked(&self.0.jobs).get(id).cloned()
     }
 }
 

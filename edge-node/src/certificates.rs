@@ -14,7 +14,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -31,7 +31,7 @@ use cluster::{
     tls::Identity,
     wire::{StoreId, Zone},
 };
-use runtime::{clock::Clock, log_limit::LogLimit, net::Net};
+use runtime::{clock::Clock, log_limit::LogLimit, net::Net, sync::locked};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
@@ -419,7 +419,7 @@ fn distributed_in(dir: &std::path::Path) -> SecretDir {
 
 impl Shared {
     fn sources(&self) -> MutexGuard<'_, Sources> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.sources)
     }
 
     fn now_s(&self) -> u64 {

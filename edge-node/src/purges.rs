@@ -47,7 +47,7 @@ use cluster::{
     purge::{Position, PurgeTable, Record},
     wire::{Outage, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
 };
-use runtime::{clock::Clock, process::directory::LockedDir};
+use runtime::{clock::Clock, process::directory::LockedDir, sync::locked};
 use tokio::{
     sync::{Notify, Semaphore, mpsc, oneshot, watch as channel},
     time::timeout,
@@ -435,17 +435,15 @@ impl Shared {
     }
 
     fn watch(&self) -> MutexGuard<'_, SyncState> {
-        self.watch.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.watch)
     }
 
     fn recent(&self) -> MutexGuard<'_, RecentRecords> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.recent)
     }
 
     fn just_purged(&self) -> MutexGuard<'_, JustPurged> {
-        self.just_purged
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        locked(&self.just_purged)
     }
 }
 

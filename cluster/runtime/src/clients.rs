@@ -6,10 +6,11 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
+use crate::sync::locked;
 use settings::network::masked;
 use tokio::time::Instant;
 
@@ -101,7 +102,7 @@ impl Clients {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         // A poisoned lock is safe to use, because no update can panic half-way.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 

@@ -1,11 +1,8 @@
 //! A rate limit for log messages that outsiders can trigger: each subject is logged at most once an hour.
 
-use std::{
-    collections::HashSet,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Mutex, time::Duration};
 
+use crate::sync::locked;
 use tokio::time::Instant;
 
 /// Interval within which a message about the same subject, such as a host name, is logged only once.
@@ -28,7 +25,7 @@ impl LogLimit {
     /// Checks whether `subject` may be logged now, and records it if so.
     pub fn is_due(&self, subject: &str) -> bool {
         let now = Instant::now();
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = locked(&self.0);
         if logged.since.is_none_or(|since| now - since >= INTERVAL) {
             logged.since = Some(now);
             logged.subjects.clear();

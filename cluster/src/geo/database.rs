@@ -8,11 +8,11 @@ use std::{
     net::IpAddr,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use maxminddb::{Reader, WithinOptions};
-use runtime::clock::civil_date;
+use runtime::{clock::civil_date, sync::locked};
 use serde::de::IgnoredAny;
 
 use super::{GeoPoint, archive::unpacked, record::Record};
@@ -184,7 +184,7 @@ impl GeoDb {
             Ok(found) if FileStamp::of(&found) != *stamp => FileStamp::of(&found),
             _ => return Ok(None),
         };
-        let mut rejected = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rejected = locked(&self.refused);
         if let Some((_, reason)) = rejected.as_ref().filter(|(state, _)| *state == now) {
             return Err(GeoError::Unusable {
                 name: path.display().to_string(),

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use runtime::sync::locked;
 use tokio::time::Instant;
 
 use crate::membership::{
@@ -26,7 +27,7 @@ pub(super) struct DepartedNodes(Arc<Mutex<BTreeMap<NodeId, (NodeInfo, Instant)>>
 impl DepartedNodes {
     /// Records the nodes that are in `before` but not in `now`, and forgets those that returned or expired.
     pub(super) fn note(&self, before: &ClusterView, now: &BTreeMap<NodeId, NodeInfo>) {
-        let mut gone = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gone = locked(&self.0);
         for node in before.nodes().filter(|node| !now.contains_key(&node.id)) {
             gone.insert(node.id.clone(), (NodeInfo::clone(node), Instant::now()));
         }
@@ -41,7 +42,7 @@ impl DepartedNodes {
 
     /// Lists a node that only other nodes have seen as departed, unless the list is full.
     pub(super) fn add(&self, node: NodeInfo) {
-        let mut gone = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gone = locked(&self.0);
         if gone.len() < DEPARTED_MAX {
             gone.insert(node.id.clone(), (node, Instant::now()));
         }
@@ -49,12 +50,12 @@ impl DepartedNodes {
 
     /// Checks whether a node with this name is in the list.
     pub(super) fn has(&self, name: &NodeId) -> bool {
-        let gone = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let gone = locked(&self.0);
         gone.contains_key(name)
     }
 
     pub(super) fn list(&self) -> Vec<NodeInfo> {
-        let gone = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let gone = locked(&self.0);
         gone.values()
             .filter(|(_, since)| since.elapsed() < DEPARTED_TIME)
             .map(|(node, _)| node.clone())

@@ -5,7 +5,7 @@ use std::{
     collections::{HashMap, HashSet},
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -16,8 +16,8 @@ use chitchat::{
     ChitchatMessage, Deserializable, Serializable,
     transport::{Socket, Transport},
 };
-use runtime::token_bucket::TokenBucket;
 use runtime::{clock::Clock, net::Datagrams};
+use runtime::{sync::locked, token_bucket::TokenBucket};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, warn};
 
@@ -170,7 +170,7 @@ impl OpenSocket {
 #[async_trait]
 impl Transport for OpenSocket {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let socket = locked(&self.0).take();
         match socket {
             Some(socket) => Ok(Box::new(socket)),
             None => anyhow::bail!("the gossip socket is in use already"),

@@ -13,7 +13,7 @@ use std::{
     convert::Infallible,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::Waker,
@@ -22,7 +22,7 @@ use std::{
 use bytes::BytesMut;
 use cluster::{link::LinkPeer, tls::stream::SessionInfo};
 use http::{Request, Version};
-use runtime::{clients::ConnectionGuard, net::BoxStream};
+use runtime::{clients::ConnectionGuard, net::BoxStream, sync::locked};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use upstream::http_client::login::Login;
@@ -287,12 +287,12 @@ impl Connection {
 
     /// Stores a response that the fast path prepared but leaves for hyper to send.
     pub fn store_response(&self, response: impl Any + Send) {
-        *self.prepared.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(response));
+        *locked(&self.prepared) = Some(Box::new(response));
     }
 
     /// Takes the response that the fast path prepared for the current request but left for hyper to send.
     pub fn take_response<T: Any>(&self) -> Option<T> {
-        let mut prepared = self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut prepared = locked(&self.prepared);
         Some(*prepared.take()?.downcast().ok()?)
     }
 }

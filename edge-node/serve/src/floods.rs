@@ -1,10 +1,10 @@
 //! Reporting for the flood protection limits. Every client that hits a limit is counted, but at most one line per
 //! minute is logged for each limit.
 
-use runtime::label;
+use runtime::{label, sync::locked};
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -102,7 +102,7 @@ impl Floods {
     /// Records that the client at `from` has hit a limit.
     pub fn count(&self, limit: Flood, from: IpAddr) {
         (self.0.on_flood)(limit);
-        self.tallies()[limit as usize].add(from, Instant::now());
+        locked(&self.0.tallies)[limit as usize].add(from, Instant::now());
     }
 
     /// Logs floods until the future is dropped.
@@ -110,8 +110,8 @@ impl Floods {
         loop {
             sleep(LOG_POLL_INTERVAL).await;
             for limit in Flood::ALL {
-                let report =
-                    self.tallies()[limit as usize].due(limit.log_threshold(), Instant::now());
+                let report = locked(&self.0.tallies)[limit as usize]
+                    .due(limit.log_threshold(), Instant::now());
                 if let Some(report) = report {
                     warn!(
                         limit = limit.label(),
@@ -125,13 +125,5 @@ impl Floods {
                 }
             }
         }
-    }
-
-    fn tallies(&self) -> MutexGuard<'_, [Tally; Flood::ALL.len()]> {
-        // Ignore lock poisoning: nothing panics halfway through an update of the counters.
-        self.0
-            .tallies
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -4,13 +4,14 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
     time::Duration,
 };
 
+use runtime::sync::locked;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, Sleep, sleep_until},
@@ -146,10 +147,7 @@ impl Upload {
         };
         let (turn, bytes) = self.turn.get_or_insert_with(|| {
             let bytes = available.min(PART_BYTES);
-            let mut bucket = rate_limit
-                .bucket
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut bucket = locked(&rate_limit.bucket);
             let turn = bucket.turn(bytes, rate_limit.bytes_per_s, Instant::now());
             (Box::pin(sleep_until(turn)), bytes)
         });

@@ -16,7 +16,7 @@ use std::{
     cmp::Reverse,
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -32,6 +32,7 @@ use cluster::{
     wire::{Join, Outage, PurgePage},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use runtime::sync::locked;
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
@@ -362,7 +363,7 @@ impl Checker {
         };
         let by_control = by_control.ok().flatten();
         if by_control.is_some_and(is_recent) {
-            self.peer_positions().clear();
+            locked(&self.peer_positions).clear();
             return Some(CheckResult {
                 started_ms,
                 age_ms: by_control,
@@ -536,34 +537,22 @@ impl Checker {
 
     /// Returns the position up to which a peer has already reported purges.
     fn peer_position(&self, peer: &NodeId) -> Position {
-        let reported = self.peer_positions().get(peer).copied();
+        let reported = locked(&self.peer_positions).get(peer).copied();
         reported.unwrap_or_default().max(self.purges.as_of())
     }
 
     /// Records that a peer has reported its purges up to this position. Other peers are still queried for them.
     fn set_peer_position(&self, peer: &NodeId, position: Position) {
-        let mut reported = self.peer_positions();
+        let mut reported = locked(&self.peer_positions);
         if reported.len() >= NODES_MAX {
             reported.clear();
         }
         reported.insert(peer.clone(), position);
     }
 
-    fn peer_positions(&self) -> MutexGuard<'_, HashMap<NodeId, Position>> {
-        self.peer_positions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins a pull of the missing records.
     fn pull(&self) -> Pull {
-        Pull::begin(self.purges.as_of(), *self.unfinished_pull())
-    }
-
-    fn unfinished_pull(&self) -> MutexGuard<'_, Option<Pull>> {
-        self.unfinished_pull
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        Pull::begin(self.purges.as_of(), *locked(&self.unfinished_pull))
     }
 
     /// Applies the next page of a pull.
@@ -595,8 +584,8 @@ impl Checker {
             return PullProgress::Complete;
         }
         let is_resumable = !pull.is_complete();
-        let retained = is_resumable.then(|| pull.further(*self.unfinished_pull()));
-        *self.unfinished_pull() = retained;
+        let retained = is_resumable.then(|| pull.further(*locked(&self.unfinished_pull)));
+        *locked(&self.unfinished_pull) = retained;
         if is_resumable && pull.after() > before {
             PullProgress::MorePages
         } else {

@@ -11,7 +11,7 @@ mod outbox;
 use std::{
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use cluster::{
     membership::{node::NodeId, view::ClusterView},
     wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary, Traffic},
 };
-use runtime::clock::Clock;
+use runtime::{clock::Clock, sync::locked};
 use tokio::{
     sync::watch,
     task::{JoinSet, spawn_blocking},
@@ -201,7 +201,7 @@ impl Reports {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.state)
     }
 
     /// Runs blocking work on the blocking thread pool.

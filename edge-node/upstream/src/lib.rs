@@ -25,11 +25,7 @@ pub mod shield;
 mod tests;
 pub mod transfer;
 
-use std::{
-    collections::HashMap,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, path::PathBuf, sync::Arc};
 
 use cluster::{
     crypto::secret::ClusterSecret,
@@ -40,7 +36,7 @@ use cluster::{
     },
     site::Site,
 };
-use runtime::{clock::Clock, net::Net};
+use runtime::{clock::Clock, net::Net, sync::locked as lock};
 use tokio::{sync::watch, task::JoinHandle};
 
 pub use self::events::Events;
@@ -183,9 +179,4 @@ impl Upstream {
         }
         tasks
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore lock poisoning: no code in this crate panics half-way through a change.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

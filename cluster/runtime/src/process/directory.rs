@@ -9,9 +9,10 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf, absolute},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
 };
 
+use crate::sync::locked;
 use rustix::{
     fs::{StatVfsMountFlags, statvfs},
     process::geteuid,
@@ -89,7 +90,7 @@ impl LockedDir {
     /// The directory is gone, unmounted or released.
     pub fn check(&self) -> Result<(), DirUnavailable> {
         let path = || self.path.clone();
-        match &*self.state() {
+        match &*locked(&self.state) {
             None => Err(DirUnavailable::Released { path: path() }),
             Some(current) if current.is_at(&self.path) => Ok(()),
             Some(current) if is_mounted(&current.volume) => {
@@ -120,7 +121,7 @@ impl LockedDir {
         };
         let lock =
             own(&self.path).map_err(|error| format!("{gone}, and cannot be recreated: {error}"))?;
-        match &mut *self.state() {
+        match &mut *locked(&self.state) {
             Some(current) => *current = DirLock::new(&self.path, lock),
             // This process has unlocked the data directory in the meantime; the next process creates what it needs.
             None => return Err(gone.to_string()),
@@ -130,11 +131,7 @@ impl LockedDir {
 
     /// Unlocks the data directory, so that other processes can use it.
     pub fn release(&self) {
-        *self.state() = None;
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<DirLock>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *locked(&self.state) = None;
     }
 }
 

@@ -12,13 +12,16 @@ use std::{
         unix::fs::PermissionsExt,
     },
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use crate::net::{self, BoxStream, Datagrams, Listener, Net, SystemNet};
+use crate::{
+    net::{self, BoxStream, Datagrams, Listener, Net, SystemNet},
+    sync::locked,
+};
 
 /// Maximum length of a Unix socket path, less a safety margin.
 const UNIX_PATH_BYTES_MAX: usize = 100;
@@ -69,7 +72,7 @@ impl Sockets {
             socket,
             is_used: false,
         });
-        self.slots().extend(slot);
+        locked(&self.0).extend(slot);
     }
 
     /// Returns duplicates of all sockets, for the next process.
@@ -84,13 +87,12 @@ impl Sockets {
                 descriptor: slot.socket.descriptor.try_clone()?,
             })
         };
-        self.slots().iter().map(copy).collect()
+        locked(&self.0).iter().map(copy).collect()
     }
 
     /// Closes the unused sockets, and returns their purposes.
     pub fn close_unused(&self) -> Vec<SocketUse> {
-        let unused = self
-            .slots()
+        let unused = locked(&self.0)
             .extract_if(.., |slot| !slot.is_used)
             .collect::<Vec<_>>();
         unused.into_iter().map(|slot| slot.socket.for_use).collect()
@@ -99,12 +101,12 @@ impl Sockets {
     /// Closes the duplicate sockets kept for an upgrade, because no new process will take over. Connections are refused
     /// as soon as the listeners close their own descriptors.
     pub fn close(&self) {
-        self.slots().clear();
+        locked(&self.0).clear();
     }
 
     /// Marks the sockets as unused, before the components of this process are rebuilt and request them again.
     pub fn mark_unused(&self) {
-        for slot in &mut *self.slots() {
+        for slot in &mut *locked(&self.0) {
             slot.is_used = slot.socket.is_in_data_dir();
         }
     }
@@ -136,7 +138,7 @@ impl Sockets {
 
     /// Returns a duplicate of an unused socket with this purpose, and marks it as used.
     fn reuse(&self, for_use: &SocketUse) -> io::Result<Option<OwnedFd>> {
-        let mut all = self.slots();
+        let mut all = locked(&self.0);
         let is_free = |slot: &&mut SocketSlot| !slot.is_used || slot.socket.is_in_data_dir();
         let mut free = all.iter_mut().filter(is_free);
         let Some(slot) = free.find(|slot| slot.socket.for_use == *for_use) else {
@@ -153,15 +155,11 @@ impl Sockets {
             for_use,
             descriptor,
         };
-        self.slots().push(SocketSlot {
+        locked(&self.0).push(SocketSlot {
             socket,
             is_used: true,
         });
         Ok(())
-    }
-
-    fn slots(&self) -> MutexGuard<'_, Vec<SocketSlot>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -17,11 +17,11 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard},
 };
 
 use blake3::Hash;
-use runtime::process::directory::if_exists;
+use runtime::{process::directory::if_exists, sync::locked};
 use tracing::{info, warn};
 
 use super::{
@@ -206,7 +206,7 @@ impl ClusterSecret {
     }
 
     fn files(&self) -> MutexGuard<'_, Option<Files>> {
-        self.0.files.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.files)
     }
 }
 

@@ -12,6 +12,7 @@ use std::{
     thread,
 };
 
+use runtime::sync::locked;
 use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum queued jobs per thread. At 0.1 ms per read this is a wait of about 6 ms. When the queue is full, the
@@ -113,7 +114,7 @@ struct State {
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, State> {
         // No job runs under this lock, so the queue is consistent even if the lock is poisoned.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     fn push(&self, job: Job) {

@@ -5,13 +5,14 @@ use std::{
     future::Future,
     pin::pin,
     sync::{
-        Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use futures_util::FutureExt as _;
+use runtime::sync::locked;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
@@ -86,7 +87,7 @@ impl Progress {
     pub(super) fn record_queue_full(&self) {
         let steps = self.steps.load(Relaxed);
         let since = {
-            let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut full_at = locked(&self.full_at);
             match *full_at {
                 Some((at, since)) if at == steps => since,
                 _ => full_at.insert((steps, Instant::now())).1,

@@ -10,10 +10,11 @@ use std::{
     hash::{BuildHasher, Hash, Hasher},
     num::NonZeroU32,
     ops::Range,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 use cluster::object::key::{Key, KeyHashes};
+pub(super) use runtime::sync::locked as lock;
 
 use super::segment::{Entry, Kind};
 
@@ -405,11 +406,6 @@ fn bytes(key: Key) -> Bytes {
 
 fn key_of(Bytes(bytes): Bytes) -> Key {
     Key(u128::from_le_bytes(bytes))
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A poisoned lock is safe to use: no table update panics half-way through.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -7,12 +7,13 @@
 use std::{
     path::Path,
     sync::{
-        Mutex, OnceLock, PoisonError,
+        Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use cluster::object::key::{Key, KeyMap};
+use runtime::sync::locked;
 
 use crate::tiers::dirty_marker::DirtyMarker;
 
@@ -46,10 +47,7 @@ impl Changes {
 
     /// Records that a client has modified `key`.
     pub(crate) fn record(&self, key: Key, now_ms: u64) {
-        let mut changed_at = self
-            .changed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut changed_at = locked(&self.changed_at);
         if changed_at.len() >= KEYS_MAX {
             let mut times: Vec<u64> = changed_at.values().copied().collect();
             let middle = times.len() / 2;
@@ -62,19 +60,13 @@ impl Changes {
 
     /// Returns when `key` was last modified; `None` if it is not in the table.
     pub(crate) fn at_ms(&self, key: Key) -> Option<u64> {
-        let changed_at = self
-            .changed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let changed_at = locked(&self.changed_at);
         changed_at.get(&key).copied()
     }
 
     /// Returns the keys in the table that were modified at `from_ms` or later.
     pub(crate) fn since(&self, from_ms: u64) -> Vec<Key> {
-        let changed_at = self
-            .changed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let changed_at = locked(&self.changed_at);
         let changed = changed_at.iter().filter(|(_, at_ms)| **at_ms >= from_ms);
         changed.map(|(key, _)| *key).collect()
     }

@@ -116,7 +116,7 @@ impl Digest {
     pub(crate) fn list(&self, key: Key, head: &Head) {
         match listed_until(&head.freshness, head.requested_ms) {
             Some(until_ms) => {
-                self.withdrawals().schedule(key, until_ms / 1_000);
+                lock(&self.withdrawals).schedule(key, until_ms / 1_000);
                 self.holdings().add(key);
             }
             None => self.remove(key),
@@ -131,7 +131,7 @@ impl Digest {
     /// Removes keys that are about to become stale. To be called every second or so.
     pub fn remove_expiring(&self, now_ms: u64) {
         loop {
-            let due_keys = self.withdrawals().take_due(now_ms / 1_000);
+            let due_keys = lock(&self.withdrawals).take_due(now_ms / 1_000);
             if due_keys.is_empty() {
                 return;
             }
@@ -155,10 +155,6 @@ impl Digest {
 
     fn holdings(&self) -> MutexGuard<'_, Holdings> {
         lock(&self.holdings)
-    }
-
-    fn withdrawals(&self) -> MutexGuard<'_, Withdrawals> {
-        lock(&self.withdrawals)
     }
 }
 

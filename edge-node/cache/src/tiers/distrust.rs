@@ -15,7 +15,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     ops::Range,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use arc_swap::ArcSwapOption;
@@ -23,6 +23,7 @@ use cluster::{
     membership::node::NodeId,
     object::{key::Key, manifest::author::Author},
 };
+use runtime::sync::locked;
 use tokio::runtime::Handle;
 
 use super::Cache;
@@ -199,8 +200,7 @@ impl Distrust {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut UntrustedNodes) -> T) -> T {
-        let changing = self.0.write_lock.lock();
-        let _changing = changing.unwrap_or_else(PoisonError::into_inner);
+        let _changing = locked(&self.0.write_lock);
         let before = self.0.nodes.load_full();
         let mut nodes = before.map_or_else(UntrustedNodes::default, |nodes| {
             UntrustedNodes::clone(&nodes)

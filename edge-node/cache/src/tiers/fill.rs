@@ -1,7 +1,7 @@
 //! A fill: the one fetch of an object, as its waiters see it. The fetching side has a [`Filler`](crate::Filler).
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, OnceLock,
+    Arc, Mutex, OnceLock,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -70,12 +70,8 @@ impl Fill {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     pub(crate) fn follow(&self) -> FillWaiter {
-        match &mut *self.state() {
+        match &mut *lock(&self.state) {
             State::Running { reach, waiters } => {
                 let initial = || FillProgress {
                     reach: *reach,
@@ -90,7 +86,7 @@ impl Fill {
 
     /// Returns once there are no waiters.
     pub(crate) async fn no_waiters(&self) {
-        let waiters = match &*self.state() {
+        let waiters = match &*lock(&self.state) {
             State::Running {
                 waiters: Some(waiters),
                 ..
@@ -102,7 +98,7 @@ impl Fill {
 
     pub(crate) fn end(&self, outcome: Outcome) {
         let _ = self.outcome_at.set(Instant::now());
-        let before = std::mem::replace(&mut *self.state(), State::Ended(outcome.clone()));
+        let before = std::mem::replace(&mut *lock(&self.state), State::Ended(outcome.clone()));
         if let State::Running {
             waiters: Some(waiters),
             ..
@@ -113,7 +109,7 @@ impl Fill {
     }
 
     pub(crate) fn set_reach(&self, level: u8) {
-        if let State::Running { reach, waiters } = &mut *self.state() {
+        if let State::Running { reach, waiters } = &mut *lock(&self.state) {
             // A fill's level only decreases, so a request that was allowed to wait for this fill never has to stop
             // waiting.
             let now = reach.map_or(level, |before| before.min(level));
@@ -126,7 +122,7 @@ impl Fill {
 
     /// Checks whether the fill has produced an entry that satisfies `predicate`.
     pub(crate) fn has_produced(&self, predicate: impl FnOnce(&Entry) -> bool) -> bool {
-        match &*self.state() {
+        match &*lock(&self.state) {
             State::Ended(Outcome::Shared(entry) | Outcome::Refreshed(entry)) => predicate(entry),
             _ => false,
         }
@@ -134,7 +130,7 @@ impl Fill {
 
     /// Returns the outcome; `None` if it is not known yet.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
-        match &*self.state() {
+        match &*lock(&self.state) {
             State::Ended(outcome) => Some(outcome.clone()),
             State::Running { .. } => None,
         }

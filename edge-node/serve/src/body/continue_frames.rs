@@ -5,11 +5,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     task::Waker,
 };
+
+use runtime::sync::locked;
 
 /// The HTTP/2 HEADERS frame type and its END_HEADERS flag (RFC 9113 §6.2).
 const HEADERS: u8 = 1;
@@ -91,7 +93,7 @@ impl ContinueQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

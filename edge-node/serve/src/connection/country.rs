@@ -2,10 +2,11 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use prometheus::IntCounter;
+use runtime::sync::locked;
 
 /// A visitor's country, and its response counter.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ impl LastCountry {
         address: IpAddr,
         look_up: impl FnOnce() -> Option<Arc<Country>>,
     ) -> Option<Arc<Country>> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = locked(&self.0);
         match &*last {
             Some((of, country)) if *of == address => country.clone(),
             _ => {

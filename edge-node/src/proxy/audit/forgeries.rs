@@ -2,10 +2,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use cluster::object::key::Key;
+use runtime::sync::locked;
 
 /// Maximum number of remembered forgeries. The oldest are dropped first.
 const FORGERIES_MAX: usize = 1_000;
@@ -26,7 +27,7 @@ pub(crate) struct Forgery {
 impl Forgeries {
     /// Records a forgery that was found under `key`.
     pub(super) fn record(&self, key: Key, forgery: Forgery) {
-        let mut forgeries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut forgeries = locked(&self.0);
         forgeries.retain(|(other, _)| *other != key);
         forgeries.push_back((key, forgery));
         let old = forgeries.len().saturating_sub(FORGERIES_MAX);
@@ -35,7 +36,7 @@ impl Forgeries {
 
     /// Returns the latest forgery that was found under `key`.
     pub(crate) fn find(&self, key: Key) -> Option<Forgery> {
-        let forgeries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let forgeries = locked(&self.0);
         let found = forgeries.iter().find(|(other, _)| *other == key);
         found.map(|(_, forgery)| forgery.clone())
     }

@@ -3,13 +3,14 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use cache::entry::Head;
 use cluster::membership::node::NodeId;
+use runtime::sync::locked;
 use settings::quantity::Share;
 use tokio::sync::Notify;
 use upstream::peers::PeerObject;
@@ -82,7 +83,7 @@ impl AuditQueue {
         let Some(item) = item else {
             return;
         };
-        let mut queue = self.queue();
+        let mut queue = locked(&self.queue);
         if queue.len() >= QUEUE_MAX {
             drop(queue);
             return self.metrics.audited("dropped");
@@ -95,16 +96,12 @@ impl AuditQueue {
     /// Waits for the next queued object.
     pub(in crate::proxy) async fn next(&self) -> Box<AuditItem> {
         loop {
-            let next = self.queue().pop_front();
+            let next = locked(&self.queue).pop_front();
             match next {
                 Some(next) => return next,
                 None => self.item_added.notified().await,
             }
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Box<AuditItem>>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

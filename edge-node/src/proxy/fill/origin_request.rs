@@ -1,12 +1,15 @@
 //! Builds and sends the origin request for a client's request. Hop-by-hop headers are not forwarded, the request waits
 //! for an origin slot, and interim responses are passed back to the client.
 
-use std::sync::{PoisonError, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use cache::{Filler, entry::Entry, policy};
 use cluster::purge::Position;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    request_error::{Kind, ServeError},
+    sync::locked,
+};
 use tokio::time::timeout_at;
 use upstream::{
     http_client::{self, Fault, OnInterim},
@@ -97,11 +100,7 @@ impl SiteRequest {
 
     /// Takes the origin exchange that the fast path started, and the purge log position at that time.
     pub(in crate::proxy) fn take_fast_path_exchange(&self) -> Option<(StartedExchange, Position)> {
-        let mut started = self
-            .progress
-            .fast_path_exchange
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut started = locked(&self.progress.fast_path_exchange);
         started.take()
     }
 

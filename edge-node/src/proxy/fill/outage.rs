@@ -4,14 +4,17 @@
 use std::{
     collections::HashMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use cache::{PurgeCheck as _, entry::Entry};
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    request_error::{Kind, ServeError},
+    sync::locked,
+};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -137,7 +140,7 @@ impl Outages {
     }
 
     fn sites(&self) -> MutexGuard<'_, HashMap<String, Outage>> {
-        self.0.sites.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.sites)
     }
 }
 

@@ -4,10 +4,11 @@
 //! Holders are queried one at a time. If their copies all come from one node, this node fetches from the origin too. An
 //! [`Auditor`](crate::proxy::Auditor) then compares the rejected copies with the stored one in the background.
 
-use std::{mem, ops::Range, sync::PoisonError};
+use std::{mem, ops::Range};
 
 use cache::entry::Head;
 use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
+use runtime::sync::locked;
 use upstream::peers::{PeerObject, selection::Candidate};
 
 use super::Fetcher;
@@ -83,8 +84,7 @@ impl Fetcher {
         if !self.services.upstream.two_witnesses {
             return;
         }
-        let rejected = request.progress.rejected_copies.lock();
-        let rejected = mem::take(&mut *rejected.unwrap_or_else(PoisonError::into_inner));
+        let rejected = mem::take(&mut *locked(&request.progress.rejected_copies));
         for item in rejected {
             self.audits.add(Some(Box::new(item)));
         }
@@ -101,7 +101,6 @@ impl SiteRequest {
             let (from, object) = (&copy.holders[0].id, &copy.object);
             AuditItem::rejected(self, &copy.head, from, object)
         });
-        let all = self.progress.rejected_copies.lock();
-        all.unwrap_or_else(PoisonError::into_inner).extend(rejected);
+        locked(&self.progress.rejected_copies).extend(rejected);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
@@ -15,6 +15,7 @@ use cluster::{
     wire::{PurgeRequest, PurgeWait},
 };
 use http::{HeaderMap, StatusCode, Uri, header};
+use runtime::sync::locked;
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
@@ -42,13 +43,9 @@ const TRIES_MAX: u32 = 6;
 pub(super) struct PendingPurges(Mutex<HashMap<String, BTreeSet<Scope>>>);
 
 impl PendingPurges {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, BTreeSet<Scope>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds purge scopes to the site's pending ones. Returns whether a task must be started to submit them.
     fn add(&self, site: &str, scopes: impl Iterator<Item = Scope>) -> bool {
-        let mut all = self.lock();
+        let mut all = locked(&self.0);
         let is_first = !all.contains_key(site);
         let pending = all.entry(site.to_owned()).or_default();
         pending.extend(scopes);
@@ -60,7 +57,7 @@ impl PendingPurges {
 
     /// Takes the site's next batch of purge scopes. Returns `None` if there are none; the submitting task then ends.
     fn next(&self, site: &str) -> Option<BTreeSet<Scope>> {
-        let mut all = self.lock();
+        let mut all = locked(&self.0);
         let next = all.get_mut(site).map(std::mem::take);
         let next = next.filter(|scopes| !scopes.is_empty());
         if next.is_none() {

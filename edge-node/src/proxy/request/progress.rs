@@ -1,13 +1,14 @@
 //! The state that a request accumulates while it is processed.
 
 use std::sync::{
-    Mutex, OnceLock, PoisonError,
+    Mutex, OnceLock,
     atomic::{AtomicBool, Ordering},
 };
 
 use cache::deliver::cache_status::Fwd;
 use cluster::purge::Position;
 use http::{HeaderMap, Response};
+use runtime::sync::locked;
 use tokio::{sync::oneshot, time::Instant};
 use upstream::origin::{OriginBody, fast_path::StartedExchange};
 
@@ -54,14 +55,12 @@ impl RequestProgress {
     /// Records that the origin has responded to this very request, with the headers that only this request gets.
     pub(in crate::proxy) fn set_own_headers(&self, headers: HeaderMap) {
         self.has_reached_origin.store(true, Ordering::Relaxed);
-        let own = self.own_headers.lock();
-        *own.unwrap_or_else(PoisonError::into_inner) = Some(Box::new(headers));
+        *locked(&self.own_headers) = Some(Box::new(headers));
     }
 
     /// Takes the headers that were [recorded](Self::set_own_headers).
     pub(in crate::proxy) fn take_own_headers(&self) -> Option<Box<HeaderMap>> {
-        let own = self.own_headers.lock();
-        own.unwrap_or_else(PoisonError::into_inner).take()
+        locked(&self.own_headers).take()
     }
 }
 

@@ -4,10 +4,11 @@ use serve::connection::{country::Country, protocol::ProtocolVersions};
 use std::{
     array,
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use http::StatusCode;
+use runtime::sync::locked;
 use serve::{TlsVersion, connection::protocol::Protocol};
 
 use super::{IntCounter, IntCounterVec};
@@ -61,7 +62,7 @@ impl ResponseCounters {
 
     /// Returns the country with this code, or `None` if there are too many countries.
     pub(super) fn country(&self, code: &str) -> Option<Arc<Country>> {
-        let mut countries = self.countries();
+        let mut countries = locked(&self.countries);
         if let Some(country) = countries.get(code) {
             return Some(country.clone());
         }
@@ -74,10 +75,5 @@ impl ResponseCounters {
         });
         countries.insert(code.to_owned(), country.clone());
         Some(country)
-    }
-
-    fn countries(&self) -> MutexGuard<'_, HashMap<String, Arc<Country>>> {
-        let countries = self.countries.lock();
-        countries.unwrap_or_else(PoisonError::into_inner)
     }
 }

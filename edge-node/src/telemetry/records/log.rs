@@ -24,6 +24,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use runtime::sync::locked;
 use settings::quantity::Share;
 
 pub(crate) use self::{
@@ -123,11 +124,7 @@ impl AccessLog {
 
     /// Waits, with a timeout, until no thread is formatting a line and all lines are written. Blocking.
     pub(super) fn close(self: Arc<Self>) {
-        let ended = self
-            .ended
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let ended = locked(&self.ended).take();
         // A thread that is formatting a line right now will drop the log afterwards, and must not block.
         drop(self);
         wait(ended);

@@ -10,7 +10,7 @@ use std::{
     mem,
     net::IpAddr,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU32, Ordering},
     },
 };
@@ -22,6 +22,7 @@ use cluster::{
         top_k::{NAME_BYTES_MAX, TopNames},
     },
 };
+use runtime::sync::locked;
 
 use super::Record;
 
@@ -128,7 +129,7 @@ impl Samples {
                     .and_then(|visitor| ClientAddress::Truncated.disclosed(visitor)),
             },
         };
-        let mut notes = self.0.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notes = locked(&self.0.notes);
         if notes.len() < NOTES_MAX {
             notes.push(note);
         }
@@ -141,8 +142,7 @@ impl Samples {
     /// Returns each site's traffic since the last summary, with its top lists if they fit. Lists that do not fit wait
     /// for the next summary.
     pub(crate) fn summarise(&self, traffic: Vec<(String, Traffic)>) -> Vec<SiteSummary> {
-        let notes = self.0.notes.lock();
-        let notes = mem::take(&mut *notes.unwrap_or_else(PoisonError::into_inner));
+        let notes = mem::take(&mut *locked(&self.0.notes));
         if self.is_enabled() {
             let requests: u64 = traffic.iter().map(|(_, traffic)| traffic.requests).sum();
             let every = requests / (2 * NOTES_STEP as u64);
@@ -151,8 +151,7 @@ impl Samples {
                 .every
                 .store(every.clamp(1, EVERY_MAX), Ordering::Relaxed);
         }
-        let lists = self.0.lists.lock();
-        let mut lists = lists.unwrap_or_else(PoisonError::into_inner);
+        let mut lists = locked(&self.0.lists);
         for note in notes {
             if lists.len() < SITES_MAX || lists.contains_key(&note.site) {
                 let lists = lists.entry(note.site.clone());

@@ -4,12 +4,13 @@
 use std::{
     mem,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{Thread, available_parallelism},
 };
 
+use runtime::sync::locked;
 use tokio::sync::oneshot;
 
 use super::format::Second;
@@ -141,19 +142,14 @@ impl Lines {
     /// Returns a receiver that resolves once all lines so far are written or have failed.
     pub(super) fn flushed(&self) -> oneshot::Receiver<()> {
         let (written, flushed) = oneshot::channel();
-        self.flushing().push(written);
+        locked(&self.flushing).push(written);
         self.wake();
         flushed
     }
 
     /// Takes the waiters to notify once all lines so far are written.
     pub(super) fn take_flushing(&self) -> Vec<oneshot::Sender<()>> {
-        mem::take(&mut *self.flushing())
-    }
-
-    fn flushing(&self) -> MutexGuard<'_, Vec<oneshot::Sender<()>>> {
-        let flushing = self.flushing.lock();
-        flushing.unwrap_or_else(PoisonError::into_inner)
+        mem::take(&mut *locked(&self.flushing))
     }
 
     fn wake(&self) {
@@ -165,7 +161,7 @@ impl Lines {
 
 impl Buffer {
     fn lock(&self) -> MutexGuard<'_, PendingLines> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 
