@@ -273,7 +273,8 @@ impl CompiledSite {
     /// Returns the other paths whose content the application serves at `path`.
     fn pages_behind(&self, path: &PathForms<'_>) -> Vec<PathForms<'static>> {
         let forms = (path.forms()).filter(|_| self.config.preset == Some(Preset::Nextjs));
-        let pages = forms.flat_map(|form| nextjs::pages_of_data(form.as_bytes()));
+        let forms = forms.map(|form| String::from_utf8_lossy(form.as_bytes()));
+        let pages = forms.flat_map(|form| nextjs::pages_of_data(&form));
         pages.map(PathForms::only).collect()
     }
 

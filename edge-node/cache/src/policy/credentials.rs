@@ -3,16 +3,16 @@
 //! An origin can take any request header for a login, so every header is a credential unless it is known to be none. A
 //! *guest* is a request without credentials.
 
-use http::{HeaderName, HeaderValue, StatusCode, header};
+use http::{HeaderName, StatusCode, header};
 use runtime::forwarded::HeaderSource;
 
 use super::{Basis, Freshness, Rules, targeted::GoverningDirectives};
 use crate::{headers::HeaderLines, key::KeyRules};
 
-/// The header that is stored with each response that has a guessed lifetime or none, and its value. Releases up to
-/// 0.2.0 stored such responses whoever had requested them. As a header, the mark is signed with the object, and those
+/// The header that is stored with each response that has a guessed lifetime or none. Releases up to 0.2.0
+/// stored such responses whoever had requested them. As a header, the mark is signed with the object, and those
 /// releases pass it on.
-pub const MARK: (&str, &str) = ("cdn-checked", "1");
+pub static MARK: HeaderName = HeaderName::from_static("cdn-checked");
 
 /// Request headers that clients and proxies send on their own, whoever the visitor is. A final `*` matches any ending.
 #[rustfmt::skip]
@@ -73,18 +73,10 @@ pub fn any_outside_vary(
     credentials.into_iter().any(|name| !is_named(name.as_ref()))
 }
 
-/// Returns the [`MARK`] as a header.
-pub const fn mark() -> (HeaderName, HeaderValue) {
-    (
-        HeaderName::from_static(MARK.0),
-        HeaderValue::from_static(MARK.1),
-    )
-}
-
 /// Checks whether a stored response lacks the [`MARK`] that it needs, so that it may be another visitor's.
 pub fn is_unchecked(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
     let needs_mark = is_guess(freshness, rules) || !freshness.is_shareable();
-    needs_mark && rules.forwards_credentials && !headers.has(&mark().0)
+    needs_mark && rules.forwards_credentials && !headers.has(&MARK)
 }
 
 /// Checks whether a lifetime is neither the origin's nor the owner's permission to share a response.

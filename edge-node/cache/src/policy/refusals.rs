@@ -20,6 +20,9 @@ use crate::{lock, vary::VARY_HEADERS_MAX};
 const REFUSALS_MAX: usize = 16_384;
 /// Maximum number of characters of request header names in a reason.
 const NAMES_CHARS_MAX: usize = 100;
+/// The explanation of [`UnstorableReason::Credentials`].
+const UNLOCKED: &str = "a credential may have unlocked the response, and a guessed lifetime does not allow sharing it; \
+    if the path is the same for every visitor, set strip_cookies = true for it, or remove the header with request_headers";
 
 /// The reasons why responses were not stored, by cache key. A clone-able handle.
 #[derive(Clone, Debug, Default)]
@@ -86,12 +89,11 @@ impl Refusal {
         Self { reason: why, at_ms }
     }
 
-    /// Adds the names of the request's `credentials` to the reason.
-    #[must_use]
-    pub fn with_credentials(mut self, credentials: &[String]) -> Self {
+    /// Creates the diagnostic record for a response that one of the request's `credentials` may have unlocked.
+    pub fn unlocked(credentials: &[String], at_ms: u64) -> Self {
         let names = credentials.join(", ");
-        self.reason += &format!(" (the request had {names:.NAMES_CHARS_MAX$})");
-        self
+        let reason = format!("the last request had {names:.NAMES_CHARS_MAX$}: {UNLOCKED}");
+        Self { reason, at_ms }
     }
 
     /// Creates the diagnostic record for a body that is not stored because it exceeds the size limit.
@@ -152,11 +154,7 @@ fn describe(
              from query.ignore"
                 .to_owned()
         }
-        UnstorableReason::Credentials => format!(
-            "the last request had cookies or another header that may be a credential, and neither \
-             {header_name} nor a rule allowed sharing its response; if the path is the same for every \
-             visitor, set strip_cookies = true in a rule for it, or remove the header with request_headers"
-        ),
+        UnstorableReason::Credentials => UNLOCKED.to_owned(),
         UnstorableReason::MustUnderstand => format!(
             "the origin's last response had `must-understand` in {header_name}, and this cache has no rules \
              for status {status}"

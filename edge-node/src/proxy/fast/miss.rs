@@ -231,8 +231,7 @@ impl FastProxy {
             author: None,
         };
         let serialized = self.miss_head((context, key), &head, response, is_compressible);
-        let mark =
-            is_unchecked(&freshness, &received, rules).then_some((MARK.0, MARK.1.as_bytes()));
+        let mark = is_unchecked(&freshness, &received, rules).then_some((MARK.as_str(), &b"1"[..]));
         let headers = stored_headers(response).chain(mark);
         let small = SmallObject::in_one_allocation(head, headers, response.body)?;
         Some((small, serialized))

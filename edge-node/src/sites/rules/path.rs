@@ -66,9 +66,9 @@ impl<'a> PathForms<'a> {
     }
 
     /// Uses one form of another path as the only form.
-    pub(super) fn only(form: Vec<u8>) -> Self {
+    pub(super) fn only(form: String) -> Self {
         Self {
-            canonical: DecodedPath::new(form),
+            canonical: DecodedPath::new(form.into_bytes()),
             ..Self::default()
         }
     }

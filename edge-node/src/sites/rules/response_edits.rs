@@ -27,7 +27,7 @@ impl ResponseEdits {
     /// Compiles the edits of `site`, which has been validated. `targets` are its targeted cache headers (RFC 9213).
     pub(super) fn new(site: &Site, targets: &[HeaderName]) -> Self {
         // The origin's alternative services would send visitors past this node, or to a port that it does not have.
-        let mut removed = vec![header::ALT_SVC, FALLBACK, credentials::mark().0];
+        let mut removed = vec![header::ALT_SVC, FALLBACK, credentials::MARK.clone()];
         // A CDN in front may want the targeted headers, but `Surrogate-Control` is for the nearest surrogate only.
         let forwards_targets = site.forward_targets.unwrap_or(true);
         let is_consumed = |target: &&HeaderName| !forwards_targets || **target == SURROGATE_CONTROL;

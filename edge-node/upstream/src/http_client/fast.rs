@@ -191,7 +191,7 @@ impl Exchange<'_> {
             }
             Ok(Ok(Received::Handoff)) => {
                 self.plain_pool.skip(self.authority);
-                PlainOutcome::Handoff(HandoffStream::new(read, self.connection.stream))
+                PlainOutcome::Handoff(HandoffStream::new(read[..].into(), self.connection.stream))
             }
             Ok(Ok(Received::Nothing)) if self.is_reused => PlainOutcome::Closed,
             Ok(Err(_)) if self.is_reused && read.is_empty() => PlainOutcome::Closed,

@@ -139,7 +139,7 @@ async fn no_preset_or_default_shares_a_members_response() {
             assert_eq!(own.text(), "private");
             let explained = edge.explain("/pool/a").await.unwrap().to_string();
             assert!(
-                member != MEMBERS[0] || explained.contains("had cookie)"),
+                member != MEMBERS[0] || explained.contains("had cookie:"),
                 "{explained}"
             );
             assert_eq!(

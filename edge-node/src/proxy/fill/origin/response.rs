@@ -221,7 +221,7 @@ impl Fetcher {
         let freshness =
             freshness.unwrap_or_else(|| Freshness::of(status, &headers, rules, requested_ms));
         if credentials::is_unchecked(&freshness, &headers, rules) {
-            headers.extend([credentials::mark()]);
+            headers.insert(&credentials::MARK, 1.into());
         }
         Head {
             freshness,

@@ -178,14 +178,11 @@ impl Fetcher {
     ) -> Option<Refusal> {
         let (headers, now_ms) = (response.headers(), self.services.now());
         Some(match (decision.storable, decision.excess_length()) {
+            (Err(UnstorableReason::Credentials), _) => {
+                Refusal::unlocked(&request.facts().credentials, now_ms)
+            }
             (Err(reason), _) => {
-                let refusal = Refusal::of(reason, decision.status, headers, &request.rules, now_ms);
-                match reason {
-                    UnstorableReason::Credentials => {
-                        refusal.with_credentials(&request.facts().credentials)
-                    }
-                    _ => refusal,
-                }
+                Refusal::of(reason, decision.status, headers, &request.rules, now_ms)
             }
             (Ok(_), Some(length)) => Refusal::too_large(length, decision.limit, now_ms),
             (Ok(_), _) if is_event_stream(headers) => Refusal::event_stream(now_ms),
