@@ -9,11 +9,7 @@
 //! Any member can compute such a MAC for any sender, so in requests to control planes the sender also signs the MAC
 //! with its own key ([`is_signed_with`]).
 
-use std::{
-    collections::HashSet,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Mutex, time::Duration};
 
 use crate::{
     crypto::{
@@ -177,9 +173,7 @@ impl Verifier {
             return Err(AuthError::WrongTime { apart_ms });
         }
         let [a, b, c, d, e, f, g, h, shard, ..] = nonce;
-        self.nonces[usize::from(shard) % SHARDS]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        super::locked(&self.nonces[usize::from(shard) % SHARDS])
             .accept(u64::from_le_bytes([a, b, c, d, e, f, g, h]), now_ms)?;
         Ok(from)
     }

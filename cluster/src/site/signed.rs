@@ -206,14 +206,11 @@ pub fn without_token(url: &str) -> Cow<'_, str> {
 
 /// Does the same as [`without_token`] for a header value.
 pub fn value_without_token(url: &[u8]) -> Cow<'_, [u8]> {
-    match has_token(url) {
-        true => Cow::Owned(
-            without_token(&String::from_utf8_lossy(url))
-                .bytes()
-                .collect(),
-        ),
-        false => Cow::Borrowed(url),
+    if !has_token(url) {
+        return Cow::Borrowed(url);
     }
+    let text = String::from_utf8_lossy(url);
+    Cow::Owned(without_token(&text).into_owned().into_bytes())
 }
 
 /// Checks whether a URL has the token of a signed link, in either place and either format.

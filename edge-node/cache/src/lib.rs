@@ -41,10 +41,11 @@ mod tests;
 
 pub use self::usage::{Source, TierUsage};
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use cluster::object::key::{Key, KeyMap};
 use http::HeaderMap;
+use runtime::sync::locked as lock;
 use tokio::time::Instant;
 
 use self::{
@@ -275,10 +276,4 @@ impl Cache {
         let CacheState { memory, store, .. } = &*self.shared;
         !fills.contains_key(&key) && memory.peek(key).is_none() && !store.contains(key)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .expect("no code panics while it holds this lock")
 }

@@ -223,10 +223,8 @@ impl Publisher {
         self.changes = known;
         if !others.is_empty() {
             let (others, hidden) = (others.concat().into(), hidden.concat().into());
-            self.app
-                .live
-                .clients
-                .send_or(&others, Rights::Usage, &hidden);
+            let clients = &self.app.live.clients;
+            clients.send_or(&others, Rights::Usage, &hidden);
         }
         self.send_all(&confidential, Rights::Admin);
     }

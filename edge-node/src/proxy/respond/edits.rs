@@ -182,9 +182,7 @@ fn accepts_html(request: &HeaderMap) -> bool {
 fn hide_referrer(headers: &mut HeaderMap) {
     let last = headers.get_all(header::REFERRER_POLICY).iter().next_back();
     if !last.is_some_and(|policy| policy == "no-referrer" || policy == "same-origin") {
-        headers.insert(
-            header::REFERRER_POLICY,
-            HeaderValue::from_static("strict-origin"),
-        );
+        let policy = HeaderValue::from_static("strict-origin");
+        headers.insert(header::REFERRER_POLICY, policy);
     }
 }

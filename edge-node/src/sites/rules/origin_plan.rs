@@ -74,21 +74,15 @@ impl CompiledSite {
         let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
             let line = line.as_ref().filter(|line| line.kind == kind);
             let of_line = line.map(|line| {
-                (
-                    line.target(None),
-                    line.status == StatusCode::NOT_FOUND,
-                    line.template.clone(),
-                )
+                let is_not_found = line.status == StatusCode::NOT_FOUND;
+                (line.target(None), is_not_found, line.template.clone())
             });
             let of_rule = || {
                 let (rule, target) =
                     settings.first(|rule| Some((rule, template(rule).as_ref()?)))?;
                 // An empty value turns off that of a less specific rule.
-                let filled = rule
-                    .pattern
-                    .fill(url.path, target)
-                    .filter(|_| !target.is_empty());
-                Some((filled?, false, target.as_str().into()))
+                let filled = rule.pattern.fill(url.path, target)?;
+                (!target.is_empty()).then(|| (filled, false, target.as_str().into()))
             };
             of_line.or_else(of_rule)
         };

@@ -171,10 +171,8 @@ impl Format {
                 Part::Value(variable) => self.value(*variable, record, draft, second, line),
                 Part::Cookie(at, name) => self.escape.push_word(draft.cookie(*at, name), line),
                 Part::Sent(name) => {
-                    let values: Vec<_> = draft
-                        .response_values(name)
-                        .map(value_without_token)
-                        .collect();
+                    let values = draft.response_values(name).map(value_without_token);
+                    let values: Vec<_> = values.collect();
                     self.escape.push(&values.join(&b", "[..]), line);
                 }
             }
