@@ -167,6 +167,11 @@ impl Access {
         self.paths.is_empty() || self.paths.iter().any(matches)
     }
 
+    /// Checks whether a URL has a token in a format that this rule accepts.
+    pub fn has_token(&self, url: &[u8]) -> bool {
+        super::signed::has_token(url, self.legacy)
+    }
+
     /// Returns a condition of an `allow` rule that was left empty. Such a rule matches nobody.
     pub fn blank_condition(&self) -> Option<&'static str> {
         let is_blank = |value: &HeaderSetting| secret::is_placeholder(&value.to_string());

@@ -91,6 +91,11 @@ impl Site {
         };
         let mut read_all = || -> Result<(), FieldError> {
             for (field, secret) in self.secrets_mut() {
+                if secret.text().is_some_and(|text| dir.join(text).is_file()) {
+                    let mistake = format!("{field} {}", secret::FILE_NAME);
+                    settings::tolerable(Err(mistake))
+                        .map_err(|_| (field, secret::FILE_NAME.into()))?;
+                }
                 read(field, secret)?;
             }
             let of_rules = self.rule.iter_mut().map(|rule| &mut rule.errors);

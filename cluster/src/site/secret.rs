@@ -4,10 +4,16 @@ use settings::{pattern::trim_quotes, text::entries};
 
 /// The word that is printed in place of a secret.
 pub const HIDDEN: &str = "hidden";
+/// The error for a file name in place of a secret.
+pub(super) const FILE_NAME: &str =
+    "is a file name, which anyone can guess; to read the file, write { file = \"…\" }";
 /// Extensions of the files in which people keep secrets.
-const EXTENSIONS: &str = "b64 bin conf dat env hex json key keys pem secret token toml txt yaml";
-/// Length of 16 bytes in Base64, without padding.
-const BASE64_CHARS_MIN: usize = 22;
+const EXTENSIONS: &str =
+    "b64 bin conf dat env hex json key keys pem secret token toml txt yaml yml";
+/// Beginnings of paths. A key in Base64 can start with a slash too.
+const DIRECTORIES: &str = "./ ../ ~/ /etc/ /home/ /opt/ /root/ /run/ /srv/ /var/";
+/// Minimum length of the text after `name=` that is taken for the secret whatever the name is.
+const VALUE_BYTES_MIN: usize = 16;
 
 /// Returns the secret in `text`, without comments, quotation marks, and the `export NAME=` of an environment file. A
 /// text with several secrets is only trimmed.
@@ -16,42 +22,56 @@ pub fn parse(text: &str) -> &str {
     let (Some(line), None) = (lines.next(), lines.next()) else {
         return text.trim();
     };
-    let Some((name, value)) = line.split_once('=') else {
-        return line;
-    };
-    let is_padding = name.len() >= BASE64_CHARS_MIN && value.bytes().all(|b| b == b'=');
-    let has_word = ["key", "secret", "token"].map(|word| name.to_lowercase().contains(word));
-    match is_variable(name.trim_start_matches("export ")) || has_word.contains(&true) && !is_padding
-    {
-        true => trim_quotes(value.split(" #").next().unwrap_or_default()),
-        false => line,
+    let line = line.split(" #").next().unwrap_or_default();
+    let assignment = line.split_once(": ").or_else(|| line.split_once('='));
+    match assignment.filter(|(name, value)| is_assignment(name, value)) {
+        Some((_, value)) => trim_quotes(value.trim_end().trim_end_matches(';')),
+        None => entries(line).next().unwrap_or_default(),
     }
+}
+
+/// Checks whether the parts of a line are a name and its value, and not one secret with an equals sign in it.
+fn is_assignment(name: &str, value: &str) -> bool {
+    let name = name.trim_start_matches("export ").trim();
+    let has_word = ["key", "secret", "token"].map(|word| name.to_lowercase().contains(word));
+    let is_padding =
+        value.bytes().all(|b| b == b'=') && (value.len(), name.len()) > (0, VALUE_BYTES_MIN);
+    name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
+        && (is_variable(name) || has_word.contains(&true) || value.len() >= VALUE_BYTES_MIN)
+        && !is_padding
 }
 
 /// Returns why anyone could guess a secret from [`parse`], and how to fix it. The message does not include the secret.
 pub fn mistake(secret: &str) -> Option<&'static str> {
-    let extension = secret.rsplit_once('.').unwrap_or_default().1.to_lowercase();
-    // A key in Base64 can have slashes too, but it has capitals.
-    let is_path = secret.contains('/') && !secret.contains(char::is_uppercase);
+    let is_extension = |part: &str| {
+        EXTENSIONS
+            .split(' ')
+            .any(|own| own.eq_ignore_ascii_case(part))
+    };
+    let is_path = DIRECTORIES.split(' ').any(|own| secret.starts_with(own))
+        || secret.contains('/') && !secret.contains(|c: char| c.is_uppercase() || c.is_numeric());
     if is_placeholder(secret) {
         Some("is empty or a placeholder, which anyone can guess; write the secret itself")
-    } else if is_path || EXTENSIONS.split(' ').any(|own| own == extension) {
-        Some("is a file name, which anyone can guess; to read the file, write { file = \"…\" }")
     } else {
-        None
+        (is_path || secret.split('.').skip(1).any(is_extension)).then_some(FILE_NAME)
     }
 }
 
 /// Checks whether `text` is empty, [`HIDDEN`], a comment, or a variable that no program has replaced.
 pub(super) fn is_placeholder(text: &str) -> bool {
     ["", HIDDEN].contains(&&*trim_quotes(text).to_lowercase())
-        || text.starts_with("# ")
+        || ["# ", "${", "$(", "{{", "env:"]
+            .iter()
+            .any(|start| text.starts_with(start))
         || text.strip_prefix('$').is_some_and(is_variable)
-        || text.starts_with(['$', '{', '<']) && text.ends_with(['}', '>'])
+        || text.starts_with('<') && text.ends_with('>')
 }
 
 fn is_variable(name: &str) -> bool {
-    name.len() > 2 && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_')
+    name.len() > 2
+        && name
+            .bytes()
+            .all(|b| matches!(b, b'A'..=b'Z' | b'0'..=b'9' | b'_'))
 }
 
 #[cfg(test)]
@@ -69,6 +89,10 @@ mod tests {
             "'s3cr+t=='",
             "\u{FEFF}KEY=“s3cr+t==”\r\n",
             "KEY=s3cr+t==",
+            "s3cr+t== # videos",
+            "\"s3cr+t==\" # videos",
+            "CDN_V2=\"s3cr+t==\";",
+            "key: s3cr+t==",
             "VIDEO=s3cr+t== # rotated in May",
             "export LINK_KEY_2=\"s3cr+t==\"",
             "aws_secret_access_key = s3cr+t==",
@@ -84,6 +108,12 @@ mod tests {
             "#a1",
             "a new key",
             "aB3=x",
+            "my-signing-secret==",
+            "mysecret==",
+            "app-secret=1",
+            "MFRGGZDFMZTWQLK=====",
+            "k9/x2mq7vb4t8zr1w6yn3pd5",
+            "{3f9c2a00-1111-2222}",
             "it's'",
             "aKeyAAAAAAAAAAAAAAAAAA==",
             "KEY=a\nOLD_KEY=b",
@@ -96,11 +126,11 @@ mod tests {
     fn file_names_and_placeholders_are_mistakes() {
         for (texts, reason) in [
             (
-                "video.key|Video.KEY|.env|/run/secrets/video|./video|C:\\keys\\a.txt",
+                "video.key|Video.KEY|.env|/run/secrets/video|./video|keys/video|/home/Ann/video|a.key.old|C:\\keys\\a.txt",
                 "file name",
             ),
             (
-                "hidden|'hidden'|\"\"|KEY=|# todo|$KEY|${key}|{{ key }}|<your key>",
+                "hidden|'hidden'|\"\"|KEY=|# todo|$KEY_2|$(cat a)|env:KEY|${key}|{{ key }}|<your key>",
                 "placeholder",
             ),
         ] {

@@ -189,7 +189,7 @@ impl SignedLink {
 /// Returns a URL, or a text that ends with one, without the token of a signed link. The token is recognised by its form,
 /// so this needs no site, and leaves an application's own `token` parameter alone.
 pub fn without_token(url: &str) -> Cow<'_, str> {
-    if !has_token(url.as_bytes()) {
+    if !has_token(url.as_bytes(), true) {
         return Cow::Borrowed(url);
     }
     let (path, query) = url.split_once('?').unwrap_or((url, ""));
@@ -197,7 +197,10 @@ pub fn without_token(url: &str) -> Cow<'_, str> {
     let rest = rest.trim_start_matches('/');
     let (in_path, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let names = ["token=", "bcdn_token=", "expires=", "token_"];
-    let is_kept = |pair: &&str| !pair.is_empty() && !names.iter().any(|own| pair.starts_with(own));
+    // A parameter such as `next` may hold a whole signed link.
+    let is_token =
+        |pair: &str| names.iter().any(|own| pair.starts_with(own)) || pair.contains("HS256-");
+    let is_kept = |pair: &&str| !pair.is_empty() && !is_token(pair);
     let pairs = in_path.split('&').chain(query.split('&'));
     let query = pairs.filter(is_kept).collect::<Vec<_>>().join("&");
     let separator = if query.is_empty() { "" } else { "?" };
@@ -206,19 +209,21 @@ pub fn without_token(url: &str) -> Cow<'_, str> {
 
 /// Does the same as [`without_token`] for a header value.
 pub fn value_without_token(url: &[u8]) -> Cow<'_, [u8]> {
-    if !has_token(url) {
+    if !has_token(url, true) {
         return Cow::Borrowed(url);
     }
     let text = String::from_utf8_lossy(url);
     Cow::Owned(without_token(&text).into_owned().into_bytes())
 }
 
-/// Checks whether a URL has the token of a signed link, in either place and either format.
-pub fn has_token(url: &[u8]) -> bool {
+/// Checks whether a URL has the token of a signed link, in either place. A token in the `legacy` format counts only on
+/// request, because an application's own may look the same.
+pub fn has_token(url: &[u8], legacy: bool) -> bool {
     let has = |text: &str| memmem::find(url, text.as_bytes()).is_some();
     let is_legacy = |pair: &[u8]| pair.strip_prefix(b"token=").map(<[u8]>::len) == Some(MAC_CHARS);
     let has_legacy = || has("expires=") && url.split(|byte| b"?&".contains(byte)).any(is_legacy);
-    url.contains(&b'=') && (has("token=HS256-") || has("bcdn_token=") || has_legacy())
+    let marks = ["token=HS256-", "token%3DHS256-", "bcdn_token="];
+    url.contains(&b'=') && (marks.into_iter().any(has) || legacy && has_legacy())
 }
 
 /// The scope and expiry time of a signed link.
@@ -353,6 +358,11 @@ mod tests {
                 format!("http://a.test/bcdn_token={PREFIX}&expires="),
                 "http://a.test",
             ),
+            (
+                format!("/login?a=1&next=%2Fv%3Ftoken%3D{PLAIN}"),
+                "/login?a=1",
+            ),
+            (format!("/play?src=/v?token={PLAIN}&expires=1"), "/play"),
             (
                 "/reset?token=mine&expires=1".to_owned(),
                 "/reset?token=mine&expires=1",

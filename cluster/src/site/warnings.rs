@@ -9,7 +9,9 @@ use super::{
     access::{Access, Action},
     content::Content,
     rules::{PathRule, Statuses},
+    secret::{mistake, parse},
 };
+use crate::crypto::secret::ClusterSecret;
 
 /// The rule keys that select requests or set a TTL. All others apply regardless of status.
 const PATH_AND_TTL_KEYS: [&str; 4] = ["path", "status", "ttl", "ttl_override"];
@@ -36,20 +38,17 @@ impl Site {
         let of_rules = rules.flat_map(|rule| rule.rewrite.iter().chain(&rule.fallback));
         let mut targets = redirects.served_targets();
         targets.extend(of_rules.map(String::as_str).filter(|to| !to.is_empty()));
-        let is_hidden = |by: &Access, target: &str| {
+        let is_hidden = |number: usize, target: &str| {
             let allows = |rule: &Access| rule.action == Action::Allow && rule.has_path(target);
-            by.has_path(target) && !self.access.iter().any(allows)
+            self.access[number - 1].has_path(target) && !self.access[..number].iter().any(allows)
         };
         let is_short = |key: &str| key.trim().len() < KEY_BYTES_MIN;
         let warning = |(rule, number): (&Access, usize)| {
             let text = match rule.action {
-                Action::Allow if rule.conditions().is_empty() && number < self.access.len() => {
-                    "has no condition, so the rules after it have no effect: add a condition, or remove it".to_owned()
-                }
                 Action::Deny if rule.is_for_everybody() && rule.methods.is_empty() => format!(
                     "denies {}, but a rewrite or fallback serves it under another URL: unless that is intended, deny \
                      that URL too",
-                    targets.iter().find(|target| is_hidden(rule, target))?
+                    targets.iter().find(|target| is_hidden(number, target))?
                 ),
                 Action::Signed if rule.keys.iter().filter_map(Content::text).any(is_short) => {
                     "has a key that is short enough to guess: create one with `openssl rand -hex 32`".to_owned()
@@ -58,7 +57,30 @@ impl Site {
             };
             Some(format!("access rule {number} {text}"))
         };
-        self.access.iter().zip(1..).filter_map(warning).collect()
+        let warnings = self.access.iter().zip(1..).filter_map(warning);
+        warnings.chain(self.access_mistake(None)).collect()
+    }
+
+    /// Returns the first mistake that makes an access rule admit everybody or nobody. `secret` opens stored keys.
+    pub fn access_mistake(&self, secret: Option<&ClusterSecret>) -> Option<String> {
+        self.access.iter().zip(1..).find_map(|(rule, number)| {
+            let mut keys = rule
+                .keys
+                .iter()
+                .filter_map(|key| self.reveal(key, secret).ok());
+            let is_open = rule.action == Action::Allow && rule.conditions().is_empty();
+            let text = match keys.find_map(|key| mistake(parse(&key))) {
+                Some(mistake) => &format!("is ignoring a signing key that {mistake}"),
+                None if rule.blank_condition().is_some() => {
+                    "has an empty condition, so it matches nobody: fill it in"
+                }
+                None if is_open && number < self.access.len() => {
+                    "has no condition, so the rules after it have no effect: add one"
+                }
+                None => return None,
+            };
+            Some(format!("access rule {number} {text}"))
+        })
     }
 
     /// Returns warnings about paths where `ttl_override` would share responses to requests with cookies.
@@ -271,6 +293,11 @@ mod tests {
             ),
             ("fallback = '/in/a'", deny.into(), "denies /in/a"),
             ("fallback = '/in/a'", format!("{office}, {deny}"), ""),
+            (
+                "fallback = '/in/a'",
+                format!("{deny}, {office}, {{ action = 'deny' }}"),
+                "denies /in/a",
+            ),
             ("rewrite = '/:splat'", deny.into(), ""),
         ] {
             let known = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']";

@@ -110,13 +110,13 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
     let usage = app.usage.clone();
     let reports = blocking(move || (usage.machines(), usage.last_reports())).await;
     let trust = app.trust.snapshot();
-    let revoked = trust.revoked.iter().map(|one| &one.node);
-    let untrusted = revoked.chain(trust.quarantined.iter().map(|one| &one.node));
-    let untrusted: BTreeSet<NodeId> = untrusted.cloned().collect();
+    let mut untrusted = BTreeSet::from_iter(trust.revoked.iter().map(|one| one.node.clone()));
+    untrusted.extend(trust.quarantined.iter().map(|one| one.node.clone()));
     let is_trusted = |node: &NodeId| !untrusted.contains(node);
     // Read the node list after querying the edges, so that edges that have left meanwhile are not reported as failing.
     let topology = app.topology();
-    let sites = sites.map().sites();
+    let (sites, secret) = (sites.map().sites(), Some(&app.config.secret));
+    let mistake = |site: &Arc<Site>| Some((site.name.clone(), site.access_mistake(secret)?));
     Facts {
         now_ms,
         me: app.config.id.to_string(),
@@ -142,6 +142,7 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         certificates: certificates.map_or_else(|_| Vec::new(), |(_, statuses)| statuses),
         uncovered: all_uncovered(app),
         overreaching: overreaching(app),
+        access_mistakes: sites.iter().filter_map(mistake).collect(),
         public_api: (app.config.api.public_read).then_some(app.config.listen.http),
         store: store_facts(app),
         addresses,

@@ -5,7 +5,7 @@ use cluster::site::{
     Site, SiteMap,
     access::{Access, Action},
     parse_host_input,
-    signed::{SignedLink, has_token},
+    signed::SignedLink,
 };
 use settings::pattern::{UrlPattern, without_invisible};
 
@@ -64,7 +64,7 @@ impl SiteUrl {
 fn without_token(target: &str, site: &Site) -> Option<String> {
     let (rest, _) = SignedLink::split(target)?;
     let mut rules = site.access.iter();
-    let is_link = |rule: &Access| has_token(target.as_bytes()) || rule.has_path(&rest);
+    let is_link = |rule: &Access| rule.has_token(target.as_bytes()) || rule.has_path(&rest);
     let is_signed = rules.any(|rule| rule.action == Action::Signed && is_link(rule));
     is_signed.then_some(rest)
 }

@@ -56,6 +56,8 @@ pub(crate) struct Facts {
     pub uncovered: Vec<UncoveredHosts>,
     /// The IDs of unrestricted certificates that a token uploaded for its sites, each with a name of another site.
     pub overreaching: Vec<(String, String)>,
+    /// The sites with an access rule that admits everybody or nobody by mistake, each with that mistake.
+    pub access_mistakes: Vec<(String, String)>,
     /// The address of the API, if reading needs no token.
     pub public_api: Option<SocketAddr>,
     pub store: StoreFacts,

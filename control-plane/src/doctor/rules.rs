@@ -87,6 +87,7 @@ const RULES: &[Rule] = &[
     nodes::versions,
     access::public_api,
     access::certificates,
+    access::mistakes,
     links::plain,
     links::refused,
     links::left_behind,

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use cluster::{
     geo::{GeoDb, GeoError},
     membership::Membership,
-    site::{BadSite, Site, SiteMap, SiteSet, secret},
+    site::{BadSite, Site, SiteMap, SiteSet},
 };
 use runtime::process::{json_file, write_behind::WriteBehind};
 use tokio::task::{JoinError, spawn_blocking};
@@ -106,7 +106,10 @@ pub(crate) fn compile(
 ) -> Result<Sites, SitesError> {
     let needed = config.counts_countries || map.sites().iter().any(|site| site.uses_countries());
     for site in map.sites() {
-        warn_of_guessable_keys(config, site);
+        let secret = config.cluster.as_ref().map(|cluster| &cluster.secret);
+        if let Some(mistake) = site.access_mistake(secret) {
+            warn!(site = site.name, "{mistake}");
+        }
         match check_origin_credentials(config, site) {
             Ok(()) => {}
             // Fail for sites from this node's configuration file, which the operator can fix right away.
@@ -198,16 +201,6 @@ pub(crate) fn with_own_names(
     match view.as_ref().and_then(|view| view.node(&config.id)) {
         Some(me) => sites.with_own_names(me),
         None => sites,
-    }
-}
-
-/// Logs the signing keys that this node ignores. Only an edge decrypts those that an earlier release has stored.
-fn warn_of_guessable_keys(config: &Config, site: &Site) {
-    let cluster_secret = config.cluster.as_ref().map(|cluster| &cluster.secret);
-    let keys = site.access.iter().flat_map(|rule| &rule.keys);
-    let mut texts = keys.filter_map(|key| site.reveal(key, cluster_secret).ok());
-    if let Some(mistake) = texts.find_map(|text| secret::mistake(secret::parse(&text))) {
-        warn!(site = site.name, "ignoring a signing key that {mistake}");
     }
 }
 

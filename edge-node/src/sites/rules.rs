@@ -22,12 +22,8 @@ use cache::{
     policy::{self, Rules, credentials},
 };
 use cluster::site::{
-    Site,
-    path_pattern::PathPattern,
-    preset::Preset,
-    redirects::Redirects,
-    rules::Pattern,
-    signed::{SignedLink, has_token},
+    Site, path_pattern::PathPattern, preset::Preset, redirects::Redirects, rules::Pattern,
+    signed::SignedLink,
 };
 use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
@@ -205,8 +201,10 @@ impl CompiledSite {
         self.access.signed().next()?;
         let (rest, link) = SignedLink::split(target)?;
         let forms = PathForms::of(rest.split('?').next()?.as_bytes());
-        (has_token(target.as_bytes()) || self.access.signed().any(|rule| rule.has_path(&forms)))
-            .then_some((rest, link))
+        let mut rules = self.access.signed();
+        let is_link =
+            rules.any(|rule| rule.has_path(&forms) || rule.written.has_token(target.as_bytes()));
+        is_link.then_some((rest, link))
     }
 
     /// Checks whether the site is in development mode, in which all requests bypass the cache.

@@ -153,6 +153,54 @@ async fn api_refuses_empty_conditions_and_keys_that_anyone_can_guess() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn check_refuses_a_key_that_names_an_existing_file() {
+    let (_origin, cluster) = edge_with_rules("").await;
+    let dir = tempfile::tempdir().unwrap();
+    let rules = "access = [{ action = 'signed', keys = ['video-signing-key'] }]";
+    assert!(check(&cluster.edges[0], dir.path(), rules).await.0);
+    fs::write(dir.path().join("video-signing-key"), "0123456789abcdef").unwrap();
+    let (passed, output) = check(&cluster.edges[0], dir.path(), rules).await;
+    assert!(!passed && output.contains("file name"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_rule_that_admits_nobody_by_mistake() {
+    let origin = Origin::start().await.unwrap();
+    let rules = "access = [{ action = 'signed', keys = ['video.key'] }]";
+    let cluster = started(Plan::new(1, &origin.url()).site(|site| apply_rules(site, rules))).await;
+    let reported = eventually("doctor names the rule", async || {
+        let (_, output) = command(cluster.control.as_ref().unwrap(), &["doctor"], None).await;
+        ensure!(output.contains("ignoring a signing key"), "{output}");
+        Ok(())
+    });
+    reported.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_applications_own_token_reaches_the_origin() {
+    let rules = "access = [{ action = 'signed', paths = ['/v/'], keys = ['0123456789abcdef'] }]";
+    let (origin, cluster) = edge_with_rules(rules).await;
+    origin.route("/reset", MockResponse::bytes("form"));
+    // This has the form of a link in the legacy format.
+    let target = format!("/reset?token={}&expires=1900000000", "a".repeat(43));
+    let referer = [("referer", &*target)];
+    cluster.edges[0].get_with(&target, &referer).await.unwrap();
+    let seen = &origin.received("/reset")[0];
+    assert_eq!(
+        (&*seen.target, seen.header("referer")),
+        (&*target, Some(&*target))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deny_for_some_methods_applies_to_the_target_of_a_rewrite() {
+    let rules = "redirects = '/docs/* /manual/:splat 200!'\n\
+                 access = [{ action = 'deny', paths = ['/manual/'], methods = ['GET'] }]";
+    let (_origin, cluster) = edge_with_rules(rules).await;
+    assert_eq!(cluster.edges[0].get("/docs/a").await.unwrap().status, 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_address_list_outlasts_a_site_change_and_a_restart() {
     let (origin, dir) = (Origin::start().await.unwrap(), tempfile::tempdir().unwrap());
     origin.route("/", MockResponse::bytes("page"));

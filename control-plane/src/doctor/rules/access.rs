@@ -1,7 +1,7 @@
-//! Rules about who can read the API, and what tokens have changed. No I/O.
+//! Rules about who can read the API and the sites, and what tokens have changed. No I/O.
 
 use super::Finding;
-use crate::doctor::{Facts, Severity};
+use crate::doctor::{Facts, Severity, format::sentence};
 
 /// Reports an API that other machines can read without a token.
 pub(super) fn public_api(facts: &Facts) -> Vec<Finding> {
@@ -22,6 +22,21 @@ pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
         let summary = format!("the certificate {id} is also for {name}, but the token that uploaded it is for other sites");
         let hint = format!("Check it, then upload a renewed or corrected one with an admin token: `control-plane certificates put {id}`.");
         Finding::new(format!("overreaching-{id}"), Severity::Warn, summary, hint)
+    });
+    found.collect()
+}
+
+/// Reports access rules that admit everybody or nobody, which earlier releases accepted.
+pub(super) fn mistakes(facts: &Facts) -> Vec<Finding> {
+    let found = facts.access_mistakes.iter().map(|(site, mistake)| {
+        let summary = format!("an access rule of {site} does not work as intended");
+        Finding::new(
+            format!("access-{site}"),
+            Severity::Bad,
+            summary,
+            sentence(mistake),
+        )
+        .of_site(site)
     });
     found.collect()
 }

@@ -354,7 +354,7 @@ fn can_forward_unchanged(request: &PlainRequest<'_>) -> bool {
     !request.is_head
         && request.target.bytes().all(is_target_byte)
         && !request.headers().any(|(name, _)| needs_rules(name))
-        && !request.values("referer").any(has_token)
+        && !request.values("referer").any(|url| has_token(url, false))
 }
 
 /// Checks whether `byte` may appear in a target that is forwarded unparsed: the characters that RFC 3986 §2 allows in

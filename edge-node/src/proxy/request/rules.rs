@@ -188,7 +188,8 @@ impl RequestHead {
         }
         // The referring page may have a signed link, even one of another site.
         for (name, value) in headers.iter_mut() {
-            if name == header::REFERER && signed::has_token(value.as_bytes()) {
+            let legacy = || site.access.signed().any(|rule| rule.written.legacy);
+            if name == header::REFERER && signed::has_token(value.as_bytes(), legacy()) {
                 let url = HeaderValue::from_bytes(&signed::value_without_token(value.as_bytes()));
                 *value = url.unwrap_or_else(|_| HeaderValue::from_static(""));
             }

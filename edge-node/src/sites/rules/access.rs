@@ -164,7 +164,7 @@ impl AccessList {
     }
 
     /// Returns the rules that ask for signed links.
-    pub(super) fn signed(&self) -> impl Iterator<Item = &AccessRule> {
+    pub(crate) fn signed(&self) -> impl Iterator<Item = &AccessRule> {
         self.0
             .iter()
             .filter(|rule| rule.written.action == Action::Signed)
@@ -249,6 +249,7 @@ impl AccessRule {
         let is_internal = || {
             let mut matching = self.paths.iter().filter(|own| visit.path.any_matches(own));
             self.written.is_for_everybody()
+                && self.written.methods.is_empty()
                 && !allows_some
                 && matching.all(|own| own.matches(&path.template))
         };
