@@ -239,7 +239,7 @@ pub fn limit_to_redirect(headers: &mut HeaderMap, rules: &Rules) {
     let has_lifetime = directives.s_maxage.or(directives.max_age).is_some()
         || headers.contains_key(header::EXPIRES) && !governing.is_targeted();
     if !(has_lifetime || directives.no_cache || directives.no_store || directives.private) {
-        headers.append(governing.header, HeaderValue::from_static("no-cache"));
+        headers.insert(governing.header, HeaderValue::from_static("no-cache"));
     }
 }
 

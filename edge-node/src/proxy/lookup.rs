@@ -202,7 +202,6 @@ impl Fetcher {
         in_slices: impl Fn() -> bool,
     ) -> LookupResult {
         let (cache, query) = (&self.services.cache, self.lookup_request(request));
-        let peers = &self.services.upstream.peers;
         let passes = || request.is_in_passing_group(cache);
         if in_slices() && cache.is_absent(query.key) && !passes() {
             return LookupResult::MissingSlices(None);
@@ -238,8 +237,7 @@ impl Fetcher {
                 role,
             } => LookupResult::stale(request, entry, role, must_revalidate, cache),
             Lookup::Filling(_) if passes() => LookupResult::Pass,
-            // A peer may have a guest's copy that serves this request too.
-            Lookup::Absent(filler) if passes() && !peers.is_listed(query.key) => {
+            Lookup::Absent(filler) if passes() && !request.may_be_public_file(cache) => {
                 filler.retry_lookups();
                 LookupResult::Pass
             }

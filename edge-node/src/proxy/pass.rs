@@ -73,8 +73,8 @@ impl Proxy {
             let is_private = matches!(storable, Some(Err(reason)) if reason.is_persistent())
                 && response.status().is_success()
                 && !request.is_authorized();
-            let (cache, status) = (&self.services().cache, response.status());
-            let is_for_group = matches!(storable, Some(Err(reason)) if request.start_group_pass(cache, reason, status));
+            let cache = &self.services().cache;
+            let is_for_group = matches!(storable, Some(Err(reason)) if request.start_group_pass(cache, reason, &response));
             if is_private && !is_for_group {
                 self.services().cache.start_hit_for_pass(request.object.key);
             }

@@ -21,19 +21,19 @@ const NOT_CREDENTIALS: &[&str] = &[
     "host", "user-agent", "accept", "accept-encoding", "accept-language", "accept-charset", "referer", "origin",
     "connection", "keep-alive", "te", "upgrade", "http2-settings", "cache-control", "pragma", "priority", "range",
     "if-range", "if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "content-length",
-    "content-type", "expect", "from", "max-forwards", "alt-used", "early-data", "a-im", "available-dictionary",
+    "content-type", "expect", "max-forwards", "alt-used", "early-data", "a-im", "available-dictionary",
     "want-digest", "want-content-digest", "want-repr-digest",
     // Browsers and media players
-    "sec-fetch-*", "sec-ch-*", "sec-gpc", "sec-purpose", "sec-speculation-tags", "upgrade-insecure-requests", "dnt",
-    "purpose", "x-purpose", "x-moz", "x-requested-with", "service-worker", "save-data", "device-memory", "downlink",
-    "ect", "rtt", "dpr", "width", "viewport-width", "icy-metadata", "x-playback-session-id", "cmcd-object",
-    "cmcd-request", "cmcd-session", "cmcd-status",
+    "sec-fetch-*", "sec-ch-ua*", "sec-ch-prefers-*", "sec-ch-viewport-*", "sec-ch-dpr", "sec-ch-width", "sec-gpc",
+    "sec-purpose", "sec-speculation-tags", "upgrade-insecure-requests", "dnt", "purpose", "x-purpose", "x-moz",
+    "service-worker", "save-data", "device-memory", "downlink", "ect", "rtt", "dpr", "width", "viewport-width",
+    "icy-metadata", "x-playback-session-id", "cmcd-object", "cmcd-request", "cmcd-session", "cmcd-status",
     // The routers of Next.js
     "next-url", "x-nextjs-data", "x-middleware-prefetch", "x-deployment-id",
     // Proxies and tracing
     "via", "cdn-loop", "forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-port", "x-forwarded-proto",
     "x-forwarded-scheme", "x-forwarded-server", "x-forwarded-ssl", "x-real-ip", "true-client-ip", "cf-connecting-ip",
-    "cf-ipcountry", "cf-ray", "cf-visitor", "x-request-id", "traceparent", "tracestate", "baggage", "sentry-trace",
+    "cf-ipcountry", "cf-ray", "cf-visitor", "x-request-id", "traceparent", "tracestate", "sentry-trace",
     "x-amzn-trace-id", "x-amz-cf-id", "x-cloud-trace-context", "x-original-forwarded-for", "x-scheme", "x-varnish",
     // The labels with which the client of cache-tests.fyi sends every request
     "test-id", "test-name", "req-num",
@@ -43,7 +43,9 @@ const NOT_CREDENTIALS: &[&str] = &[
 #[rustfmt::skip]
 const FILE_TYPES: &[&str] = &[
     "image/*", "video/*", "audio/*", "font/*", "text/css", "text/javascript", "application/javascript",
-    "application/x-javascript", "application/wasm", "application/font-*", "application/vnd.ms-fontobject",
+    "application/x-javascript", "application/wasm", "application/font-*", "application/vnd.ms-*", "text/vtt",
+    "application/vnd.apple.mpegurl", "application/x-mpegurl", "application/dash+xml", "application/vnd.android.*",
+    "application/vnd.openxmlformats-*", "application/vnd.oasis.*", "application/epub+zip", "application/java-archive",
     "application/pdf", "application/octet-stream", "application/zip", "application/gzip", "application/x-gzip",
     "application/x-tar", "application/x-xz", "application/zstd", "application/x-7z-compressed",
     "application/x-iso9660-image", "application/vnd.debian.binary-package", "application/x-debian-package",

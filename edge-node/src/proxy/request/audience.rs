@@ -13,7 +13,8 @@ use cache::{
     policy::{UnstorableReason, credentials},
 };
 use cluster::object::key::Key;
-use http::StatusCode;
+use http::Response;
+use upstream::origin::OriginBody;
 
 use super::SiteRequest;
 
@@ -22,6 +23,8 @@ use super::SiteRequest;
 enum Group {
     Credentials = 1,
     OtherSpellings = 2,
+    /// Like [`Self::Credentials`], for a file: a guest's copy at another edge would serve these requests too.
+    CredentialsForFile = 3,
 }
 
 impl SiteRequest {
@@ -81,17 +84,21 @@ impl SiteRequest {
         &self,
         cache: &Cache,
         reason: UnstorableReason,
-        status: StatusCode,
+        response: &Response<OriginBody>,
     ) -> bool {
         let group = match reason {
             // Keep coalescing requests while the origin returns errors, to limit its load.
-            _ if status.is_server_error() => return false,
+            _ if response.status().is_server_error() => return false,
             UnstorableReason::Spelling => Group::OtherSpellings,
             UnstorableReason::Credentials => Group::Credentials,
             _ if reason.is_persistent() && self.may_be_personalized() => Group::Credentials,
             _ => return false,
         };
         cache.start_hit_for_pass(self.marker(group));
+        if reason == UnstorableReason::Credentials && credentials::has_file_type(response.headers())
+        {
+            cache.start_hit_for_pass(self.marker(Group::CredentialsForFile));
+        }
         true
     }
 
@@ -100,6 +107,11 @@ impl SiteRequest {
         let passes = |group| cache.is_hit_for_pass(self.marker(group));
         self.has_credentials() && passes(Group::Credentials)
             || !self.spelled_url().is_normal() && passes(Group::OtherSpellings)
+    }
+
+    /// Checks whether a request in a passing group should still look for a guest's copy at other edges.
+    pub(in crate::proxy) fn may_be_public_file(&self, cache: &Cache) -> bool {
+        cache.is_hit_for_pass(self.marker(Group::CredentialsForFile))
     }
 
     /// Checks whether the request's key is hit-for-pass for some group, but not for this request.

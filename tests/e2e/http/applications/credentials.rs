@@ -213,6 +213,25 @@ async fn a_member_gets_a_public_file_from_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn members_get_a_public_file_from_the_shield_as_soon_as_a_guest_has_it() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a.css", file("text/css", "public"));
+    let cluster = settled(one_region(3, &origin.url(), Shield::Region)).await;
+    for edge in &cluster.edges {
+        edge.get_with("/a.css", &MEMBERS).await.unwrap();
+    }
+    stored(&cluster.edges[0], "/a.css").await;
+    let fetched = origin.received("/a.css").len();
+    for edge in &cluster.edges {
+        assert_eq!(
+            edge.get_with("/a.css", &MEMBERS).await.unwrap().text(),
+            "public"
+        );
+    }
+    assert_eq!(origin.received("/a.css").len(), fetched);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_does_not_renew_a_file_that_is_no_longer_public() {
     let (origin, mut cluster) = alone_with_clock().await;
     restart_with_rules(&mut cluster.edges[0], "stale_if_error = '7d'").await;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// Request header with the index of the visit. It links a request at the origin to the visitor who sent it.
 /// It is a tracing header, because an unknown one would count as a credential.
-pub(super) const VISIT_ID: &str = "baggage";
+pub(super) const VISIT_ID: &str = "sentry-trace";
 /// Response header with the index of the exchange. A 304 has it too, so in a cached response it names the exchange
 /// that last validated it.
 pub(super) const EXCHANGE_ID: &str = "x-exchange";

@@ -363,9 +363,8 @@ impl Oracle<'_> {
             let matches = |full: &Response| match (full.headers.get(name), actual) {
                 (Some(sent), Some(actual)) if may_be_weakened && is_weakened(sent, actual) => true,
                 // Caches in front of the edge must not guess a lifetime for the result of a redirect either.
-                (sent, Some(actual)) if name == "cache-control" && latest.is_redirected => {
-                    let with_no_cache = sent.map(|sent| format!("{sent}, no-cache"));
-                    sent == Some(actual) || with_no_cache.as_deref().unwrap_or("no-cache") == actual
+                (_, Some("no-cache")) if latest.is_redirected && !has_explicit_lifetime(full) => {
+                    true
                 }
                 (sent, _) => sent == actual,
             };

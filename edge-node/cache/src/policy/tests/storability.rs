@@ -79,7 +79,7 @@ fn a_followed_redirect_without_a_lifetime_is_always_validated() {
     let cc = |value| ("cache-control", value);
     for (redirect, expected) in [
         (vec![], "no-cache"),
-        (vec![cc("public")], "public no-cache"),
+        (vec![cc("public")], "no-cache"),
         (vec![cc("max-age=9")], "max-age=9"),
         (vec![cc("s-maxage=9")], "s-maxage=9"),
         (vec![cc("private")], "private"),

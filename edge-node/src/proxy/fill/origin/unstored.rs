@@ -113,7 +113,7 @@ impl Fetcher {
         }
         let is_for_group = finding != Finding::FailedSelection
             && (decision.storable)
-                .is_err_and(|reason| request.start_group_pass(cache, reason, status));
+                .is_err_and(|reason| request.start_group_pass(cache, reason, &response));
         // Send the response before publishing the fill's outcome, so that the leading request finds it. Its client may
         // be gone.
         let _ = leader.send(response);
