@@ -423,6 +423,17 @@ mod tests {
     }
 
     #[test]
+    fn a_cookie_header_in_the_key_is_not_a_credential() {
+        use crate::policy::{Rules, credentials};
+        let mut headers = HeaderMap::new();
+        headers.insert("cookie", "id=2".parse().unwrap());
+        for (key, expected) in [("", 1), ("headers = ['Cookie']", 0)] {
+            let found = credentials::in_request(&headers, &rules(key), &Rules::default()).count();
+            assert_eq!(found, expected, "{key}");
+        }
+    }
+
+    #[test]
     fn the_scheme_and_a_foreign_port_count() {
         let hosts = [
             (Scheme::Http, None, None),

@@ -1,4 +1,4 @@
-//! What can be read without a token.
+//! API reads without a token.
 
 use anyhow::ensure;
 use cluster::wire::{MAC_HEADER, NODE_HEADER};

@@ -10,11 +10,11 @@ use super::{Basis, Freshness, Rules, targeted::GoverningDirectives};
 use crate::{headers::HeaderLines, key::KeyRules};
 
 /// The header that is stored with each response that has a guessed lifetime or none. Releases up to 0.2.0
-/// stored such responses whoever had requested them. As a header, the mark is signed with the object, and those
-/// releases pass it on.
+/// also stored such responses for requests with credentials. As a header, the mark is signed with the object,
+/// and those releases pass it on.
 pub static MARK: HeaderName = HeaderName::from_static("cdn-checked");
 
-/// Request headers that clients and proxies send on their own, whoever the visitor is. A final `*` matches any ending.
+/// Request headers that clients and proxies send automatically for any visitor. A final `*` matches any ending.
 #[rustfmt::skip]
 const NOT_CREDENTIALS: &[&str] = &[
     // HTTP

@@ -473,7 +473,7 @@ impl Oracle<'_> {
         self.site.has_override() && response.status < 300
     }
 
-    /// Checks whether the origin or the owner's own rule allows sharing a response, whoever requested it.
+    /// Checks whether the origin or the owner's own rule allows sharing a response to a request with credentials.
     fn has_permission(&self, exchange: &Exchange) -> bool {
         let response = &exchange.full;
         if self.is_overridden(response) {
