@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_shared_by_weight() {
+    fn keys_are_distributed_by_weight() {
         let mut nodes = edges(5);
         nodes[0].capacity_bytes = 3 * CAPACITY_DEFAULT;
         nodes[1].capacity_bytes = CAPACITY_DEFAULT / 2;
@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(
             near_origin("www", &nodes).len(),
             8,
-            "nobody has measured it"
+            "no node has measured the origin"
         );
         for (node, ms) in nodes.iter_mut().zip([80.0, 20.0, 12.0, 14.0, 200.0, 21.0]) {
             node.origins_ms.insert("www".into(), ms);
@@ -309,7 +309,11 @@ mod tests {
         for node in &mut nodes {
             node.origins_ms.insert("www".into(), UNREACHABLE_MS);
         }
-        assert_eq!(near_origin("www", &nodes).len(), 8, "nobody can reach it");
+        assert_eq!(
+            near_origin("www", &nodes).len(),
+            8,
+            "no node can reach the origin"
+        );
     }
 
     #[test]
@@ -338,7 +342,7 @@ mod tests {
 
         /// Removing a node leaves the order of the others unchanged. By symmetry, so does adding one.
         #[test]
-        fn a_node_that_leaves_moves_no_other(number: u64, count in 2..20_usize, left in 0..20_usize) {
+        fn removing_a_node_keeps_the_order_of_the_others(number: u64, count in 2..20_usize, left in 0..20_usize) {
             let mut nodes = edges(count);
             let mut expected: Vec<String> = shields(number, &nodes).iter().map(|&n| n.to_owned()).collect();
             let gone = nodes.remove(left % count);
@@ -348,7 +352,7 @@ mod tests {
 
         /// Whatever the loads, at least one node is not overloaded.
         #[test]
-        fn not_all_nodes_are_overloaded(loads in prop::collection::vec((0..5_000_u32, 0..1_000_000_000_u64), 1..20)) {
+        fn at_least_one_node_is_never_overloaded(loads in prop::collection::vec((0..5_000_u32, 0..1_000_000_000_u64), 1..20)) {
             let mut nodes = edges(loads.len());
             for (node, (in_flight, bytes_per_s)) in nodes.iter_mut().zip(loads) {
                 node.load = Load { in_flight, bytes_per_s };

@@ -161,14 +161,14 @@ fn a_crash_is_detected_quickly_regardless_of_uptime() {
         let mut sim = simulation();
         let a = host(&mut sim, "a");
         let b = host(&mut sim, "b");
-        until(&mut sim, "a and b meet", 10, || {
+        until(&mut sim, "a and b see each other", 10, || {
             sees(&a, &["a", "b"]) && sees(&b, &["a", "b"])
         });
         let c = host(&mut sim, "c");
         run(&mut sim, age);
         assert!(sees(&c, &["a", "b", "c"]) && sees(&a, &["a", "b", "c"]));
         sim.crash("c");
-        let noticed = until(&mut sim, "c leaves the views", 5, || {
+        let noticed = until(&mut sim, "a and b drop c", 5, || {
             sees(&a, &["a", "b"]) && sees(&b, &["a", "b"])
         });
         println!("killed after {age:?}, noticed after {noticed:?}");
@@ -195,7 +195,7 @@ fn packet_loss_does_not_mark_nodes_dead() {
         .build();
     let names = ["a", "b", "c", "d"];
     let all: Vec<_> = names.iter().map(|id| host(&mut sim, id)).collect();
-    until(&mut sim, "all meet", 30, || {
+    until(&mut sim, "all nodes see each other", 30, || {
         all.iter().all(|seen| sees(seen, &names))
     });
     let end = sim.elapsed() + Duration::from_secs(120);
@@ -215,16 +215,16 @@ fn a_partition_heals_however_long_it_lasted() {
         let b = host(&mut sim, "b");
         let c = host(&mut sim, "c");
         let together = || [&a, &b, &c].iter().all(|seen| sees(seen, &["a", "b", "c"]));
-        until(&mut sim, "all meet", 10, together);
+        until(&mut sim, "all nodes see each other", 10, together);
         sim.partition("a", "b");
         sim.partition("a", "c");
-        until(&mut sim, "each side sees itself", 10, || {
+        until(&mut sim, "each side sees only itself", 10, || {
             sees(&a, &["a"]) && sees(&b, &["b", "c"]) && sees(&c, &["b", "c"])
         });
         run(&mut sim, apart);
         sim.repair("a", "b");
         sim.repair("a", "c");
-        let met = until(&mut sim, "all meet again", 40, together);
+        let met = until(&mut sim, "the partition heals", 40, together);
         println!("apart for {apart:?}, met again after {met:?}");
     }
 }

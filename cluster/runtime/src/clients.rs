@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_an_address_or_a_network_of_ipv6() {
+    fn clients_are_identified_by_ipv4_address_or_ipv6_prefix() {
         for (one, other, is_same) in [
             ("192.0.2.1", "192.0.2.1", true),
             ("192.0.2.1", "::ffff:192.0.2.1", true),
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_an_average_over_some_seconds() {
+    fn the_rate_limit_is_averaged_over_ten_seconds() {
         let (clients, now) = (Clients::default(), Instant::now());
         let may_begin = |address, after_s| {
             let now = now + Duration::from_secs(after_s);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_comes_once_a_minute_and_has_everything_since_the_last() {
+    fn events_are_reported_at_most_once_a_minute_and_none_is_lost() {
         let (mut tally, now) = (Tally::default(), Instant::now());
         let after = |seconds| now + Duration::from_secs(seconds);
         let [one, other] = ["192.0.2.1", "192.0.2.2"].map(at);

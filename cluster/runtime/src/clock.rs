@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn time_passes_while_the_machine_sleeps_and_when_its_clock_is_set_back() {
+    async fn elapsed_time_includes_a_suspend_and_ignores_a_clock_set_back() {
         let at = |second| Clock::fixed(UNIX_EPOCH + Duration::from_secs(second));
         let before = at(100).moment();
         advance(Duration::from_secs(2)).await;

@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn scheme_host_and_port_are_those_of_the_visitor_s_own_connection() {
+    fn scheme_host_and_port_come_from_the_visitors_own_connection() {
         for (lines, expected) in [
             (
                 &[

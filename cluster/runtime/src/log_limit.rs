@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn subjects_are_logged_hourly_and_limited_in_number() {
+    async fn each_log_key_is_logged_once_an_hour_and_the_number_of_keys_is_limited() {
         let limit = LogLimit::default();
         assert!(limit.is_due("a") && !limit.is_due("a") && limit.is_due("b"));
         let due = (0..1_000).filter(|n| limit.is_due(&n.to_string()));

@@ -228,7 +228,7 @@ mod tests {
     /// Not a test by itself: the test below runs it as a separate process.
     #[tokio::test]
     #[ignore = "a process for the test below"]
-    async fn drains_for_ever() {
+    async fn child_process_that_never_finishes_draining() {
         init_telemetry("info", "TEST_LOG", true).unwrap();
         let signalled = shutdown_signal().unwrap();
         warn!("ready");
@@ -243,11 +243,11 @@ mod tests {
     }
 
     #[test]
-    fn the_first_signal_drains_and_the_second_ends() {
+    fn the_first_signal_starts_draining_and_the_second_exits() {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "process::tests::drains_for_ever",
+                "process::tests::child_process_that_never_finishes_draining",
                 "--ignored",
                 "--nocapture",
             ])
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_overrides_the_filter_and_a_bad_one_is_named() {
+    fn the_environment_overrides_the_log_filter_and_an_invalid_filter_is_reported() {
         let set = |text: &str| Some(OsString::from(text));
         assert_eq!(
             effective_filter("info", "EDGE_LOG", set("debug")).1,

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_read_as_people_write_it() {
+    fn host_input_is_normalized() {
         for (text, host) in [
             ("www.example.com", "www.example.com"),
             (" WWW.Example.com. ", "www.example.com"),
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_names_and_nothing_else() {
+    fn host_patterns_must_be_valid_host_names() {
         for good in [
             "a",
             "a.test",

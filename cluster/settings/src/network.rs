@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn other_notations_mean_the_same_networks() {
+    fn alternative_network_notations_are_converted_to_cidr() {
         for (text, network) in [
             ("::ffff:127.0.0.1", "127.0.0.1/32"),
             ("::ffff:10.0.0.0/104", "10.0.0.0/8"),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_ends_as_a_network_needs_a_length() {
+    fn a_network_address_without_a_prefix_length_is_rejected() {
         for (text, network, one) in [
             ("10.0.0.0", "10.0.0.0/8", "10.0.0.0/32"),
             ("192.168.1.0", "192.168.1.0/24", "192.168.1.0/32"),

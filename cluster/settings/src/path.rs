@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_decoded_as_a_whole_or_not_at_all() {
+    fn percent_decoding_fails_on_any_invalid_escape() {
         for (part, plain) in [
             ("caf%C3%A9", Some("café")),
             ("a+b%20c", Some("a+b c")),

@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_bytes_are_a_forgotten_unit() {
+    fn a_tiny_size_gets_a_hint_about_the_missing_unit() {
         for (size, hint) in [(0, None), (1_024, None), (256, Some("write \"256MiB\""))] {
             let message = Bytes(size).missing_unit_error();
             assert_eq!(message.is_some(), hint.is_some(), "{size}");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_read_and_written() {
+    fn sizes_are_parsed_and_formatted() {
         for (text, bytes) in [
             ("256MiB", 256 << 20),
             ("10GB", 10_000_000_000),
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_read_and_written() {
+    fn durations_are_parsed_and_formatted() {
         for (text, ms) in [
             ("500ms", 500),
             ("30s", 30_000),
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn quantities_are_text_or_numbers() {
+    fn sizes_and_durations_deserialize_from_strings_or_numbers() {
         #[derive(Debug, Deserialize)]
         struct Both {
             size: Option<Bytes>,

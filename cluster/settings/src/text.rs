@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_read_as_editors_save_it() {
+    fn boms_line_endings_and_utf16_are_normalized() {
         let text = "ä = 1\nb = 2\n";
         for saved in [
             text.as_bytes().to_vec(),

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_window_two_thirds_of_the_lifetime_pass() {
+    fn without_a_renewal_window_renewal_is_at_two_thirds_of_the_lifetime() {
         for (lifetime, renews_after) in [
             (90 * DAY, 60 * DAY),
             (45 * DAY, 30 * DAY),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_of_the_window_is_chosen_once_and_spread() {
+    fn renewal_times_are_stable_and_spread_over_the_renewal_window() {
         let valid = valid_for(90 * DAY);
         let window = Window {
             start_s: 1_000_000 + 58 * DAY,

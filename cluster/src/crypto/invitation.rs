@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_two_ends_of_an_exchange_can_decrypt_the_response() {
+    fn only_the_two_sides_of_a_key_exchange_can_decrypt_the_response() {
         let token = token();
         let (machine, control) = (Exchange::begin(), Exchange::begin());
         let [machine_key, control_key] = [&machine, &control].map(|end| end.public().to_owned());

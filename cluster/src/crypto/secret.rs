@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_secret_sends_and_both_are_accepted() {
+    fn the_first_secret_is_used_for_sending_and_both_are_accepted() {
         let secret =
             ClusterSecret::from_bytes(b" 0123456789abcdef \r\n\nfedcba9876543210\n").unwrap();
         let old = ClusterSecret::from_bytes(b"fedcba9876543210").unwrap();
@@ -351,7 +351,7 @@ mod tests {
 
     /// Two clusters with the same comment above their secrets do not accept each other's messages.
     #[test]
-    fn a_comment_opens_only_what_an_earlier_version_stored_under_it() {
+    fn a_key_derived_from_a_comment_only_decrypts_data_of_earlier_versions() {
         let comment = b"# secret of the cluster";
         let before = Keys::derive(comment);
         let text = [&comment[..], b"\n0123456789abcdef\n"].concat();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_secret_is_in_use_in_every_clone() {
+    fn replacing_a_secret_updates_all_clones() {
         let secret = |text: &[u8]| ClusterSecret::from_bytes(text).unwrap();
         let used = secret(b"0123456789abcdef");
         let clone = used.clone();
@@ -393,11 +393,11 @@ mod tests {
         used.replace(&new);
         assert_eq!(clone.key_ids(), new.key_ids());
         new.replace(&secret(b"0123456789abcdef"));
-        assert_eq!(clone.key_ids().len(), 2, "only the keys were taken over");
+        assert_eq!(clone.key_ids().len(), 2, "replace copies the keys");
     }
 
     #[test]
-    fn an_unusable_file_names_itself_and_its_reason() {
+    fn secret_file_errors_include_the_path_and_the_reason() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
         let complaint = |content: &[u8]| {

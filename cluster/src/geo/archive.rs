@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_is_read_as_it_was_downloaded() {
+    fn a_database_is_unpacked_from_gzip_zstd_and_tar() {
         let database = b"a database".as_slice();
         let release = archive(&[
             ("GeoLite2-City_20261222/COPYRIGHT.txt", b"text"),

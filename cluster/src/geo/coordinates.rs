@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_access_link_becomes_height() {
+    fn a_slow_access_link_increases_the_coordinate_height() {
         let places = [
             (50.0, 8.0),
             (52.0, 4.0),

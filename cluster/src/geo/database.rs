@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn days_become_dates() {
+    fn day_numbers_are_converted_to_dates() {
         for (days, date) in [
             (0, (1970, 1, 1)),
             (11_016, (2000, 2, 29)),

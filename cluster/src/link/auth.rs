@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_altered_is_refused() {
+    fn a_tampered_request_is_rejected() {
         let verifier = Verifier::new(secret("0123456789abcdef"), id("edge-2"));
         let headers = signed("0123456789abcdef");
         let get = |name: &str| header(&headers, name);
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_member_signs_with_the_key_of_a_node() {
+    fn a_member_cannot_sign_requests_as_another_node() {
         let (own, other) = (NodeKey::generate(), NodeKey::generate());
         let signer = Signer::new(secret("0123456789abcdef"), id("edge-1"));
         let sign = |key| signer.sign_with(key, &id("edge-2"), "GET", "/v1/hold/ab?x=1", NOW);

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_members_can_open_an_envelope_and_only_its_sender_the_response() {
+    fn only_members_can_decrypt_a_request_and_only_its_sender_the_response() {
         let ours = secret("0123456789abcdef");
         let own = Exchange::begin();
         let request =

@@ -115,7 +115,7 @@ async fn members_authenticate_each_other() {
 }
 
 #[tokio::test]
-async fn several_links_at_once_resume_a_session_that_ends_with_the_secret() {
+async fn tls_sessions_are_resumed_until_the_secret_changes() {
     let (one, two) = (NodeKey::generate(), NodeKey::generate());
     let secret = secret(OURS);
     let a = Node::new("edge-1", &one, &secret, PlainLinks::Older);

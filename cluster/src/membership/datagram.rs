@@ -604,7 +604,7 @@ mod tests {
         }
 
         #[test]
-        fn a_session_takes_each_number_once(numbers in proptest::collection::vec(0..3000u64, 1..300)) {
+        fn a_session_accepts_each_sequence_number_once(numbers in proptest::collection::vec(0..3000u64, 1..300)) {
             let mut session = Session::default();
             let mut taken = HashSet::from([0]);
             for number in numbers {

@@ -110,19 +110,19 @@ mod tests {
         for (what, processes, at_once, in_the_end) in [
             ("alone", vec![process(1, here, false)], None, None),
             (
-                "started again at the same address",
+                "restarted at the same address",
                 vec![process(1, here, false), process(2, here, false)],
                 None,
                 Some(true),
             ),
             (
-                "moved after a crash, or a copy that has not met the first one yet",
+                "moved after a crash, or a duplicate that the first has not seen yet",
                 vec![process(1, here, false), process(2, there, false)],
                 Some(false),
                 Some(true),
             ),
             (
-                "a copy: the first one objects",
+                "a duplicate, reported by the first process",
                 vec![process(1, here, true), process(2, there, false)],
                 Some(true),
                 Some(true),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_older_of_two_objects() {
+    fn only_the_older_of_two_processes_with_one_id_reports_the_conflict() {
         let (here, there) = ("10.0.0.1:7946", "10.0.0.2:7946");
         let me = process(5, here, false);
         for (generation, address, objects) in [

@@ -213,7 +213,7 @@ mod tests {
 
     const CASES: [Case; 13] = [
         (
-            "started again with its key",
+            "restarted with its key",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[OWN, seen(0, 9, "a:1")], 9, 0),
@@ -221,14 +221,14 @@ mod tests {
             ],
         ),
         (
-            "ended in order, and started again with its key",
+            "stopped cleanly, and restarted with its key",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[objecting(leaving(OWN)), seen(0, 9, "a:1")], 9, 0),
             ],
         ),
         (
-            "started again without its data directory",
+            "restarted without its data directory",
             &[
                 (SOON, &[OWN], 5, 0),
                 // The restarted process counts as a possible successor at once, so its TLS links are accepted.
@@ -237,7 +237,7 @@ mod tests {
             ],
         ),
         (
-            "ended in order, and started again without its data directory",
+            "stopped cleanly, and restarted without its data directory",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[leaving(OWN), seen(1, 9, "a:1")], 5, 1),
@@ -245,14 +245,14 @@ mod tests {
             ],
         ),
         (
-            "another one has its name, and gossips that it is leaving",
+            "an impostor gossips that the owner is leaving",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[objecting(leaving(OWN)), OTHER], 5, 0),
             ],
         ),
         (
-            "another one with its name, younger or older",
+            "a younger or older impostor",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[objecting(OWN), OTHER], 5, 0),
@@ -260,7 +260,7 @@ mod tests {
             ],
         ),
         (
-            "another one comes while it is started again",
+            "an impostor joins while the owner restarts",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[OTHER], 7, 0),
@@ -268,7 +268,7 @@ mod tests {
             ],
         ),
         (
-            "another one has had the name for long",
+            "another key has held the name for a long time",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[OTHER], 7, 0),
@@ -277,18 +277,18 @@ mod tests {
             ],
         ),
         (
-            "the first look finds both",
+            "both are seen at the same time",
             &[(Duration::ZERO, &[OWN, OTHER], 5, 1)],
         ),
         (
-            "the first look finds the younger one first",
+            "the younger process is seen first",
             &[
                 (Duration::ZERO, &[OTHER], 7, 0),
                 (Duration::ZERO, &[OWN, OTHER], 5, 1),
             ],
         ),
         (
-            "gossip says that it has another key",
+            "gossip shows another key for the owner",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[seen(1, 5, "a:1"), OTHER], 5, 1),
@@ -302,7 +302,7 @@ mod tests {
             ],
         ),
         (
-            "another one without a key",
+            "an impostor without a key",
             &[
                 (SOON, &[OWN], 5, 0),
                 (SOON, &[OWN, without_key(OTHER)], 5, 0),
@@ -311,7 +311,7 @@ mod tests {
     ];
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_belongs_to_the_key_that_had_it_first() {
+    async fn a_node_name_belongs_to_the_first_key_that_used_it() {
         let keys = [(); 3].map(|()| NodeKey::generate().public());
         let candidate = |one: &TestProcess| Candidate {
             node: NodeInfo {

@@ -511,14 +511,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_survives_its_gossip_keys() {
+    fn node_info_round_trips_through_gossip_keys() {
         let keys = sample().to_keys();
         assert_eq!(read(&keys).unwrap(), sample());
         assert!(keys.len() <= KEYS_MAX, "{keys:?}");
     }
 
     #[test]
-    fn a_drained_node_stays_until_it_is_taken_back_or_ends() {
+    fn draining_can_be_undone_unless_the_node_is_leaving() {
         let mut node = NodeInfo::new("edge-1".parse().unwrap(), Role::Edge);
         let seen = |node: &NodeInfo| (node.phase, node.is_leaving());
         node.drain(true);
@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_or_missing_key_names_itself() {
+    fn an_invalid_or_missing_gossip_key_is_named_in_the_error() {
         for (key, value) in [
             ("geo", "91,0"),
             ("load", "x,1"),

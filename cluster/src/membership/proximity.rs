@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_faster_than_light() {
+    fn latency_estimates_are_bounded_by_the_speed_of_light() {
         let path = NetworkPath {
             measured_ms: Some(0.2),
             distance_km: Some(9_000.0),

@@ -180,7 +180,11 @@ fn rejected(member: &Membership) -> u64 {
 #[tokio::test]
 async fn three_nodes_find_each_other_through_one_seed_and_see_changes() {
     let a = setup("a", &[]).join().await;
-    assert_eq!(names(&a.view().borrow()), ["a"], "at once");
+    assert_eq!(
+        names(&a.view().borrow()),
+        ["a"],
+        "a sees itself immediately"
+    );
     let b = setup("b", &[&a]).join().await;
     let c = setup("c", &[&a, &b]).join().await;
     for member in [&a, &b, &c] {
@@ -197,7 +201,7 @@ async fn three_nodes_find_each_other_through_one_seed_and_see_changes() {
     let changed = |view: &ClusterView| {
         get(view, "b").is_some_and(|b| b.load.in_flight == 7 && b.digest.is_some())
     };
-    until(&b, "its own change", changed).await;
+    until(&b, "the change at b", changed).await;
     until(&c, "b's load and digest", changed).await;
     b.update(|me| me.digest = None);
     until(&a, "b's digest gone", |view| {
@@ -238,7 +242,7 @@ async fn leaving_and_crashed_nodes_are_detected() {
 }
 
 #[tokio::test]
-async fn a_restarted_node_shows_once_and_as_it_is_now() {
+async fn a_restarted_node_is_listed_once_with_its_new_state() {
     let a = setup("a", &[]).join().await;
     let b = setup("b", &[&a]).join().await;
     sees(&a, &["a", "b"]).await;
@@ -247,7 +251,7 @@ async fn a_restarted_node_shows_once_and_as_it_is_now() {
     again.generation = 2;
     let b = again.join().await;
     b.update(|me| me.region = "new".into());
-    until(&a, "b's second life", |view| {
+    until(&a, "the new b", |view| {
         get(view, "b").is_some_and(|b| b.region == "new")
     })
     .await;
@@ -256,7 +260,7 @@ async fn a_restarted_node_shows_once_and_as_it_is_now() {
 }
 
 #[tokio::test]
-async fn a_node_that_comes_later_learns_who_is_missing() {
+async fn a_new_node_learns_which_nodes_have_departed() {
     let a = setup("a", &[]).join().await;
     let b = setup("b", &[&a]).join().await;
     sees(&a, &["a", "b"]).await;
@@ -306,7 +310,7 @@ impl Write for Log {
 }
 
 #[tokio::test]
-async fn nodes_with_another_secret_stay_outside_and_are_logged_once() {
+async fn nodes_with_another_secret_cannot_join_and_are_logged_once() {
     let log = Log::default();
     let _guard = log.capture();
     let a = setup("a", &[]).join().await;
@@ -318,7 +322,7 @@ async fn nodes_with_another_secret_stay_outside_and_are_logged_once() {
     neighbour.cluster = "another";
     let neighbour = neighbour.join().await;
     sees(&a, &["a", "b"]).await;
-    eventually("many refusals", || rejected(&a) >= 6).await;
+    eventually("6 rejections", || rejected(&a) >= 6).await;
     assert_eq!(names(&a.view().borrow()), ["a", "b"]);
     assert_eq!(names(&intruder.view().borrow()), ["intruder"]);
     assert_eq!(names(&neighbour.view().borrow()), ["neighbour"]);
@@ -329,7 +333,7 @@ async fn nodes_with_another_secret_stay_outside_and_are_logged_once() {
 }
 
 #[tokio::test]
-async fn two_nodes_of_one_name_are_logged_once() {
+async fn two_nodes_with_the_same_name_are_logged_once() {
     let log = Log::default();
     let _guard = log.capture();
     let a = setup("a", &[]).join().await;
@@ -339,7 +343,7 @@ async fn two_nodes_of_one_name_are_logged_once() {
     let _second = second.join().await;
     let text = "two live nodes have the same id";
     // Node `a` and both duplicates log the conflict, long before the grace period for restarts ends.
-    eventually("three complaints", || log.lines_with(text) >= 3).await;
+    eventually("three warnings", || log.lines_with(text) >= 3).await;
     let namesakes = a.view().borrow().duplicate_ids().to_vec();
     assert!(
         matches!(&namesakes[..], [one] if one.is_certain && one.has_edge && one.addresses.len() == 2),
@@ -365,14 +369,14 @@ async fn a_duplicate_does_not_replace_a_live_node() {
     let first = named(1).await;
     sees(&a, &["a", "b"]).await;
     let second = named(2).await;
-    until(&a, "the other claim", |view| !view.claims().is_empty()).await;
+    until(&a, "a second claim", |view| !view.claims().is_empty()).await;
     assert!(is_at(&a.view().borrow(), &first));
     drop(first);
-    until(&a, "the other node", |view| is_at(view, &second)).await;
+    until(&a, "the second b", |view| is_at(view, &second)).await;
 }
 
 #[tokio::test]
-async fn garbage_does_no_harm() {
+async fn garbage_datagrams_are_rejected_and_gossip_continues() {
     let a = setup("a", &[]).join().await;
     let hostile = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for len in 0..1400usize {
@@ -450,7 +454,7 @@ impl Net for BadNet {
 }
 
 #[tokio::test]
-async fn large_descriptions_arrive_over_a_bad_path() {
+async fn large_node_states_arrive_over_an_unreliable_network() {
     let bad = |id, seeds: &[&Membership]| {
         let mut setup = setup(id, seeds);
         setup.net = Arc::new(BadNet);
@@ -475,7 +479,7 @@ async fn large_descriptions_arrive_over_a_bad_path() {
         });
     }
     for member in [&a, &b, &c] {
-        until(member, "everybody's long texts", |view| {
+        until(member, "all large states", |view| {
             ["a", "b", "c"].iter().all(|id| {
                 get(view, id).is_some_and(|n| n.region == noise(id) && n.round_trips_ms.len() == 32)
             })
@@ -484,14 +488,14 @@ async fn large_descriptions_arrive_over_a_bad_path() {
     }
     a.update(|me| me.region = "x".repeat(VALUE_BYTES_MAX + 1));
     a.update(|me| me.purged.seq = 9);
-    until(&b, "what fits, without what does not", |view| {
+    until(&b, "the update that fits", |view| {
         get(view, "a").is_some_and(|a| a.purged.seq == 9 && a.region.is_empty())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_be_read_is_left_out_and_named() {
+async fn a_node_with_invalid_gossip_state_is_skipped_and_logged() {
     let log = Log::default();
     let _guard = log.capture();
     let a = setup("a", &[]).join().await;
@@ -536,7 +540,7 @@ impl Net for LateNames {
 }
 
 #[tokio::test]
-async fn seeds_may_come_later_and_be_this_node_itself() {
+async fn a_seed_may_resolve_late_or_point_to_the_node_itself() {
     let names = Arc::new(LateNames::default());
     let mut early = setup("early", &[]);
     early.seeds = vec!["seed:7946".into()];
@@ -589,7 +593,7 @@ async fn join_errors_name_their_cause() {
 }
 
 #[tokio::test]
-async fn advertised_addresses_are_what_others_can_reach() {
+async fn advertised_addresses_must_be_reachable_by_other_nodes() {
     let names = LateNames(Mutex::new(Some("10.1.2.3:0".parse().unwrap())));
     let local: SocketAddr = "0.0.0.0:7946".parse().unwrap();
     let address = advertised("me:0", local, &names).await.unwrap();

@@ -580,7 +580,7 @@ mod tests {
             let memory = digest.memory_bytes() as f64 / n as f64;
             assert!(
                 (0..n).all(|i| digest.contains(key(i))),
-                "a held key is claimed"
+                "the digest contains every held key"
             );
             let lookups = 100_000;
             let wrong = (n..n + lookups)
@@ -621,12 +621,12 @@ mod tests {
         assert!((0..500).filter(|i| digest.contains(key(*i))).count() < 10);
         assert!(
             pull(&holdings, &mut digest) < 64,
-            "no change is a header only"
+            "an empty delta is only a header"
         );
     }
 
     #[test]
-    fn a_digest_that_is_too_old_or_of_another_epoch_gets_a_snapshot() {
+    fn a_receiver_that_is_too_far_behind_or_in_another_epoch_gets_a_snapshot() {
         let mut holdings = full(300_000);
         let mut digest = Digest::empty();
         pull(&holdings, &mut digest);
@@ -678,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn no_digest_contains_every_key() {
+    fn a_digest_that_matches_every_key_is_rejected() {
         let mut all = vec![FORMAT, SNAPSHOT, 0];
         let sum = (0..=0xffff_u64).fold(0_u64, |sum, entry| sum.wrapping_add(mix(entry)));
         for number in [7, 1, 0, 0x1_0000, sum] {
@@ -692,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_that_diverged_notices() {
+    fn a_delta_for_a_diverged_digest_is_rejected() {
         let (mut ours, mut theirs) = (full(1_000), Holdings::new(7));
         for i in 5_000..6_000 {
             theirs.add(key(i));
@@ -724,7 +724,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn a_receiver_equals_its_holder_after_every_pull(steps in steps()) {
+        fn the_receivers_digest_matches_the_holders_after_every_pull(steps in steps()) {
             let mut holdings = Holdings::new(1);
             let mut held = HashSet::new();
             let mut digest = Digest::empty();

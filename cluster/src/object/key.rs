@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_written_and_read() {
+    fn keys_are_formatted_and_parsed() {
         let key = Key::of(&[b"site", b"www.example.com", b"/"]);
         assert_eq!(key.to_string().parse(), Ok(key));
         assert_eq!(Key(0x1f0).to_string(), format!("{:032x}", 0x1f0));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_with_most_bits_in_common_are_spread() {
+    fn similar_keys_hash_evenly() {
         let hashes = KeyHashes::default();
         assert_ne!(
             hashes.hash_one(Key(1)),

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_survives_its_encoding() {
+    fn a_manifest_round_trips_through_its_encoding() {
         for (length, pieces) in [(0, 0), (1, 1), (1 << 20, 1), ((1 << 20) + 1, 2)] {
             let one = manifest(length, pieces);
             assert_eq!(Manifest::decode(&one.encode().unwrap()).unwrap(), one);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_that_contradicts_itself_is_refused() {
+    fn an_inconsistent_manifest_is_rejected() {
         assert!(Manifest::decode(&manifest(5, 2).encode().unwrap()).is_err());
         assert!(
             Manifest::decode(

@@ -186,7 +186,7 @@ mod tests {
     fn a_route_ends_near_the_origin_and_makes_no_detour() {
         let cases: [(&str, Fleet<'_>, [&str; 3]); 6] = [
             (
-                "one room",
+                "all edges in one data centre",
                 &[("a", 0.2, 0.), ("b", 0.3, 0.), ("c", 4., 0.)],
                 ["", "a b c", ""],
             ),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edge_that_cannot_reach_the_origin_or_has_not_measured_it_is_no_last_hop() {
+    fn an_edge_without_a_measured_path_to_the_origin_is_not_a_last_hop() {
         let fleet = [("me", 200., 0.), ("near", 10., 0.)];
         let mut nodes = nodes(&fleet);
         nodes[1].origins_ms.insert("o".to_owned(), UNREACHABLE_MS);

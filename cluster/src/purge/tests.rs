@@ -239,7 +239,7 @@ fn punctuation_matches_in_any_encoding() {
 
 /// After a rollback, an older version reads the same table and looks up a URL only as it was sent.
 #[test]
-fn a_url_is_also_marked_as_it_was_written() {
+fn a_url_purge_also_marks_the_unnormalized_url() {
     let marks = step(&record(1, "site", &[url("/a%2Ab")], false)).marks;
     for form in ["/a%2Ab", "/a*b"] {
         let mark = Mark::Exact(scope::hash(scope::Kind::Url, "", form.as_bytes()));
@@ -296,7 +296,7 @@ fn records_after_a_gap_take_effect_but_do_not_advance_the_position() {
         from: at(11),
         to: at(69),
     });
-    assert_eq!(table.applied(), at(10), "nobody knows what was before 11");
+    assert_eq!(table.applied(), at(10), "records before 11 are unknown");
     table.mark_complete(LogRange {
         from: at(7),
         to: at(50),
@@ -310,7 +310,7 @@ fn records_after_a_gap_take_effect_but_do_not_advance_the_position() {
 }
 
 #[test]
-fn a_later_log_comes_after_all_of_an_earlier_one() {
+fn positions_in_a_newer_log_follow_all_positions_in_an_older_log() {
     let later = |seq, prev| Record {
         at: Position { log: LOG + 1, seq },
         prev,
@@ -324,7 +324,11 @@ fn a_later_log_comes_after_all_of_an_earlier_one() {
     assert_eq!(table.judge(&fetched), Verdict::Valid);
     table.apply(&step(&later(5, 3)));
     assert_eq!(table.judge(&fetched), Verdict::Purged);
-    assert_eq!(table.applied(), at(1), "3 of the later log is missing");
+    assert_eq!(
+        table.applied(),
+        at(1),
+        "record 3 of the newer log is missing"
+    );
     // A later purge log applies once its first records are present, whatever is missing from the earlier log.
     table.mark_complete(LogRange {
         from: Position {
@@ -342,7 +346,7 @@ fn a_later_log_comes_after_all_of_an_earlier_one() {
 }
 
 #[test]
-fn a_full_table_forgets_the_oldest_of_the_largest_site_and_is_never_wrong() {
+fn a_full_table_merges_the_oldest_purges_of_the_largest_site_and_loses_none() {
     let mut table = PurgeTable::new(800);
     table.apply(&step(&record(1, "small", &[tag("a")], false)));
     for seq in 2..=1_500 {
@@ -386,7 +390,7 @@ fn purging_a_whole_site_replaces_its_scopes() {
 }
 
 #[test]
-fn names_of_sites_are_bounded_as_well() {
+fn the_number_of_sites_in_the_table_is_bounded() {
     let mut table = PurgeTable::new(10);
     for seq in 1..=100 {
         let name = format!("site-{seq}");
@@ -404,7 +408,7 @@ fn names_of_sites_are_bounded_as_well() {
 }
 
 #[test]
-fn a_scope_takes_some_sixty_bytes() {
+fn a_scope_uses_less_than_72_bytes() {
     let mut table = PurgeTable::new(1_000_000);
     for seq in 1..=200_000 {
         let mark = Mark::Exact(scope::hash(
@@ -504,7 +508,7 @@ proptest! {
     }
 
     #[test]
-    fn the_verdict_is_that_of_the_definition(
+    fn the_table_agrees_with_a_reference_implementation(
         records in records(),
         site in "site|ruled|unknown",
         host in "[ab]\\.test",

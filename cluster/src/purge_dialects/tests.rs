@@ -465,7 +465,7 @@ fn every_purge_header_has_a_tag_header() {
 }
 
 #[test]
-fn the_sites_are_those_of_the_host_or_else_of_the_sender() {
+fn sites_are_selected_by_host_or_by_the_senders_permissions() {
     let sites = vec![
         Site::new("www", &["www.test", "*.www.test"], &["http://o:80"]),
         Site::new("shop", &["shop.test"], &["http://o:80"]),
@@ -733,7 +733,7 @@ fn other_requests_are_not_purges() {
 proptest! {
     /// Names round-trip through the quoting and list syntax of Magento and FOSHttpCache.
     #[test]
-    fn lists_of_names_are_read_back(names in proptest::collection::vec("[a-z0-9_:./-]{1,12}", 1..6)) {
+    fn name_lists_round_trip_through_magento_and_fos_patterns(names in proptest::collection::vec("[a-z0-9_:./-]{1,12}", 1..6)) {
         let quoted = |name: &String| {
             let quote = |c: char| match c.is_ascii_alphanumeric() || "_/".contains(c) {
                 true => c.to_string(),

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_country_has_a_code() {
+    fn country_codes_are_parsed() {
         for (text, intended) in [
             ("FR", "FR"),
             ("fr", "FR"),

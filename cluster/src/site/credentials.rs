@@ -198,16 +198,16 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_value_shows_nothing_and_opens_in_its_site() {
+    fn an_encrypted_header_value_is_hidden_and_decrypts_only_for_its_site() {
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
         let plain = with("name = 'X-Secret'\nvalue = 's3cret'").unwrap();
         assert!(!format!("{plain:?}").contains("s3cret"));
         let (mut one, mut two) = (plain.clone(), plain);
         one.seal(&secret).unwrap();
         two.seal(&secret).unwrap();
-        assert_eq!(one, two, "the same value");
+        assert_eq!(one, two, "encryption is deterministic");
         two.seal(&secret).unwrap();
-        assert_eq!(one, two, "sealed again");
+        assert_eq!(one, two, "encrypting twice changes nothing");
         let json = serde_json::to_string(&one).unwrap();
         assert!(!json.contains("s3cret"), "{json}");
         let sealed = one.origin_header.clone().unwrap().sealed_value.unwrap();

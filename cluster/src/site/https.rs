@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn hsts_is_written_as_a_time_or_a_table() {
+    fn hsts_is_a_duration_or_a_table() {
         for (text, value, json) in [
             ("hsts = '365d'", "max-age=31536000", r#""365d""#),
             ("hsts = '0s'", "max-age=0", r#""0ms""#),

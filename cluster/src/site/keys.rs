@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_is_of_the_first_preview_or_has_a_generation() {
+    fn every_site_key_is_in_the_first_preview_or_has_a_generation_number() {
         let settings = SchemaSettings::default().with(|s| s.inline_subschemas = true);
         let schema = settings.into_generator().into_root_schema_for::<Site>();
         let mut keys = BTreeSet::new();
@@ -249,10 +249,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_the_keys_that_it_knows() {
+    fn a_node_gets_only_the_site_keys_that_it_supports() {
         let mut site = Site::new("a", &["a.test"], &["http://o"]);
         let without = site.clone();
-        assert_eq!(without.json_for(1), None, "it has no later key");
+        assert_eq!(without.json_for(1), None, "the site uses no newer key");
         site.hsts =
             Some("\"1d\"".parse::<Value>().unwrap()).map(|v| serde_json::from_value(v).unwrap());
         site.http = Some(crate::site::https::PlainHttp::Refuse);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_tables_can_be_left_out_as_well() {
+    fn nested_keys_can_be_removed() {
         let mut site = json!({ "privacy": { "a": 1, "b": 2 }, "rule": [{ "a": 1 }, { "b": 1 }] });
         for (key, was_there) in [
             ("privacy.a", true),

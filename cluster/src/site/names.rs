@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_as_people_write_them() {
+    fn cookie_header_and_parameter_names_are_normalized() {
         use Kind::{Cookie, Header, Parameter};
         for (text, kind, intended) in [
             ("session", Cookie, &["session"][..]),

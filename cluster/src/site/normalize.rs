@@ -744,7 +744,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_that_anyone_can_guess_are_rejected_but_stay_valid() {
+    fn guessable_secrets_are_rejected_in_new_sites_but_not_in_stored_ones() {
         for (text, field) in [
             (
                 "access = [{ action = 'signed', keys = ['KEY='] }]",

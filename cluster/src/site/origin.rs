@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_is_read_as_people_write_it() {
+    fn origin_urls_are_normalized() {
         for (text, url) in [
             ("http://a.test", "http://a.test"),
             ("http://a.test/", "http://a.test/"),
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_have_the_usual_ports() {
+    fn origin_addresses_use_default_ports() {
         for (url, expected) in [
             ("http://A.test", ("a.test", 80)),
             ("https://a.test/", ("a.test", 443)),

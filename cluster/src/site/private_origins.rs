@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_judged_as_the_hosts_that_name_them() {
+    fn the_private_origin_policy_applies_to_resolved_addresses() {
         let some = PrivateOrigins::In(vec!["10.0.0.0/8".parse().unwrap()]);
         for (address, none_allows, some_allows) in [
             ("127.0.0.1", false, false),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_allow_what_is_in_them() {
+    fn private_origins_are_allowed_only_in_the_listed_networks() {
         #[derive(Deserialize)]
         struct Config {
             allow: PrivateOrigins,

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn file_names_and_placeholders_are_mistakes() {
+    fn file_names_and_placeholders_are_rejected_as_secrets() {
         for (texts, reason) in [
             (
                 "video.key|Video.KEY|.env|/run/secrets/video|./video|keys/video|/home/Ann/video|a.key.old|C:\\keys\\a.txt",

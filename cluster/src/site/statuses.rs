@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_read_and_written() {
+    fn statuses_are_parsed_and_formatted() {
         let read = |text: &str| Statuses::try_from(StatusesRepr::Text(text.into()));
         for (text, first, last) in [
             ("404", 404, 404),

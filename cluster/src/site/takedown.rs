@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_of_one_piece_is_named_by_its_own_hash() {
+    fn a_single_piece_body_is_identified_by_its_hash() {
         assert_eq!(content_hash_of(b""), *blake3::hash(b"").as_bytes());
         let one = vec![7; PIECE_BYTES];
         assert_eq!(content_hash_of(&one), *blake3::hash(&one).as_bytes());

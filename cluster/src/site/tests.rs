@@ -34,7 +34,7 @@ fn the_most_specific_host_wins() {
 }
 
 #[test]
-fn a_map_follows_a_change_of_some_sites() {
+fn the_site_map_is_updated_incrementally() {
     let site = |name: &str, hosts: &[&str]| Arc::new(Site::new(name, hosts, &["http://o:1"]));
     let [a, b] = [
         site("a", &["a.test", "*.a.test"]),
@@ -72,7 +72,7 @@ fn an_unknown_host_has_no_site() {
 }
 
 #[test]
-fn an_advertised_name_leads_to_the_site_under_its_own_host() {
+fn an_advertised_edge_name_resolves_to_the_site_and_its_host() {
     let one = [Site::new(
         "www",
         &["www.example.com", "*.example.com"],
@@ -97,7 +97,7 @@ fn an_advertised_name_leads_to_the_site_under_its_own_host() {
 
 /// Absent keys are not written, so an edge that does not know them still accepts the site.
 #[test]
-fn a_site_without_rules_is_written_as_before() {
+fn unset_keys_are_not_serialized() {
     let site = Site::new("a", &["a.test"], &["http://o:80"]);
     let json = serde_json::to_value(&site).unwrap();
     let keys: Vec<_> = json
@@ -120,7 +120,7 @@ fn a_site_without_rules_is_written_as_before() {
 }
 
 #[test]
-fn impossible_sites_are_refused_by_field() {
+fn invalid_sites_are_rejected_and_the_field_is_named() {
     let good = Site::new("a", &["a.test"], &["http://o:80"]);
     let with = |change: fn(&mut Site)| {
         let mut site = good.clone();
@@ -285,7 +285,7 @@ fn the_error_for_too_many_sites_names_no_site() {
 }
 
 #[test]
-fn a_site_knows_its_own_hosts() {
+fn has_host_matches_only_the_hosts_of_the_site() {
     let site = Site::new("a", &["a.test", "*.b.test", "[::1]"], &["http://o"]);
     for (host, own) in [
         ("a.test", true),

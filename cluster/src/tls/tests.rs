@@ -208,7 +208,7 @@ async fn echoed(sizes: Vec<u8>, sent: Vec<u8>, part: usize, is_old: bool) -> Vec
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn every_byte_arrives_whatever_the_socket_does(
+    fn partial_socket_reads_and_writes_lose_no_data(
         sizes in prop::collection::vec(any::<u8>(), 1..40),
         length in 0_usize..150_000,
         part in 1_usize..50_000,
@@ -223,7 +223,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn each_name_has_its_certificate_and_others_an_alert() {
+async fn sni_selects_the_certificate_and_unknown_names_get_an_alert() {
     let identities = TestIdentities::new();
     let (acceptor, client) = (
         acceptor(&identities, b"0123456789abcdef"),
@@ -314,12 +314,12 @@ async fn bytes_from_a_client_without_tls_are_returned() {
     let acceptor = acceptor(&identities, b"0123456789abcdef");
     match acceptor.accept(Box::new(far), BytesMut::new(), None).await {
         Err(AcceptError::NotTls(_, read)) => assert_eq!(&read[..], b"GET / HTTP/1.1\r\n"),
-        _ => panic!("that is no TLS"),
+        _ => panic!("expected AcceptError::NotTls"),
     }
 }
 
 #[test]
-fn a_key_with_a_password_is_refused_with_a_command_that_keeps_it() {
+fn the_hint_for_an_encrypted_key_does_not_overwrite_the_key_file() {
     let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
     let key = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nYQ==\n-----END ENCRYPTED PRIVATE KEY-----\n";
     let error = Identity::read(made.cert.pem().as_bytes(), key.as_bytes()).unwrap_err();

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_altered_ticket_does_not_open() {
+    fn a_tampered_ticket_is_rejected() {
         let tickets = Tickets::local(Clock::fixed(SystemTime::UNIX_EPOCH));
         let ticket = tickets.encrypt(b"session").unwrap();
         assert!(tickets.decrypt(&ticket).is_some());

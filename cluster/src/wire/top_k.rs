@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn few_names_are_counted_exactly_and_long_ones_cut() {
+    fn a_few_names_are_counted_exactly_and_long_names_are_truncated() {
         let mut frequent = TopNames::new(4);
         assert!(frequent.is_empty() && frequent.largest(4).is_empty());
         frequent.add("b", 2, 20);

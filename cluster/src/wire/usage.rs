@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_in_the_bucket_that_begins_before_them() {
+    fn latencies_fall_into_the_right_histogram_bucket() {
         for (us, bucket) in [
             (0, 0),
             (99, 0),
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_off_by_a_fifth_at_most() {
+    fn percentiles_are_accurate_to_20_percent() {
         let mut waits = LatencyHistogram::default();
         assert_eq!(waits.percentile(0.5), 0.0);
         for ms in 1..=1_000 {
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn summaries_are_read_also_if_keys_or_buckets_are_missing_or_new() {
+    fn summaries_parse_with_missing_or_unknown_keys_and_buckets() {
         let summary = Summary {
             node: "edge-1".parse().unwrap(),
             run: 1,

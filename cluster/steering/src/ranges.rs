@@ -223,7 +223,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn maps_agree_with_arrays(
+        fn range_maps_agree_with_an_array_model(
             below in vec((0..32u64, 1..12u64, 0..4u32), 0..12),
             top in vec((0..32u64, 1..12u64, 0..4u32), 0..4),
         ) {

@@ -308,11 +308,11 @@ mod tests {
     }
 
     #[test]
-    fn the_volume_of_a_directory_is_where_its_file_system_begins() {
+    fn the_volume_of_a_directory_is_its_mount_point() {
         let dir = tempfile::tempdir().unwrap();
         let volume = volume_of(dir.path()).unwrap();
         assert!(is_mounted(&volume), "{}", volume.display());
-        assert!(!is_mounted(dir.path()), "it is an ordinary directory");
+        assert!(!is_mounted(dir.path()), "not a mount point");
         assert!(!is_mounted(&dir.path().join("none")));
         assert_eq!(
             volume_of(Path::new("/proc/self")).unwrap(),

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_keys_are_named_once() {
+    fn changed_keys_are_listed_as_applied_or_as_needing_a_restart() {
         let before = read("store = \"a\"\n[limits]\nbody = 1\ndrain = 2");
         let after = read("[limits]\nbody = 2\ndrain = 2\nrarely = 3\n[[site]]\nname = \"a\"");
         let changes = Changes::between(&before, &after, &["limits.body", "site"]);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn all_keys_are_found_also_those_that_are_rarely_written() {
+    fn the_key_list_includes_optional_keys() {
         let all = [
             "limits.body",
             "limits.drain",

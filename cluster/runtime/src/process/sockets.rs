@@ -330,7 +330,7 @@ mod tests {
     const ANY: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
 
     #[tokio::test]
-    async fn a_connection_survives_the_process_that_listened() {
+    async fn a_connection_survives_the_exit_of_the_listening_process() {
         let first = Sockets::default();
         let listener = first.listen(ANY.into()).await.unwrap();
         let second_listener = first.listen(ANY.into()).await.unwrap();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_of_systemd_go_to_the_listener_of_their_name_or_port() {
+    fn systemd_sockets_are_assigned_to_listeners_by_name_or_port() {
         let activated = |name: &str, address: &str| {
             let address = address.parse().unwrap();
             let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_in_a_deep_directory_is_for_its_owner_only() {
+    async fn a_unix_socket_with_a_long_path_works_and_has_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("d".repeat(120));
         fs::create_dir(&deep).unwrap();

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_read_and_written() {
+    fn percentages_are_parsed_and_formatted() {
         for (text, shown, json) in [
             ("1%", "1%", "0.01"),
             (" 0.5 % ", "0.5%", "0.005"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn all_and_none_are_deterministic() {
+    fn sampling_at_0_and_100_percent_is_deterministic() {
         let share = |text: &str| text.parse::<Share>().unwrap();
         assert!((0..1_000).all(|_| Share::ALL.sample()));
         assert!(!(0..1_000).any(|_| share("0%").sample()));

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_named_without_variables() {
+    fn unexpanded_variables_in_a_directory_path_are_rejected() {
         for good in ["./data", "/var/lib/cdn", "/", "/srv/~new/cdn"] {
             assert!(
                 directory("node.data_dir", Path::new(good)).is_ok(),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_named_once() {
+    fn an_error_message_does_not_repeat_the_key() {
         for (reason, message) in [
             ("nothing to serve", "site: nothing to serve"),
             ("site \"a\": hosts: none", "site \"a\": hosts: none"),

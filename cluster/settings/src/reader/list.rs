@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commas_divide_all_but_paths_and_urls() {
+    fn lists_are_split_at_commas_except_inside_paths_and_urls() {
         for (text, expected) in [
             ("a.example", &["a.example"][..]),
             (" a:1, b:2,", &["a:1", "b:2"]),

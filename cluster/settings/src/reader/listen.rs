@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_listener_has_a_port_of_its_own() {
+    fn listeners_cannot_share_a_port() {
         for (one, other, is_free) in [
             ("0.0.0.0:80", "0.0.0.0:443", true),
             ("0.0.0.0:0", "0.0.0.0:0", true),

@@ -69,7 +69,7 @@ fn read(
 }
 
 #[test]
-fn flags_beat_environment_beats_file() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let env = [("EDGE_CACHE__MEMORY", "2MiB"), ("EDGE_CACHE__CLIENTS", "6")];
     let flags = vec![("cache.clients".to_owned(), Value::Integer(7))];
     let got = read(Some(FILE), &env, flags).unwrap();
@@ -79,7 +79,7 @@ fn flags_beat_environment_beats_file() {
 }
 
 #[test]
-fn no_file_is_needed_and_other_variables_are_not_looked_at() {
+fn the_config_file_is_optional_and_unrelated_variables_are_ignored() {
     let env = [
         ("EDGE_CACHE__MEMORY", "4096"),
         ("HOME", "/"),
@@ -358,7 +358,7 @@ fn common_mistakes_are_rejected_with_a_hint() {
 }
 
 #[test]
-fn a_file_is_read_as_editors_save_it() {
+fn config_files_may_have_a_bom_crlf_or_utf16() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("f.toml");
     let read = |bytes: &[u8]| {
@@ -384,7 +384,7 @@ fn a_file_is_read_as_editors_save_it() {
 }
 
 #[test]
-fn json_is_read_like_a_configuration() {
+fn json_is_parsed_like_a_config_file() {
     let json = |text: &str| from_json::<Sample>(serde_json::from_str(text).unwrap());
     let sample = json(
         r#"{"node": {"id": null, "seeds": "a:1, b:2", "on": "true"},
@@ -431,7 +431,7 @@ fn a_toml_error_has_a_position_and_a_hint() {
 }
 
 #[test]
-fn an_error_about_toml_has_a_line() {
+fn a_toml_error_has_a_line_number() {
     let site = "name = 'a'\nhosts = [\n  'a.test',\n  'b!',\n]\n\n[[rule]]\nttl = '1s'\n[[rule]]\npath = 'x'\n";
     let of_file = format!("[[site]]\n{}", site.replace("[rule]", "[site.rule]"));
     for (key, reason, line) in [
@@ -458,7 +458,7 @@ fn an_error_about_toml_has_a_line() {
 
 /// A value after an inner table is the case in which `toml::to_string_pretty` takes quadratic time.
 #[test]
-fn a_configuration_is_written_as_toml_writes_it() {
+fn to_toml_output_matches_the_toml_crate() {
     #[derive(Serialize)]
     struct Outer {
         first: u8,

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_of_kubernetes_are_known() {
+    fn kubernetes_service_variables_are_recognized() {
         let address = "tcp://10.0.0.1:80";
         for (name, value, expected) in [
             ("EDGE_SERVICE_HOST", "10.0.0.1", true),

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_the_same_when_it_is_read_again() {
+    fn an_account_key_round_trips_through_pem() {
         let key = AccountKey::generate();
         let read = AccountKey::read(&key.pem()).unwrap();
         assert_eq!(read.thumbprint(), key.thumbprint());

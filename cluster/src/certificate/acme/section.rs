@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_a_directory_are_read_in_their_order() {
+    fn acme_directories_are_urls_or_tables_and_keep_their_order() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("key");
         std::fs::write(&file, "-_8=\n").unwrap();

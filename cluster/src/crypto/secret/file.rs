@@ -188,7 +188,7 @@ mod tests {
     const TWO: &str = "fedcba9876543210";
 
     #[test]
-    fn a_secret_is_found_however_it_is_written() {
+    fn the_secret_is_parsed_from_every_supported_file_format() {
         let plain = |text: &str| text.replace("ONE", ONE).replace("TWO", TWO).into_bytes();
         let utf16 = |text: &str| -> Vec<u8> {
             let marked = format!("\u{FEFF}{}", text.replace("ONE", ONE));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_probably_no_secret_is_named() {
+    fn a_line_that_does_not_look_like_a_secret_is_reported() {
         let (stray, comment) = ("does not look like a secret", "ends with a comment");
         for (text, expected) in [
             ("CLUSTER_NAME=production\nSECRET=ONE", Some((1, stray))),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_gives_the_same_secret_whatever_its_bytes_are() {
+    fn a_secret_with_arbitrary_bytes_round_trips_through_the_file() {
         let text = "Schl\u{fc}ssel der Knoten".as_bytes();
         for (secret, is_readable) in [
             (&b"c2VjcmV0c2VjcmV0c2VjcmV0cw=="[..], true),

@@ -438,10 +438,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_secret_outlives_a_restart_until_the_operator_writes_another() {
+    fn a_delivered_secret_survives_restarts_until_the_secret_file_changes() {
         let node = Node::new(OLD);
         let secret = node.start();
-        assert!(secret.lines().is_empty(), "it is given to nobody");
+        assert!(
+            secret.lines().is_empty(),
+            "the text of the secret is not kept"
+        );
         for (step, lines) in [(7, &[OLD, NEW][..]), (8, &[NEW, OLD]), (9, &[NEW])] {
             secret.apply_delivered(&new(step, lines)).unwrap();
             let again = node.start();
@@ -471,7 +474,7 @@ mod tests {
         assert_eq!(
             node.start().key_ids(),
             names(&[OLD]),
-            "it does not come back"
+            "the delivered secret is gone"
         );
     }
 
@@ -486,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_was_delayed_changes_nothing() {
+    fn an_outdated_secret_delivery_is_rejected() {
         let node = Node::new(OLD);
         let secret = node.start();
         secret.apply_delivered(&new(8, &[NEW, OLD])).unwrap();
@@ -494,7 +497,7 @@ mod tests {
         assert!(matches!(late, Err(ApplySecretError::Outdated)), "{late:?}");
         assert!(
             secret.apply_delivered(&new(8, &[NEW, OLD])).is_ok(),
-            "it came twice"
+            "a repeated delivery is accepted"
         );
         let short = secret.apply_delivered(&new(9, &["short"])).unwrap_err();
         assert!(short.to_string().contains("is shorter"), "{short}");
@@ -521,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_distributes_the_secret_keeps_its_text() {
+    fn a_node_that_distributes_the_secret_keeps_it_in_plaintext() {
         let mut node = Node::new(&format!("export SECRET=\"{OLD}\""));
         node.files.distributes = true;
         let secret = node.start();
@@ -532,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_operator_in_the_data_directory_stays() {
+    fn an_operators_file_in_the_data_directory_is_not_deleted() {
         let node = Node::new(OLD);
         let own = node.files.stored_path();
         fs::write(&own, OTHER).unwrap();
@@ -549,12 +552,15 @@ mod tests {
         fs::remove_file(node.files.stored_path()).unwrap();
         assert!(
             secret.is_file_missing(),
-            "the operator has only the former one"
+            "the operator's file has only the old secret"
         );
         secret.restore_files().unwrap();
         assert_eq!(node.start().key_ids(), names(&[NEW]));
         fs::remove_file(&node.files.operator_file).unwrap();
-        assert!(!secret.is_file_missing(), "it was elsewhere");
+        assert!(
+            !secret.is_file_missing(),
+            "the operator's file is not needed"
+        );
         fs::remove_file(node.files.stored_path()).unwrap();
         node.files.operator_file = node.files.stored_path();
         let made = load_or_generate(&node.files.data_dir).unwrap();

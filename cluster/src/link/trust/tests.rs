@@ -160,7 +160,7 @@ async fn links_keep_working_during_secret_rotation() {
 }
 
 #[tokio::test]
-async fn a_secret_goes_to_one_key_only() {
+async fn a_link_for_secret_delivery_requires_the_expected_name_and_key() {
     let (one, two) = (NodeKey::generate(), NodeKey::generate());
     let secret = secret(OURS);
     let control = Node::new("control", &one, &secret, PlainLinks::Older);

@@ -314,9 +314,9 @@ mod tests {
         let unchanged: [Change; 5] = [
             ("nothing", |_| {}),
             ("age", |m| m.fields[2].1 = b"61".to_vec()),
-            ("no age", |m| drop(m.fields.remove(2))),
-            ("order of names", |m| m.fields.swap(0, 1)),
-            ("case of a name", |m| m.fields[0].0 = "ETag".into()),
+            ("no Age header", |m| drop(m.fields.remove(2))),
+            ("header order", |m| m.fields.swap(0, 1)),
+            ("header name case", |m| m.fields[0].0 = "ETag".into()),
         ];
         for (what, change) in unchanged {
             let mut changed = manifest();
@@ -330,11 +330,11 @@ mod tests {
             ("time", |m| m.fetched_at = 2),
             ("position in the purge log", |m| m.as_of.seq = 5),
             ("status", |m| m.status = 404),
-            ("a value", |m| m.fields[0].1.push(b' ')),
-            ("a new field", |m| {
+            ("a header value", |m| m.fields[0].1.push(b' ')),
+            ("a new header", |m| {
                 m.fields.push(("location".into(), b"/".to_vec()))
             }),
-            ("a missing field", |m| drop(m.fields.remove(0))),
+            ("a missing header", |m| drop(m.fields.remove(0))),
             ("order of values", |m| m.fields.swap(1, 3)),
             ("a variant", |m| m.selected_by[0].1 = Some(Vec::new())),
             ("no variant", |m| m.selected_by.clear()),
@@ -346,7 +346,7 @@ mod tests {
             assert_eq!(verified, Err(SignatureError::Forged), "{what}");
         }
         let elsewhere = author.verify(Key(8), &manifest(), known);
-        assert_eq!(elsewhere, Err(SignatureError::Forged), "another object");
+        assert_eq!(elsewhere, Err(SignatureError::Forged), "another key");
         let other = Author {
             key: NodeKey::generate().public(),
             ..author.clone()
@@ -422,11 +422,11 @@ mod tests {
         let known = |_: &NodeId, _: &PublicKey| Known;
         renewed.status = 404;
         let verified = vouched.verify(KEY, &renewed, known);
-        assert_eq!(verified, Err(SignatureError::Forged), "another head");
+        assert_eq!(verified, Err(SignatureError::Forged), "changed status");
         renewed.pieces[0][0] ^= 1;
         let again = vouched.with_voucher(&me, &mine, KEY, &renewed);
         let verified = again.verify(KEY, &renewed, known);
-        assert_eq!(verified, Err(SignatureError::Forged), "another body");
+        assert_eq!(verified, Err(SignatureError::Forged), "changed body");
     }
 
     #[test]

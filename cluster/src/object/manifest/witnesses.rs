@@ -111,10 +111,10 @@ mod tests {
     fn responses_match_despite_per_response_headers() {
         let one = fetched(1, "public, Max-Age=60");
         let same: [Change; 6] = [
-            ("only the time", |_| {}),
-            ("order of names", |m| m.fields.swap(0, 1)),
-            ("case of a name", |m| m.fields[3].0 = "Link".into()),
-            ("an age", |m| m.fields.push(("Age".into(), b"3".to_vec()))),
+            ("fetch time only", |_| {}),
+            ("header order", |m| m.fields.swap(0, 1)),
+            ("header name case", |m| m.fields[3].0 = "Link".into()),
+            ("Age", |m| m.fields.push(("Age".into(), b"3".to_vec()))),
             ("a request id", |m| {
                 m.fields.push(("x-request-id".into(), b"a".to_vec()));
             }),
@@ -132,10 +132,10 @@ mod tests {
             ("status", |m| m.status = 301),
             ("bytes", |m| m.pieces[0][0] ^= 1),
             ("length", |m| m.length = 8),
-            ("a value", |m| m.fields[3].1.push(b'c')),
+            ("a header value", |m| m.fields[3].1.push(b'c')),
             ("order of values", |m| m.fields.swap(3, 4)),
-            ("a missing field", |m| drop(m.fields.remove(3))),
-            ("a new field", |m| {
+            ("a header removed", |m| drop(m.fields.remove(3))),
+            ("a new header", |m| {
                 m.fields.push(("location".into(), b"/".to_vec()));
             }),
             ("another length", |m| {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_must_have_fetched_it_or_this_one() {
+    fn an_object_is_witnessed_if_two_nodes_or_this_node_fetched_it() {
         let (right, mut wrong) = (fetched(1, "max-age=60"), fetched(1, "max-age=60"));
         wrong.pieces[0] = [8; 32];
         let later = fetched(2, "max-age=60");

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_read_and_written() {
+    fn rates_are_parsed_and_formatted() {
         let read = |text: &str| Rate::try_from(text.to_owned()).ok().map(String::from);
         for (text, expected) in [
             ("10r/s", "10/s"),

@@ -70,7 +70,7 @@ fn first_matching_line_wins() {
 }
 
 #[test]
-fn reads_csv_as_spreadsheets_save_it() {
+fn spreadsheet_csv_exports_are_parsed() {
     for text in [
         "from,to,status\r\n/a b,\"/x,y\",302\r\n,,\r\n/c,/d,\r\n",
         "\u{FEFF}sep=;\nSource;Target;Status\n\"/a b\";\"/x,y\";\"302\"\n/c;/d;\n",

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_shares_its_limit_for_one_second() {
+    fn a_network_shares_one_rate_limit_per_second() {
         let mut limit = RateLimit::new(1);
         let mut admit = |address: [u8; 4], second| limit.admit(address.into(), 2, second);
         let results = [1, 2, 3, 4, 5, 6].map(|host| admit([192, 0, 2, host], 7));

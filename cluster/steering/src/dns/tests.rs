@@ -164,7 +164,7 @@ fn large_responses_are_truncated_over_udp_only() {
 
 proptest! {
     #[test]
-    fn changed_queries_get_valid_responses_that_get_none(changes in vec((0..48_usize, any::<u8>()), 0..4), length in 0..120_usize) {
+    fn mutated_queries_get_valid_responses_and_responses_are_dropped(changes in vec((0..48_usize, any::<u8>()), 0..4), length in 0..120_usize) {
         let authority = authority(1);
         let mut query = query("cdn.test", Rtype::A, &[&[0, 8, 0, 7, 0, 1, 24, 0, 20, 1, 2]]);
         changes.into_iter().for_each(|(at, byte)| query[at] = byte);

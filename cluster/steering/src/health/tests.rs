@@ -56,7 +56,7 @@ impl Scene {
 }
 
 #[test]
-fn each_relapse_doubles_the_wait() {
+fn each_repeated_failure_doubles_the_recovery_time() {
     let mut scene = Scene::new();
     for hold in [10, 20, 40, 80, 160, 300, 300] {
         scene.unreachable.insert("c");
@@ -95,7 +95,7 @@ fn an_edge_outside_gossip_is_used_only_by_a_name_server_that_is_cut_off() {
 }
 
 #[test]
-fn some_edge_is_always_used_but_never_a_revoked_one() {
+fn at_least_one_edge_is_used_but_never_a_revoked_one() {
     let mut scene = Scene::new();
     scene.untrusted.insert("d".parse().unwrap());
     scene.nodes[0].drain(true);

@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(
             samples.measurements.since(0).len(),
             2,
-            "the city and the network"
+            "one for the city, one for the network"
         );
         assert_eq!(
             samples.measurements.since(samples.measurements.version()),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn one_busy_network_does_not_decide_for_its_city() {
+    fn one_busy_network_does_not_skew_the_measurement_of_its_city() {
         let ((point, city), mut samples) = (city(), Samples::default());
         for network in 0..64 {
             samples.add([100, network, 0, 1].into(), point, 80.0, 1);

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn an_allowance_lasts_the_month_and_is_used() {
+    fn shedding_spreads_the_traffic_allowance_over_the_month() {
         let allowance = Allowance {
             bytes: 1 << 40,
             reset_day: 1,

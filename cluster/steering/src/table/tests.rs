@@ -102,7 +102,7 @@ fn resolvers_without_a_location_are_spread_by_network() {
 }
 
 #[test]
-fn shedding_moves_a_growing_set_of_networks_and_those_that_lose_least_first() {
+fn shedding_is_monotonic_and_prefers_networks_with_a_nearby_alternative() {
     let moved = |percent, first: u32| {
         let mut edges = edges(&[FRANKFURT, (52.4, 4.9), SINGAPORE]);
         edges[if first == 30 { 2 } else { 0 }].shed_percent = percent;
@@ -128,7 +128,7 @@ fn shedding_moves_a_growing_set_of_networks_and_those_that_lose_least_first() {
 }
 
 #[test]
-fn a_network_follows_its_own_measurements_before_those_of_its_city() {
+fn network_measurements_take_precedence_over_city_measurements() {
     let edges = edges(&[FRANKFURT, VIRGINIA, SINGAPORE]);
     let city = Group {
         cell: Cell::of(point((48.9, 2.4))),
@@ -238,7 +238,7 @@ fn scopes_never_overlap_in_the_built_in_database() {
 }
 
 #[test]
-fn an_explanation_names_the_edges_that_were_passed_over() {
+fn an_explanation_names_the_skipped_edges() {
     let mut edges = edges(&[FRANKFURT, VIRGINIA, SINGAPORE]);
     edges[0].up.clear();
     edges[1].shed_percent = 100;
