@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_become_the_keys_they_name() {
+    fn flags_set_their_config_keys() {
         let arguments = Arguments::try_parse_from([
             "control-plane",
             "serve",
@@ -504,7 +504,7 @@ mod tests {
         ])
         .unwrap();
         let Command::Serve(arguments) = arguments.command else {
-            panic!("not serve");
+            panic!("expected the serve command");
         };
         let file: ConfigFile =
             settings::load(None, ENV_PREFIX, [].into_iter(), arguments.flags()).unwrap();

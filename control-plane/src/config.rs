@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_has_to_be_configured() {
+    fn an_empty_config_is_valid() {
         let config = read("").unwrap();
         assert_eq!(config.id.as_str(), "host-1");
         assert_eq!(config.database, Database::BuiltIn);
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn written_values_arrive_in_the_configuration() {
+    fn config_file_values_are_applied() {
         let config = read(
             "[listen]\nhttp = '127.0.0.1:80'\nsteer_https = ':443'\n[advertise]\ngossip = 'cp.example:1'\n\
              [geo]\ndatabase = 'none'\n[[geo.network]]\ncidr = '10.0.0.0/8'\nregion = 'lab'\n\

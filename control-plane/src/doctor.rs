@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_keeps_its_time_for_as_long_as_it_lasts() {
+    fn a_problem_keeps_its_start_time_until_it_is_resolved() {
         let mut facts = Facts::at(5_000);
         facts.store.obstacle = Some("the disk is full".to_owned());
         let first = build_report(&facts, &Report::default());
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_gets_a_check_that_started_after_it() {
+    async fn a_forced_check_is_newer_than_the_request() {
         let clock = Clock::tokio(std::time::UNIX_EPOCH + Duration::from_secs(1));
         let doctor = Doctor::new(clock.clone());
         let checking = async {
@@ -211,7 +211,7 @@ mod tests {
         let requesting = async {
             let first = doctor.last().await.unwrap();
             assert_eq!(first.at, 1_000);
-            assert_eq!(doctor.last().await.unwrap(), first, "it is kept");
+            assert_eq!(doctor.last().await.unwrap(), first, "the report is cached");
             assert_eq!(doctor.check_now().await.unwrap().at, 2_000);
         };
         tokio::select! {

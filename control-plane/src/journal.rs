@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_control_planes_know_the_last_changes() {
+    async fn all_control_planes_see_the_most_recent_journal_entries() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(dir.path()).unwrap();
         let times: Vec<_> = (1..=ITEMS_MAX as u64).collect();
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_commit_stays_as_it_is() {
+    fn no_journal_entry_is_added_to_a_full_commit() {
         let mut changes = vec![Change::delete("sites/a"); COMMIT_MAX];
         add_to_commit(&mut changes, &[entry(1)]);
         assert_eq!(changes.len(), COMMIT_MAX);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn long_differences_are_cut() {
+    fn long_diffs_are_truncated() {
         let difference = |added: Value| SiteDifference {
             field: "hosts".into(),
             removed: None,

@@ -381,7 +381,7 @@ mod tests {
 
     /// An edge resends a purge to a second control plane while the first is stalled. The first processes it later.
     #[tokio::test]
-    async fn a_purge_that_two_control_planes_take_is_in_the_log_once() {
+    async fn a_purge_submitted_to_two_control_planes_is_logged_once() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let mut tasks = JoinSet::new();
@@ -434,7 +434,7 @@ mod tests {
         ] {
             log.report_position(&node, beyond);
             let now = *head.wait_for(|head| head.log > beyond.log).await.unwrap();
-            assert_eq!(now.seq, next.seq, "the records are those of the new log");
+            assert_eq!(now.seq, next.seq, "the new log keeps the records");
             assert_eq!(updates.recv().await, Some(LogUpdate::Log(now.log)));
             assert_eq!(numbers(&log), [at.seq, next.seq]);
         }

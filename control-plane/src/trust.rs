@@ -394,7 +394,7 @@ mod tests {
         let empty = |now: &Trust| now.revoked.is_empty() && now.quarantined.is_empty();
         assert!(wait_until(other.subscribe(), empty).await);
         let (noted, _) = one.store.list_all("changes/").await.unwrap();
-        assert_eq!(noted.len(), 4, "one for each change");
+        assert_eq!(noted.len(), 4, "one journal entry per change");
     }
 
     #[tokio::test]
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_list_is_one_item_of_the_store() {
+    async fn the_largest_trust_list_fits_in_one_store_item() {
         let (_dir, [one, _]) = two().await;
         let long = |n: usize| id(&format!("{n:0>64}"));
         let full = Trust {

@@ -472,7 +472,7 @@ async fn any_request_for_a_site_is_sent_to_the_nearest_healthy_edge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_sites_there_is_nothing_to_steer_to() {
+async fn steering_returns_404_without_sites() {
     let cluster = Cluster::start("").await;
     let response = send(cluster.steer, "GET", "/", &[("host", "www.example.com")]).await;
     assert_eq!(response.status, StatusCode::NOT_FOUND);
@@ -480,7 +480,7 @@ async fn without_sites_there_is_nothing_to_steer_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sites_are_signed_and_their_version_outlives_the_process() {
+async fn sites_are_signed_and_their_version_survives_a_restart() {
     let cluster = Cluster::start(SITES).await;
     let response = cluster.get("/v1/sites").await;
     let mac = response.header("cdn-mac");

@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_one_of_two_first_tokens_is_made() {
+    async fn only_one_of_two_concurrent_bootstrap_tokens_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         // Neither keyring watches the store, so neither sees the other's changes.

@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sites_of_a_caller_are_those_that_it_may_purge() {
+    fn own_sites_lists_the_sites_that_the_caller_may_purge() {
         for (name, caller) in all_callers() {
             let own = caller.own_sites(["www", "shop", "blog"].into_iter());
             let expected: &[&str] = match name {

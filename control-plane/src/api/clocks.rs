@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_follows_only_a_majority_that_agrees() {
+    fn the_gossip_clock_offset_follows_a_majority_of_edges() {
         for (offsets, edges, expected) in [
             (&[][..], 3, 0),
             (&[3_600], 2, 0),

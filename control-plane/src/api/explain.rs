@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_within_a_url_is_no_scheme() {
+    fn a_url_in_the_query_is_not_mistaken_for_a_scheme() {
         for (url, expected) in [
             ("https://a.test/", true),
             ("a.test/x", false),

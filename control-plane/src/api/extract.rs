@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_read_as_editors_save_it() {
+    fn a_json_body_may_have_a_bom_or_be_utf16() {
         let read = |body: &[u8]| from_json::<Vec<u8>>(body).map_err(|error| format!("{error:?}"));
         assert_eq!(read(b"\xEF\xBB\xBF[1]"), Ok(vec![1]));
         assert_eq!(read(b"\xFF\xFE[\x001\0]\0"), Ok(vec![1]));

@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read_as_people_write_them() {
+    fn control_plane_urls_are_normalized() {
         for (written, url) in [
             (
                 "http://control.example.com:7900/",

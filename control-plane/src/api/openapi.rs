@@ -151,7 +151,7 @@ mod tests {
         for (path, methods) in object(&document["paths"]) {
             for (method, operation) in object(methods) {
                 let id = operation["operationId"].as_str().unwrap();
-                assert!(ids.insert(id.to_owned()), "{id} is there twice");
+                assert!(ids.insert(id.to_owned()), "{id} appears twice");
                 let needed = required_permission(&method.to_ascii_uppercase(), path);
                 let expected = match needed {
                     Permission::Public => json!([{}]),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_leads_somewhere_and_every_schema_is_used() {
+    fn every_reference_resolves_and_every_schema_is_used() {
         fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
             match value {
                 Value::Object(members) => {

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read_as_people_paste_them() {
+    fn pasted_urls_are_normalized() {
         let sites = vec![Site::new(
             "www",
             &["www.test", "*.www.test", "xn--bcher-kva.test"],

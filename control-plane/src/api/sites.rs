@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn the_author_is_one_line() {
+    fn the_author_of_a_change_is_trimmed_and_truncated() {
         let reported =
             |pairs: &[(&'static str, &str)]| author(&Caller::loopback(), &headers(pairs));
         assert_eq!(reported(&[]), "loopback");

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_of_visitors_become_countries() {
+    fn visitor_networks_are_grouped_by_country() {
         let share = |name: &str, requests| Share {
             name: name.into(),
             requests,

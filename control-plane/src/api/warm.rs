@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_read_as_people_save_it() {
+    fn url_lists_are_parsed_from_text_csv_and_sitemaps() {
         for (list, expected) in [
             ("\u{feff}/gen/z\n", &["http://www.test/gen/z"][..]),
             (
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_values_are_named() {
+    fn errors_name_the_invalid_field() {
         let long = format!(r#"{{"site": "www", "urls": ["/{}"]}}"#, "x".repeat(9_000));
         for (text, field, words) in [
             ("{}", "site", "missing"),
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_edges_are_all_or_those_that_are_named() {
+    fn a_job_runs_on_all_edges_or_the_selected_ones() {
         let node = |id: &str, role, region: &str, alive| NodeStatus {
             id: id.parse().unwrap(),
             role,

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_is_known_and_the_page_has_the_policy() {
+    fn all_files_have_a_content_type_imports_resolve_and_the_page_has_the_csp() {
         let content = |path: &str| {
             let file = FILES.iter().find(|(known, _)| *known == path);
             std::str::from_utf8(file.unwrap_or_else(|| panic!("no {path}")).1).unwrap()

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lease_that_nobody_renews_lapses() {
+    async fn an_unrenewed_lease_expires() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let _first = Lease::acquire(&store, &id("a")).await;

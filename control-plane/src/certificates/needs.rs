@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_covers_single_labels() {
+    fn a_wildcard_certificate_covers_exactly_one_label() {
         let names = ["*.example.com".to_owned(), "example.com".to_owned()];
         for (host, covered) in [
             ("example.com", true),

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edge_gets_what_is_newer_and_the_ids_of_all() {
+    fn a_page_has_the_newer_certificates_and_all_certificate_ids() {
         let snapshot = snapshot(&[("a", 3, 10), ("b", 1, 10), ("c", 2, 10)], 4);
         for (since, ids) in [(0, &["b", "c", "a"][..]), (1, &["c", "a"]), (4, &[])] {
             let page = snapshot.page(since);
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_items_are_left_alone() {
+    fn unknown_store_keys_are_ignored() {
         let mut snapshot = snapshot(&[("a", 1, 1)], 1);
         let put = |key: &str| vec![Change::put(key, "?")];
         assert_eq!(snapshot.apply(2, put("certificates/later/x")), Ok(false));

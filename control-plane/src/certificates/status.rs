@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn without_https_nothing_is_ordered_and_the_advice_says_so() {
+    fn without_https_nothing_is_ordered_and_the_hint_names_the_setting() {
         let view = View {
             snapshot: &Snapshot::default(),
             context: &CertificateContext::default(),

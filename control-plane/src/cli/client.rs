@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_control_plane_that_is_not_ready_says_why() {
+    fn a_control_plane_that_is_not_ready_gives_the_reason() {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         let body = b"not ready: no change can be stored: the disk is full\n";
         let expected = error_of(status, "/readyz", body).to_string();

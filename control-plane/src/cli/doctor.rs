@@ -75,7 +75,7 @@ mod tests {
     use crate::doctor::Problem;
 
     #[test]
-    fn the_report_lists_problems_with_hints_and_what_was_checked() {
+    fn the_report_lists_problems_hints_and_completed_checks() {
         let mut report = Report {
             at: 1,
             looked_at: vec!["the store".into(), "one certificate".into()],

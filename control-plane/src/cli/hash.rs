@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_the_hash_that_an_edge_gives_it() {
+    fn the_file_hash_matches_the_edges_content_hash() {
         for length in [0, 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES] {
             let body: Vec<u8> = (0..length).map(|n| n as u8).collect();
             assert_eq!(

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_says_what_is_left_to_do() {
+    fn the_status_shows_the_remaining_rotation_steps() {
         let node = |reason: &str| {
             let id: NodeId = "fra-1".parse().unwrap();
             BTreeMap::from([(id, reason.to_owned())])

@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_a_path_cannot_be_another_path() {
+    fn a_site_name_is_percent_encoded_in_the_api_path() {
         assert_eq!(site_path("a.b-c_1"), "/v1/sites/a.b-c_1");
         assert_eq!(site_path("../x?y"), "/v1/sites/..%2Fx%3Fy");
     }

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_in_a_path_is_its_id() {
+    fn a_token_id_is_sanitized_in_the_api_path() {
         assert_eq!(token_path("01/../x?y"), "/v1/tokens/01xy");
     }
 }

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invoice_has_exact_sums_with_units_and_says_what_is_missing() {
+    fn an_invoice_has_exact_sums_with_units_and_lists_missing_data() {
         let text = report(&answer(), None);
         assert_fits(&text);
         for words in [

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_a_path_is_letters_and_digits() {
+    fn a_job_id_is_sanitized_in_the_api_path() {
         assert_eq!(job_path("19a5/../x?y"), "/v1/warm/19a5xy");
     }
 }

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_read_as_editors_save_it() {
+    fn the_store_login_tolerates_editor_formatting() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etcd-user");
         for (saved, read) in [

@@ -154,13 +154,17 @@ mod tests {
             .chain(["none".to_owned(), "slow".to_owned()])
             .collect();
         let found = names.find(wanted.clone(), |_| false).await;
-        assert_eq!(found.len(), 41, "all but the slow one");
+        assert_eq!(found.len(), 41, "all names but the slow one");
         let here: Addresses = ["192.0.2.1".parse().unwrap()].into();
         assert_eq!(found["host-7"], here);
         assert!(found["none"].is_empty());
         assert_eq!(resolver.0.load(Relaxed), 42);
         names.find(wanted.clone(), |name| name == "none").await;
-        assert_eq!(resolver.0.load(Relaxed), 43, "only what is in doubt");
+        assert_eq!(
+            resolver.0.load(Relaxed),
+            43,
+            "only the doubtful name is looked up again"
+        );
         tokio::time::advance(TTL).await;
         names.find(wanted, |_| false).await;
         assert_eq!(resolver.0.load(Relaxed), 43 + 41);

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn many_problems_of_one_kind_are_counted() {
+    fn excess_problems_of_one_kind_are_summarized() {
         let one = |n: usize| {
             Finding::new(
                 format!("x-{n}"),

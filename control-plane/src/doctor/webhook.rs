@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_events() {
+    fn only_new_worse_and_resolved_problems_are_sent() {
         use Severity::{Bad, Warn};
         let old = [
             ("same", Bad),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn each_format_keeps_text_as_text() {
+    fn each_webhook_format_escapes_the_message_correctly() {
         let event = Event {
             status: Status::Firing,
             problem: problem("a", Severity::Bad),

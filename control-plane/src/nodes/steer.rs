@@ -184,12 +184,15 @@ mod tests {
             (edge.http, edge.https) = (http.to_owned(), https.to_owned());
             let leads = leads_to_site(&edge, &sites, || scheme);
             assert_eq!(leads, expected, "{http} {https} {scheme:?}");
-            assert!(leads_to_site(&edge, &sites[..1], || scheme), "one site");
+            assert!(
+                leads_to_site(&edge, &sites[..1], || scheme),
+                "any URL works for a single site"
+            );
         }
     }
 
     #[test]
-    fn no_visitor_is_sent_from_https_to_http() {
+    fn no_visitor_is_redirected_from_https_to_http() {
         use EdgeScheme::{Http, Https, Refused};
         use PlainHttp::{Allow, Redirect, Refuse};
         for (by_https, plain, serves, certified, expected) in [

@@ -378,7 +378,7 @@ mod tests {
     use crate::nodes::topology::geolocation::NetworkPlace;
 
     #[test]
-    fn hosts_are_found_in_every_way_to_write_an_address() {
+    fn the_host_is_extracted_from_every_address_format() {
         for (text, host) in [
             ("edge:7947", "edge"),
             ("10.0.0.1:1", "10.0.0.1"),
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_reached_under_all_of_its_names() {
+    fn reachable_hosts_include_all_advertised_addresses() {
         let mut node = NodeInfo::new("e".parse().unwrap(), Role::Edge);
         node.http = "http://{host}.fra.test:8080/".into();
         node.https = "https://192.0.2.1".into();

@@ -89,7 +89,7 @@ mod tests {
     use crate::store::Change;
 
     #[tokio::test]
-    async fn the_log_is_confirmed_only_once_the_watch_has_brought_its_last_record() {
+    async fn the_log_is_complete_only_after_the_watch_delivers_its_last_record() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let clock = Clock::system();

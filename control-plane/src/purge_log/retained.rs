@@ -412,7 +412,11 @@ mod tests {
             ended
         };
         assert_eq!(put(&mut log, 3, &[tag(1), tag(2)], false), NONE);
-        assert_eq!(put(&mut log, 5, &[tag(1)], true), NONE, "softer");
+        assert_eq!(
+            put(&mut log, 5, &[tag(1)], true),
+            NONE,
+            "a soft purge does not supersede a hard one"
+        );
         assert_eq!(put(&mut log, 8, &[tag(1)], false), [5]);
         assert_eq!(numbers(&log.page(0, 9, 9_999)), [(0, 3), (3, 8)]);
         assert_eq!(put(&mut log, 9, &[tag(2)], false), [3]);
@@ -430,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_names_its_last_position() {
+    fn a_page_includes_its_last_sequence_number() {
         let mut log = RetainedLog::new(9);
         assert_eq!(log.page(0, 9, 9_999), (vec![], 0));
         for seq in [2, 4, 7] {
@@ -445,14 +449,22 @@ mod tests {
         let page = log.page(3, 2, 9_999);
         assert_eq!((numbers(&page), page.1), (vec![(2, 4), (4, 7)], 7));
         let page = log.page(2, 9, 1);
-        assert_eq!((numbers(&page), page.1), (vec![(2, 4)], 4), "one at least");
+        assert_eq!(
+            (numbers(&page), page.1),
+            (vec![(2, 4)], 4),
+            "at least one record"
+        );
         assert_eq!(log.page(7, 9, 9_999), (vec![], 7));
         assert_eq!(log.page(u64::MAX, 9, 9_999).0, []);
         let last = [1, 2, 3, 4].map(|count| log.before_last(count));
         assert_eq!(last, [4, 2, 0, 0]);
         assert_eq!(log.missing(2, 7, 9), (2, Some(7)));
         assert_eq!(log.missing(2, 7, 1), (1, Some(7)));
-        assert_eq!(log.missing(2, 6, 9), (0, None), "too new to be missed");
+        assert_eq!(
+            log.missing(2, 6, 9),
+            (0, None),
+            "newer records do not count as missing"
+        );
         assert_eq!(log.missing(7, 7, 9), (0, None));
     }
 
@@ -506,7 +518,7 @@ mod tests {
         assert!(log.scopes() > SCOPES_MAX - quarter - 2 * per_record);
         let first = &log.page(0, 1, 1).0[0];
         assert_eq!(first.purge.scopes, [Scope::All]);
-        assert!(!first.purge.soft, "one of them was hard");
+        assert!(!first.purge.soft, "one merged purge was hard");
         assert_eq!(first.at.seq, records as u64 / 4 + 1);
     }
 

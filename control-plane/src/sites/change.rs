@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_of_the_file_are_changed_there_only() {
+    fn sites_from_the_config_file_cannot_be_changed_through_the_api() {
         let mut records = Records::new();
         let record = Record {
             version: 5,
@@ -661,7 +661,7 @@ mod tests {
         let stored = planned(&Snapshot::default(), &edit, &Precondition::Anything).unwrap();
         edit.action = SiteAction::Put;
         let again = planned(&stored.after, &edit, &Precondition::Anything).unwrap();
-        assert!(again.changed.is_empty(), "as it was shown");
+        assert!(again.changed.is_empty(), "resubmitting the site is a no-op");
     }
 
     #[test]
@@ -683,7 +683,7 @@ mod tests {
     }
 
     #[test]
-    fn an_origin_that_leads_back_is_refused() {
+    fn an_origin_that_points_back_at_the_cdn_is_rejected() {
         let nodes = [
             "http://{host}:8081",
             "http://edge-2.cdn.example.net:8080",
@@ -743,7 +743,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_cannot_reach_what_the_site_may_not() {
+    fn rules_have_the_same_origin_and_file_restrictions_as_their_site() {
         for (keys, message) in [
             (
                 "[[rule]]\npath = '/a/'\norigins = ['http://10.0.0.1']",

@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn only_old_defaults_are_renewed() {
+    fn only_old_default_timeouts_are_migrated() {
         for (defaults, stored, expected) in [
             (0, [15, 10], Some([60, 60])),
             (0, [300, 10], Some([300, 60])),
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_of_the_first_preview_has_its_defaults() {
+    fn a_record_from_the_first_preview_is_migrated_to_new_defaults() {
         let mut written = serde_json::to_value(record(NEWEST, [15, 10])).unwrap();
         written.as_object_mut().unwrap().remove("defaults");
         let read: Record = serde_json::from_value(written).unwrap();

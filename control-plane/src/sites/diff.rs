@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_listed_by_field() {
+    fn a_diff_lists_changes_by_field() {
         for (before, after, expected) in [
             ("", "", &[][..]),
             (
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_of_differences_is_cut() {
+    fn a_long_diff_is_truncated() {
         let mut site = Site::new("a", &["a.test"], &["http://o"]);
         let before = site.clone();
         site.hosts = (0..900).map(|n| format!("{n}.test")).collect();

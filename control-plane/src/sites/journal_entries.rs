@@ -86,7 +86,7 @@ mod tests {
     use crate::store::json;
 
     #[test]
-    fn an_entry_says_what_was_done_and_what_differs() {
+    fn a_journal_entry_has_the_action_and_the_diff() {
         let site = Site::new("shop", &["shop.test"], &["http://o.example.com"]);
         let mut other = site.clone();
         other.default_ttl.0 = Duration::from_secs(77);

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_the_same_document_with_and_without_the_one_before_it() {
+    fn an_incremental_snapshot_equals_a_rebuilt_one() {
         let site = |name: &str| Site::new(name, &[&format!("{name}.test")], &["http://o"]);
         let mut later = site("b");
         later.http = Some(PlainHttp::Refuse);
@@ -403,7 +403,7 @@ mod tests {
 
     /// With ten thousand sites, copying the unchanged ones would dominate the cost of a change.
     #[test]
-    fn a_change_shares_all_other_sites() {
+    fn a_change_reuses_the_unchanged_sites() {
         let site = |name: &str, host: &str| record(Site::new(name, &[host], &["http://o"]));
         let records: Records = [("a", "a.test"), ("b", "b.test"), ("c", "c.test")]
             .map(|(name, host)| site(name, host))

@@ -109,7 +109,10 @@ async fn a_change_survives_a_restart_with_its_history() {
         (first.version, first.set_version, first.changed),
         (1_001, 1_001, true)
     );
-    assert!(sites.snapshot().site("b").is_some(), "it is seen at once");
+    assert!(
+        sites.snapshot().site("b").is_some(),
+        "the new site is visible immediately"
+    );
     let again = changed(&sites, put(site("b"))).await;
     assert_eq!(
         (again.version, again.changed, again.diff.len()),
@@ -196,7 +199,7 @@ async fn the_history_is_bounded() {
 }
 
 #[tokio::test]
-async fn two_control_planes_on_one_store_change_it_in_turn_and_see_the_same() {
+async fn two_control_planes_serialize_their_changes_and_agree() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let open = async |me| {
@@ -249,7 +252,7 @@ async fn two_control_planes_on_one_store_change_it_in_turn_and_see_the_same() {
 }
 
 #[tokio::test]
-async fn the_sites_after_an_own_change_are_built_once_and_the_same_everywhere() {
+async fn a_local_change_builds_one_snapshot_that_matches_other_control_planes() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let open = async |me| {
@@ -279,7 +282,7 @@ async fn the_sites_after_an_own_change_are_built_once_and_the_same_everywhere() 
 
 /// Validating and serializing ten thousand sites is slow.
 #[tokio::test]
-async fn a_change_by_another_control_plane_prepares_no_other_site_again() {
+async fn a_remote_change_does_not_rebuild_unchanged_sites() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let one = Sites::open(fixture.parts(store.clone(), "cp-1", &["a"]));
@@ -300,7 +303,7 @@ async fn a_change_by_another_control_plane_prepares_no_other_site_again() {
 }
 
 #[tokio::test]
-async fn a_check_changes_nothing_and_refuses_what_a_change_would() {
+async fn a_dry_run_validates_like_a_change_but_stores_nothing() {
     let fixture = Fixture::new();
     let sites = fixture.open(&["a"]).await;
     let before = sites.snapshot().version();
@@ -398,7 +401,7 @@ async fn an_interrupted_change_is_applied_completely_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_start_renews_old_defaults_but_not_chosen_values() {
+async fn startup_migrates_old_defaults_but_not_explicit_values() {
     let fixture = Fixture::new();
     let mut stored = site("a");
     stored.first_byte_timeout = Span(Duration::from_secs(15));
@@ -426,7 +429,7 @@ async fn a_start_renews_old_defaults_but_not_chosen_values() {
 }
 
 #[tokio::test]
-async fn sites_of_the_file_that_contradict_the_registry_stop_the_start() {
+async fn config_file_sites_that_conflict_with_the_registry_prevent_startup() {
     let fixture = Fixture::new();
     let sites = fixture.open(&[]).await;
     let task = spawn_sync(&sites);
@@ -446,7 +449,7 @@ async fn sites_of_the_file_that_contradict_the_registry_stop_the_start() {
 }
 
 #[tokio::test]
-async fn a_secret_is_sealed_and_sites_of_the_api_are_kept_from_private_addresses() {
+async fn api_sites_have_encrypted_secrets_and_no_private_origins() {
     let fixture = Fixture::new();
     let sites = fixture.open(&["file"]).await;
     let task = spawn_sync(&sites);
@@ -460,11 +463,18 @@ async fn a_secret_is_sealed_and_sites_of_the_api_are_kept_from_private_addresses
         reported.changed && !format!("{reported:?}").contains("s3cret"),
         "{reported:?}"
     );
-    assert!(!changed(&sites, put(api)).await.changed, "it is the same");
+    assert!(
+        !changed(&sites, put(api)).await.changed,
+        "the site is unchanged"
+    );
     let json: serde_json::Value = serde_json::from_slice(&sites.snapshot().json()).unwrap();
     assert!(!json.to_string().contains("s3cret"), "{json}");
     let guards = json["sites"].as_array().unwrap().iter();
     let guards: Vec<_> = guards.map(|site| site.get("private_origins")).collect();
-    assert_eq!(guards, [Some(&serde_json::json!(false)), None], "api, file");
+    assert_eq!(
+        guards,
+        [Some(&serde_json::json!(false)), None],
+        "the API site, then the file site"
+    );
     task.abort();
 }

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_left_file_is_readable_by_the_owner_only() {
+    fn write_for_owner_creates_a_file_with_mode_0600() {
         use std::os::unix::fs::PermissionsExt;
         let parent = tempfile::tempdir().unwrap();
         let error = DataDir::write_for_owner(parent.path(), "x", b"1").unwrap_err();

@@ -21,7 +21,7 @@ async fn put(store: &Store, key: &str, value: &str) -> u64 {
     let change = Change::put(key, value.to_owned());
     match store.commit(vec![], vec![change]).await.unwrap() {
         CommitOutcome::At(revision) => revision,
-        CommitOutcome::Conflict => panic!("without a condition"),
+        CommitOutcome::Conflict => panic!("an unconditional commit cannot conflict"),
     }
 }
 
@@ -140,7 +140,7 @@ async fn a_watcher_that_falls_behind_gets_a_reset() {
 }
 
 #[tokio::test]
-async fn requests_beyond_a_bound_are_refused() {
+async fn requests_over_the_size_limits_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let large = "x".repeat(VALUE_BYTES_MAX + 1);
@@ -175,7 +175,7 @@ async fn requests_beyond_a_bound_are_refused() {
 }
 
 #[tokio::test]
-async fn a_page_ends_before_it_is_too_large_and_has_one_item_at_least() {
+async fn a_page_is_limited_in_size_but_has_at_least_one_item() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let value = "x".repeat(VALUE_BYTES_MAX);
@@ -244,7 +244,7 @@ fn a_damaged_store_is_set_aside_and_recreated() {
 }
 
 #[test]
-fn a_snapshot_that_a_full_disk_has_cut_off_is_no_damage() {
+fn a_snapshot_truncated_by_a_full_disk_is_not_treated_as_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = Runtime::new().unwrap();
     let store = open(dir.path());
@@ -318,7 +318,7 @@ async fn a_store_whose_files_vanish_refuses_changes_until_it_is_rewritten() {
 }
 
 #[test]
-fn a_store_in_an_unusable_place_is_refused_with_the_reason() {
+fn an_unusable_store_path_is_rejected_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("file"), "").unwrap();
     let error = Store::embedded(&dir.path().join("file/store")).unwrap_err();

@@ -337,10 +337,7 @@ mod tests {
         assert_eq!(continues, [false, true, true, false]);
         // Step numbers keep increasing even if the clock is set back between two rotations.
         let later = change(Some(&now), 1);
-        assert!(
-            later.number() > number + 1,
-            "no step has the number of another"
-        );
+        assert!(later.number() > number + 1, "step numbers are never reused");
         assert_eq!(later.replaced, ["old"]);
     }
 
@@ -385,11 +382,15 @@ mod tests {
         }
         assert_eq!(state(Some(&now)), State::Done);
         now.again = Some("ops".into());
-        assert_eq!(state(Some(&now)), State::Running, "another one follows");
+        assert_eq!(
+            state(Some(&now)),
+            State::Running,
+            "another rotation is queued"
+        );
     }
 
     #[test]
-    fn a_node_that_has_come_back_is_not_left_behind() {
+    fn a_node_that_has_rejoined_is_no_longer_listed_as_left_behind() {
         let offline = Recipients {
             offline: [id("a"), id("b")].into(),
             ..Recipients::default()

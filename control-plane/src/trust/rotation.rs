@@ -679,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn all_nodes_get_a_new_secret_but_the_revoked_and_the_dead() {
+    fn a_new_secret_goes_to_all_nodes_except_revoked_and_dead_ones() {
         let alive = ["fra", "ams", "gone"].map(|id| node(id, Role::Edge, true));
         let controls = ["control", "poser"].map(|id| node(id, Role::Control, true));
         let listed = ControlPlane {
@@ -720,7 +720,7 @@ mod tests {
 
     /// The control plane was offline while the others continued. It may start as long as it has the new secret.
     #[tokio::test]
-    async fn a_control_plane_that_has_taken_the_first_step_may_start() {
+    async fn a_control_plane_that_has_the_new_secret_may_start() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let trust_store = TrustStore::open(store, Clock::system()).await.unwrap();
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_have_moved_on_once_they_use_the_new_secret() {
+    async fn a_secret_is_outdated_once_the_rotation_switches_to_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let trust_store = TrustStore::open(store, Clock::system()).await.unwrap();

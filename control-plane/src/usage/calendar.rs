@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_written_and_read() {
+    fn times_are_formatted_and_parsed() {
         let minute = minute_of(1_797_584_759_999);
         assert_eq!(timestamp(minute), "2026-12-18T09:05:00Z");
         assert_eq!(date(minute), "2026-12-18");

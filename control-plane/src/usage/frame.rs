@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_read_as_written_and_a_torn_one_is_left_out() {
+    fn frames_round_trip_and_a_truncated_frame_is_skipped() {
         let written = [
             encode(Kind::Minutes, &content(1)),
             encode(Kind::Tops, &content(2)),

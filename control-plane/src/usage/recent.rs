@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_state_of_a_machine_counts() {
+    fn the_newest_machine_state_wins() {
         let mut recent = Recent::default();
         for (to_ms, requests) in [(NOW, 7), (NOW - 60_000, 3)] {
             add_summary(&mut recent, &summary("a", to_ms, requests), NOW);

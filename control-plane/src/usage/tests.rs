@@ -169,7 +169,10 @@ async fn two_years_are_kept_exactly_and_in_bounded_space() {
     assert_eq!(date(now), "2028-08-25");
     scenario.check(months("2026-10", 24));
     let first = scenario.query(all_of("2026-01".parse().unwrap()));
-    assert_eq!(first.total.requests, 0, "it is older than what is kept");
+    assert_eq!(
+        first.total.requests, 0,
+        "the month is past the retention period"
+    );
     let names = std::fs::read_dir(scenario.data_dir.subdirectory(DIR)).unwrap();
     let names: Vec<_> = names.map(|entry| entry.unwrap().file_name()).collect();
     assert!(names.len() <= 24 + 2 + 62 + 3, "{names:?}");
@@ -178,7 +181,7 @@ async fn two_years_are_kept_exactly_and_in_bounded_space() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_is_years_ahead_for_a_moment_costs_nothing() {
+async fn a_brief_clock_jump_of_years_loses_no_usage() {
     let mut scenario = Scenario::new("2026-12");
     for _ in 0..3 {
         scenario.report(5);
@@ -301,7 +304,7 @@ async fn recent_usage_is_available_by_hour_and_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_edge_is_missing_and_one_that_has_ended_is_not() {
+async fn an_unresponsive_edge_is_reported_missing_but_a_stopped_one_is_not() {
     let mut scenario = Scenario::new("2026-12");
     let month: Month = "2026-12".parse().unwrap();
     for summary in scenario.summaries(1) {
@@ -333,7 +336,7 @@ async fn a_directory_that_vanishes_is_rewritten() {
     assert_eq!(
         scenario.usage.add_summaries(&repeated).kept,
         2,
-        "the edge may forget it"
+        "the summary is acknowledged as saved"
     );
     assert_eq!(scenario.data_dir.recreate_if_missing(), Ok(true));
     scenario.usage.flush(false).await.unwrap();
@@ -342,7 +345,7 @@ async fn a_directory_that_vanishes_is_rewritten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn top_lists_are_of_the_last_minutes_or_of_a_longer_time() {
+async fn top_lists_cover_minutes_or_days() {
     let mut scenario = Scenario::new("2026-12");
     for _ in 0..(3 * 24 * 6) {
         scenario.report(1);

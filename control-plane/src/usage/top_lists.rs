@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn each_request_is_in_one_part_and_once_on_disk() {
+    fn each_request_is_counted_in_one_time_bucket_and_written_once() {
         let (site, node): (Arc<str>, Arc<str>) = ("shop".into(), "edge-1".into());
         let begin = 1_000 * HOUR;
         let mut tops = RecentTopLists::new(begin, []);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_hour_is_there_after_a_restart_and_not_written_again() {
+    fn the_last_hour_survives_a_restart_and_is_not_written_twice() {
         let (site, node): (Arc<str>, Arc<str>) = ("shop".into(), "edge-1".into());
         let now = 1_000 * HOUR + 5;
         let mut before = RecentTopLists::new(now, []);

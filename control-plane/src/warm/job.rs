@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn one_url_that_is_always_cut_off_does_not_hold_up_those_behind_it() {
+    fn a_url_that_never_finishes_does_not_block_later_urls() {
         let mut progress = NodeProgress::default();
         for _ in 0..10 {
             for index in progress.next(10_000) {

@@ -48,7 +48,7 @@ fn set(roles: &[Role]) -> Tokens {
 }
 
 #[test]
-fn a_token_is_found_by_its_text_and_by_nothing_else() {
+fn a_token_is_found_only_by_its_exact_text() {
     let tokens = set(&[Role::Admin, Role::Read]);
     let (_, secret) = new_token(2, Role::Read);
     let text = secret.reveal();
@@ -108,7 +108,7 @@ fn secrets_are_never_stored_or_printed() {
 }
 
 #[test]
-fn only_the_owner_learns_that_a_token_has_expired() {
+fn expiry_is_revealed_only_to_a_caller_with_the_full_token() {
     let request = TokenRequest {
         expires: Some(Span(Duration::from_secs(3_600))),
         ..request("short", Role::Read)
@@ -217,7 +217,7 @@ fn a_reset_adds_an_admin_token() {
 }
 
 #[test]
-fn invalid_values_are_named() {
+fn errors_name_the_invalid_field() {
     let good = request("ci@build-1.example", Role::Purge);
     assert_eq!(good.check(), Ok(()));
     let sites = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
@@ -341,7 +341,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_it_panic(text in ".*") {
+    fn token_lookup_never_panics(text in ".*") {
         prop_assert!(set(&[Role::Admin]).find(&text, NOW).is_err());
     }
 }

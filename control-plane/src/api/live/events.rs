@@ -126,14 +126,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_two_lines_and_an_empty_one() {
+    fn events_are_encoded_as_server_sent_events() {
         let reported = event("change", &json!({"by": "a\n\nb"}));
         let expected = b"event: change\ndata: {\"by\":\"a\\n\\nb\"}\n\n";
         assert_eq!(reported, &expected[..]);
     }
 
     #[test]
-    fn a_pulse_has_rates_and_shares() {
+    fn the_pulse_event_has_request_rates_and_hit_ratios() {
         let traffic = |requests: u64| Traffic {
             requests,
             hits: requests / 2,

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_passed_on_one_by_one_and_old_ones_not_at_all() {
+    fn transfer_samples_are_sent_one_at_a_time_and_old_ones_are_dropped() {
         let summary = |to_ms: u64, transfers: u64| Summary {
             node: "iad-1".parse().unwrap(),
             run: 1,

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_values_are_named() {
+    fn errors_name_the_invalid_field() {
         let long = format!(
             r#"{{"site": "www", "tags": ["a", "{}"]}}"#,
             "x".repeat(2_049)

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_is_shown_as_the_client_accepts_it() {
+    fn the_accept_header_selects_json_or_toml() {
         for (accepted, is_toml) in [
             (&[][..], false),
             (&[("accept", "*/*")], false),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_in_toml_has_its_line() {
+    fn a_toml_error_has_a_line_number() {
         let toml = headers(&[("content-type", "application/toml")]);
         for (body, line) in [
             ("hosts = ['a.test']\norigins = [\n  1,\n]", "line: Some(3)"),

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn each_listing_has_its_rows() {
+    fn each_listing_produces_the_expected_csv_rows() {
         let head = COLUMNS.join(",");
         let same = "1,1234567890,1.234567890,5,0.000000005";
         let december = "2026-12-01,2027-01-01";
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_is_a_formula_or_breaks_a_row() {
+    fn csv_cells_are_escaped_against_formulas_and_line_breaks() {
         for (text, cell) in [
             ("shop", "shop"),
             ("=1+1", "'=1+1"),

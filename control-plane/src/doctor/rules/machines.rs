@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn purges_that_an_edge_lacks_are_counted() {
+    fn an_edge_that_is_behind_on_purges_is_reported() {
         let mut facts = healthy();
         facts.nodes[2].missing = MissingPurges {
             count: 14,
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edge_without_bbr_gets_the_command_that_allows_it() {
+    fn an_edge_without_bbr_is_reported_with_the_fix() {
         for (lacks_bbr, peer, count) in [
             (true, "192.0.2.1:7947", 1),
             (false, "192.0.2.1:7947", 0),

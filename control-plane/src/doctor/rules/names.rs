@@ -235,7 +235,7 @@ mod tests {
             ("b.example.com", &["192.0.2.2"]),
         ];
         let mut facts = resolved(&names);
-        assert_eq!(run_rule(steering, &facts), [], "nobody is steered");
+        assert_eq!(run_rule(steering, &facts), [], "steering is not in use");
         facts.lacks_names = true;
         let (id, _, text) = run_rule(steering, &facts).remove(0);
         assert_eq!(id, "steering");
@@ -244,13 +244,25 @@ mod tests {
         facts.lacks_names = false;
         let control = ["192.0.2.1".parse().unwrap()].into();
         facts.addresses.insert("a.example.com".to_owned(), control);
-        assert_eq!(run_rule(steering, &facts).len(), 1, "DNS leads to it");
+        assert_eq!(
+            run_rule(steering, &facts).len(),
+            1,
+            "DNS points to the control plane"
+        );
         for node in &mut facts.nodes {
             node.status.https = format!("https://{{host}}.{}.example.net", node.status.id);
         }
-        assert_eq!(run_rule(steering, &facts), [], "HTTPS may be enough");
+        assert_eq!(
+            run_rule(steering, &facts),
+            [],
+            "the HTTPS URL may be enough"
+        );
         facts.lacks_names = true;
-        assert_eq!(run_rule(steering, &facts).len(), 1, "it was not");
+        assert_eq!(
+            run_rule(steering, &facts).len(),
+            1,
+            "a redirect failed for lack of a name"
+        );
         for node in &mut facts.nodes {
             node.status.http = format!("http://{{host}}.{}.example.net", node.status.id);
         }

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_is_found_at_the_machine_that_has_it() {
+    fn clock_skew_is_attributed_to_the_right_node() {
         let mut facts = healthy();
         for (all, expected) in [
             (
@@ -402,7 +402,11 @@ mod tests {
         let expected = "edge-1 cannot reach the API of control-1 at http://control-1.example.net: Open this port";
         assert!(text.starts_with(expected), "{text}");
         facts.nodes[1].started_at = facts.now_ms - 10_000;
-        assert_eq!(run_rule(not_reporting, &facts), [], "it has just started");
+        assert_eq!(
+            run_rule(not_reporting, &facts),
+            [],
+            "the edge has just started"
+        );
         facts.nodes[1].started_at = 0;
         facts.nodes[0].started_at = facts.now_ms - 10_000;
         assert_eq!(
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_need_an_edge() {
+    fn sites_without_a_serving_edge_are_reported() {
         let mut facts = healthy();
         let site = Site::new("shop", &["shop.example.com"], &["http://o"]);
         facts.sites = vec![Arc::new(site)];
@@ -431,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_may_take_a_minute() {
+    fn a_starting_edge_is_reported_only_after_a_minute() {
         let mut facts = healthy();
         let site = Site::new("shop", &["shop.example.com"], &["http://o"]);
         facts.sites = vec![Arc::new(site)];
@@ -478,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn older_versions_are_reported_and_builds_of_one_version_are_equal() {
+    fn older_versions_are_reported_but_different_builds_are_not() {
         let mut facts = healthy();
         let version = |version: &str| {
             Health::Reported(EdgeHealth {

@@ -292,12 +292,12 @@ mod tests {
         assert_eq!(
             origins(&facts)[0].kind,
             Severity::Warn,
-            "the other one is healthy"
+            "the other origin is healthy"
         );
     }
 
     #[test]
-    fn a_certificate_is_a_problem_if_nobody_will_renew_it() {
+    fn a_certificate_that_will_not_be_renewed_is_reported() {
         use CertificateState::{Ending, Expired, Failed, Impossible, Ordering, Valid};
         let status = |state, failure: Option<&str>, advice: Option<&str>| CertificateStatus {
             id: "auto:a.example.com".into(),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_may_name_a_certificate_that_is_missing_or_for_others() {
+    fn missing_certificates_and_uncovered_hosts_are_reported() {
         let mut facts = healthy();
         facts.uncovered = vec![UncoveredHosts {
             site: "shop".into(),

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_apex_gets_the_addresses_of_two_edges_once_it_is_safe() {
+    fn apex_records_list_two_edges_and_wait_for_the_certificate() {
         let zone = Zone {
             name: "cdn.example.com".to_owned(),
             ..Zone::default()

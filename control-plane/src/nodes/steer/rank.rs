@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn nearer_is_better_until_a_round_trip_is_measured() {
+    fn peers_are_ranked_by_distance_until_round_trips_are_measured() {
         let [mut me, near, far] = ["me", "near", "far"].map(edge);
         let placed_nodes = [placed(&near, Some(PARIS)), placed(&far, Some(SINGAPORE))];
         assert_eq!(
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn without_places_the_same_region_comes_first_and_then_the_name() {
+    fn without_locations_peers_are_ranked_by_region_and_then_name() {
         let mut nodes = ["me", "z", "a", "b"].map(edge);
         nodes[0].region = "eu".into();
         nodes[1].region = "eu".into();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_neighbour_costs_more_than_an_idle_node_somewhat_farther() {
+    fn an_idle_node_outranks_a_slightly_nearer_busy_one() {
         let [me, mut busy, idle] = ["me", "busy", "idle"].map(edge);
         busy.load.in_flight = 400;
         let at = |n| placed(n, Some(FRANKFURT));

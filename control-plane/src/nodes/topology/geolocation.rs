@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_narrowest_network_wins_and_the_database_answers_for_the_rest() {
+    fn the_most_specific_network_wins_and_the_geo_database_is_the_fallback() {
         let network = |cidr: &str, region: &str, point: Option<(f64, f64)>| NetworkPlace {
             cidr: cidr.parse().unwrap(),
             region: region.into(),

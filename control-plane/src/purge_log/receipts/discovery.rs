@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn edges_are_known_some_rounds_after_a_start_and_after_a_stall() {
+    async fn edge_discovery_takes_several_gossip_rounds_after_a_start_or_stall() {
         let clock = Clock::tokio(UNIX_EPOCH);
         let begun = Instant::now();
         let mut discovery = Discovery::new(Duration::from_millis(300), clock.moment());

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_newcomer_counts_until_gossip_shows_it_or_it_stops_responding() {
+    async fn a_new_edge_is_tracked_until_gossip_shows_it_or_it_stops_responding() {
         let id: NodeId = "a".parse().unwrap();
         let begun = Instant::now();
         let last = Duration::from_secs(40);

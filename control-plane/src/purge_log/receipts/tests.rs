@@ -126,7 +126,7 @@ async fn receipts_list_all_edges() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_edge_may_serve_until_the_limit_and_is_not_waited_for() {
+async fn a_purge_does_not_wait_for_an_unresponsive_edge_but_is_incomplete_until_the_limit() {
     let receipts = receipts(&["a", "b", "c", "d"]);
     // One edge stops responding before the purge and one after it. A third shuts down cleanly.
     set_gossip(&receipts, &["a", "c", "d"], &["b"]);
@@ -147,7 +147,7 @@ async fn a_silent_edge_may_serve_until_the_limit_and_is_not_waited_for() {
         assert_eq!(summary(&receipts, 5), (false, back.into()), "{name}");
     }
     receipts.acknowledged(&id("b"), &[5], at(5));
-    assert!(!summary(&receipts, 5).0, "the other one may still serve");
+    assert!(!summary(&receipts, 5).0, "the other edge may still serve");
     // The other unresponsive edge never returns, so the purge completes once the site's `purge_limit` has passed.
     advance(LIMIT + Duration::from_secs(2)).await;
     let done: Vec<_> = receipts.heartbeat().iter().map(|done| done.seq).collect();
@@ -205,7 +205,7 @@ async fn a_purge_waits_until_all_edges_are_known() {
         set_gossip(&receipts, &["a"], &[]);
         receipts.acknowledged(&id("a"), &[5], at(5));
         let status = receipts.status(5).unwrap();
-        assert!(!status.complete, "there may be others");
+        assert!(!status.complete, "more edges may be discovered");
         assert!(status.reason.unwrap().contains("still discovering"));
         sleep(Duration::from_secs(1)).await;
         set_gossip(&receipts, &["a", "b"], &[]);
@@ -244,7 +244,7 @@ fn join(generation: u64, peer: &str) -> Join {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_edge_counts_from_the_moment_at_which_it_joins() {
+async fn purges_wait_for_an_edge_as_soon_as_it_joins() {
     let receipts = receipts(&["a"]);
     receipts.join(&id("b"), join(2, "b:7947"));
     track(&receipts, 5, &[]);
@@ -297,7 +297,10 @@ async fn one_acknowledgement_does_not_count_for_two_nodes_with_one_id() {
     // A copy of `b` joins on another machine, before gossip shows it.
     receipts.join(&id("b"), join(2, "copy:7947"));
     set_gossip(&receipts, &["a", "b"], &[]);
-    assert!(summary(&receipts, 4).0, "the copy has the earlier purges");
+    assert!(
+        summary(&receipts, 4).0,
+        "the duplicate has the earlier purges"
+    );
     track(&receipts, 5, &[]);
     for name in ["a", "b"] {
         receipts.acknowledged(&id(name), &[5], at(5));
@@ -325,7 +328,7 @@ async fn one_acknowledgement_does_not_count_for_two_nodes_with_one_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_edge_that_has_moved_is_not_taken_for_two() {
+async fn an_edge_with_a_new_address_is_not_counted_twice() {
     let receipts = receipts(&["a"]);
     set_duplicate_id(&receipts, false);
     track(&receipts, 5, &[]);
@@ -347,13 +350,16 @@ async fn an_edge_that_has_moved_is_not_taken_for_two() {
 
 /// Two edges are cut off from gossip. One of them still polls the purge log.
 #[tokio::test(start_paused = true)]
-async fn an_edge_that_polls_the_log_may_serve_whatever_gossip_shows() {
+async fn an_edge_that_polls_the_log_counts_as_serving_regardless_of_gossip() {
     let receipts = receipts(&["a", "b", "c"]);
     assert!(receipts.record_contact(&id("b")));
     set_gossip(&receipts, &["a"], &["b", "c"]);
     for _ in 0..60 {
         advance(Duration::from_secs(1)).await;
-        assert!(!receipts.record_contact(&id("b")), "it must join again");
+        assert!(
+            !receipts.record_contact(&id("b")),
+            "the edge must join again"
+        );
     }
     track(&receipts, 5, &[]);
     receipts.acknowledged(&id("a"), &[5], at(5));
@@ -479,7 +485,7 @@ async fn old_purges_get_their_status_from_edge_positions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_majority_keeps_a_purge_incomplete_unless_the_site_is_strict() {
+async fn an_unresponsive_majority_keeps_a_purge_incomplete_unless_the_site_is_strict() {
     let receipts = receipts(&["a", "b", "c"]);
     set_gossip(&receipts, &["a"], &["b", "c"]);
     receipts.track(record(5), &[], None);

@@ -287,7 +287,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_history_of_the_configured_time_stays() {
+    fn compaction_keeps_the_configured_duration_of_history() {
         let start = Instant::now();
         let mut history = History::new(60 * MINUTE);
         let mut kept_from = 0;

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_first_key_that_does_not_begin_with_it() {
+    fn range_end_is_the_first_key_after_the_prefix() {
         for (prefix, end) in [
             (&b"a/"[..], &b"a0"[..]),
             (b"a\xff", b"b"),

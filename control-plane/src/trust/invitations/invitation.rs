@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn it_admits_as_many_machines_as_it_is_for() {
+    fn an_invitation_admits_only_its_number_of_uses() {
         let mut one = invitation(2);
         let first = attempt("a", 0);
         assert_eq!(one.record_attempt(first.clone()), Outcome::Admitted);
@@ -369,7 +369,7 @@ mod tests {
 
     /// Checks that a revocation ends earlier invitations, even for the revoked node itself, whose key is known.
     #[test]
-    fn a_revocation_ends_the_invitations_from_before() {
+    fn a_revocation_withdraws_earlier_invitations() {
         let mut one = invitation(2);
         let node = attempt("fra-1", 0);
         one.record_attempt(node.clone());
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_stays_within_its_bounds() {
+    fn invitation_requests_are_validated() {
         for (text, field) in [
             ("{}", None),
             (r#"{"uses": 100, "ttl": "7d", "region": "eu"}"#, None),
