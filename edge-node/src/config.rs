@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn countries_are_counted_if_the_operator_wants_to_see_them() {
+    fn countries_are_counted_only_with_a_json_log_or_an_explicit_geo_database() {
         for (settings, counts, database) in [
             ("", false, Database::BuiltIn),
             ("[log.access]\nto = '/log'", false, Database::BuiltIn),

@@ -581,7 +581,7 @@ mod tests {
             assert!(purges.catch_up(at(seq), wait_max).await, "{seq}");
         }
         while let Some(done) = applying.try_join_next() {
-            assert!(done.unwrap().is_err(), "acknowledged");
+            assert!(done.unwrap().is_err(), "acknowledged during the stall");
         }
         assert_eq!(purges.applied(), Position::default());
 
@@ -650,9 +650,9 @@ mod tests {
         let mut bad = all.clone();
         bad[all.len() / 2] ^= 1;
         std::fs::write(&journal, bad).unwrap();
-        assert!(!vouches(), "the second is damaged");
+        assert!(!vouches(), "the second record is corrupt");
         std::fs::remove_file(&journal).unwrap();
-        assert!(!vouches(), "all are gone");
+        assert!(!vouches(), "the journal is deleted");
         std::fs::write(&journal, &all).unwrap();
         assert!(vouches());
         // The old file format, which had the time but no log position.

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_split_at_commas_outside_quotes() {
+    fn header_values_are_split_at_commas_outside_quotes() {
         for (line, expected) in [
             ("a, b ,c", vec!["a", "b", "c"]),
             (" , a,, ,", vec!["a"]),

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_differ_where_requests_do() {
+    fn different_requests_have_different_keys() {
         let one = key("www", "a.test", "/x");
         assert_eq!(one, key("www", "a.test", "/%78"));
         for other in [
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn cookies_count_unless_they_are_in_the_key_or_for_analytics() {
+    fn cookies_are_unkeyed_unless_they_are_in_the_key_or_for_analytics() {
         for (key, cookie, is_keyed) in [
             ("", "", false),
             ("", "_ga=1; _fbp=2", false),
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scheme_and_a_foreign_port_count() {
+    fn the_key_includes_the_scheme_and_a_nonstandard_port() {
         let hosts = [
             (Scheme::Http, None, None),
             (Scheme::Http, Some(81), Some("a.test:81")),
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_without_rules_keeps_its_keys() {
+    fn the_default_key_is_site_host_and_target() {
         let mut headers = HeaderMap::new();
         headers.insert("cookie", "a=b".parse().unwrap());
         let site = Site::new("www", &["*"], &["http://o"]);

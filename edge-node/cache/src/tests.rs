@@ -67,7 +67,7 @@ async fn lookup(cache: &Cache, headers: &HeaderMap) -> Lookup {
 async fn filler(cache: &Cache) -> Filler {
     match lookup(cache, &HeaderMap::new()).await {
         Lookup::Absent(filler) => filler,
-        _ => panic!("expected to be the one that fills"),
+        _ => panic!("expected this request to start the fill"),
     }
 }
 
@@ -126,6 +126,6 @@ async fn cache_with(dir: &Path, memory: u64, body: &[u8]) -> Cache {
 async fn fresh(cache: &Cache) -> Arc<Entry> {
     match lookup(cache, &HeaderMap::new()).await {
         Lookup::Fresh(entry) => entry,
-        _ => panic!("it is stored"),
+        _ => panic!("expected a fresh entry"),
     }
 }

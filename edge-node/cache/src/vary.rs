@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_304_may_list_fewer_headers_but_not_more() {
+    fn a_304_may_narrow_vary_but_not_widen_it() {
         let stored = map(&[("vary", "Origin, Accept-Encoding")]);
         for (listed, expected) in [
             ("Origin", Some(&stored)),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn vary_lists_headers_or_everything() {
+    fn vary_is_parsed_as_header_names_or_a_wildcard() {
         // `Vary` is a list of header names, or `*` (RFC 9110 §12.5.5).
         for (lines, expected) in [
             (&[][..], Vary::None),
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_match_when_their_values_are_known_to_mean_the_same() {
+    fn requests_match_if_their_normalized_header_values_are_equal() {
         // Two requests select the same variant if their normalized header values are equal (RFC 9111 §4.1).
         for (name, one, other, same) in [
             ("foo", &[][..], &[][..], true),
@@ -402,7 +402,7 @@ mod tests {
         }
 
         #[test]
-        fn no_request_matches_that_differs_in_more_than_whitespace_and_commas(
+        fn matching_requests_differ_only_in_whitespace_and_commas(
             one in some_values(), other in some_values(),
         ) {
             let request = |values: &[String]| {

@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_idle_closes_first_and_progress_resets_the_time() {
+    fn the_longest_idle_connection_closes_first_and_progress_resets_its_timer() {
         let mut fixture = Fixture::new(&[500, 0, 900]);
         assert!(fixture.idle(999).is_empty());
         assert_eq!(fixture.idle(1_500), [1, 0]);

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_that_is_not_trusted_is_noticed_in_private_networks() {
+    fn an_untrusted_proxy_in_a_private_network_is_detected() {
         let forwarded = [("forwarded", "for=192.0.2.1")];
         let listed = [("x-forwarded-for", "192.0.2.1")];
         for (from, lines, expected) in [

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_first_writers_one_wins() {
+    fn write_if_absent_keeps_the_first_value() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.json");
         write_if_absent(&path, b"1").unwrap();

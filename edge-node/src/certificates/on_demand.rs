@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn made_up_names_leave_most_of_the_weekly_limit_of_their_domain() {
+    fn on_demand_orders_use_only_part_of_a_domains_weekly_limit() {
         let mut limit = OnDemandLimit::default();
         let others = [("a.b.example.com", WEEK_S); DOMAIN_NAMES_PER_WEEK_MAX];
         let refused = limit.admit("c.example.com", &others, 2 * WEEK_S - 1);

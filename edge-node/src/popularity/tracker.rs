@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_kept_on_average() {
+    fn the_average_rate_stays_within_the_budget() {
         let begun = Instant::now();
         for object in [1, 300, 1_000, 25_000] {
             let mut budget = Budget::new(1_000);

@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn report_retries_outlast_earlier_reports() {
+    fn report_retries_span_more_than_four_minutes() {
         let pauses: Duration = (1..REPORT_TRIES).map(retry_after).sum();
         assert!(pauses > Duration::from_secs(2 * 120), "{pauses:?}");
     }

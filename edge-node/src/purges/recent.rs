@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn record_count_and_size_are_bounded() {
         let mut recent = RecentRecords::default();
         for seq in 1..=20_000 {
             recent.add(vec![record(seq, seq - 1)], None);

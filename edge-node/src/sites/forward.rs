@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn header_is_kept_only_if_the_full_path_would_not_change_it() {
+    fn the_fast_path_keeps_only_headers_that_the_full_path_leaves_unchanged() {
         let me: NodeId = "edge-1".parse().unwrap();
         let ours = hop(&me, "192.0.2.7");
         for (name, expected) in [
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_learns_of_every_hop() {
+    fn forwarding_headers_include_every_hop() {
         let me: NodeId = "edge-1".parse().unwrap();
         let headers = hop(&me, "192.0.2.7");
         assert_eq!(headers["x-forwarded-for"], "10.0.0.9, 192.0.2.7");
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn max_forwards_counts_for_options_and_trace() {
+    fn max_forwards_applies_to_options_and_trace() {
         // RFC 9110 §7.6.2
         for (method, values, left) in [
             (Method::OPTIONS, &["0"][..], Some(0)),
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_here_before_is_a_loop() {
+    fn a_request_that_has_passed_this_node_before_is_a_loop() {
         let me: NodeId = "edge-1".parse().unwrap();
         let headers = hop(&me, "192.0.2.7");
         assert!(is_loop(&headers, &me));

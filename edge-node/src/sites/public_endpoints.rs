@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn only_public_ports_are_not_foreign() {
+    fn a_port_is_foreign_unless_it_is_a_public_port_of_this_edge() {
         let of = |http: Option<&str>, https: Option<&str>| {
             PublicEndpoints::new(PublicEndpointsParts {
                 http_port: 8080,

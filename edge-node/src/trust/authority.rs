@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_calls_itself_a_control_plane_is_one_only_without_a_list() {
+    fn a_claimed_control_plane_role_is_trusted_only_without_a_trust_list() {
         let [own, other] = [(); 2].map(|()| NodeKey::generate().public());
         let node = |name: &str, role, key| NodeInfo {
             key,
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(
             control_plane_evidence(&none, &control.id, Some(&own), None),
             ControlPlaneEvidence::Unknown,
-            "gossip does not know it"
+            "the node is not in gossip"
         );
     }
 
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn purges_need_a_listed_control_plane_or_one_that_has_them() {
+    fn purges_are_applied_if_they_come_from_or_are_confirmed_by_a_control_plane() {
         for (evidence, is_plaintext_allowed, can_confirm, expected) in [
             (
                 ControlPlaneEvidence::Listed,

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sites_outlive_the_store_of_the_control_plane() {
+    async fn sites_survive_the_loss_of_the_control_plane_store() {
         let dir = tempfile::tempdir().unwrap();
         let worker = worker(dir.path());
         for (version, names, served, on_disk) in [
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_store_removes_no_site_until_it_has_had_all() {
+    async fn a_new_store_removes_no_site_until_it_has_listed_all_existing_sites() {
         let dir = tempfile::tempdir().unwrap();
         let node = worker(dir.path());
         for (store, version, names, served) in [

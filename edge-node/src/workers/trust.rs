@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_newest_list_of_all_control_planes_counts() {
+    async fn the_newest_trust_version_among_control_planes_is_used() {
         let node = |id: &str, role, version| {
             let mut node = NodeInfo::new(id.parse().unwrap(), role);
             node.trust_version = version;

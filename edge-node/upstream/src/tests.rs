@@ -217,7 +217,7 @@ async fn holder_is_found_used_and_reported() {
 }
 
 #[tokio::test]
-async fn a_peer_that_died_is_ejected_at_once() {
+async fn a_dead_peer_is_ejected_immediately() {
     let (server, node) = edge("edge-1", Behaviour::Honest).await;
     let fixture = Fixture::new([node]).await;
     drop(server);
@@ -248,7 +248,7 @@ async fn a_peer_that_died_is_ejected_at_once() {
 }
 
 #[tokio::test]
-async fn a_peer_that_sends_wrong_bytes_is_ejected_for_long() {
+async fn a_peer_that_sends_corrupt_data_gets_a_long_ejection() {
     let (_server, node) = edge("edge-1", Behaviour::Lying).await;
     let fixture = Fixture::new([node]).await;
     assert_eq!(
@@ -262,7 +262,7 @@ async fn a_peer_that_sends_wrong_bytes_is_ejected_for_long() {
 }
 
 #[tokio::test]
-async fn a_peer_that_could_sign_and_does_not_is_ejected_for_long() {
+async fn a_peer_that_omits_its_signature_gets_a_long_ejection() {
     let (_server, mut node) = edge("edge-1", Behaviour::Honest).await;
     node.key = Some(NodeKey::generate().public());
     let fixture = Fixture::new([node]).await;
@@ -275,7 +275,7 @@ async fn a_peer_that_could_sign_and_does_not_is_ejected_for_long() {
 }
 
 #[tokio::test]
-async fn a_false_claim_or_a_refusal_ejects_nobody() {
+async fn a_false_claim_or_a_refusal_does_not_eject_a_peer() {
     let (_a, forgetful) = edge("edge-1", Behaviour::Forgetful).await;
     let fixture = Fixture::new([forgetful]).await;
     assert_eq!(fixture.fetch().await.unwrap_err(), PeerError::Miss);
@@ -290,7 +290,7 @@ async fn a_false_claim_or_a_refusal_ejects_nobody() {
 }
 
 #[tokio::test]
-async fn a_peer_that_lacks_what_it_lists_is_soon_a_shield_only() {
+async fn a_peer_with_an_inaccurate_digest_is_used_only_as_a_shield() {
     let (_server, mut forgetful) = edge("edge-1", Behaviour::Forgetful).await;
     // A peer of the first preview release may report a miss because it has other variants.
     let fixture = Fixture::new([forgetful.clone()]).await;
@@ -332,7 +332,7 @@ async fn abandoned_response_does_not_affect_health() {
 }
 
 #[tokio::test]
-async fn a_standalone_edge_has_no_peers_and_no_background() {
+async fn a_standalone_edge_has_no_peers_and_no_background_tasks() {
     let events = Arc::<RecordedEvents>::default();
     let (_, view) = watch::channel(Arc::default());
     let upstream = Upstream::new(UpstreamConfig {

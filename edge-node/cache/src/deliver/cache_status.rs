@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn member_is_appended_after_those_of_other_caches() {
+    fn cache_status_is_appended_after_upstream_caches() {
         let mut headers = HeaderMap::new();
         headers.append(CACHE_STATUS, HeaderValue::from_static("shield; hit"));
         of("edge", forwarded(Fwd::Miss)).append_to(&mut headers);

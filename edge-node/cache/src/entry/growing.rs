@@ -583,7 +583,7 @@ mod tests {
             body.put_out_of_order(number, other, [1; 32]);
             assert!(
                 body.finish_out_of_order().is_none(),
-                "it is of another version"
+                "the piece is from another version"
             );
             body.put_out_of_order(number, piece.clone(), [2; 32]);
             let finished = body.finish_out_of_order().map(|(index, ..)| index);

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn other_spellings_share_only_successful_responses() {
+    fn equivalent_urls_share_only_successful_responses() {
         let rules = rules();
         for (status, refresh, is_page) in [
             (200, None, true),

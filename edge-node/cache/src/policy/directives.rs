@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_read_as_written_or_taken_as_stale() {
+    fn delta_seconds_are_parsed_and_invalid_values_mean_stale() {
         for (text, max_age) in [
             ("max-age=60", Some(60)),
             ("MaX-aGe=60", Some(60)),     // §5.2: names are case-insensitive
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_withheld_only_when_they_are_named_properly() {
+    fn qualified_private_and_no_cache_need_valid_header_names() {
         // §5.2.2.4 and §5.2.2.7; a cache may take the qualified form as the unqualified one.
         for (text, private, withheld) in [
             ("private", true, &[][..]),
@@ -374,12 +374,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_parsed(data: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(data: Vec<u8>) {
             fuzz_cache_control(&data);
         }
 
         #[test]
-        fn anything_like_a_directive_is_parsed(
+        fn arbitrary_directives_do_not_panic(
             data in r#"((max-age|s-maxage|private|no-cache|no-store|public|x)[ =",\\a-c0-9\n]{0,6}){0,8}"#
         ) {
             fuzz_cache_control(data.as_bytes());

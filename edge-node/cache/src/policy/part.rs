@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_206_says_which_part_it_is() {
+    fn the_extent_of_a_206_comes_from_content_range() {
         // Valid and invalid `Content-Range` values (RFC 9110 §14.4).
         for (lines, expected) in [
             (&["bytes 0-4/10"][..], Extent::Part(part(0..5, 10))),
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn one_gap_can_be_closed() {
+    fn the_missing_range_is_known_only_if_it_is_contiguous() {
         assert_eq!(part(0..5, 10).missing(), Some(5..10));
         assert_eq!(part(5..10, 10).missing(), Some(0..5));
         assert_eq!(part(3..5, 10).missing(), None);

@@ -358,7 +358,7 @@ mod tests {
 
     /// Regression test: a key that was refused again kept its old position, and was dropped too early.
     #[test]
-    fn a_key_that_is_refused_again_is_the_newest() {
+    fn a_repeated_refusal_moves_the_key_to_the_newest_position() {
         let refusals = Refusals::default();
         let refuse = |n: usize| refusals.record(Key(n as u128), Refusal::event_stream(NOW_MS));
         (0..REFUSALS_MAX).for_each(refuse);

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_target_wins() {
+    fn cdn_cache_control_takes_precedence_over_surrogate_control() {
         let both = [
             ("surrogate-control", "max-age=1"),
             ("cdn-cache-control", "max-age=2"),

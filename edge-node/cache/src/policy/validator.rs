@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_compared_as_the_table_says() {
+    fn etag_comparison_matches_the_rfc_9110_examples() {
         // The examples of strong and weak ETag comparison from RFC 9110 §8.8.3.2.
         for (a, b, strong, weak) in [
             ("W/\"1\"", "W/\"1\"", false, true),

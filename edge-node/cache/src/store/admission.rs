@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ring_that_turns_within_a_day_holds_back() {
+    fn admission_is_restricted_if_the_disk_ring_wraps_within_a_day() {
         for (cycle, held) in [
             (None, false),
             (Some(Duration::ZERO), true),

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_used_again_once_no_reader_has_it() {
+    fn a_buffer_is_reused_after_its_last_reader_drops_it() {
         let buffers = Buffers::default();
         let fill = |len, with| {
             let read = |bytes: &mut [u8]| {

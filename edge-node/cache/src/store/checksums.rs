@@ -58,14 +58,17 @@ mod tests {
         let at = |offset| Location { segment: 3, offset };
         assert!(!crcs.verify(at(0), b"body", || false));
         assert!(crcs.verify(at(0), b"body", || true));
-        assert!(crcs.verify(at(0), b"body", || false), "known");
+        assert!(crcs.verify(at(0), b"body", || false), "the CRC is cached");
         assert!(!crcs.verify(at(0), b"bodx", || false));
         assert!(!crcs.verify(at(64), b"body", || false));
         let first = Location {
             segment: 0,
             offset: 0,
         };
-        assert!(!crcs.verify(first, b"", || false), "nothing is known");
+        assert!(
+            !crcs.verify(first, b"", || false),
+            "an empty slot matches nothing"
+        );
     }
 
     #[test]

@@ -84,7 +84,7 @@ mod tests {
             ("plenty", 10 * GIB, 0, 100 * GIB, 90 * GIB, 10 * GIB),
             ("a smaller disk", 10 * GIB, 0, GIB, GIB, GIB - GIB / 50),
             (
-                "others fill it",
+                "other files fill the disk",
                 10 * GIB,
                 4 * GIB,
                 20 * GIB,
@@ -92,7 +92,7 @@ mod tests {
                 4 * GIB - 256 * MIB,
             ),
             (
-                "they are gone",
+                "the other files are deleted",
                 10 * GIB,
                 4 * GIB,
                 20 * GIB,
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_is_found_by_writes_and_tried_again() {
+    fn a_disk_quota_is_detected_from_failed_writes_and_probed_again() {
         let mut budget = DiskBudget::new(10 * GIB);
         let full = Space {
             total: 20 * GIB,
@@ -129,7 +129,7 @@ mod tests {
         budget.record_disk_full(5 * GIB, Some(full));
         assert_eq!(budget.limit(), 5 * GIB + MIB - 256 * MIB);
         budget.adapt(5 * GIB, None);
-        assert_eq!(budget.limit(), 10 * GIB, "that was no quota");
+        assert_eq!(budget.limit(), 10 * GIB, "a full disk is not a quota");
         budget.record_disk_full(GIB, None);
         let quota_limit = GIB - GIB / 50;
         assert_eq!(budget.limit(), quota_limit);

@@ -182,7 +182,7 @@ mod tests {
     use super::{super::segment::Kind, *};
 
     #[test]
-    fn only_full_values_are_taken_from_pending_entries() {
+    fn pending_entries_are_taken_only_in_full_batches() {
         let entry = |len| Entry {
             kind: Kind::Object,
             flags: 0,

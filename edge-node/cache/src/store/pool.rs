@@ -169,12 +169,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panicking_job_costs_no_thread() {
+    async fn a_panicking_job_does_not_kill_its_thread() {
         for threads in [0, 1] {
             let pool = Pool::new("test", threads).unwrap();
             for _ in 0..3 {
                 assert_eq!(
-                    pool.run(|| panic!("on purpose")).await,
+                    pool.run(|| panic!("deliberate panic")).await,
                     Err::<(), _>(PoolClosed)
                 );
             }

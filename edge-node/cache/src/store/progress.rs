@@ -166,7 +166,7 @@ mod tests {
         let started = Instant::now();
         assert_eq!(progress.wait_for(MOST, pending::<()>()).await, None);
         assert!((MOST..MOST + CHECK_INTERVAL).contains(&started.elapsed()));
-        assert!(!progress.is_stalled(), "others may wait for longer");
+        assert!(!progress.is_stalled(), "one timeout does not mean a stall");
     }
 
     #[tokio::test(start_paused = true)]

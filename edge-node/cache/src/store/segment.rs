@@ -482,7 +482,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_survive_and_damage_to_header_or_meta_is_seen(
+        fn records_round_trip_and_corrupt_headers_or_metadata_are_detected(
             meta in prop::collection::vec(any::<u8>(), 0..200),
             body in prop::collection::vec(any::<u8>(), 0..200),
             at in any::<prop::sample::Index>(),
@@ -499,7 +499,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_a_scan_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn scanning_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let dir = tempfile::tempdir().unwrap();
             let segment = Segment::create(dir.path(), 1).unwrap();
             segment.write(0, &bytes).unwrap();
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_survives_its_encoding() {
+    fn an_entry_round_trips_through_its_encoding() {
         let one = entry(Kind::Piece, b"meta", b"body");
         let mut bytes = Vec::new();
         one.encode(&mut bytes);

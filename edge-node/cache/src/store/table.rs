@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_leaves_nothing_torn_and_no_piece_without_an_object() {
+    fn replay_drops_incomplete_objects_and_orphaned_pieces() {
         let table = large();
         table.apply(at(3), &entry(Kind::Piece, 8, 0));
         table.drop_lost(|span| span.at.segment != 1);
@@ -485,7 +485,7 @@ mod tests {
         );
         let table = large();
         table.apply(at(4), &entry(Kind::Object, 8, 3));
-        assert!(table.pieces(7, 0..1).is_none(), "replaced");
+        assert!(table.pieces(7, 0..1).is_none(), "the object was replaced");
         assert_eq!(table.drop_torn(), 1);
         assert_eq!(table.len(), 0);
     }
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_grow_one_after_the_other() {
+    fn shard_sizes_are_staggered() {
         assert_eq!((shard_of(0), shard_of(u64::MAX)), (0, SHARDS - 1));
         let mut sizes = [0_u32; SHARDS];
         for n in 0..1_u64 << 20 {
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_small() {
+    fn an_index_slot_takes_32_bytes() {
         assert_eq!(size_of::<(Bytes, Slot)>(), 32);
         assert_eq!(size_of::<Option<Span>>(), 12);
     }

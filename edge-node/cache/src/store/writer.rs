@@ -506,7 +506,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segments_fit_the_budget() {
+    fn segment_size_scales_with_the_disk_budget() {
         let mib = 1_u64 << 20;
         for (budget, size) in [
             (16 * mib, 4 * mib),

@@ -41,11 +41,14 @@ async fn under_pressure_objects_are_written_on_the_second_request() {
     let before = cache.digest().version().seq;
     fill(&cache, "once").await;
     assert_eq!(cache.held_back(), 1);
-    assert!(!cache.store().contains(KEY), "held back");
+    assert!(
+        !cache.store().contains(KEY),
+        "not written on the first request"
+    );
     assert_eq!(
         cache.digest().version().seq,
         before,
-        "and not in the digest"
+        "not listed in the digest"
     );
 
     let entry = fresh(&cache).await;
@@ -119,7 +122,7 @@ async fn replacement_of_an_object_on_disk_is_written_at_once() {
         ..
     } = cache.lookup(ask).await
     else {
-        panic!("it is stale")
+        panic!("expected a stale entry")
     };
     let mut writing = filler.share(plain(), Provenance::Origin);
     writing.write(Bytes::from_static(b"newer")).await.unwrap();

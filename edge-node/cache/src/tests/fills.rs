@@ -12,15 +12,15 @@ async fn one_request_fills_others_wait_and_a_restart_keeps_the_object() {
     let cache = open(dir.path(), 1 << 30);
     let filler = filler(&cache).await;
     let Lookup::Filling(second) = lookup(&cache, &HeaderMap::new()).await else {
-        panic!("the second request follows");
+        panic!("expected the second request to wait for the fill");
     };
     let mut writing = filler.share(plain(), Provenance::Origin);
     writing.write(Bytes::from_static(b"hello ")).await.unwrap();
     let Outcome::Shared(entry) = second.outcome().await else {
-        panic!("it is shared")
+        panic!("expected a shared entry")
     };
     let BodyReader::Stream(mut early) = entry.open(0..11, &cache).unwrap() else {
-        panic!("it is still growing");
+        panic!("expected a streaming body");
     };
     assert_eq!(
         early.next().await.unwrap().unwrap(),
@@ -32,7 +32,7 @@ async fn one_request_fills_others_wait_and_a_restart_keeps_the_object() {
     writing.commit().await;
     assert!(early.next().await.is_none());
     let Lookup::Fresh(entry) = lookup(&cache, &HeaderMap::new()).await else {
-        panic!("stored")
+        panic!("expected a fresh entry")
     };
     assert_eq!(read(&entry, &cache).await.unwrap(), b"hello world");
     cache.store().close().await;
@@ -40,7 +40,7 @@ async fn one_request_fills_others_wait_and_a_restart_keeps_the_object() {
 
     let cache = open(dir.path(), 1 << 30);
     let Lookup::Fresh(entry) = lookup(&cache, &HeaderMap::new()).await else {
-        panic!("still there")
+        panic!("expected a fresh entry after the restart")
     };
     assert_eq!(read(&entry, &cache).await.unwrap(), b"hello world");
     assert_eq!(
@@ -138,12 +138,12 @@ async fn readers_never_get_the_end_of_a_body_with_a_wrong_digest() {
         writing.write(Bytes::from(end)).await.unwrap();
         assert_eq!(writing.length(), 11);
         let BodyReader::Stream(mut early) = entry.open(0..11, &cache).unwrap() else {
-            panic!("it is still growing");
+            panic!("expected a streaming body");
         };
         assert_eq!(early.next().await.unwrap().unwrap(), "hello ");
         assert_eq!(early.next().await.unwrap().unwrap(), end[..4]);
         let next = early.next().now_or_never();
-        assert!(next.is_none(), "not before it is known to be right");
+        assert!(next.is_none(), "the last byte waits for the digest check");
         writing.commit().await;
         let last = early.next().await.unwrap();
         let found = lookup(&cache, &HeaderMap::new()).await;
@@ -168,7 +168,7 @@ async fn a_body_ends_as_soon_as_it_is_longer_than_declared() {
 
 /// When a body is fetched from several peers at once, it arrives as whole pieces in any order.
 #[tokio::test]
-async fn the_end_of_a_body_is_withheld_however_its_pieces_come() {
+async fn the_last_byte_is_withheld_until_the_digest_check_in_any_piece_order() {
     for length in [2 * PIECE_BYTES, 2 * PIECE_BYTES - 5] {
         let dir = tempfile::tempdir().unwrap();
         let cache = open(dir.path(), 1 << 30);
@@ -215,7 +215,7 @@ async fn requests_for_a_key_that_cannot_be_shared_do_not_wait_for_each_other() {
     let cache = open(dir.path(), 1 << 30);
     let filler = filler(&cache).await;
     let Lookup::Filling(other) = lookup(&cache, &HeaderMap::new()).await else {
-        panic!("follows")
+        panic!("expected a running fill")
     };
     filler.not_shared(true);
     assert!(matches!(other.outcome().await, Outcome::NotShared));

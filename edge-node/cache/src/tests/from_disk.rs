@@ -83,7 +83,7 @@ async fn body_in_the_page_cache_is_promoted_after_many_reads() {
     let (cache, body) = on_disk_only(dir.path()).await;
     let mut reads = 0;
     while reads < 100 {
-        let (bytes, source) = hot(&cache).expect("it can be read without waiting");
+        let (bytes, source) = hot(&cache).expect("the body is in the page cache");
         assert!(bytes == body);
         let entry = fresh(&cache).await;
         assert!(
@@ -164,7 +164,10 @@ async fn a_small_body_on_disk_is_known_by_its_crc_and_has_a_hash_for_peers() {
     let cache = open(dir.path(), u64::MAX);
     let body = Bytes::from(pattern(1000));
     let filler = cache.claim_absent(KEY, Instant::now()).unwrap();
-    assert!(cache.claim_absent(KEY, Instant::now()).is_none(), "claimed");
+    assert!(
+        cache.claim_absent(KEY, Instant::now()).is_none(),
+        "the key is already claimed"
+    );
     let waiter = filler.follow();
     let head = Head {
         length: Some(1000),
@@ -186,15 +189,21 @@ async fn a_small_body_on_disk_is_known_by_its_crc_and_has_a_hash_for_peers() {
     let small = SmallObject::new(head, body.clone());
     assert!(filler.share_small(small, Provenance::Origin).is_none());
     let Outcome::Shared(shared) = waiter.outcome().await else {
-        panic!("it was shared");
+        panic!("expected a shared entry");
     };
     assert_eq!(read(&shared, &cache).await.unwrap(), body);
-    assert!(cache.claim_absent(KEY, Instant::now()).is_none(), "stored");
+    assert!(
+        cache.claim_absent(KEY, Instant::now()).is_none(),
+        "the object is in memory"
+    );
     cache.store().close().await;
     drop(cache);
 
     let cache = open(dir.path(), u64::MAX);
-    assert!(cache.claim_absent(KEY, Instant::now()).is_none(), "on disk");
+    assert!(
+        cache.claim_absent(KEY, Instant::now()).is_none(),
+        "the object is on disk"
+    );
     let stored = cache.stored(KEY, &HeaderMap::new()).await.unwrap();
     assert_eq!(read(&stored, &cache).await.unwrap(), body);
     let manifest = stored.manifest().unwrap();

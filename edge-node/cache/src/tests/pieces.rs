@@ -6,7 +6,7 @@ use super::*;
 use crate::tiers::BACKGROUND_REMOVALS_MAX;
 
 #[tokio::test]
-async fn large_body_is_the_same_for_early_late_and_later_readers() {
+async fn large_body_is_the_same_for_readers_during_and_after_the_fill() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 1 << 30);
     let body = pattern(9 * PIECE_BYTES + 12_345);
@@ -23,7 +23,7 @@ async fn large_body_is_the_same_for_early_late_and_later_readers() {
     assert!(early.await.unwrap().unwrap() == body);
     assert!(late.await.unwrap().unwrap() == body);
     let Lookup::Fresh(entry) = lookup(&cache, &HeaderMap::new()).await else {
-        panic!("stored")
+        panic!("expected a fresh entry")
     };
     assert!(matches!(entry.body, Body::Pieces { .. }));
     assert!(read(&entry, &cache).await.unwrap() == body);
@@ -77,7 +77,7 @@ async fn removal_does_not_wait_for_a_stalled_disk() {
 }
 
 #[tokio::test]
-async fn a_removal_is_waited_for_while_too_many_run_in_the_background() {
+async fn a_removal_blocks_when_the_background_removal_limit_is_reached() {
     let dir = tempfile::tempdir().unwrap();
     let cache = cache_with(dir.path(), 16 << 20, b"old").await;
     let all = u32::try_from(BACKGROUND_REMOVALS_MAX).unwrap();
@@ -89,7 +89,7 @@ async fn a_removal_is_waited_for_while_too_many_run_in_the_background() {
 }
 
 #[tokio::test]
-async fn pieces_may_come_in_any_order_and_are_there_for_others_at_once() {
+async fn pieces_can_arrive_in_any_order_and_are_readable_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 1 << 30);
     let body = pattern(7 * PIECE_BYTES + 12_345);
@@ -118,7 +118,7 @@ async fn pieces_may_come_in_any_order_and_are_there_for_others_at_once() {
     assert_eq!(growing.piece_hash(last).await.unwrap(), hash(piece));
     assert_eq!(growing.piece_hash(8).await, Err(BodyError::Gone));
     let Lookup::Fresh(entry) = lookup(&cache, &HeaderMap::new()).await else {
-        panic!("stored")
+        panic!("expected a fresh entry")
     };
     assert!(read(&entry, &cache).await.unwrap() == body);
     assert_eq!(entry.manifest().unwrap().pieces.len(), 8);
@@ -132,7 +132,11 @@ async fn a_large_body_is_read_from_disk_once_and_then_from_memory() {
     for _ in 0..3 {
         assert!(read(&*fresh(&cache).await, &cache).await.unwrap() == body);
     }
-    assert_eq!(cache.disk_stats().read_bytes_total, 0, "just written");
+    assert_eq!(
+        cache.disk_stats().read_bytes_total,
+        0,
+        "new pieces are still in memory"
+    );
     cache.store().close().await;
     drop(cache);
 
@@ -193,14 +197,14 @@ async fn object_lost_on_disk_serves_only_ranges_within_a_piece_in_memory() {
     cache.store().remove(KEY).await.unwrap();
     assert_eq!(read(&entry, &cache).await, Err(BodyError::Gone));
     let Ok(BodyReader::Whole(part)) = entry.open(10..20, &cache) else {
-        panic!("it lies within a piece that memory has")
+        panic!("expected the range from the piece in memory")
     };
     assert_eq!(part, body[10..20]);
 }
 
 /// Frequently requested small objects stay in memory during one scan of a file many times the size of the tier.
 #[test]
-fn a_pass_over_a_large_file_does_not_push_out_small_objects() {
+fn reading_a_large_file_does_not_evict_small_objects() {
     const SMALL: u64 = 4_000;
     const PIECES: u32 = 4_096;
     let memory = Memory::new(128 << 20);
@@ -231,7 +235,7 @@ fn a_pass_over_a_large_file_does_not_push_out_small_objects() {
 }
 
 #[tokio::test]
-async fn a_body_is_the_same_in_small_parts() {
+async fn a_body_can_be_read_in_small_chunks() {
     const PART_MAX: usize = 64 << 10;
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 1 << 30);

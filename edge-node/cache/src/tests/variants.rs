@@ -14,7 +14,7 @@ async fn variants_coexist_and_survive_a_restart() {
     let cache = open(dir.path(), 1 << 30);
     for request in [&en, &fr] {
         let Lookup::Absent(filler) = lookup(&cache, request).await else {
-            panic!("not there yet")
+            panic!("expected a miss")
         };
         let mut writing = filler.share(head(response(), request), Provenance::Origin);
         let body = request["accept-language"].as_bytes().to_vec();
@@ -26,7 +26,7 @@ async fn variants_coexist_and_survive_a_restart() {
     let cache = open(dir.path(), 1 << 30);
     for request in [&en, &fr] {
         let Lookup::Fresh(entry) = lookup(&cache, request).await else {
-            panic!("there")
+            panic!("expected a fresh entry")
         };
         let body = read(&entry, &cache).await.unwrap();
         assert_eq!(body, request["accept-language"].as_bytes());
@@ -61,7 +61,7 @@ async fn an_invalidation_during_the_fill_of_a_variant_is_not_undone() {
 
     let (english, english_request) = varied("en");
     let Lookup::Absent(filler) = lookup(&cache, &english_request).await else {
-        panic!("another variant is missing")
+        panic!("expected a miss for another variant")
     };
     let writing = filler.share(english, Provenance::Origin);
     cache.forget(KEY).await;
@@ -73,7 +73,7 @@ async fn an_invalidation_during_the_fill_of_a_variant_is_not_undone() {
 
 /// A variant that is only on disk must be found, or this node would report a miss for an object that its digest lists.
 #[tokio::test]
-async fn a_large_variant_is_there_although_it_is_only_on_disk() {
+async fn a_variant_that_is_only_on_disk_is_found() {
     let dir = tempfile::tempdir().unwrap();
     let request = map(&[("accept", "image/webp")]);
     let response = map(&[("cache-control", "max-age=60"), ("vary", "accept")]);
@@ -100,7 +100,7 @@ async fn a_key_has_a_bounded_number_of_variants() {
     };
     for n in 0..=VARIANTS_MAX {
         let Lookup::Absent(filler) = lookup(&cache, &request(n)).await else {
-            panic!("variant {n} is missing")
+            panic!("expected a miss for variant {n}")
         };
         let response = map(&[("cache-control", "max-age=60"), ("vary", "user-agent")]);
         let writing = filler.share(head(response, &request(n)), Provenance::Origin);

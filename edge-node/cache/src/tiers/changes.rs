@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_marker_of_an_earlier_process_counts_until_the_first_request() {
+    fn a_dirty_marker_from_an_earlier_process_is_capped_at_the_first_request() {
         let dir = tempfile::tempdir().unwrap();
         for (text, unknown_ms) in [("5000", 5_000), ("65000", 9_999), ("soon", 9_999)] {
             std::fs::write(dir.path().join(FILE), text).unwrap();

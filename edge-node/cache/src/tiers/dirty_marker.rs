@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(
             marker.inherited_ms(),
             0,
-            "this process knows its own changes"
+            "only an earlier process's marker is inherited"
         );
 
         for marker in [marker, DirtyMarker::open(file.clone())] {

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_frame_confirms_a_smaller_table() {
+    fn the_continue_frame_includes_an_hpack_table_size_update() {
         for (table_bytes, update) in [
             (None, &[][..]),
             (Some(4_096), &[]),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_sent_once_and_never_after_the_final_response() {
+    fn continue_is_sent_once_and_never_after_the_final_response() {
         let queue = Arc::new(ContinueQueue::default());
         let written = |streams: &[(u64, u32)]| {
             let mut written = Vec::new();

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn both_lengths_are_found_behind_other_requests() {
+    fn conflicting_length_headers_are_found_in_pipelined_requests() {
         for (before, number) in [
             ("", 1),
             // RFC 9112 §2.2
@@ -345,7 +345,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cuts_do_not_matter(cuts in prop::collection::vec(0usize..400, 0..8)) {
+        fn the_result_does_not_depend_on_read_boundaries(cuts in prop::collection::vec(0usize..400, 0..8)) {
             let chunks = CHUNKED.replace("0\r\n", "3;x\r\n\r\n0\r\n0\r\nA: b\r\n");
             let all = format!("{PLAIN}{WITH_BODY}{chunks}\r\n{BOTH}");
             let mut cuts: Vec<_> = cuts.into_iter().map(|c| c.min(all.len())).collect();
@@ -356,7 +356,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_panics(reads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8)) {
+        fn arbitrary_input_does_not_panic(reads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8)) {
             let mut scanner = Scanner::new(256);
             for read in reads {
                 scanner.scan(&read);

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_open_request_is_sent_anything() {
+    fn interim_responses_are_sent_only_for_the_current_request() {
         let queue = Arc::new(InterimQueue::default());
         let (one, two) = (
             InterimSender::new(queue.clone(), 1),

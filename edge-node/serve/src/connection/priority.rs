@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_origin_overrides_the_client_and_the_client_the_content_type() {
+    fn origin_priority_overrides_client_priority_which_overrides_content_type() {
         let headers = |pairs: &[(&'static str, &str)]| -> HeaderMap {
             let present = pairs.iter().filter(|(_, value)| !value.is_empty());
             present

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_one_to_eight_bytes() {
+    fn varints_of_one_to_eight_bytes_are_decoded() {
         // RFC 9000 §A.1
         for (bytes, expected) in [
             (
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_ends_between_frames_and_only_its_content_is_long() {
+    fn truncated_frames_and_oversized_non_data_frames_are_rejected() {
         for (bytes, expected) in [
             (&[][..], Ok(())),
             (&[HEADERS, 2, 7, 7], Ok(())),

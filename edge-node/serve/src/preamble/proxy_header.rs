@@ -225,7 +225,7 @@ mod tests {
     const IPV4: [u8; 12] = [192, 0, 2, 1, 198, 51, 100, 2, 0x30, 0x39, 1, 0xbb];
 
     #[test]
-    fn version_1_is_one_line() {
+    fn proxy_protocol_v1_is_parsed() {
         let longest = "PROXY TCP6 ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff \
                        ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff 65535 65535\r\n";
         let all_ones = format!("[{0}]:65535 > [{0}]:65535 104", ["ffff"; 8].join(":"));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_is_binary() {
+    fn proxy_protocol_v2_is_parsed() {
         let [from, to] = ["2001:db8::1", "2001:db8::2"].map(|a| a.parse::<Ipv6Addr>().unwrap());
         let ipv6 = [&from.octets()[..], &to.octets(), &[0, 1, 0, 80]].concat();
         let unix = [0; 216];
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_may_come_byte_by_byte() {
+    fn a_proxy_header_may_arrive_byte_by_byte() {
         let v1 = b"PROXY TCP4 192.0.2.1 198.51.100.2 12345 443\r\n".to_vec();
         for header in [v1, v2(0x21, 0x11, &[&IPV4[..], &[4, 0, 1, 0]].concat())] {
             for cut in 0..header.len() {

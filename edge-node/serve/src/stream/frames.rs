@@ -477,7 +477,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cuts_do_not_matter(cuts in prop::collection::vec(0_usize..2_000, 0..20)) {
+        fn the_result_does_not_depend_on_read_boundaries(cuts in prop::collection::vec(0_usize..2_000, 0..20)) {
             let all = [
                 PREFACE.to_vec(),
                 frame(SETTINGS, 0, 6),
@@ -499,7 +499,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_panics(reads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8)) {
+        fn arbitrary_input_does_not_panic(reads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8)) {
             let now = Instant::now();
             let mut frames = FrameTracker::new(LIMITS, now);
             for read in reads {

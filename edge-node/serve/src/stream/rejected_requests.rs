@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn rejections_count_only_for_requests_the_service_is_missing() {
+    fn rejections_count_only_for_requests_that_never_reached_the_service() {
         use Kind::{BadHead, HeadTooLarge};
         let response = frame(HEADERS, 1, &[0x88, 0xbe, 0xbf]);
         let too_large = frame(HEADERS, 3, &[&[0x3f, 0xe1, 0x1f][..], &STATUS_431].concat());

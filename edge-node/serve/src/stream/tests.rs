@@ -486,7 +486,7 @@ async fn bytes_written_per_turn_are_limited() {
 proptest! {
     /// hyper and the scanner agree on where requests begin.
     #[test]
-    fn flaw_is_reported_for_the_right_request(
+    fn a_framing_error_is_reported_for_the_right_request(
         before in prop::collection::vec(0..MESSAGES.len(), 0..8),
         read_bytes in 1_usize..200,
     ) {

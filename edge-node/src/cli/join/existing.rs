@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_the_same_in_a_url_and_without() {
+    fn addresses_are_parsed_from_urls_and_host_port_pairs() {
         let texts = [
             "http://127.0.0.1:7900/",
             "[::1]:7946",

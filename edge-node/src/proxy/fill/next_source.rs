@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_restarts_the_rounds() {
+    fn progress_resets_the_retry_backoff() {
         let mut remaining = RemainingSources::new(&[], true);
         for piece in 1..100 {
             let mut next = || remaining.next(piece * PIECE_BYTES as u64, false);

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_needs_the_pieces_that_it_touches() {
+    fn a_range_maps_to_the_pieces_that_it_overlaps() {
         let last = u32::MAX - 1..u32::MAX;
         for (range, at_first, of_ten_and_a_half) in [
             ("", None, 0..11),

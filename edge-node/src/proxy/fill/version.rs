@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resent_body_needs_the_same_validators_or_else_the_same_headers() {
+    fn a_resent_body_needs_matching_validators_or_matching_headers() {
         let headers = |text: &str| -> HeaderMap {
             let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
             pairs

@@ -558,7 +558,7 @@ mod tests {
     /// Regression test: one slow uplink out of ten made all nodes late at times, so it kept getting a ninth of the
     /// pieces.
     #[test]
-    fn a_node_that_is_always_late_gets_less_than_one_late_at_times() {
+    fn a_node_that_is_always_late_gets_fewer_pieces_than_one_that_is_sometimes_late() {
         let mut sharing = sharing(4);
         let mut slow = 0;
         for piece in 0..400 {
@@ -583,7 +583,11 @@ mod tests {
         }
         let far = 10 + LAG_PIECES_MAX + 1;
         for piece in far..far + 10 {
-            assert_eq!(sharing.holder(piece, &id(0)), id(0), "edge-1 is at 0");
+            assert_eq!(
+                sharing.holder(piece, &id(0)),
+                id(0),
+                "edge-1 is still at piece 0"
+            );
         }
         // A node that joins the swarm late is assigned some of the earlier pieces too.
         let before: Vec<_> = (10..20)

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cookie_needs_the_work_and_fits_one_site_network_and_browser() {
+    fn challenge_cookie_needs_proof_of_work_and_is_bound_to_site_network_and_browser() {
         let (key, none) = ([7; 32], HeaderMap::new());
         let holder = |site, address: &str, headers| Holder {
             site,

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn million_addresses_fit_and_do_not_free_an_abuser() {
+    fn a_million_addresses_do_not_evict_a_rate_limited_client() {
         let (limiter, quota) = (Limiter::new(), quota("2/h", None));
         let take = |key: u32| limiter.counter(key, quota, limiter.started).take().is_ok();
         assert_eq!([0; 3].map(take), [true, true, false]);

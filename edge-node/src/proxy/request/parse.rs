@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_for_one_host() {
+    fn a_request_must_have_exactly_one_host() {
         let (old, one, two) = (Version::HTTP_10, Version::HTTP_11, Version::HTTP_2);
         let three = Version::HTTP_3;
         for (version, line, hosts, expected) in [

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_and_changed_requests_limit_the_shortcut() {
+    fn site_settings_restrict_the_fast_path() {
         let of = |text: &str| {
             let site = format!("name = 'a'\nhosts = ['*']\n{text}");
             FastPathScope::of(&toml::from_str(&site).unwrap())

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_belongs_to_its_page() {
+    fn a_data_url_maps_to_its_page_paths() {
         for (path, expected) in [
             ("/members", ""),
             ("/members.json", ""),

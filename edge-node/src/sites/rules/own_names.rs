@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_stays_as_it_is() {
+    fn other_locations_are_not_rewritten() {
         for value in [
             "/login",
             "login",
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn every_url_of_a_link_is_replaced() {
+    fn every_url_in_a_link_header_is_rewritten() {
         for (value, expected) in [
             (
                 "<http://localhost:3000/é>; rel=next, <//cdn.test/b>, <http://localhost:3000>",
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cookie_for_the_origin_becomes_one_for_the_site() {
+    fn cookies_for_the_origin_are_rewritten_to_the_site() {
         let site = "origins = ['http://localhost:3000']\norigin_host = 'app.lan.site.test:81'";
         let cookie = |value| {
             rewritten(

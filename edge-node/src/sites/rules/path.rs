@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_may_be_written_as_people_read_it() {
+    fn a_prefix_matches_whether_or_not_it_is_percent_encoded() {
         for prefix in ["/café au lait/", "/caf%c3%a9%20au%20lait/"].map(PathPattern::new) {
             assert!(PathForms::of(b"/caf%C3%A9%20au%20lait/1").all_match(&prefix));
             assert!(PathForms::of("/café%20au%20lait/1".as_bytes()).any_matches(&prefix));
@@ -228,7 +228,7 @@ mod tests {
     proptest! {
         /// A resolved path is one that no server resolves any further.
         #[test]
-        fn a_resolved_path_is_plain(path in "/[./a;\\\\]{0,12}") {
+        fn path_resolution_is_idempotent(path in "/[./a;\\\\]{0,12}") {
             let once = resolved(path.as_bytes(), false);
             prop_assert_eq!(&resolved(&once, false), &once);
             prop_assert!(once.starts_with(b"/"));

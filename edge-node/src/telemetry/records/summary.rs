@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn many_requests_cost_few_notes_and_are_estimated() {
+    fn counts_are_estimated_from_samples_under_high_load() {
         let samples = Samples::default();
         samples.enable();
         let mut drawn = 0;
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_referrer_is_a_host() {
+    fn a_referrer_is_reduced_to_its_host() {
         for (referer, host) in [
             ("https://a.test", Some("a.test")),
             ("http://A.test:80/b?c", Some("a.test")),

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_known_by_their_names() {
+    fn leftover_files_are_recognized_by_name() {
         for (name, run) in [
             ("summaries-1797584700000.json", Some(1_797_584_700_000)),
             ("summaries-1797584700000.new", None),

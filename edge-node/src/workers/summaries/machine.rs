@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_that_of_the_container_if_it_has_a_limit() {
+    fn the_container_memory_limit_is_used_if_set() {
         let machine = "MemTotal:  8000 kB\nMemFree: 1 kB\nMemAvailable:  6000 kB\n";
         let texts = |texts: [&str; 3]| texts.map(str::to_owned);
         for (container, expected) in [
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_is_measured() {
+    fn cpu_memory_and_disk_are_measured() {
         let machine = measure(Path::new("/"), &mut CpuTimes::default());
         assert!(
             machine.cores > 0 && machine.memory_used < machine.memory_of,

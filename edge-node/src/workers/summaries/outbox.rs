@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn two_control_planes_count_the_same_whatever_happens_to_them() {
+    fn two_control_planes_reach_the_same_totals_despite_outages() {
         let mut outbox = Outbox::new(7);
         let mut planes = [("a", Plane::default()), ("b", Plane::default())];
         let mut sum = 0;
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn undelivered_summaries_stay_bounded_and_in_their_month() {
+    fn undelivered_summaries_are_merged_only_within_a_month() {
         let mut outbox = Outbox::new(1);
         let mut by_month: BTreeMap<u64, u64> = BTreeMap::new();
         // One summary every six hours, for about three months.
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_control_plane_holds_up_nothing() {
+    fn a_forgotten_control_plane_does_not_block_the_outbox() {
         let mut outbox = Outbox::new(1);
         let [a, b] = ["a", "b"].map(|name| name.parse::<NodeId>().unwrap());
         outbox.push(summary(NOW, 1, 1));

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn first_control_plane_that_knows_the_token_admits() {
+    async fn the_first_control_plane_that_knows_the_token_admits_the_node() {
         let (token_secret, other) = (TokenSecret::default(), TokenSecret::default());
         other.set(vec![7; 16]).unwrap();
         let gone = ScriptedServer::refusing().await;

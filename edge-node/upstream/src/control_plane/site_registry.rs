@@ -208,7 +208,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_registry_that_changed_is_pulled_when_gossip_says_so() {
+    async fn the_registry_is_pulled_when_gossip_announces_a_change() {
         let shelf = shared_sites(1, &["a.test"]);
         let server = control_plane(shelf.clone(), None).await;
         let view = watch::Sender::new(Arc::<ClusterView>::default());

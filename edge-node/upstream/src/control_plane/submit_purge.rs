@@ -185,7 +185,7 @@ mod tests {
 
     /// A stalled control plane that recovers still processes the request that it received earlier.
     #[tokio::test]
-    async fn a_purge_has_one_name_at_all_control_planes() {
+    async fn a_purge_has_the_same_idempotency_key_at_all_control_planes() {
         let (reported, mut targets) = mpsc::channel(9);
         let control = |responds: bool| {
             let reported = reported.clone();

@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_leads_to_a_private_address_is_not_followed() {
+    async fn a_name_that_resolves_to_a_private_address_is_refused() {
         let (net, dial) = bench(&[("10.0.0.1:80", Accepts), ("[::ffff:127.0.0.1]:80", Accepts)]);
         let guarded = dial.restricted_to(Some(PrivateOrigins::default()));
         let error = guarded.connect("origin.test:80").await.err().unwrap();

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_safe_idle_time_stays_below_everything_that_was_observed() {
+    fn the_safe_idle_time_stays_below_all_observed_timeouts() {
         for (responses, closes, safe_s) in [
             (&[][..], &[][..], 1),
             (&[8, 4], &[], 6),

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_logins_belong_to_the_connection() {
+    fn ntlm_and_negotiate_are_connection_based() {
         for (value, expected) in [
             ("NTLM", true),
             ("NTLM TlRMTVNTUAABAAAA", true),

@@ -160,7 +160,7 @@ async fn https_origin_certificate_must_match_the_url_host() {
 }
 
 #[tokio::test]
-async fn an_origin_that_wants_a_certificate_gets_one() {
+async fn a_client_certificate_is_sent_to_an_origin_that_requires_one() {
     let ca = Authority::generate("Test", now());
     let server = ca.issue(&["localhost".to_owned()], now()).unwrap();
     let port = tls_server(&server, Some(&ca));

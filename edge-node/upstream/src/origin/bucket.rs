@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_about_one_request_goes_to_the_visitor() {
+    fn a_per_request_bucket_error_is_passed_to_the_visitor() {
         let list = "User: arn:aws:iam::1:user/a is not authorized to perform: s3:ListBucket";
         for (status, code, message, expected) in [
             (404, "NoSuchKey", "Key not found", 404),

@@ -264,7 +264,10 @@ mod tests {
             assert_eq!(existing.record(failed, now), change, "{fault:?}");
         }
         let later = now + LOG_WINDOW;
-        assert!(!existing.is_expired(later), "the log says that it fails");
+        assert!(
+            !existing.is_expired(later),
+            "a logged failure does not expire"
+        );
         assert_eq!(existing.record(None, later), Some(StateChange::Recovered));
         assert!(existing.is_expired(later + LOG_WINDOW));
     }

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_cannot_reach_the_origin_is_not_near_it() {
+    fn repeated_failures_clear_the_measured_origin_latency() {
         let (mut latency, now) = (Latency::default(), Instant::now());
         latency.record(Some(5.0), now);
         latency.record(None, now);

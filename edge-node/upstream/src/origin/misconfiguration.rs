@@ -328,13 +328,13 @@ mod tests {
         assert_eq!(
             reported("GET http://a.test/", "421"),
             None,
-            "the names agree"
+            "the host matches the SNI name"
         );
         let fix = reported("GET http://b.test/", "421").unwrap();
         assert!(fix.starts_with("set `sni = \"b.test\"`"), "{fix}");
         assert!(
             reported("GET http://a.test/", "200").is_some(),
-            "another host"
+            "a 200 for another host clears nothing"
         );
         assert_eq!(reported("GET http://b.test/p", "200"), None);
         assert!(reported("GET http://b.test/", "421").is_some());

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_go_to_origins_by_weight_and_stay_there() {
+    fn objects_map_to_origins_by_weight_and_consistently() {
         let origins = [origin("http://a", 1, false), origin("http://b", 3, false)];
         let healthy = |_: &Origin| OriginState::Well;
         let first = |n| order(key(n), &origins, healthy)[0].0.url.clone();

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_needs_the_validator_in_if_range() {
+    fn an_origin_that_ignores_if_range_is_detected() {
         const DATE: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
         for (condition, status, tag, is_ignored) in [
             ("\"a\"", 206, "\"a\"", false),

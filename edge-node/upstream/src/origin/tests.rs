@@ -132,7 +132,7 @@ async fn idle_origin_is_probed() {
         let found = fixture.origins.failing().into_iter();
         found.map(|failure| failure.what).collect::<Vec<_>>()
     };
-    assert!(found(false).await.is_empty(), "it is not known to fail");
+    assert!(found(false).await.is_empty(), "no failure is known yet");
     assert_eq!(found(true).await, ["refuses connections"]);
     assert_eq!(found(false).await, ["refuses connections"]);
     let _listener = slot.listen(8).unwrap();
@@ -140,7 +140,7 @@ async fn idle_origin_is_probed() {
 }
 
 #[tokio::test]
-async fn each_byte_of_a_body_is_counted_once_however_it_comes() {
+async fn each_body_byte_is_counted_once_regardless_of_chunking() {
     let responses = [
         "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole",
         "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nin \r\n5\r\nparts\r\n0\r\n\r\n",
@@ -312,7 +312,7 @@ async fn oversized_response_headers_are_rejected() {
 }
 
 #[tokio::test]
-async fn an_origin_that_cannot_be_reached_says_why() {
+async fn an_unreachable_origin_is_reported_with_the_cause() {
     let gone = ScriptedServer::refusing().await;
     let plain = ScriptedServer::start(|_, mut stream| async move {
         stream
@@ -437,7 +437,7 @@ async fn the_next_origin_gets_the_whole_body_when_the_first_is_down() {
 }
 
 #[tokio::test]
-async fn a_site_without_its_credentials_does_not_move_the_origin_back_for_others() {
+async fn missing_credentials_of_one_site_do_not_demote_the_origin_for_others() {
     let (first, second) = (
         responding("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nfirst").await,
         responding("HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nsecond").await,
@@ -496,7 +496,7 @@ async fn safe_request_fails_over_when_an_origin_does_not_respond() {
 }
 
 #[tokio::test]
-async fn a_status_that_the_site_names_makes_a_safe_request_go_to_the_next() {
+async fn a_failover_status_sends_a_safe_request_to_the_next_origin() {
     let busy = responding("HTTP/1.1 503 Busy\r\ncontent-length: 4\r\n\r\nbusy").await;
     let good = responding("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ngood").await;
     let mut fixture = Fixture::new(&[&busy.url(), &good.url()]);
@@ -525,7 +525,7 @@ async fn a_status_that_the_site_names_makes_a_safe_request_go_to_the_next() {
 }
 
 #[tokio::test]
-async fn no_request_is_sent_to_more_origins_than_its_client_can_wait_for() {
+async fn failover_is_limited_by_how_long_the_client_can_wait() {
     let bad: Vec<_> = [(); ORIGINS_TRIED_MAX + 2].map(|()| ()).to_vec();
     let mut origins = Vec::new();
     for () in bad {
@@ -657,7 +657,7 @@ fn trickle(parts: Vec<&'static str>, gap: Duration) -> Body {
 }
 
 #[tokio::test]
-async fn a_client_that_breaks_off_its_body_is_to_blame() {
+async fn an_aborted_request_body_is_the_clients_fault() {
     let origin = ScriptedServer::start(|_, mut stream| async move {
         read_head(&mut stream).await;
         read_head(&mut stream).await;

@@ -358,7 +358,10 @@ mod tests {
         let vouched = signed("a", &a).with_voucher(&id("b"), &b, KEY, &renewed);
         assert!(!is_witness(&renewed, &vouched));
         view.send_replace(Arc::new(ClusterView::new([node("b", Some(&b))])));
-        assert!(!is_witness(&manifest("a"), &signed("a", &a)), "it has left");
+        assert!(
+            !is_witness(&manifest("a"), &signed("a", &a)),
+            "the author has left"
+        );
     }
 
     #[test]
@@ -390,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_nodes_that_have_left_are_forgotten_one_by_one() {
+    fn keys_of_departed_nodes_are_evicted_one_at_a_time() {
         let (own_key, mut history) = (NodeKey::generate(), KeyHistory::default());
         let alive = |names: std::ops::Range<usize>| {
             let nodes = names.map(|n| node(&format!("edge-{n}"), Some(&own_key)));

@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cheaper_side_comes_first_once_both_are_known() {
+    fn the_faster_of_peers_and_origin_goes_first_once_both_are_measured() {
         use Order::{OriginFirst, PeersFirst};
         let none = tolerance(Shield::None);
         let (region, cluster) = (tolerance(Shield::Region), tolerance(Shield::Cluster));
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_body_is_judged_by_all_of_the_time_it_takes() {
+    fn the_cost_of_a_large_body_includes_its_transfer_time() {
         let large = |first, rest| Sample {
             first: MS * first,
             rest: MS * rest,
@@ -603,7 +603,7 @@ mod tests {
         /// Whatever peers and the origin cost, most requests soon go to the cheaper source, even after the costs are
         /// swapped. The other source is still tried, but no more often than allowed.
         #[test]
-        fn it_converges_and_never_stops_measuring(
+        fn the_order_converges_on_the_faster_source_and_keeps_probing_the_other(
             near in 2.0..50.0_f64,
             times in 1.5..20.0_f64,
             peers_are_near in any::<bool>(),

@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_are_subscribed_to_and_stay_while_they_are_near() {
+    fn subscriptions_go_to_the_nearest_peers_and_survive_small_rank_changes() {
         let mut nearest: Vec<usize> = (0..500).collect();
         let first = subscriptions(&nearest, &HashSet::new());
         assert_eq!(first, nearest[..SUBSCRIPTIONS_MAX]);
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_many_peers_only_the_nearest_are_pulled_and_the_others_forgotten() {
+    async fn only_the_nearest_peers_digests_are_pulled_and_kept() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         holdings.lock().unwrap().add(key(1));
         let server = peer(holdings.clone(), false).await;
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_delta_that_does_not_fit_is_followed_by_a_snapshot() {
+    async fn an_inapplicable_delta_is_followed_by_a_snapshot() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         holdings.lock().unwrap().add(key(1));
         let server = peer(holdings.clone(), true).await;
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_may_be_ahead_of_us_or_behind() {
+    fn a_digest_is_behind_if_gossip_has_a_newer_version_or_another_epoch() {
         let v = |epoch, seq| DigestVersion { epoch, seq };
         for (mine, theirs, behind) in [
             (None, v(7, 0), true),

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_hangs_is_found_again_at_another_address() {
+    async fn a_hung_peer_recovers_at_a_new_address() {
         let (fixture, elsewhere) = (Fixture::new().await, Fixture::new().await);
         assert_eq!(fixture.fetch().await, PeerError::Miss);
         fixture.hangs.send_replace(true);
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_probe_has_longer_while_this_machine_is_busy() {
+    async fn the_probe_timeout_is_extended_while_this_machine_is_busy() {
         let longest = QUIET_PERIOD * 4;
         let wait = async || {
             let (begun, never) = (Instant::now(), pending::<()>());

@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_and_misses_are_no_failures() {
+    fn refusals_and_misses_are_not_failures() {
         let now = Instant::now();
         let mut health = PeerHealth::default();
         health.refused(now);
@@ -638,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_and_round_trips_are_averages() {
+    fn error_rate_and_round_trip_time_are_moving_averages() {
         let now = Instant::now();
         let mut health = PeerHealth::default();
         fail(&mut health, now);
@@ -674,7 +674,7 @@ mod tests {
         /// In any sequence of events, errors stay an average, no ejection exceeds the limit, and an ejected peer gets
         /// at most one probe per ejection or lost probe.
         #[test]
-        fn no_history_breaks_the_bounds(events in prop::collection::vec((0..6_u8, 0..90_u64), 0..200)) {
+        fn health_invariants_hold_for_any_event_sequence(events in prop::collection::vec((0..6_u8, 0..90_u64), 0..200)) {
             let mut now = Instant::now();
             let mut health = PeerHealth::default();
             for (event, seconds) in events {

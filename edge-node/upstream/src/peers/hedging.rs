@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_the_newest() {
+    fn percentiles_use_only_the_newest_samples() {
         assert_eq!(recent([1.0; 7]).percentile(0.95), None);
         let hundred = recent((1..=100).map(f64::from));
         assert_eq!(hundred.percentile(0.0), Some(37.0));
@@ -216,7 +216,7 @@ mod tests {
     proptest! {
         /// Hedges never exceed their share of the requests.
         #[test]
-        fn the_budget_holds(wanted in prop::collection::vec(any::<bool>(), 0..2_000)) {
+        fn hedged_requests_stay_within_the_budget(wanted in prop::collection::vec(any::<bool>(), 0..2_000)) {
             let mut budget = HedgeBudget::default();
             let mut spent = 0;
             for wants in &wanted {

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn equals_share_the_load() {
+    fn equally_near_holders_share_the_load() {
         let peers: Vec<PeerDistance> = ["a", "b", "c", "d", "e"]
             .iter()
             .map(|id| placed(id, 10.0))
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn only_equals_share_the_load() {
+    fn farther_holders_do_not_share_the_load() {
         let peers =
             [("a", 80.0), ("b", 89.0), ("c", 95.0), ("d", 150.0)].map(|(id, ms)| placed(id, ms));
         let claims: Vec<Claim<'_>> = peers.iter().map(claim).collect();
@@ -267,7 +267,7 @@ mod tests {
             assert_eq!(
                 names(&claims, seed)[0],
                 "a",
-                "with two, the better one is taken"
+                "the better of two equal holders is chosen"
             );
         }
         let peers =
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_peer_is_tried_again_now_and_then_unless_it_is_far() {
+    fn a_slow_peer_is_retried_occasionally_unless_it_is_far() {
         let peers = [("quick", 10.0), ("once-slow", 10.0), ("once-failing", 11.0)];
         let [quick, slow, failing] = peers.map(|(id, ms)| placed(id, ms));
         let far = placed("far", 60.0);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn load_errors_and_refusals_move_a_peer_back() {
+    fn load_errors_and_refusals_lower_a_peers_rank() {
         let (plain, mut loaded) = (placed("plain", 15.0), placed("loaded", 10.0));
         Arc::get_mut(&mut loaded.node).unwrap().load.in_flight = 400;
         assert_eq!(names(&[claim(&loaded), claim(&plain)], 1)[0], "plain");

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_near_peer_has_less_time_to_connect() {
+    fn a_near_peer_has_a_shorter_connect_timeout() {
         for (round_trip_ms, expected_ms) in [
             (None, 1_000),
             (Some(0.0), 500),

@@ -390,7 +390,7 @@ mod tests {
     };
 
     #[test]
-    fn each_level_has_its_shields() {
+    fn the_route_depends_on_the_fill_level_and_shield_mode() {
         let (region, cluster) = (["a", "b", "c", "d"], ["x", "a", "y"]);
         for (level, shield, me, expected) in [
             (Level::Client, Shield::None, "d", ""),

@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn holders_that_lie_fail_are_busy_or_have_other_content_are_replaced() {
+    async fn corrupt_failed_busy_and_mismatched_holders_are_replaced() {
         let fixture = Fixture::new(&[
             Behaviour::Honest,
             Behaviour::Lying,
@@ -502,7 +502,7 @@ mod tests {
     /// The holder was ejected, as after a restart. It is far away, so all pieces are requested while the first ones
     /// arrive.
     #[tokio::test]
-    async fn a_holder_that_is_tried_again_sends_all_pieces() {
+    async fn a_holder_on_probation_after_an_ejection_serves_all_pieces() {
         let mut fixture = Fixture::new(&[Behaviour::Honest]).await;
         fixture.round_trip_ms = 500.0;
         let failed_at = Instant::now() - Duration::from_secs(2);

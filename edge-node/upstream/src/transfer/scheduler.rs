@@ -610,7 +610,11 @@ mod tests {
             (&one.delivered, &four.delivered),
             (&whole(128), &whole(128))
         );
-        assert!(one.took < MS * 13_500, "one idles: {:?}", one.took);
+        assert!(
+            one.took < MS * 13_500,
+            "a single holder is underused: {:?}",
+            one.took
+        );
         assert!(four.took < one.took * 10 / 35, "{:?}", four.took);
         assert!(four.sent <= 132, "{} copies of pieces", four.sent);
     }

@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_shield_that_is_ejected_for_a_moment_is_waited_for() {
+    async fn a_briefly_ejected_shield_is_waited_for() {
         let server = shield().await;
         let home = server.as_shield("shield");
         let view = watch::Sender::new(Arc::new(ClusterView::new([])));

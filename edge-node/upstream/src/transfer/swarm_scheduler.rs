@@ -409,7 +409,7 @@ mod tests {
         assert_eq!(
             schedule.next_announced(),
             Some(7),
-            "there is room for two more"
+            "the window has room for two more"
         );
     }
 
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_is_in_time_again_is_trusted_again() {
+    fn a_late_holder_gets_the_normal_timeout_again_after_a_timely_piece() {
         let now = Instant::now();
         let mut schedule = SwarmSchedule::new(0, 9, 8, now);
         (0..3).for_each(|_| schedule.announced(Some(id(1)), now));
@@ -478,7 +478,7 @@ mod tests {
         assert_eq!(
             second.len(),
             2,
-            "the reader's, and one that is late as well"
+            "the reader's piece and one other late piece"
         );
         assert!(schedule.delivered(first[0].0, late));
         schedule.announced(Some(id(1)), late);
@@ -535,7 +535,7 @@ mod tests {
         /// Whatever peers do, if the shield serves its requests: every piece arrives once, with at most two concurrent
         /// requests for it, and announcements never exceed the window.
         #[test]
-        fn every_piece_comes_once(
+        fn every_piece_is_delivered_exactly_once(
             count in 1..40_u32,
             window in 1..12_u32,
             holders in prop::collection::vec(prop::option::of(0..4_usize), 40),

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_first_source_of_a_lifetime_counts() {
+fn lifetime_sources_are_used_in_order_of_precedence() {
     let cc = |value| ("cache-control", value);
     let hour = ("expires", "Sun, 06 Nov 1994 09:49:37 GMT");
     let minute = ("expires", "Sun, 06 Nov 1994 08:50:37 GMT");
@@ -74,7 +74,7 @@ fn the_first_source_of_a_lifetime_counts() {
 }
 
 #[test]
-fn age_is_what_upstream_says_or_what_the_date_shows() {
+fn age_comes_from_the_age_and_date_headers() {
     let age = |value| ("age", value);
     for (headers, seconds) in [
         (vec![], 0),

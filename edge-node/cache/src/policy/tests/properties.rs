@@ -93,7 +93,7 @@ proptest! {
     }
 
     #[test]
-    fn a_further_line_of_restrictions_never_permits_more(
+    fn adding_a_restrictive_directive_never_permits_more(
         headers in some_response(),
         further in prop::sample::select(vec![
             "no-store", "private", "no-cache", "max-age=1", "max-age=x", "s-maxage=0",

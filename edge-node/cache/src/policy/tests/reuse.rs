@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_stored_response_is_reused_as_both_sides_allow() {
+fn reuse_follows_request_and_response_directives() {
     use Reuse::{Fresh, StaleAccepted, StaleWhileRevalidate, Unavailable, Validate};
     let stale = Validate(ValidationReason::Stale);
     let by_request = Validate(ValidationReason::Request);
@@ -151,7 +151,7 @@ fn a_stored_response_is_reused_as_both_sides_allow() {
 }
 
 #[test]
-fn errors_are_covered_for_a_day_or_as_configured() {
+fn stale_if_error_lasts_a_day_or_as_configured() {
     const DAY_S: u64 = 24 * 60 * 60;
     for (response, age_s, request, expected) in [
         // `stale-if-error` allows serving stale within its window (RFC 5861 §4).
@@ -241,7 +241,7 @@ fn site_sets_stale_if_error_and_heuristics() {
 }
 
 #[test]
-fn a_response_that_may_be_made_for_one_visitor_does_not_cover_errors() {
+fn a_possibly_personalized_response_is_not_served_stale_on_errors() {
     let (cookie, etag) = (("cookie", "a=b"), ("etag", "\"a\""));
     let cc = |value| ("cache-control", value);
     let refused = Err(UnstorableReason::Credentials);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_guess_does_not_store_what_a_credential_unlocked() {
+fn responses_to_requests_with_credentials_get_no_heuristic_lifetime() {
     let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
     let (cookie, key) = (("cookie", "id=1"), ("x-api-key", "1"));
     let cc = |value| ("cache-control", value);
@@ -50,7 +50,7 @@ fn a_guess_does_not_store_what_a_credential_unlocked() {
 }
 
 #[test]
-fn only_files_of_guests_serve_visitors_with_credentials() {
+fn with_a_heuristic_lifetime_only_static_files_serve_requests_with_credentials() {
     let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
     let kind = |value| ("content-type", value);
     let rules = Rules {
@@ -95,7 +95,7 @@ fn a_followed_redirect_without_a_lifetime_is_always_validated() {
 }
 
 #[test]
-fn a_shared_cache_stores_what_it_may() {
+fn storability_follows_the_shared_cache_rules_of_rfc_9111() {
     let cc = |value| ("cache-control", value);
     let etag = ("etag", "\"a\"");
     let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
@@ -245,7 +245,7 @@ fn a_shared_cache_stores_what_it_may() {
 }
 
 #[test]
-fn requests_forbid_storing() {
+fn request_headers_can_forbid_storing() {
     let evaluate = |method, request: &[(&str, &str)], response: &str| {
         let (request, response) = (map(request), map(&[("cache-control", response)]));
         let request = RequestFacts::of(&method, &request);

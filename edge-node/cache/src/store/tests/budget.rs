@@ -164,7 +164,11 @@ async fn a_large_object_is_whole_or_absent() {
             let mut present = 0;
             for n in 0..10 {
                 let body = get(&store, n).await.unwrap();
-                assert_eq!(body.is_some(), store.contains(key(n)), "{n} is torn");
+                assert_eq!(
+                    body.is_some(),
+                    store.contains(key(n)),
+                    "object {n} is incomplete"
+                );
                 present += u64::from(body.is_some());
             }
             present
@@ -181,7 +185,7 @@ async fn a_large_object_is_whole_or_absent() {
 }
 
 #[tokio::test]
-async fn the_index_shrinks_with_what_it_holds() {
+async fn compaction_shrinks_the_index_after_segments_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index");
     let mut index = index::Index::open(&path).unwrap();

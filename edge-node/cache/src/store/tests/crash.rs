@@ -55,7 +55,7 @@ fn child_var(name: &str) -> Option<String> {
 /// step.
 #[test]
 #[ignore = "a child process of another test"]
-fn writes_until_killed() {
+fn child_process_that_writes_until_killed() {
     let (Some(dir), Some(round)) = (child_var(CHILD_DIR), child_var(CHILD_ROUND)) else {
         return;
     };
@@ -91,7 +91,7 @@ fn writes_until_killed() {
 fn kill_9_loses_nothing_that_was_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let child_test = format!(
-        "{}::writes_until_killed",
+        "{}::child_process_that_writes_until_killed",
         module_path!().split_once("::").unwrap().1
     );
     let mut last: HashMap<u64, Step> = HashMap::new();

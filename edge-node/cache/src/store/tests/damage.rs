@@ -126,7 +126,7 @@ async fn only_a_few_damaged_files_are_kept() {
 }
 
 #[tokio::test]
-async fn damaged_bodies_and_headers_are_errors_not_bytes() {
+async fn corrupt_bodies_and_headers_give_read_errors() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), 64 * MIB);
     for n in 0..4 {
@@ -188,7 +188,10 @@ async fn lost_and_foreign_segments_do_not_prevent_startup() {
         get(&store, 0).await.unwrap().is_none(),
         "a replaced object does not reappear"
     );
-    assert!(!store.contains(key(100)), "it lost pieces");
+    assert!(
+        !store.contains(key(100)),
+        "an object with lost pieces is dropped"
+    );
     let mut there = 0;
     for n in 1..30 {
         if let Some(body) = get(&store, n).await.unwrap() {
@@ -204,7 +207,7 @@ async fn lost_and_foreign_segments_do_not_prevent_startup() {
 }
 
 #[tokio::test]
-async fn a_record_cut_short_ends_its_segment() {
+async fn a_truncated_record_ends_its_segment() {
     for cut in [1, 64, 3000] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path(), 64 * MIB);

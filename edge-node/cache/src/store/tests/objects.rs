@@ -24,7 +24,10 @@ async fn objects_are_stored_replaced_and_removed() {
     assert_eq!(get(&store, 1).await.unwrap().unwrap(), small(13, 7));
 
     let removal = store.remove(key(1));
-    assert!(!store.contains(key(1)), "invisible before it is awaited");
+    assert!(
+        !store.contains(key(1)),
+        "the removal takes effect before it is awaited"
+    );
     removal.await.unwrap();
     assert_eq!(get(&store, 1).await.unwrap(), None);
 
@@ -53,7 +56,11 @@ async fn cold_read_of_a_small_object_triggers_read_ahead() {
     // With a threshold of zero, every read counts as a page cache miss.
     store.cold_read = Duration::ZERO;
     assert_eq!(after(&store, 1).await, 1);
-    assert_eq!(after(&store, 9).await, 1, "large");
+    assert_eq!(
+        after(&store, 9).await,
+        1,
+        "no read-ahead for a large object"
+    );
     // Read-aheads are bounded, however many requests arrive.
     let slots = u32::try_from(READ_AHEADS_MAX).unwrap();
     let _taken = store.read_aheads.acquire_many(slots).await.unwrap();
@@ -61,7 +68,7 @@ async fn cold_read_of_a_small_object_triggers_read_ahead() {
 }
 
 #[tokio::test]
-async fn new_metadata_keep_the_pieces() {
+async fn updating_metadata_keeps_the_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), 64 * MIB);
     let id = store.next_object_id();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_restart_is_warm_whether_it_was_closed_dropped_or_killed() {
+async fn the_cache_is_warm_after_a_close_a_drop_or_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), 64 * MIB);
     let headless = store.next_object_id();
@@ -67,7 +67,7 @@ async fn a_restart_is_warm_whether_it_was_closed_dropped_or_killed() {
 }
 
 #[test]
-fn a_directory_that_is_not_ours_is_refused() {
+fn an_unusable_or_foreign_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let refused = |path: &Path, budget| {
         Store::open(&config(path, budget), Arc::new(|_: &[Key]| {}))

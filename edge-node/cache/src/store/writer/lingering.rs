@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn evicted_segments_linger_within_a_limit() {
+    fn evicted_segments_stay_readable_within_a_limit() {
         let dir = tempfile::tempdir().unwrap();
         let create = |id| Arc::new(Segment::create(dir.path(), id).unwrap());
         let mut segments: Vec<_> = (0..4).map(create).collect();

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_end_in_order_of_urgency_and_then_of_request() {
+    fn bodies_finish_in_order_of_urgency_and_then_request_order() {
         assert_eq!(
             finishing_order(&["u=5", "u=3", "u=0", "u=3"], None),
             [2, 1, 3, 0]

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_thread_come_in_their_order() {
+    fn lines_from_one_thread_keep_their_order() {
         let lines = Lines::new();
         assert_eq!(taken(&lines), (vec![], 0, 0));
         let long = "x".repeat(CHUNK_BYTES / 3);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_bound_lines_are_dropped_and_counted() {
+    fn lines_over_the_buffer_limit_are_dropped_and_counted() {
         let lines = Lines::new();
         let line = "x".repeat(CHUNK_BYTES - 1) + "\n";
         let max = WAITING_BYTES_MAX / lines.buffers.len() / CHUNK_BYTES + 1;

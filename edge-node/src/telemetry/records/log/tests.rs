@@ -136,7 +136,7 @@ async fn every_record_becomes_a_line() {
 }
 
 #[tokio::test]
-async fn sites_have_files_of_their_own_or_no_lines() {
+async fn a_site_logs_to_its_own_file_unless_its_log_is_off() {
     let dir = tempfile::tempdir().unwrap();
     let mut sites = ["one", "two", "quiet"].map(|name| {
         let host = format!("{name}.test");

@@ -259,7 +259,10 @@ mod tests {
         let (headers, spelling) = (HeaderMap::new(), HeaderCase::default());
         let response = exchange.get("/", &headers, &spelling, deadline).await;
         assert!(matches!(response, PlainOutcome::Whole(_)));
-        assert!(plain_pool.sweep(Instant::now()), "not yet");
+        assert!(
+            plain_pool.sweep(Instant::now()),
+            "the idle timeout has not passed"
+        );
         assert!(is_closed.try_recv().is_err());
         assert!(!plain_pool.sweep(Instant::now() + KeepAliveLimits::ORIGINS.idle_max));
         is_closed.recv().await.unwrap();

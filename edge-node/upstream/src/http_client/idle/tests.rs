@@ -118,7 +118,7 @@ async fn send(pool: &Pool, method: Method) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_lives_as_long_as_the_origin_allows_and_its_name_stays() {
+async fn a_connection_is_reused_until_it_times_out_or_dns_changes() {
     let (origin, pool) = FakeOrigin::start(0, 75, false);
     for _ in 0..4 {
         assert_eq!(send(&pool, Method::GET).await, "192.0.2.1:80 #0");
@@ -142,7 +142,7 @@ async fn a_post_reuses_a_connection_only_within_the_observed_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_distant_origin_has_spares_while_it_is_in_use() {
+async fn spare_connections_to_a_distant_origin_are_kept_while_it_is_in_use() {
     let (origin, pool) = FakeOrigin::start(50, 15, false);
     send(&pool, Method::GET).await;
     sleep(40 * SECOND).await;
@@ -161,7 +161,7 @@ async fn a_distant_origin_has_spares_while_it_is_in_use() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_is_repeated_if_its_spare_times_out() {
+async fn a_request_is_retried_if_its_spare_connection_times_out() {
     let (_origin, pool) = FakeOrigin::start(50, 5, true);
     send(&pool, Method::GET).await;
     // Keep the first connection in use, so that the second of two requests gets the spare.

@@ -261,7 +261,7 @@ fn piece_range_headers_are_parsed_or_rejected() {
 }
 
 #[tokio::test]
-async fn frames_may_be_cut_anywhere() {
+async fn frames_may_be_split_at_any_byte() {
     let (body, manifest) = object(PIECE_BYTES + 70_000);
     for cut in [1_000, 4_093, 65_536, PIECE_BYTES + 1] {
         let (whole, manifest) = (
@@ -314,7 +314,7 @@ async fn corrupt_piece_is_not_delivered() {
 }
 
 #[tokio::test]
-async fn a_manifest_is_proved_by_the_first_piece() {
+async fn the_first_piece_is_verified_against_the_manifest() {
     let (body, manifest) = object(2 * PIECE_BYTES);
     let forged = Manifest {
         pieces: vec![[7; 32]; 2],
@@ -353,7 +353,7 @@ fn transfer_timeout_scales_with_size() {
 }
 
 #[tokio::test]
-async fn an_object_without_body_is_whole_at_once() {
+async fn an_empty_object_completes_immediately() {
     let (_, manifest) = object(0);
     let peer = serving(move |_| {
         let response = object_response(&manifest, b"");

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_confirmed_body_is_sent_once_and_only_while_it_is_wanted() {
+    async fn a_confirmed_body_is_not_replayed_and_continues_only_after_a_response() {
         for has_response in [false, true] {
             let (replay, _) = three_chunks(5, true);
             let mut sent = replay.body();

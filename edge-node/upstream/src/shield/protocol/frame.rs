@@ -317,7 +317,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn frames_survive_their_encoding_and_a_flipped_bit_does_not() {
+    fn frames_round_trip_and_a_flipped_bit_is_detected() {
         let mut response = http::Response::new(());
         for cookie in ["a=1", "b=2"] {
             let value = cookie.parse().unwrap();

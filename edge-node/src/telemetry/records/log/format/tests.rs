@@ -39,7 +39,7 @@ fn line(format: &str, record: &Record<'_>) -> String {
 }
 
 #[test]
-fn combined_is_that_of_apache_and_nginx() {
+fn the_combined_format_matches_apache_and_nginx() {
     let expected = "203.0.113.9 - - [24/Dec/2026:06:45:01 +0000] \"GET /a?b=c&d HTTP/2.0\" 200 5120 \
                     \"https://www.test/\" \"Mozilla/5.0 (X11)\"";
     assert_eq!(line("combined", &record()), expected);
