@@ -58,28 +58,28 @@ const EARLIER: &str = "Sat, 05 Nov 1994 08:49:37 GMT";
 const LATER: &str = "Mon, 07 Nov 1994 08:49:37 GMT";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_hold_on_one_edge() {
+async fn conformance_cases_pass_on_one_edge() {
     check_rows(Setup::Alone).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_hold_behind_a_region_shield() {
+async fn conformance_cases_pass_behind_a_region_shield() {
     check_rows(Setup::Cluster(Shield::Region)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_hold_behind_a_cluster_shield() {
+async fn conformance_cases_pass_behind_a_cluster_shield() {
     check_rows(Setup::Cluster(Shield::Cluster)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_hold_in_a_cluster_without_shields() {
+async fn conformance_cases_pass_in_a_cluster_without_shields() {
     check_rows(Setup::Cluster(Shield::None)).await;
 }
 
 async fn check_rows(setup: Setup) {
     let wanted = std::env::var_os("TESTS_ROWS").unwrap_or_default();
-    let wanted = wanted.to_str().expect("a readable word");
+    let wanted = wanted.to_str().expect("TESTS_ROWS is UTF-8");
     let cases: Vec<Case> = [
         storability::cases(),
         partial_content::cases(),

@@ -494,26 +494,22 @@ fn others() -> Vec<Case> {
     vec![
         reused(
             "9111 §4.2",
-            "what is fresh for long is not asked for",
+            "a fresh response is a hit",
             get().cc("max-age=3600"),
         ),
-        case("9111 §4.2", "what has become stale is asked for")
+        case("9111 §4.2", "a stale response is fetched again")
             .then(get().cc("max-age=1"))
             .then(get().after(super::A_SECOND_PASSES)),
-        case("9111 §5.1", "Age counts from the origin's")
+        case("9111 §5.1", "Age includes the origin's Age")
             .then(get().cc("max-age=600").origin_header("age", "100"))
             .then(get().hit().age(100)),
-        case("9111 §5.1", "Age is there once")
+        case("9111 §5.1", "Age is sent once")
             .then(get().cc("max-age=600").origin_header("age", "100"))
             .then(get().after(super::A_SECOND_PASSES).hit().age(102)),
-        case("9111 §5.1", "what the origin has just made has no Age")
-            .then(get().cc("max-age=60").lacks("age")),
-        case(
-            "9111 §5.1",
-            "what the origin has just made and is not stored has no Age",
-        )
-        .then(get().cc("no-store").lacks("age")),
-        case("9111 §5.1", "what the origin has just confirmed has no Age")
+        case("9111 §5.1", "a new response has no Age").then(get().cc("max-age=60").lacks("age")),
+        case("9111 §5.1", "a new uncacheable response has no Age")
+            .then(get().cc("no-store").lacks("age")),
+        case("9111 §5.1", "a revalidated response has no Age")
             .then(
                 get()
                     .cc("max-age=60")
@@ -527,7 +523,7 @@ fn others() -> Vec<Case> {
                     .validated()
                     .lacks("age"),
             ),
-        case("9111 §5.1", "the Age of what another cache had goes on")
+        case("9111 §5.1", "the Age from an upstream cache is forwarded")
             .then(get().cc("max-age=60").origin_header("age", "30").age(30)),
         case("9111 §5.1", "a hit has an Age")
             .then(get().cc("max-age=60"))
@@ -537,7 +533,7 @@ fn others() -> Vec<Case> {
             .then(get().after(super::A_SECOND_PASSES).hit().age(2)),
         case(
             "9213 §2.2",
-            "CDN-Cache-Control of a 304 counts instead of its Cache-Control",
+            "CDN-Cache-Control in a 304 overrides its Cache-Control",
         )
         .then(get().cc("max-age=1").origin_header("etag", "\"a\""))
         .then(
@@ -552,7 +548,7 @@ fn others() -> Vec<Case> {
         .then(get().hit()),
         case(
             "9213 §2.1",
-            "a field that CDN-Cache-Control names is not kept",
+            "a header named by CDN-Cache-Control is not stored",
         )
         .then(
             get()
@@ -562,7 +558,7 @@ fn others() -> Vec<Case> {
         .then(get().hit().lacks("x-a")),
         case(
             "9213 §2.2",
-            "must-revalidate of CDN-Cache-Control forbids stale answers",
+            "must-revalidate in CDN-Cache-Control forbids stale responses",
         )
         .then(
             get()
@@ -581,7 +577,7 @@ fn others() -> Vec<Case> {
         ),
         case(
             "9213 §2.2",
-            "must-revalidate of Cache-Control forbids nothing beside CDN-Cache-Control",
+            "must-revalidate in Cache-Control is ignored with CDN-Cache-Control",
         )
         .then(
             get()
@@ -596,7 +592,7 @@ fn others() -> Vec<Case> {
                 .validated()
                 .of(1),
         ),
-        case("9213 §2", "CDN-Cache-Control goes on to the client")
+        case("9213 §2", "CDN-Cache-Control is forwarded to the client")
             .then(get().origin_header("cdn-cache-control", "max-age=60"))
             .then(get().hit().has("cdn-cache-control", "max-age=60")),
     ]

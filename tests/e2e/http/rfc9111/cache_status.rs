@@ -6,7 +6,7 @@ use super::{A_SECOND_PASSES, Case, case, get, head, request};
 pub(super) fn cases(source: &str) -> Vec<Case> {
     let stored = || get().cc("max-age=60").origin_header("etag", "\"a\"");
     vec![
-        case("9211 §2.1", "a hit is a hit, with its ttl")
+        case("9211 §2.1", "a hit has hit and ttl")
             .then(stored())
             .then(
                 get()
@@ -32,7 +32,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .forwarded()
                     .cache_status("fwd=vary-miss"),
             ),
-        case("9211 §2.2", "what is stale is told so")
+        case("9211 §2.2", "a revalidation is fwd=stale")
             .then(get().cc("max-age=1").origin_header("etag", "\"a\""))
             .then(
                 get()
@@ -43,7 +43,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .cache_status("fwd=stale")
                     .cache_status("fwd-status=304"),
             ),
-        case("9211 §2.2", "what is stale and replaced is told so")
+        case("9211 §2.2", "a replaced response is fwd=stale and stored")
             .then(get().cc("max-age=1").origin_header("etag", "\"a\""))
             .then(
                 get()
@@ -53,18 +53,15 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .cache_status("fwd=stale")
                     .cache_status("; stored"),
             ),
-        case(
-            "9211 §2.2",
-            "a request that does not want what is fresh is told so",
-        )
-        .then(stored())
-        .then(
-            stored()
-                .request_header("cache-control", "no-cache")
-                .forwarded()
-                .cache_status("fwd=request"),
-        ),
-        case("9211 §2.2", "max-age=0 does not want what is fresh either")
+        case("9211 §2.2", "no-cache in a request is fwd=request")
+            .then(stored())
+            .then(
+                stored()
+                    .request_header("cache-control", "no-cache")
+                    .forwarded()
+                    .cache_status("fwd=request"),
+            ),
+        case("9211 §2.2", "max-age=0 in a request is fwd=request")
             .then(stored())
             .then(
                 stored()
@@ -72,14 +69,14 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .forwarded()
                     .cache_status("fwd=request"),
             ),
-        case("9211 §2.2", "no-cache of what is not there is a miss").then(
+        case("9211 §2.2", "no-cache on a miss is fwd=uri-miss").then(
             stored()
                 .request_header("cache-control", "no-cache")
                 .cache_status("fwd=uri-miss"),
         ),
         case(
             "9211 §2.2",
-            "what is fresh and confirmed on request is told so",
+            "a forced revalidation is fwd=request with fwd-status=304",
         )
         .then(stored())
         .then(
@@ -91,7 +88,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                 .cache_status("fwd=request")
                 .cache_status("fwd-status=304"),
         ),
-        case("9211 §2.2", "what is missing of a part is told so")
+        case("9211 §2.2", "completing a partial response is fwd=partial")
             .then(
                 stored()
                     .request_header("range", "bytes=0-4")
@@ -109,7 +106,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .body("0123456789")
                     .cache_status("fwd=partial"),
             ),
-        case("9211 §2.1", "a part that is kept is a hit")
+        case("9211 §2.1", "a stored partial response is a hit")
             .then(
                 stored()
                     .request_header("range", "bytes=0-4")
@@ -125,45 +122,39 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .body("12")
                     .cache_status("; hit"),
             ),
-        case(
-            "9211 §2.2",
-            "what is never stored is told to be a miss every time",
-        )
-        .then(
-            get()
-                .cc("no-store")
-                .cache_status("fwd=")
-                .lacks_part("cache-status", "stored"),
-        )
-        .then(
-            get()
-                .cc("no-store")
-                .cache_status("fwd=")
-                .lacks_part("cache-status", "hit"),
-        ),
-        case("9211 §2.1", "a hit has no reason to go forward")
+        case("9211 §2.2", "an uncacheable response is a miss every time")
+            .then(
+                get()
+                    .cc("no-store")
+                    .cache_status("fwd=")
+                    .lacks_part("cache-status", "stored"),
+            )
+            .then(
+                get()
+                    .cc("no-store")
+                    .cache_status("fwd=")
+                    .lacks_part("cache-status", "hit"),
+            ),
+        case("9211 §2.1", "a hit has no fwd parameter")
             .then(stored())
             .then(get().hit().lacks_part("cache-status", "fwd")),
-        case("9211 §2.2", "an origin that does not answer is told")
+        case("9211 §2.2", "an origin failure has a fwd parameter")
             .then(get().closes().gets(502).cache_status("fwd=")),
-        case(
-            "9211 §2.2",
-            "a validation that fails is told to be of what is stale",
-        )
-        .then(
-            get()
-                .cc("max-age=1, must-revalidate")
-                .origin_header("etag", "\"a\""),
-        )
-        .then(
-            get()
-                .after(A_SECOND_PASSES)
-                .closes()
-                .forwarded()
-                .gets(502)
-                .cache_status("fwd=stale"),
-        ),
-        case("9211 §2.2", "a POST that fails is told to be one").then(
+        case("9211 §2.2", "a failed revalidation is fwd=stale")
+            .then(
+                get()
+                    .cc("max-age=1, must-revalidate")
+                    .origin_header("etag", "\"a\""),
+            )
+            .then(
+                get()
+                    .after(A_SECOND_PASSES)
+                    .closes()
+                    .forwarded()
+                    .gets(502)
+                    .cache_status("fwd=stale"),
+            ),
+        case("9211 §2.2", "a failed POST is fwd=method").then(
             request("POST")
                 .closes()
                 .gets(502)
@@ -171,7 +162,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
         ),
         case(
             "9211 §2.2",
-            "only-if-cached of what is not there is neither a hit nor goes forward",
+            "an only-if-cached miss has neither hit nor fwd",
         )
         .then(
             get()
@@ -180,15 +171,14 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                 .gets(504)
                 .cache_status("edge-1; detail=\"only-if-cached\""),
         ),
-        case("9211 §2.2", "a POST is told to be one")
-            .then(request("POST").cache_status("fwd=method")),
-        case("9211 §2.2", "an unknown method is told to be one")
+        case("9211 §2.2", "a POST is fwd=method").then(request("POST").cache_status("fwd=method")),
+        case("9211 §2.2", "an unknown method is fwd=method")
             .then(request("FOO").cache_status("fwd=method")),
-        case("9211 §2.2", "a GET with a body passes by")
+        case("9211 §2.2", "a GET with a body is fwd=bypass")
             .then(get().sends("x").cache_status("fwd=bypass")),
         case(
             "9211 §2.3",
-            "an answer that is not stored is not told to be",
+            "an uncacheable response has no stored parameter",
         )
         .then(
             get()
@@ -196,7 +186,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                 .cache_status("fwd=uri-miss")
                 .cache_status(&format!("detail=\"{source}")),
         ),
-        case("9211 §2.6", "a hit has a ttl that falls")
+        case("9211 §2.6", "the ttl of a hit decreases")
             .then(get().cc("max-age=600"))
             .then(get().after(A_SECOND_PASSES).hit().ttl(598)),
         case("9211 §2.5", "a stale hit has a negative ttl")
@@ -208,7 +198,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
             .then(get().in_background().cache_status("hit").ttl(-30)),
         case(
             "9211 §2.5",
-            "a stale answer instead of an error has a negative ttl, and the origin was asked",
+            "a stale response on error is fwd=stale with a negative ttl",
         )
         .then(
             get()
@@ -224,14 +214,14 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                 .cache_status("fwd=stale; ttl=")
                 .ttl(-30),
         ),
-        case("9211 §2", "what other caches said stays in front")
+        case("9211 §2", "members from upstream caches come first")
             .then(
                 stored()
                     .origin_header("cache-status", "shield; hit")
                     .cache_status("shield; hit, edge-1; fwd=uri-miss"),
             )
             .then(get().hit().cache_status("shield; hit, edge-1; hit")),
-        case("9211 §2.1", "a 304 from the store is a hit")
+        case("9211 §2.1", "a 304 from the cache is a hit")
             .then(stored())
             .then(
                 get()
@@ -240,7 +230,7 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .gets(304)
                     .cache_status("; hit"),
             ),
-        case("9211 §2.1", "a part from the store is a hit")
+        case("9211 §2.1", "a range from the cache is a hit")
             .then(stored())
             .then(
                 get()
@@ -249,14 +239,10 @@ pub(super) fn cases(source: &str) -> Vec<Case> {
                     .gets(206)
                     .cache_status("; hit"),
             ),
-        case("9211 §2.1", "a HEAD from the store is a hit")
+        case("9211 §2.1", "a HEAD from the cache is a hit")
             .then(stored())
             .then(head().hit().cache_status("; hit")),
-        case(
-            "9211 §2.2",
-            "what is not there and only wanted from the store is no hit",
-        )
-        .then(
+        case("9211 §2.2", "an only-if-cached miss is 504").then(
             get()
                 .request_header("cache-control", "only-if-cached")
                 .hit()

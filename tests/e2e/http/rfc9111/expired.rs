@@ -18,7 +18,7 @@ fn background_revalidation() -> Vec<Case> {
     let mut cases = vec![
         case(
             "5861 §3",
-            "within the window the stale answer is used, and validated behind",
+            "stale-while-revalidate serves stale and revalidates in the background",
         )
         .then(
             get()
@@ -35,11 +35,11 @@ fn background_revalidation() -> Vec<Case> {
                 .with("if-none-match", "\"a\""),
         )
         .then(get().after(A_SECOND_PASSES).hit()),
-        case("5861 §3", "what comes behind replaces the stale answer")
+        case("5861 §3", "a background fetch replaces the stale response")
             .then(get().cc("max-age=1, stale-while-revalidate=60"))
             .then(later().cc("max-age=60").in_background())
             .then(get().hit().of(2)),
-        case("5861 §3", "an error behind leaves the stale answer")
+        case("5861 §3", "a background error keeps the stale response")
             .then(get().cc("max-age=1, stale-while-revalidate=60, stale-if-error=60"))
             .then(later().origin_status(503).in_background())
             .then(get().origin_status(503).in_background()),
@@ -50,48 +50,45 @@ fn background_revalidation() -> Vec<Case> {
                     .cc("max-age=0, stale-while-revalidate=60")
                     .in_background(),
             ),
-        case("5861 §3", "outside the window it is asked for first")
+        case("5861 §3", "after the window the request is forwarded")
             .then(
                 get()
                     .cc("max-age=1, stale-while-revalidate=1")
                     .origin_header("etag", "\"a\""),
             )
             .then(later().after(A_SECOND_PASSES * 3 / 2).forwarded()),
-        case("5861 §3", "no window, no stale answer")
+        case("5861 §3", "a zero window serves nothing stale")
             .then(
                 get()
                     .cc("max-age=1, stale-while-revalidate=0")
                     .origin_header("etag", "\"a\""),
             )
             .then(later().forwarded()),
-        case("5861 §3", "a window that is no number is none")
+        case("5861 §3", "a non-numeric window is ignored")
             .then(
                 get()
                     .cc("max-age=1, stale-while-revalidate=x")
                     .origin_header("etag", "\"a\""),
             )
             .then(later().forwarded()),
-        case("5861 §3", "a stale answer is told to be one")
+        case("5861 §3", "a stale hit has Age and a negative ttl")
             .then(get().cc("max-age=1, stale-while-revalidate=60"))
             .then(later().in_background().age(2).cache_status("hit").ttl(-1)),
-        case(
-            "5861 §3",
-            "a window counts from the end of the lifetime, with Age",
-        )
-        .then(
-            get()
-                .cc("max-age=60, stale-while-revalidate=60")
-                .origin_header("age", "90"),
-        )
-        .then(get().cc("max-age=60").in_background()),
-        case("5861 §3", "a window that Age has passed is none")
+        case("5861 §3", "the window starts when Age reaches the lifetime")
+            .then(
+                get()
+                    .cc("max-age=60, stale-while-revalidate=60")
+                    .origin_header("age", "90"),
+            )
+            .then(get().cc("max-age=60").in_background()),
+        case("5861 §3", "an Age beyond the window serves nothing stale")
             .then(
                 get()
                     .cc("max-age=60, stale-while-revalidate=60")
                     .origin_header("age", "150"),
             )
             .then(get().forwarded()),
-        case("5861 §3", "no-cache in a request forbids a stale answer")
+        case("5861 §3", "no-cache in a request forbids a stale response")
             .then(
                 get()
                     .cc("max-age=1, stale-while-revalidate=60")
@@ -103,7 +100,7 @@ fn background_revalidation() -> Vec<Case> {
                     .cc("max-age=60")
                     .forwarded(),
             ),
-        case("5861 §3", "min-fresh in a request forbids a stale answer")
+        case("5861 §3", "min-fresh in a request forbids a stale response")
             .then(
                 get()
                     .cc("max-age=1, stale-while-revalidate=60")
@@ -115,7 +112,7 @@ fn background_revalidation() -> Vec<Case> {
                     .cc("max-age=60")
                     .forwarded(),
             ),
-        case("5861 §3", "a range of a stale answer is one, too")
+        case("5861 §3", "a range is served from a stale response")
             .then(
                 get()
                     .cc("max-age=1, stale-while-revalidate=60")
@@ -132,30 +129,33 @@ fn background_revalidation() -> Vec<Case> {
                     .without("range"),
             )
             .then(get().hit().of(2)),
-        case("5861 §3", "what comes behind may be 404")
+        case("5861 §3", "a background 404 replaces the stale response")
             .then(get().cc("max-age=1, stale-while-revalidate=60"))
             .then(later().origin_status(404).cc("max-age=60").in_background())
             .then(get().hit().of(2)),
-        case("5861 §3", "what comes behind and is private removes")
-            .then(get().cc("max-age=1, stale-while-revalidate=60"))
-            .then(later().cc("private").in_background())
-            .then(get().forwarded()),
-        case("9213 §2", "CDN-Cache-Control may give the window")
+        case(
+            "5861 §3",
+            "a private background response removes the stale one",
+        )
+        .then(get().cc("max-age=1, stale-while-revalidate=60"))
+        .then(later().cc("private").in_background())
+        .then(get().forwarded()),
+        case("9213 §2", "CDN-Cache-Control may set the window")
             .then(
                 get()
                     .origin_header("cdn-cache-control", "max-age=1, stale-while-revalidate=60")
                     .cc("no-store"),
             )
             .then(later().cc("max-age=60").in_background()),
-        case("5861 §3", "s-maxage leaves a window that stands beside it")
+        case("5861 §3", "s-maxage does not cancel an explicit window")
             .then(get().cc("s-maxage=1, stale-while-revalidate=60"))
             .then(later().cc("max-age=60").in_background()),
-        case("5861 §3", "a window without a number has no end")
+        case("5861 §3", "a window without a value is unlimited")
             .then(get().cc("s-maxage=1, stale-while-revalidate"))
             .then(later().cc("max-age=60").in_background()),
         case(
             "9111 §5.2.2.10",
-            "s-maxage alone forbids what a client accepts",
+            "s-maxage overrides the client's max-stale",
         )
         .then(get().cc("s-maxage=1").origin_header("etag", "\"a\""))
         .then(
@@ -166,7 +166,7 @@ fn background_revalidation() -> Vec<Case> {
     ];
     for forbidding in ["must-revalidate", "proxy-revalidate", "no-cache"] {
         cases.push(
-            case("9111 §4.2.4", format!("{forbidding} forbids the window"))
+            case("9111 §4.2.4", format!("{forbidding} disables the window"))
                 .then(
                     get()
                         .cc(&format!(
@@ -205,23 +205,20 @@ fn instead_of_errors() -> Vec<Case> {
                 .then(later().origin_status(status).forwarded()),
         );
         cases.push(
-            case(
-                "9111 §4.2.4",
-                format!("{status}, and nobody speaks of a window"),
-            )
-            .then(tagged("max-age=1"))
-            .then(
-                later()
-                    .origin_status(status)
-                    .validated()
-                    .of(1)
-                    .cache_status("fwd=stale")
-                    .cache_status("detail="),
-            ),
+            case("9111 §4.2.4", format!("{status} with the default window"))
+                .then(tagged("max-age=1"))
+                .then(
+                    later()
+                        .origin_status(status)
+                        .validated()
+                        .of(1)
+                        .cache_status("fwd=stale")
+                        .cache_status("detail="),
+                ),
         );
     }
     for status in [401, 403, 404, 410, 451] {
-        let name = format!("{status} withdraws what a later error would bring back");
+        let name = format!("{status} removes the stale response");
         cases.push(
             case("5861 §4", name)
                 .then(tagged("max-age=1, stale-if-error=60"))
@@ -229,13 +226,16 @@ fn instead_of_errors() -> Vec<Case> {
                 .then(get().origin_status(503).forwarded()),
         );
         cases.push(
-            case("5861 §3", format!("{status} behind ends the window"))
-                .then(tagged("max-age=1, stale-while-revalidate=60"))
-                .then(later().origin_status(status).cc("no-store").in_background())
-                .then(get().origin_status(503).forwarded()),
+            case(
+                "5861 §3",
+                format!("{status} in the background ends the window"),
+            )
+            .then(tagged("max-age=1, stale-while-revalidate=60"))
+            .then(later().origin_status(status).cc("no-store").in_background())
+            .then(get().origin_status(503).forwarded()),
         );
         cases.push(
-            case("9111 §4.1", format!("{status} withdraws all variants"))
+            case("9111 §4.1", format!("{status} removes all variants"))
                 .then(
                     get()
                         .request_header("accept-language", "en")
@@ -253,47 +253,47 @@ fn instead_of_errors() -> Vec<Case> {
         );
     }
     cases.push(
-        case("5861 §4", "403 for one visitor's cookie is not for others")
-            .then(
-                get()
-                    .request_header("cookie", "a=1")
-                    .cc("max-age=60")
-                    .origin_header("vary", "cookie"),
-            )
-            .then(
-                get()
-                    .request_header("cookie", "a=2")
-                    .origin_status(403)
-                    .cc("no-store")
-                    .forwarded(),
-            )
-            .then(get().request_header("cookie", "a=1").hit()),
+        case(
+            "5861 §4",
+            "403 for one cookie does not affect other variants",
+        )
+        .then(
+            get()
+                .request_header("cookie", "a=1")
+                .cc("max-age=60")
+                .origin_header("vary", "cookie"),
+        )
+        .then(
+            get()
+                .request_header("cookie", "a=2")
+                .origin_status(403)
+                .cc("no-store")
+                .forwarded(),
+        )
+        .then(get().request_header("cookie", "a=1").hit()),
     );
     for status in [400, 403, 404, 410, 501] {
         cases.push(
             case(
                 "5861 §4",
-                format!("{status} is no error that a stale answer replaces"),
+                format!("{status} does not trigger stale-if-error"),
             )
             .then(tagged("max-age=1, stale-if-error=60"))
             .then(later().origin_status(status).forwarded()),
         );
     }
     cases.push(
-        case("5861 §4", "an origin that closes, within the window")
+        case("5861 §4", "origin closes within the window")
             .then(tagged("max-age=1, stale-if-error=60"))
             .then(later().closes().validated().of(1)),
     );
     cases.push(
-        case(
-            "5861 §4",
-            "an origin that breaks off in its head, within the window",
-        )
-        .then(tagged("max-age=1, stale-if-error=60"))
-        .then(later().breaks().validated().of(1)),
+        case("5861 §4", "origin truncates its headers within the window")
+            .then(tagged("max-age=1, stale-if-error=60"))
+            .then(later().breaks().validated().of(1)),
     );
     cases.push(
-        case("5861 §4", "an origin that closes, outside the window")
+        case("5861 §4", "origin closes outside the window")
             .then(tagged("max-age=1, stale-if-error=1"))
             .then(
                 later()
@@ -304,24 +304,20 @@ fn instead_of_errors() -> Vec<Case> {
             ),
     );
     cases.push(
-        case(
-            "9111 §4.2.4",
-            "an origin that closes, and nobody speaks of a window",
-        )
-        .then(tagged("max-age=1"))
-        .then(later().closes().validated().of(1).cache_status("fwd=stale")),
+        case("9111 §4.2.4", "origin closes with the default window")
+            .then(tagged("max-age=1"))
+            .then(later().closes().validated().of(1).cache_status("fwd=stale")),
     );
     cases.push(
-        case("9111 §4.2.4", "an origin that closes, and no window")
+        case("9111 §4.2.4", "origin closes with a zero window")
             .then(tagged("max-age=1, stale-if-error=0"))
             .then(later().closes().forwarded().gets(502)),
     );
     cases.push(
-        case("9111 §4.2.4", "an origin that closes, and nothing stored")
-            .then(get().closes().gets(502)),
+        case("9111 §4.2.4", "origin closes and nothing is stored").then(get().closes().gets(502)),
     );
     cases.push(
-        case("5861 §4", "a request may bring the window")
+        case("5861 §4", "a request may set stale-if-error")
             .then(tagged("max-age=1, stale-if-error=0"))
             .then(
                 later()
@@ -341,7 +337,7 @@ fn instead_of_errors() -> Vec<Case> {
         cases.push(
             case(
                 "9111 §4.2.4",
-                format!("{forbidding} forbids the stale answer on 503"),
+                format!("{forbidding} forbids a stale response on 503"),
             )
             .then(tagged(&directives))
             .then(later().origin_status(503).forwarded()),
@@ -349,14 +345,14 @@ fn instead_of_errors() -> Vec<Case> {
         cases.push(
             case(
                 "9111 §4.2.4",
-                format!("{forbidding} forbids the stale answer on a closing origin"),
+                format!("{forbidding} forbids a stale response if the origin closes"),
             )
             .then(tagged(&directives))
             .then(later().closes().forwarded().gets(502)),
         );
     }
     cases.push(
-        case("5861 §4", "after an error the origin is asked again")
+        case("5861 §4", "the origin is retried after an error")
             .then(tagged("max-age=1, stale-if-error=60"))
             .then(later().origin_status(503).validated().of(1))
             .then(get().cc("max-age=60").validated())
@@ -372,17 +368,20 @@ fn immutable() -> Vec<Case> {
             .origin_header("etag", "\"a\"")
     };
     vec![
-        case("8246 §2", "a reload of what is immutable is not passed on")
+        case("8246 §2", "a reload of an immutable response is a hit")
             .then(stored())
             .then(get().request_header("cache-control", "max-age=0").hit()),
-        case("8246 §2", "a forced reload of what is immutable is")
-            .then(stored())
-            .then(
-                get()
-                    .request_header("cache-control", "no-cache")
-                    .forwarded(),
-            ),
-        case("8246 §2", "what is immutable is validated when it is stale")
+        case(
+            "8246 §2",
+            "a forced reload of an immutable response is forwarded",
+        )
+        .then(stored())
+        .then(
+            get()
+                .request_header("cache-control", "no-cache")
+                .forwarded(),
+        ),
+        case("8246 §2", "a stale immutable response is revalidated")
             .then(
                 get()
                     .cc("max-age=1, immutable")

@@ -6,7 +6,7 @@ pub(super) fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["POST", "PUT", "DELETE", "PATCH", "M-SEARCH", "FOO"] {
         cases.push(
-            case("9111 §4.4", format!("{method} makes its target doubtful"))
+            case("9111 §4.4", format!("{method} invalidates its target"))
                 .then(stored())
                 .then(request(method))
                 .then(get().forwarded()),
@@ -15,7 +15,7 @@ pub(super) fn cases() -> Vec<Case> {
             cases.push(
                 case(
                     "9111 §4.4",
-                    format!("{method} answered by {status} makes its target doubtful"),
+                    format!("{method} with status {status} invalidates its target"),
                 )
                 .then(stored())
                 .then(request(method).origin_status(status))
@@ -26,7 +26,7 @@ pub(super) fn cases() -> Vec<Case> {
             cases.push(
                 case(
                     "9111 §4.4",
-                    format!("{method} answered by {status} changes nothing"),
+                    format!("{method} with status {status} invalidates nothing"),
                 )
                 .then(stored())
                 .then(request(method).origin_status(status))
@@ -37,10 +37,13 @@ pub(super) fn cases() -> Vec<Case> {
     for method in ["OPTIONS", "TRACE"] {
         let section = "9110 §9.2.1";
         cases.push(
-            case(section, format!("{method}, which is safe, changes nothing"))
-                .then(stored())
-                .then(request(method))
-                .then(get().hit()),
+            case(
+                section,
+                format!("the safe method {method} invalidates nothing"),
+            )
+            .then(stored())
+            .then(request(method))
+            .then(get().hit()),
         );
     }
     for field in ["location", "content-location"] {
@@ -57,15 +60,20 @@ pub(super) fn cases() -> Vec<Case> {
         // The name, the request path, the reference, and whether it resolves to `/item/5` on this host.
         for (name, from, reference, same) in [
             ("an absolute path", "/", "{base}/item/5", true),
-            ("a whole URL", "/", "http://site.test{base}/item/5", true),
             (
-                "a whole URL with its host in another case",
+                "an absolute URL",
+                "/",
+                "http://site.test{base}/item/5",
+                true,
+            ),
+            (
+                "an absolute URL with an upper-case host",
                 "/",
                 "http://SITE.test{base}/item/5",
                 true,
             ),
             (
-                "a whole URL with the usual port",
+                "an absolute URL with the default port",
                 "/",
                 "http://site.test:80{base}/item/5",
                 true,
@@ -78,9 +86,9 @@ pub(super) fn cases() -> Vec<Case> {
             ),
             ("a relative path", "/", "item/5", true),
             ("a relative path with a dot", "/", "./item/5", true),
-            ("a relative path beside it", "/item/4", "5", true),
-            ("a relative path upwards", "/other/x", "../item/5", true),
-            ("a path with dots within", "/", "{base}/x/../item/5", true),
+            ("a relative path to a sibling", "/item/4", "5", true),
+            ("a relative path with ..", "/other/x", "../item/5", true),
+            ("a path with dot segments", "/", "{base}/x/../item/5", true),
             ("a path with a fragment", "/", "{base}/item/5#part", true),
             ("an encoded path", "/", "{base}/%69tem/5", true),
             (
@@ -102,7 +110,7 @@ pub(super) fn cases() -> Vec<Case> {
                 false,
             ),
             ("another path", "/", "{base}/item/6", false),
-            ("no reference", "/", "http://[::", false),
+            ("an invalid reference", "/", "http://[::", false),
         ] {
             let name = format!("{field} as {name}");
             cases.push(reference_case(&name, "POST", from, field, reference, same));
@@ -134,7 +142,7 @@ pub(super) fn cases() -> Vec<Case> {
         );
     }
     cases.push(
-        case("9111 §4.4", "POST makes all variants doubtful")
+        case("9111 §4.4", "POST invalidates all variants")
             .then(
                 stored()
                     .origin_header("vary", "X-A")
@@ -150,26 +158,23 @@ pub(super) fn cases() -> Vec<Case> {
             .then(get().request_header("x-a", "2").forwarded()),
     );
     cases.push(
-        case("9111 §4.4", "POST leaves other queries")
+        case("9111 §4.4", "POST does not invalidate other queries")
             .then(stored().at("/?a=1"))
             .then(request("POST").at("/?a=2"))
             .then(get().at("/?a=1").hit()),
     );
     cases.push(
-        case("9111 §4.4", "what comes after a POST is kept")
+        case("9111 §4.4", "a response fetched after a POST is stored")
             .then(stored())
             .then(request("POST"))
             .then(stored())
             .then(get().hit().of(3)),
     );
     cases.push(
-        case(
-            "9111 §4.4",
-            "a POST that the origin does not answer changes nothing",
-        )
-        .then(stored())
-        .then(request("POST").closes().gets(502))
-        .then(get().hit()),
+        case("9111 §4.4", "a POST without a response invalidates nothing")
+            .then(stored())
+            .then(request("POST").closes().gets(502))
+            .then(get().hit()),
     );
     cases
 }
@@ -189,9 +194,9 @@ fn reference_case(
 ) -> Case {
     let again = get().at("/item/5");
     let (verb, again) = if same {
-        ("makes that doubtful", again.forwarded())
+        ("invalidates that URL", again.forwarded())
     } else {
-        ("changes nothing", again.hit())
+        ("invalidates nothing", again.hit())
     };
     case("9111 §4.4", format!("{name} {verb}"))
         .then(stored().at("/item/5"))

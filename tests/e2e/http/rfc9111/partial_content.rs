@@ -48,7 +48,7 @@ fn again() -> Exchange {
 fn stored_parts() -> Vec<Case> {
     let section = "9111 §3.3";
     let mut cases = vec![
-        case(section, "a suffix is answered from the last part")
+        case(section, "a suffix range is served from the last part")
             .then(tagged(last()))
             .then(
                 get()
@@ -57,7 +57,7 @@ fn stored_parts() -> Vec<Case> {
                     .gets(206)
                     .body("56789"),
             ),
-        case(section, "an open range is answered from the last part")
+        case(section, "an open range is served from the last part")
             .then(tagged(last()))
             .then(
                 get()
@@ -66,7 +66,7 @@ fn stored_parts() -> Vec<Case> {
                     .gets(206)
                     .body("789"),
             ),
-        case(section, "a range across the end of a part is asked for")
+        case(section, "a range past the end of a part is forwarded")
             .then(tagged(first()))
             .then(
                 get()
@@ -90,11 +90,11 @@ fn stored_parts() -> Vec<Case> {
         case(section, "a stale part is not used without being validated")
             .then(first().cc("max-age=1").origin_header("etag", "\"a\""))
             .then(again().after(A_SECOND_PASSES).forwarded()),
-        case(section, "a part that POST made doubtful is not used")
+        case(section, "a part invalidated by POST is not used")
             .then(tagged(first()))
             .then(request("POST"))
             .then(again().forwarded()),
-        case(section, "a condition that a part fulfils is answered")
+        case(section, "If-None-Match that matches a part gets 304")
             .then(tagged(first()))
             .then(
                 again()
@@ -102,7 +102,7 @@ fn stored_parts() -> Vec<Case> {
                     .either()
                     .gets(304),
             ),
-        case(section, "If-Range with another tag does not get a part")
+        case(section, "If-Range with another ETag does not get a part")
             .then(tagged(first()))
             .then(
                 again()
@@ -120,15 +120,18 @@ fn stored_parts() -> Vec<Case> {
                     .gets(200)
                     .has("content-length", "10"),
             ),
-        case(section, "a part that is all of it may be taken for it")
-            .then(
-                tagged(get().request_header("range", "bytes=0-"))
-                    .origin_status(206)
-                    .origin_header("content-range", "bytes 0-9/10")
-                    .content(WHOLE),
-            )
-            .then(get().content(WHOLE).either().gets(200).body(WHOLE)),
-        case("9111 §3.4", "parts with one strong date make a whole")
+        case(
+            section,
+            "a part that covers the object may be served as 200",
+        )
+        .then(
+            tagged(get().request_header("range", "bytes=0-"))
+                .origin_status(206)
+                .origin_header("content-range", "bytes 0-9/10")
+                .content(WHOLE),
+        )
+        .then(get().content(WHOLE).either().gets(200).body(WHOLE)),
+        case("9111 §3.4", "parts with the same strong date are combined")
             .then(
                 first()
                     .cc("max-age=60")
@@ -142,33 +145,30 @@ fn stored_parts() -> Vec<Case> {
                     .of(2),
             )
             .then(get().content(WHOLE).either().gets(200).body(WHOLE)),
-        case(
-            "9111 §3.4",
-            "a part in the middle does not make a whole of the others",
-        )
-        .then(
-            tagged(get().request_header("range", "bytes=0-2"))
-                .origin_status(206)
-                .origin_header("content-range", "bytes 0-2/10")
-                .content("012"),
-        )
-        .then(tagged(last()).forwarded().of(2))
-        .then(all()),
+        case("9111 §3.4", "parts with a gap are not combined")
+            .then(
+                tagged(get().request_header("range", "bytes=0-2"))
+                    .origin_status(206)
+                    .origin_header("content-range", "bytes 0-2/10")
+                    .content("012"),
+            )
+            .then(tagged(last()).forwarded().of(2))
+            .then(all()),
     ];
     for directives in ["no-store", "private, max-age=60"] {
         cases.push(
-            case(section, format!("a part with {directives} is not kept"))
+            case(section, format!("a part with {directives} is not stored"))
                 .then(first().cc(directives).origin_header("etag", "\"a\""))
                 .then(again().forwarded()),
         );
     }
     cases.push(
-        case(section, "a part for Authorization is not kept")
+        case(section, "a part for Authorization is not stored")
             .then(tagged(first()).request_header("authorization", "Basic eDp5"))
             .then(again().forwarded()),
     );
     cases.push(
-        case(section, "a part with a cookie is not kept")
+        case(section, "a part with Set-Cookie is not stored")
             .then(tagged(first()).origin_header("set-cookie", "id=1"))
             .then(again().forwarded()),
     );
@@ -179,27 +179,27 @@ fn stored_parts() -> Vec<Case> {
 fn malformed() -> Vec<Case> {
     let mut cases = Vec::new();
     for (name, content_range, content) in [
-        ("of unknown whole length", "bytes 0-4/*", "01234"),
+        ("of unknown total length", "bytes 0-4/*", "01234"),
         ("that ends before it begins", "bytes 4-0/10", "01234"),
-        ("that is longer than the whole", "bytes 0-4/3", "01234"),
+        ("that is longer than the object", "bytes 0-4/3", "01234"),
         ("shorter than its range", "bytes 0-9/10", "01234"),
         ("longer than its range", "bytes 0-1/10", "01234"),
         ("of another unit", "lines 0-4/10", "01234"),
         ("without a unit", "0-4/10", "01234"),
-        ("in negative numbers", "bytes -5-4/10", "01234"),
+        ("with a negative offset", "bytes -5-4/10", "01234"),
         ("without an end", "bytes 0-/10", "01234"),
-        ("that was not satisfiable", "bytes */10", "01234"),
+        ("with an unsatisfied range", "bytes */10", "01234"),
         (
-            "beyond all numbers",
+            "with overflowing numbers",
             "bytes 0-99999999999999999999/99999999999999999999",
             "01234",
         ),
-        ("with nothing in it", "bytes 0-4/10", ""),
+        ("with an empty body", "bytes 0-4/10", ""),
     ] {
         cases.push(
             case(
                 "9110 §14.4",
-                format!("a part {name} is not taken for the whole"),
+                format!("a part {name} is not served as complete"),
             )
             .then(
                 tagged(again())
@@ -214,7 +214,7 @@ fn malformed() -> Vec<Case> {
     cases.push(
         case(
             "9110 §14.4",
-            "a part with two Content-Range is not taken for the whole",
+            "a part with two Content-Range headers is not served as complete",
         )
         .then(
             tagged(first())
@@ -224,23 +224,20 @@ fn malformed() -> Vec<Case> {
         .then(all()),
     );
     cases.push(
-        case(
-            "9110 §14.6",
-            "a part of several parts is not taken for the whole",
-        )
-        .then(
-            tagged(get().request_header("range", "bytes=0-0, 9-9"))
-                .origin_status(206)
-                .origin_header("content-type", "multipart/byteranges; boundary=x")
-                .content("--x\r\ncontent-range: bytes 0-0/10\r\n\r\n0\r\n--x--\r\n")
-                .gets_anything(),
-        )
-        .then(all()),
+        case("9110 §14.6", "a multipart 206 is not served as complete")
+            .then(
+                tagged(get().request_header("range", "bytes=0-0, 9-9"))
+                    .origin_status(206)
+                    .origin_header("content-type", "multipart/byteranges; boundary=x")
+                    .content("--x\r\ncontent-range: bytes 0-0/10\r\n\r\n0\r\n--x--\r\n")
+                    .gets_anything(),
+            )
+            .then(all()),
     );
     cases.push(
         case(
             "9110 §15.3.7",
-            "a part that nobody asked for is not taken for the whole",
+            "an unrequested 206 is not served as complete",
         )
         .then(
             tagged(get())
@@ -254,7 +251,7 @@ fn malformed() -> Vec<Case> {
     cases.push(
         case(
             "9110 §14.4",
-            "another part than was asked for is not taken for it",
+            "a part with the wrong range is not served for the requested one",
         )
         .then(tagged(last()).gets_anything())
         .then(
@@ -281,10 +278,10 @@ fn other_versions() -> Vec<Case> {
             .content("fghij")
     };
     vec![
-        case(section, "the rest of something else is not glued to a part")
+        case(section, "a remainder with another ETag is not combined")
             .then(tagged(first()))
             .then(new_rest().gets_anything().body_lacks("01234fghij")),
-        case(section, "the rest without a tag is not glued to a part")
+        case(section, "a remainder without an ETag is not combined")
             .then(tagged(first()))
             .then(
                 get()
@@ -297,7 +294,7 @@ fn other_versions() -> Vec<Case> {
             ),
         case(
             section,
-            "the rest of a whole of another length is not glued to a part",
+            "a remainder with another total length is not combined",
         )
         .then(tagged(first()))
         .then(
@@ -308,7 +305,7 @@ fn other_versions() -> Vec<Case> {
                 .gets_anything()
                 .body_lacks("01234fghij"),
         ),
-        case(section, "another place of the same is not glued to a part")
+        case(section, "a remainder at the wrong offset is not combined")
             .then(tagged(first()))
             .then(
                 tagged(get())
@@ -318,15 +315,12 @@ fn other_versions() -> Vec<Case> {
                     .gets_anything()
                     .body_lacks("012346789"),
             ),
-        case(
-            section,
-            "the whole that comes instead of the rest is the whole",
-        )
-        .then(tagged(first()))
-        .then(newer(get()).content("abcdefghij").forwarded())
-        .then(get().hit().of(2))
-        .then(again().hit().gets(206).body("abcde")),
-        case(section, "an error instead of the rest is no whole")
+        case(section, "a 200 instead of the remainder replaces the part")
+            .then(tagged(first()))
+            .then(newer(get()).content("abcdefghij").forwarded())
+            .then(get().hit().of(2))
+            .then(again().hit().gets(206).body("abcde")),
+        case(section, "an error instead of the remainder is not combined")
             .then(tagged(first()))
             .then(
                 get()
@@ -335,7 +329,7 @@ fn other_versions() -> Vec<Case> {
                     .body_lacks("01234answer"),
             )
             .then(all()),
-        case(section, "416 instead of the rest is no whole")
+        case(section, "a 416 instead of the remainder is not combined")
             .then(tagged(first()))
             .then(
                 get()
@@ -346,7 +340,7 @@ fn other_versions() -> Vec<Case> {
             ),
         case(
             section,
-            "a part of something new does not change what is whole",
+            "a part of a new version is not mixed into a complete response",
         )
         .then(tagged(get()).content(WHOLE))
         .then(
@@ -362,7 +356,7 @@ fn other_versions() -> Vec<Case> {
                 .gets(200)
                 .body_lacks("01234fghij"),
         ),
-        case(section, "a part of the same with a later date is not glued")
+        case(section, "a part with a later Last-Modified is not combined")
             .then(
                 first()
                     .cc("max-age=60")
@@ -383,7 +377,7 @@ fn other_versions() -> Vec<Case> {
                     .gets(200)
                     .body("abcdefghij"),
             ),
-        case(section, "parts of other encodings are not glued")
+        case(section, "parts with different encodings are not combined")
             .then(
                 tagged(first())
                     .origin_header("content-encoding", "x-a")
@@ -396,7 +390,7 @@ fn other_versions() -> Vec<Case> {
                     .origin_header("vary", "Accept-Encoding")
                     .forwarded(),
             ),
-        case(section, "the rest that breaks off is no whole")
+        case(section, "a truncated remainder does not complete a part")
             .then(tagged(first()))
             .then(
                 tagged(get())

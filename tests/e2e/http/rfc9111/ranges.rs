@@ -121,18 +121,15 @@ fn several() -> Vec<Case> {
                     .body_part("Content-Range: bytes 500-502/1000")
                     .body_part("\r\n\r\n012\r\n--"),
             ),
-        case(
-            "9110 §14.2",
-            "two ranges that overlap are one, or the whole, or parts",
-        )
-        .then(stored())
-        .then(
-            get()
-                .request_header("range", "bytes=0-4, 3-6")
-                .either()
-                .gets(206),
-        ),
-        case("9110 §14.2", "ranges without number are not worth it")
+        case("9110 §14.2", "overlapping ranges get 206")
+            .then(stored())
+            .then(
+                get()
+                    .request_header("range", "bytes=0-4, 3-6")
+                    .either()
+                    .gets(206),
+            ),
+        case("9110 §14.2", "too many ranges get the whole object")
             .then(stored())
             .then(
                 get()
@@ -148,12 +145,12 @@ fn several() -> Vec<Case> {
 fn conditions() -> Vec<Case> {
     let mut cases = Vec::new();
     for (name, value, status) in [
-        ("the tag", "\"a\"", 206),
-        ("another tag", "\"b\"", 200),
-        ("the tag made weak", "W/\"a\"", 200),
-        ("the tag without quotes", "a", 200),
+        ("the same ETag", "\"a\"", 206),
+        ("another ETag", "\"b\"", 200),
+        ("a weak ETag", "W/\"a\"", 200),
+        ("an unquoted ETag", "a", 200),
         ("an earlier date", EARLIER, 200),
-        ("a date that was long ago when it was sent", MODIFIED, 206),
+        ("a strong date", MODIFIED, 206),
         ("nothing", "", 200),
     ] {
         let requests = get()
@@ -172,7 +169,7 @@ fn conditions() -> Vec<Case> {
         );
     }
     cases.push(
-        case("9110 §13.1.5", "If-Range with a weak stored tag: 200")
+        case("9110 §13.1.5", "If-Range with a weak stored ETag: 200")
             .then(
                 get()
                     .content(WHOLE)
@@ -207,7 +204,7 @@ fn conditions() -> Vec<Case> {
     cases.push(
         case(
             "9110 §13.2.2",
-            "If-None-Match that holds comes before Range: 304",
+            "a matching If-None-Match takes precedence over Range: 304",
         )
         .then(stored())
         .then(
@@ -221,7 +218,7 @@ fn conditions() -> Vec<Case> {
     cases.push(
         case(
             "9110 §13.2.2",
-            "If-None-Match that does not hold lets Range through: 206",
+            "a non-matching If-None-Match lets Range apply: 206",
         )
         .then(stored())
         .then(
@@ -236,7 +233,7 @@ fn conditions() -> Vec<Case> {
     cases.push(
         case(
             "9110 §13.2.2",
-            "If-Range that does not hold with a Range out of bounds: 200",
+            "a non-matching If-Range with a Range out of bounds: 200",
         )
         .then(stored())
         .then(
@@ -253,7 +250,7 @@ fn conditions() -> Vec<Case> {
 
 fn others() -> Vec<Case> {
     vec![
-        case("9110 §14.2", "Range does not matter to HEAD")
+        case("9110 §14.2", "Range is ignored for HEAD")
             .then(stored())
             .then(
                 head()
@@ -261,15 +258,15 @@ fn others() -> Vec<Case> {
                     .hit()
                     .has("content-length", "10"),
             ),
-        case("9110 §14.2", "Range does not matter to a stored 404")
+        case("9110 §14.2", "Range is ignored for a stored 404")
             .then(get().origin_status(404).content(WHOLE).cc("max-age=60"))
             .then(get().request_header("range", "bytes=2-5").hit()),
-        case("9110 §14.3", "what is stored accepts ranges")
+        case("9110 §14.3", "a hit has Accept-Ranges")
             .then(stored())
             .then(get().hit().has("accept-ranges", "bytes")),
         case(
             "9110 §15.4.5",
-            "a 304 has no say in ranges, by the short way",
+            "a 304 has no Accept-Ranges on the fast path",
         )
         .then(get().cc("max-age=60").origin_header("etag", "\"a\""))
         .then(
@@ -281,7 +278,7 @@ fn others() -> Vec<Case> {
         ),
         case(
             "9110 §15.4.5",
-            "a 304 has no say in ranges, by the long way",
+            "a 304 has no Accept-Ranges on the full path",
         )
         .then(get().cc("max-age=60").origin_header("etag", "\"a\""))
         .then(
@@ -306,7 +303,7 @@ fn others() -> Vec<Case> {
                 .with("range", "bytes=2-5"),
         )
         .then(get().hit()),
-        case("9110 §14.2", "a range of what is stale is validated")
+        case("9110 §14.2", "a range of a stale response is revalidated")
             .then(
                 get()
                     .content(WHOLE)
@@ -324,23 +321,26 @@ fn others() -> Vec<Case> {
                     .gets(206)
                     .body("2345"),
             ),
-        case("9110 §14.2", "a range of what has changed is of the new")
-            .then(
-                get()
-                    .content(WHOLE)
-                    .cc("max-age=60")
-                    .origin_header("age", "90")
-                    .origin_header("etag", "\"a\""),
-            )
-            .then(
-                get()
-                    .request_header("range", "bytes=2-5")
-                    .content("abcdefghij")
-                    .cc("max-age=60")
-                    .origin_header("etag", "\"b\"")
-                    .validated()
-                    .gets(206)
-                    .body("cdef"),
-            ),
+        case(
+            "9110 §14.2",
+            "a range of a changed object comes from the new version",
+        )
+        .then(
+            get()
+                .content(WHOLE)
+                .cc("max-age=60")
+                .origin_header("age", "90")
+                .origin_header("etag", "\"a\""),
+        )
+        .then(
+            get()
+                .request_header("range", "bytes=2-5")
+                .content("abcdefghij")
+                .cc("max-age=60")
+                .origin_header("etag", "\"b\"")
+                .validated()
+                .gets(206)
+                .body("cdef"),
+        ),
     ]
 }

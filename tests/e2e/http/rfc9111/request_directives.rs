@@ -42,7 +42,7 @@ fn fresh_cases() -> Vec<Case> {
         cases.push(
             case(
                 section,
-                format!("a request with {directives}, of what is fresh"),
+                format!("a request with {directives} for a fresh response"),
             )
             .then(
                 get()
@@ -85,7 +85,7 @@ fn stale_cases() -> Vec<Case> {
         cases.push(
             case(
                 "9111 §5.2.1.2",
-                format!("a request with {directives}, of what is stale"),
+                format!("a request with {directives} for a stale response"),
             )
             .then(
                 get()
@@ -132,18 +132,21 @@ fn others() -> Vec<Case> {
                 .hit()
                 .gets(504),
         ),
-        case("9111 §5.2.1.7", "only-if-cached of what is stale is 504")
-            .then(get().cc("max-age=1").origin_header("etag", "\"a\""))
-            .then(
-                get()
-                    .after(A_SECOND_PASSES)
-                    .request_header("cache-control", "only-if-cached")
-                    .hit()
-                    .gets(504),
-            ),
         case(
             "9111 §5.2.1.7",
-            "only-if-cached and max-stale of what is stale is a hit",
+            "only-if-cached for a stale response is 504",
+        )
+        .then(get().cc("max-age=1").origin_header("etag", "\"a\""))
+        .then(
+            get()
+                .after(A_SECOND_PASSES)
+                .request_header("cache-control", "only-if-cached")
+                .hit()
+                .gets(504),
+        ),
+        case(
+            "9111 §5.2.1.7",
+            "only-if-cached with max-stale for a stale response is a hit",
         )
         .then(get().cc("max-age=1").origin_header("etag", "\"a\""))
         .then(
@@ -154,7 +157,7 @@ fn others() -> Vec<Case> {
                 .gets(200)
                 .cache_status("hit"),
         ),
-        case("9111 §5.2.1.7", "only-if-cached of another variant is 504")
+        case("9111 §5.2.1.7", "only-if-cached for another variant is 504")
             .then(
                 get()
                     .cc("max-age=60")
@@ -174,16 +177,19 @@ fn others() -> Vec<Case> {
                 .hit()
                 .gets(504),
         ),
-        case("9111 §5.2.1.4", "what no-cache fetches is kept")
-            .then(get().cc("max-age=60").origin_header("etag", "\"a\""))
-            .then(
-                get()
-                    .request_header("cache-control", "no-cache")
-                    .cc("max-age=60")
-                    .origin_header("etag", "\"b\"")
-                    .forwarded(),
-            )
-            .then(get().hit().of(2)),
+        case(
+            "9111 §5.2.1.4",
+            "the response to a no-cache request is stored",
+        )
+        .then(get().cc("max-age=60").origin_header("etag", "\"a\""))
+        .then(
+            get()
+                .request_header("cache-control", "no-cache")
+                .cc("max-age=60")
+                .origin_header("etag", "\"b\"")
+                .forwarded(),
+        )
+        .then(get().hit().of(2)),
         case("9111 §5.2.1.4", "no-cache is validated")
             .then(get().cc("max-age=60").origin_header("etag", "\"a\""))
             .then(
@@ -193,23 +199,20 @@ fn others() -> Vec<Case> {
                     .origin_header("etag", "\"a\"")
                     .validated(),
             ),
-        case("9111 §5.2.1.4", "no-cache on a miss is a miss that is kept")
+        case("9111 §5.2.1.4", "no-cache on a miss stores the response")
             .then(
                 get()
                     .request_header("cache-control", "no-cache")
                     .cc("max-age=60"),
             )
             .then(get().hit()),
-        case(
-            "9111 §5.2.1.1",
-            "max-age=0 on a miss is a miss that is kept",
-        )
-        .then(
-            get()
-                .request_header("cache-control", "max-age=0")
-                .cc("max-age=60"),
-        )
-        .then(get().hit()),
+        case("9111 §5.2.1.1", "max-age=0 on a miss stores the response")
+            .then(
+                get()
+                    .request_header("cache-control", "max-age=0")
+                    .cc("max-age=60"),
+            )
+            .then(get().hit()),
     ];
     for (first, second) in [
         ("x", "no-cache"),
@@ -238,7 +241,7 @@ fn others() -> Vec<Case> {
     cases.push(reused_if(
         false,
         "9111 §5.2.1.5",
-        "what no-store in a request fetched",
+        "the response to a no-store request",
         get()
             .request_header("cache-control", "no-store")
             .cc("max-age=60"),

@@ -445,6 +445,9 @@ async fn cache_control_named_in_connection_still_applies(setup: Setup) {
         let response = unshared(edge, "/", &[]).await;
         assert!(!response.cache_status().hit, "{response:?}");
         assert_eq!(response.text(), "body");
-        assert!(origin.received("/").len() >= times, "the origin was asked");
+        assert!(
+            origin.received("/").len() >= times,
+            "the origin got the request"
+        );
     }
 }

@@ -396,8 +396,14 @@ impl Check {
                 )
             }
             Self::Lacks(name) => (!response.headers.contains_key(name), format!("has {name}")),
-            Self::BodyPart(part) => (response.text().contains(part), format!("no {part:?} in it")),
-            Self::BodyLacks(part) => (!response.text().contains(part), format!("{part:?} in it")),
+            Self::BodyPart(part) => (
+                response.text().contains(part),
+                format!("no {part:?} in the body"),
+            ),
+            Self::BodyLacks(part) => (
+                !response.text().contains(part),
+                format!("{part:?} in the body"),
+            ),
             Self::LacksPart(name, part) => (!got(name).contains(part), format!("{part} in {name}")),
             Self::Part(name, part) => (got(name).contains(part), format!("no {part} in {name}")),
             Self::OriginSaw(name, value) => (

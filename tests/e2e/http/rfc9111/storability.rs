@@ -48,12 +48,12 @@ fn by_status() -> Vec<Case> {
     for (status, is_heuristic) in STATUSES {
         cases.push(reused(
             "9111 §3",
-            format!("{status} with max-age is kept"),
+            format!("{status} with max-age is stored"),
             get().origin_status(status).cc("max-age=60"),
         ));
         cases.push(reused(
             "9111 §3",
-            format!("{status} with Expires is kept"),
+            format!("{status} with Expires is stored"),
             get()
                 .origin_status(status)
                 .origin_header("expires", "{+60}"),
@@ -68,7 +68,7 @@ fn by_status() -> Vec<Case> {
         ));
         cases.push(reused(
             "9111 §4.2.2",
-            format!("{status} with Last-Modified and public is kept"),
+            format!("{status} with Last-Modified and public is stored"),
             get()
                 .origin_status(status)
                 .origin_header("last-modified", MODIFIED)
@@ -79,14 +79,14 @@ fn by_status() -> Vec<Case> {
     for status in [412, 416] {
         cases.push(not_reused(
             "9110 §15.5",
-            format!("{status} is about one request"),
+            format!("{status} applies to one request only"),
             get().origin_status(status).cc("max-age=60"),
         ));
     }
     for status in [428, 429, 431, 511] {
         cases.push(not_reused(
             "6585",
-            format!("{status} is never kept"),
+            format!("{status} is never stored"),
             get().origin_status(status).cc("max-age=60"),
         ));
     }
@@ -145,19 +145,19 @@ fn by_directive() -> Vec<Case> {
     ));
     cases.push(not_reused(
         "9111 §5.2.2.3",
-        "must-understand of a status that is not understood",
+        "must-understand with an unknown status",
         get().origin_status(299).cc("must-understand, max-age=60"),
     ));
     cases.push(not_reused(
         "9111 §5.2.2.3",
-        "must-understand of another status that is not understood",
+        "must-understand and no-store with an unknown status",
         get()
             .origin_status(599)
             .cc("must-understand, no-store, max-age=60"),
     ));
     cases.push(not_reused(
         "9111 §5.2.2.4",
-        "no-cache is asked for every time",
+        "no-cache is forwarded every time",
         get().cc("no-cache, max-age=60"),
     ));
     cases.push(
@@ -182,13 +182,13 @@ fn by_directive() -> Vec<Case> {
     );
     cases.push(not_reused(
         "this project",
-        "a cookie is nobody else's",
+        "a response with Set-Cookie is not shared",
         get().cc("max-age=60").origin_header("set-cookie", "id=1"),
     ));
     cases.push(
         case(
             "this project",
-            "an answer that is public is kept without its cookie",
+            "a public response is stored without Set-Cookie",
         )
         .then(
             get()
@@ -201,7 +201,7 @@ fn by_directive() -> Vec<Case> {
         cases.push(
             case(
                 "this project",
-                format!("an answer with {named} is kept without its cookie"),
+                format!("a response with {named} is stored without Set-Cookie"),
             )
             .then(
                 get()
@@ -213,12 +213,12 @@ fn by_directive() -> Vec<Case> {
     }
     cases.push(not_reused(
         "9111 §5.4",
-        "Pragma in an answer gives no lifetime",
+        "Pragma in a response gives no lifetime",
         get().origin_header("pragma", "public"),
     ));
     cases.push(reused(
         "9111 §5.4",
-        "Pragma: no-cache in an answer means nothing",
+        "Pragma: no-cache in a response is ignored",
         get().cc("max-age=60").origin_header("pragma", "no-cache"),
     ));
     cases
@@ -228,9 +228,12 @@ fn by_method() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "FOO"] {
         cases.push(
-            case("9111 §3", format!("an answer to {method} is not for GET"))
-                .then(request(method).cc("max-age=60"))
-                .then(get()),
+            case(
+                "9111 §3",
+                format!("a response to {method} is not reused for GET"),
+            )
+            .then(request(method).cc("max-age=60"))
+            .then(get()),
         );
         cases.push(
             case("9111 §4", format!("{method} is always forwarded"))
@@ -242,7 +245,7 @@ fn by_method() -> Vec<Case> {
     cases.push(
         case(
             "9110 §9.3.3",
-            "POST with freshness and its own Content-Location is for GET",
+            "POST with freshness and its own Content-Location is reused for GET",
         )
         .then(
             request("POST")
@@ -255,7 +258,7 @@ fn by_method() -> Vec<Case> {
     cases.push(
         case(
             "9110 §9.3.3",
-            "POST with another Content-Location is not for GET",
+            "POST with another Content-Location is not reused for GET",
         )
         .then(
             request("POST")
@@ -268,7 +271,7 @@ fn by_method() -> Vec<Case> {
     cases.push(
         case(
             "9110 §9.3.3",
-            "POST with Content-Location but no freshness is not for GET",
+            "POST with Content-Location but no freshness is not reused for GET",
         )
         .then(
             request("POST")
@@ -279,63 +282,69 @@ fn by_method() -> Vec<Case> {
         .then(get()),
     );
     cases.push(
-        case("9110 §9.3.3", "a kept answer to POST is not for POST")
-            .then(
-                request("POST")
-                    .sends("x")
-                    .cc("max-age=60")
-                    .origin_header("content-location", "{base}/"),
-            )
-            .then(request("POST").sends("x")),
+        case(
+            "9110 §9.3.3",
+            "a stored response to POST is not reused for POST",
+        )
+        .then(
+            request("POST")
+                .sends("x")
+                .cc("max-age=60")
+                .origin_header("content-location", "{base}/"),
+        )
+        .then(request("POST").sends("x")),
     );
     let posted = |response: Exchange| {
         (response.sends("x").cc("max-age=60")).origin_header("content-location", "{base}/")
     };
     for (name, response) in [
-        ("of PUT", posted(request("PUT"))),
-        ("of DELETE", posted(request("DELETE"))),
-        ("of FOO", posted(request("FOO"))),
+        ("to PUT", posted(request("PUT"))),
+        ("to DELETE", posted(request("DELETE"))),
+        ("to FOO", posted(request("FOO"))),
         (
-            "of POST that is private",
+            "to POST with private",
             posted(request("POST")).cc("private"),
         ),
         (
-            "of POST that is not to be stored",
+            "to POST with no-store",
             posted(request("POST")).cc("no-store"),
         ),
         (
-            "of POST with a cookie",
+            "to POST with Set-Cookie",
             posted(request("POST")).origin_header("set-cookie", "a=1"),
         ),
         (
-            "of POST for Authorization",
+            "to POST with Authorization",
             posted(request("POST")).request_header("authorization", "x"),
         ),
         (
-            "of POST that asked for no-store",
+            "to a no-store POST request",
             posted(request("POST")).request_header("cache-control", "no-store"),
         ),
         (
-            "of POST that failed",
+            "to POST with status 500",
             posted(request("POST")).origin_status(500),
         ),
         (
-            "of POST that is stale",
+            "to POST that is stale",
             posted(request("POST")).origin_header("age", "90"),
         ),
         (
-            "of POST that varies by everything",
+            "to POST with Vary: *",
             posted(request("POST")).origin_header("vary", "*"),
         ),
     ] {
         cases.push(
-            case("9110 §9.3", format!("an answer {name} is not for GET"))
-                .then(response)
-                .then(get().forwarded()),
+            case(
+                "9110 §9.3",
+                format!("a response {name} is not stored for a later GET"),
+            )
+            .then(response)
+            .then(get().forwarded()),
         );
     }
     cases.push(
-        case("9110 §9.3.3", "what POST leaves for GET varies")
+        case("9110 §9.3.3", "a stored response to POST honours Vary")
             .then(
                 posted(request("POST"))
                     .origin_header("vary", "X-A")
@@ -346,19 +355,19 @@ fn by_method() -> Vec<Case> {
     cases.push(
         case(
             "9110 §9.3.3",
-            "what POST leaves for GET is doubtful after the next",
+            "a stored response to POST is invalidated by the next POST",
         )
         .then(posted(request("POST")))
         .then(request("POST").sends("x"))
         .then(get().forwarded()),
     );
     cases.push(
-        case("9110 §9.3.2", "HEAD is answered from a kept GET")
+        case("9110 §9.3.2", "HEAD is served from a stored GET")
             .then(get().cc("max-age=60").origin_header("x-own", "1"))
             .then(head().hit().has("x-own", "1").has("content-length", "8")),
     );
     cases.push(
-        case("9110 §9.3.2", "an answer to HEAD has no body for GET")
+        case("9110 §9.3.2", "a response to HEAD has no body for GET")
             .then(head().cc("max-age=60"))
             .then(get().either()),
     );
@@ -394,7 +403,7 @@ fn authorized() -> Vec<Case> {
             // `Authorization`.
             case(
                 "this project",
-                format!("a kept {directives} for Authorization"),
+                format!("a stored {directives} for Authorization"),
             )
             .then(get().cc(directives))
             .then(second),
@@ -430,13 +439,13 @@ fn headers() -> Vec<Case> {
         ("upgrade", "h2c"),
     ] {
         cases.push(
-            case("9111 §3.1", format!("{name} is not kept"))
+            case("9111 §3.1", format!("{name} is not stored"))
                 .then(get().cc("max-age=60").origin_header(name, value))
                 .then(get().hit().lacks(name)),
         );
     }
     cases.push(
-        case("9111 §3.1", "fields named by Connection are not kept")
+        case("9111 §3.1", "headers named by Connection are not stored")
             .then(
                 get()
                     .cc("max-age=60")
@@ -456,20 +465,23 @@ fn headers() -> Vec<Case> {
     );
     for (directive, section) in [("no-cache", "9111 §5.2.2.4"), ("private", "9111 §5.2.2.7")] {
         cases.push(
-            case(section, format!("fields named by {directive} are not kept"))
-                .then(
-                    get()
-                        .cc(&format!("max-age=60, {directive}=\"X-A, x-b\""))
-                        .origin_header("x-a", "1")
-                        .origin_header("x-b", "2")
-                        .origin_header("x-c", "3"),
-                )
-                .then(get().hit().lacks("x-a").lacks("x-b").has("x-c", "3")),
+            case(
+                section,
+                format!("headers named by {directive} are not stored"),
+            )
+            .then(
+                get()
+                    .cc(&format!("max-age=60, {directive}=\"X-A, x-b\""))
+                    .origin_header("x-a", "1")
+                    .origin_header("x-b", "2")
+                    .origin_header("x-c", "3"),
+            )
+            .then(get().hit().lacks("x-a").lacks("x-b").has("x-c", "3")),
         );
         cases.push(
             case(
                 section,
-                format!("a field named by {directive} without quotes is not kept"),
+                format!("a header named by {directive} without quotes is not stored"),
             )
             .then(
                 get()
@@ -502,7 +514,7 @@ fn headers() -> Vec<Case> {
         ("unknown-to-all", "\"q\""),
     ] {
         cases.push(
-            case("9111 §3.1", format!("{name} is kept"))
+            case("9111 §3.1", format!("{name} is stored"))
                 .then(
                     get()
                         .cc("max-age=60")
@@ -513,7 +525,7 @@ fn headers() -> Vec<Case> {
         );
     }
     cases.push(
-        case("9112 §7.1", "a body in chunks is kept whole")
+        case("9112 §7.1", "a chunked body is stored complete")
             .then(
                 get()
                     .cc("max-age=60")
@@ -531,7 +543,7 @@ fn headers() -> Vec<Case> {
             ),
     );
     cases.push(
-        case("9112 §8", "a body in chunks that ends early is not kept")
+        case("9112 §8", "a truncated chunked body is not stored")
             .then(
                 get()
                     .cc("max-age=60")
@@ -542,15 +554,12 @@ fn headers() -> Vec<Case> {
             .then(get()),
     );
     cases.push(
-        case(
-            "9112 §8",
-            "a body that ends with the connection is all there is",
-        )
-        .then(get().cc("max-age=60").origin_header("content-length", ""))
-        .then(get().either().gets(200)),
+        case("9112 §8", "a close-delimited body is complete")
+            .then(get().cc("max-age=60").origin_header("content-length", ""))
+            .then(get().either().gets(200)),
     );
     cases.push(
-        case("9111 §3.1", "several lines of a field are kept in order")
+        case("9111 §3.1", "repeated headers keep their order")
             .then(
                 get()
                     .cc("max-age=60")
@@ -560,12 +569,12 @@ fn headers() -> Vec<Case> {
             .then(get().hit().has("x-a", "1, 2")),
     );
     cases.push(
-        case("9111 §3.1", "Cache-Control goes on as it came")
+        case("9111 §3.1", "Cache-Control is forwarded unchanged")
             .then(get().cc("max-age=60, x-odd=\"1\""))
             .then(get().hit().has("cache-control", "max-age=60, x-odd=\"1\"")),
     );
     cases.push(
-        case("9110 §6.6.1", "Date is kept as it came")
+        case("9110 §6.6.1", "Date is stored unchanged")
             .then(
                 get()
                     .cc("max-age=2147483648")
@@ -587,21 +596,21 @@ fn parts() -> Vec<Case> {
     };
     let whole = "0123456789";
     vec![
-        case("9111 §3.3", "206 is never taken for the whole")
+        case("9111 §3.3", "206 is never served as complete")
             .then(
                 part("0-4", "10", "01234")
                     .origin_header("etag", "\"a\"")
                     .request_header("range", "bytes=0-4"),
             )
             .then(get().content(whole).forwarded().gets(200).body(whole)),
-        case("9111 §3.3", "206 answers the same range")
+        case("9111 §3.3", "206 serves the same range")
             .then(
                 part("0-4", "10", "01234")
                     .origin_header("etag", "\"a\"")
                     .request_header("range", "bytes=0-4"),
             )
             .then(get().request_header("range", "bytes=0-4").hit()),
-        case("9111 §3.3", "206 answers a range within it")
+        case("9111 §3.3", "206 serves a range within it")
             .then(
                 part("0-4", "10", "01234")
                     .origin_header("etag", "\"a\"")
@@ -615,7 +624,7 @@ fn parts() -> Vec<Case> {
                     .body("12")
                     .has("content-range", "bytes 1-2/10"),
             ),
-        case("9111 §3.3", "206 does not answer a range outside of it")
+        case("9111 §3.3", "206 does not serve a range outside of it")
             .then(
                 part("0-4", "10", "01234")
                     .origin_header("etag", "\"a\"")
@@ -628,23 +637,26 @@ fn parts() -> Vec<Case> {
                     .forwarded()
                     .of(2),
             ),
-        case("9111 §3.4", "parts with one strong validator make a whole")
-            .then(
-                part("0-4", "10", "01234")
-                    .origin_header("etag", "\"a\"")
-                    .request_header("range", "bytes=0-4"),
-            )
-            .then(
-                part("5-9", "10", "56789")
-                    .origin_header("etag", "\"a\"")
-                    .request_header("range", "bytes=5-9")
-                    .forwarded()
-                    .of(2),
-            )
-            .then(get().hit().gets(200).body(whole)),
+        case(
+            "9111 §3.4",
+            "parts with the same strong validator are combined",
+        )
+        .then(
+            part("0-4", "10", "01234")
+                .origin_header("etag", "\"a\"")
+                .request_header("range", "bytes=0-4"),
+        )
+        .then(
+            part("5-9", "10", "56789")
+                .origin_header("etag", "\"a\"")
+                .request_header("range", "bytes=5-9")
+                .forwarded()
+                .of(2),
+        )
+        .then(get().hit().gets(200).body(whole)),
         case(
             "9111 §3.3",
-            "what is missing of a part is asked for by range",
+            "the rest of a part is fetched with a range request",
         )
         .then(
             part("0-4", "10", "01234")
@@ -714,7 +726,7 @@ fn parts() -> Vec<Case> {
                     .gets(200)
                     .body("abcdefghij"),
             ),
-        case("9111 §3.3", "206 without Content-Range is not kept")
+        case("9111 §3.3", "206 without Content-Range is not stored")
             .then(
                 get()
                     .origin_status(206)
@@ -723,16 +735,13 @@ fn parts() -> Vec<Case> {
                     .request_header("range", "bytes=0-4"),
             )
             .then(get().content(whole).forwarded().gets(200).body(whole)),
-        case(
-            "9111 §3.3",
-            "a body that ended early is not taken for the whole",
-        )
-        .then(
-            get()
-                .cc("max-age=60")
-                .origin_header("content-length", "20")
-                .fails(),
-        )
-        .then(get()),
+        case("9111 §3.3", "a truncated body is not served as complete")
+            .then(
+                get()
+                    .cc("max-age=60")
+                    .origin_header("content-length", "20")
+                    .fails(),
+            )
+            .then(get()),
     ]
 }

@@ -43,7 +43,7 @@ fn revalidation() -> Vec<Case> {
                     .validated()
                     .with("if-none-match", "W/\"a\""),
             ),
-        case(section, "a date is sent")
+        case(section, "Last-Modified is sent as If-Modified-Since")
             .then(stale().origin_header("last-modified", MODIFIED))
             .then(
                 later()
@@ -51,7 +51,7 @@ fn revalidation() -> Vec<Case> {
                     .validated()
                     .with("if-modified-since", MODIFIED),
             ),
-        case(section, "tag and date are both sent")
+        case(section, "ETag and date are both sent")
             .then(
                 stale()
                     .origin_header("etag", "\"a\"")
@@ -77,20 +77,17 @@ fn revalidation() -> Vec<Case> {
                     .validated()
                     .with("if-none-match", "\"a,b\""),
             ),
-        case(
-            section,
-            "the edge's tag is sent, not the client's that differs",
-        )
-        .then(stale().origin_header("etag", "\"a\""))
-        .then(
-            later()
-                .request_header("if-none-match", "\"b\"")
-                .origin_status(304)
-                .origin_header("etag", "\"a\"")
-                .validated()
-                .of(1),
-        ),
-        case("9111 §4.3.3", "200 replaces")
+        case(section, "the stored ETag is sent instead of the client's")
+            .then(stale().origin_header("etag", "\"a\""))
+            .then(
+                later()
+                    .request_header("if-none-match", "\"b\"")
+                    .origin_status(304)
+                    .origin_header("etag", "\"a\"")
+                    .validated()
+                    .of(1),
+            ),
+        case("9111 §4.3.3", "a 200 replaces the stored response")
             .then(stale().origin_header("etag", "\"a\""))
             .then(
                 later()
@@ -99,17 +96,20 @@ fn revalidation() -> Vec<Case> {
                     .validated(),
             )
             .then(get().hit().of(2).has("etag", "\"b\"")),
-        case("9111 §4.3.3", "404 replaces")
+        case("9111 §4.3.3", "a 404 replaces the stored response")
             .then(stale().origin_header("etag", "\"a\""))
             .then(later().origin_status(404).cc("max-age=60").validated())
             .then(get().hit().of(2)),
-        case("9111 §4.3.3", "200 that may not be stored removes")
-            .then(stale().origin_header("etag", "\"a\""))
-            .then(later().cc("no-store").validated())
-            .then(get().forwarded()),
         case(
             "9111 §4.3.3",
-            "503 goes on to the client, and leaves what is stored",
+            "an unstorable 200 removes the stored response",
+        )
+        .then(stale().origin_header("etag", "\"a\""))
+        .then(later().cc("no-store").validated())
+        .then(get().forwarded()),
+        case(
+            "9111 §4.3.3",
+            "503 is forwarded and keeps the stored response",
         )
         .then(
             get()
@@ -124,26 +124,23 @@ fn revalidation() -> Vec<Case> {
                 .validated()
                 .of(1),
         ),
-        case(
-            "9111 §4.3.3",
-            "500 that has a lifetime does not outlive the error unasked for",
-        )
-        .then(
-            get()
-                .cc("max-age=1, stale-if-error=0")
-                .origin_header("etag", "\"a\""),
-        )
-        .then(later().origin_status(500).validated())
-        .then(
-            get()
-                .cc("max-age=60")
-                .origin_header("etag", "\"c\"")
-                .forwarded(),
-        )
-        .then(get().hit().of(3)),
+        case("9111 §4.3.3", "a 500 during revalidation is not reused")
+            .then(
+                get()
+                    .cc("max-age=1, stale-if-error=0")
+                    .origin_header("etag", "\"a\""),
+            )
+            .then(later().origin_status(500).validated())
+            .then(
+                get()
+                    .cc("max-age=60")
+                    .origin_header("etag", "\"c\"")
+                    .forwarded(),
+            )
+            .then(get().hit().of(3)),
         case(
             "9111 §4.3.2",
-            "a client's condition that holds for the stale answer gets a 304 after validation",
+            "a matching conditional request gets 304 after revalidation",
         )
         .then(stale().origin_header("etag", "\"a\""))
         .then(
@@ -156,7 +153,7 @@ fn revalidation() -> Vec<Case> {
         ),
         case(
             "9111 §4.3.2",
-            "a client's condition when the origin has something new gets a 200",
+            "a conditional request for a changed object gets 200",
         )
         .then(stale().origin_header("etag", "\"a\""))
         .then(
@@ -169,7 +166,7 @@ fn revalidation() -> Vec<Case> {
         .then(get().hit().of(2)),
         case(
             "9111 §4.3.2",
-            "a client's condition on a miss does not leave a 304 for others",
+            "a 304 for a conditional miss is not served to others",
         )
         .then(
             get()
@@ -186,7 +183,7 @@ fn revalidation() -> Vec<Case> {
         cases.push(
             case(
                 "9111 §4.3.3",
-                format!("{status} while validating goes on to the client"),
+                format!("{status} during revalidation is forwarded to the client"),
             )
             .then(
                 get()
@@ -208,7 +205,7 @@ fn revalidation() -> Vec<Case> {
 /// RFC 9111 §3.2: how a 304 updates a stored response.
 fn renewed() -> Vec<Case> {
     let mut cases = vec![
-        case("9111 §4.3.4", "a 304 makes fresh again")
+        case("9111 §4.3.4", "a 304 refreshes the stored response")
             .then(stale().origin_header("etag", "\"a\""))
             .then(
                 later()
@@ -232,12 +229,12 @@ fn renewed() -> Vec<Case> {
         .then(get().hit()),
         case(
             "9111 §4.3.4",
-            "a 304 without any validator is for the one that was asked about",
+            "a 304 without validators applies to the revalidated response",
         )
         .then(stale().origin_header("etag", "\"a\""))
         .then(later().origin_status(304).cc("max-age=60").validated())
         .then(get().after(A_SECOND_PASSES).hit()),
-        case("9111 §4.3.4", "a 304 renews the age")
+        case("9111 §4.3.4", "a 304 resets the age")
             .then(
                 get()
                     .cc("max-age=60")
@@ -251,17 +248,20 @@ fn renewed() -> Vec<Case> {
                     .validated(),
             )
             .then(get().hit().age(0)),
-        case("9111 §4.3.4", "a weak tag in a 304 is about the strong one")
-            .then(stale().origin_header("etag", "\"a\""))
-            .then(
-                later()
-                    .origin_status(304)
-                    .cc("max-age=60")
-                    .origin_header("etag", "W/\"a\"")
-                    .validated(),
-            )
-            .then(get().hit()),
-        case("9111 §4.3.4", "a 304 is about what has a weak tag")
+        case(
+            "9111 §4.3.4",
+            "a weak ETag in a 304 matches a strong stored one",
+        )
+        .then(stale().origin_header("etag", "\"a\""))
+        .then(
+            later()
+                .origin_status(304)
+                .cc("max-age=60")
+                .origin_header("etag", "W/\"a\"")
+                .validated(),
+        )
+        .then(get().hit()),
+        case("9111 §4.3.4", "a 304 matches a weak stored ETag")
             .then(stale().origin_header("etag", "W/\"a\""))
             .then(
                 later()
@@ -271,7 +271,7 @@ fn renewed() -> Vec<Case> {
                     .validated(),
             )
             .then(get().after(A_SECOND_PASSES).hit()),
-        case("9111 §4.3.4", "a 304 may give up the lifetime")
+        case("9111 §4.3.4", "a 304 may set no-cache")
             .then(get().cc("max-age=60").origin_header("etag", "\"a\""))
             .then(
                 get()
@@ -287,7 +287,7 @@ fn renewed() -> Vec<Case> {
                     .origin_header("etag", "\"a\"")
                     .validated(),
             ),
-        case("9111 §4.3.4", "a 304 may bring an age")
+        case("9111 §4.3.4", "a 304 may set Age")
             .then(stale().origin_header("etag", "\"a\""))
             .then(
                 later()
@@ -298,21 +298,24 @@ fn renewed() -> Vec<Case> {
                     .validated()
                     .age(30),
             ),
-        case("9111 §4.3.4", "a 304 with no-store is the last of it")
-            .then(stale().origin_header("etag", "\"a\""))
-            .then(
-                later()
-                    .origin_status(304)
-                    .cc("no-store")
-                    .origin_header("etag", "\"a\"")
-                    .forwarded()
-                    .gets(200)
-                    .either(),
-            )
-            .then(get().forwarded()),
         case(
             "9111 §4.3.4",
-            "a 304 for another tag is not for what is stored",
+            "a 304 with no-store removes the stored response",
+        )
+        .then(stale().origin_header("etag", "\"a\""))
+        .then(
+            later()
+                .origin_status(304)
+                .cc("no-store")
+                .origin_header("etag", "\"a\"")
+                .forwarded()
+                .gets(200)
+                .either(),
+        )
+        .then(get().forwarded()),
+        case(
+            "9111 §4.3.4",
+            "a 304 with another ETag does not update the stored response",
         )
         .then(
             stale()
@@ -329,7 +332,7 @@ fn renewed() -> Vec<Case> {
                 .body("answer 2"),
         )
         .then(get().either().gets(200).lacks_part("x-own", "old")),
-        case("9111 §3.2", "a 304 adds fields")
+        case("9111 §3.2", "a 304 adds headers")
             .then(stale().origin_header("etag", "\"a\""))
             .then(
                 later()
@@ -341,7 +344,7 @@ fn renewed() -> Vec<Case> {
                     .has("x-new", "1"),
             )
             .then(get().hit().has("x-new", "1")),
-        case("9111 §3.2", "a 304 leaves fields that it does not name")
+        case("9111 §3.2", "a 304 keeps headers that it omits")
             .then(
                 stale()
                     .origin_header("etag", "\"a\"")
@@ -355,7 +358,7 @@ fn renewed() -> Vec<Case> {
                     .validated(),
             )
             .then(get().hit().has("x-old", "1")),
-        case("9111 §3.2", "a 304 replaces all lines of a field")
+        case("9111 §3.2", "a 304 replaces all values of a header")
             .then(
                 stale()
                     .origin_header("etag", "\"a\"")
@@ -371,7 +374,7 @@ fn renewed() -> Vec<Case> {
                     .validated(),
             )
             .then(get().hit().has("x-a", "3")),
-        case("9111 §3.1", "a 304's hop-by-hop fields are not kept")
+        case("9111 §3.1", "a 304's hop-by-hop headers are not stored")
             .then(stale().origin_header("etag", "\"a\""))
             .then(
                 later()
@@ -386,7 +389,7 @@ fn renewed() -> Vec<Case> {
             .then(get().hit().lacks("keep-alive").lacks("x-hop")),
         case(
             "9111 §4.3.4",
-            "a 304 that makes it private is the last of it",
+            "a 304 with private removes the stored response",
         )
         .then(stale().origin_header("etag", "\"a\""))
         .then(
@@ -398,7 +401,7 @@ fn renewed() -> Vec<Case> {
                 .gets(200),
         )
         .then(get().forwarded()),
-        case("this project", "a 304's cookie is nobody else's")
+        case("this project", "Set-Cookie in a 304 is not shared")
             .then(stale().origin_header("etag", "\"a\""))
             .then(
                 later()
@@ -486,13 +489,13 @@ fn of_variants() -> Vec<Case> {
     vec![
         case(
             "9111 §4.3.1",
-            "a miss by Vary does not offer the tag of another variant",
+            "a Vary miss does not send the ETag of another variant",
         )
         .then(by("1", "\"a\""))
         .then(by("2", "\"a\"").without("if-none-match")),
         case(
             "9111 §4.1",
-            "variants with the same tag keep their own headers and bodies",
+            "variants with the same ETag keep their own headers and bodies",
         )
         .then(by("1", "\"a\"").origin_header("x-own", "1"))
         .then(by("2", "\"a\"").origin_header("x-own", "2"))
@@ -506,7 +509,7 @@ fn of_variants() -> Vec<Case> {
         ),
         case(
             "9111 §4.3.2",
-            "a client's own tag on another variant gets its 304",
+            "a client's own ETag for another variant gets a 304",
         )
         .then(by("1", "\"a\""))
         .then(
@@ -519,7 +522,7 @@ fn of_variants() -> Vec<Case> {
         .then(get().request_header("x-a", "1").hit()),
         case(
             "9111 §4.3.1",
-            "a variant that was stored for Authorization only is not offered to others",
+            "a variant fetched with Authorization is not used for others",
         )
         .then(by("1", "\"a\"").request_header("authorization", "Basic eDp5"))
         .then(
@@ -528,18 +531,18 @@ fn of_variants() -> Vec<Case> {
                 .without("if-none-match")
                 .gets(200),
         ),
+        case("9111 §4.3.1", "a variant invalidated by POST is not served")
+            .then(by("1", "\"a\""))
+            .then(super::request("POST"))
+            .then(by("2", "\"b\"").forwarded().gets(200).body("answer 3")),
         case(
-            "9111 §4.3.1",
-            "a variant that POST made doubtful is not answered with",
+            "9111 §4.1",
+            "a 200 with another ETag is stored as another variant",
         )
         .then(by("1", "\"a\""))
-        .then(super::request("POST"))
-        .then(by("2", "\"b\"").forwarded().gets(200).body("answer 3")),
-        case("9111 §4.1", "a 200 to the offered tags is another variant")
-            .then(by("1", "\"a\""))
-            .then(by("2", "\"b\"").forwarded())
-            .then(get().request_header("x-a", "1").hit())
-            .then(get().request_header("x-a", "2").hit().of(2)),
+        .then(by("2", "\"b\"").forwarded())
+        .then(get().request_header("x-a", "1").hit())
+        .then(get().request_header("x-a", "2").hit().of(2)),
     ]
 }
 
@@ -548,8 +551,8 @@ fn of_variants() -> Vec<Case> {
 fn client_conditions() -> Vec<Case> {
     type Headers = &'static [(&'static str, &'static str)];
     let rows: [(&str, Headers, u16); 34] = [
-        ("If-None-Match that holds", &[(NONE_MATCH, "\"a\"")], 304),
-        ("If-None-Match that does not", &[(NONE_MATCH, "\"b\"")], 200),
+        ("If-None-Match that matches", &[(NONE_MATCH, "\"a\"")], 304),
+        ("If-None-Match that differs", &[(NONE_MATCH, "\"b\"")], 200),
         ("a weak If-None-Match", &[(NONE_MATCH, "W/\"a\"")], 304),
         (
             "If-None-Match with a list",
@@ -574,7 +577,7 @@ fn client_conditions() -> Vec<Case> {
             200,
         ),
         (
-            "If-None-Match with the tag's letter behind a comma within another",
+            "If-None-Match with a comma inside an ETag",
             &[(NONE_MATCH, "\"x,a\"")],
             200,
         ),
@@ -589,39 +592,35 @@ fn client_conditions() -> Vec<Case> {
         ("If-Modified-Since earlier", &[(SINCE, EARLIER)], 200),
         ("If-Modified-Since now", &[(SINCE, "{+0}")], 304),
         (
-            "If-Modified-Since by RFC 850",
+            "If-Modified-Since in RFC 850 format",
             &[(SINCE, "Sunday, 06-Nov-94 08:49:37 GMT")],
             304,
         ),
         (
-            "If-Modified-Since by asctime",
+            "If-Modified-Since in asctime format",
             &[(SINCE, "Sun Nov  6 08:49:37 1994")],
             304,
         ),
-        (
-            "If-Modified-Since that is no date",
-            &[(SINCE, "yesterday")],
-            200,
-        ),
+        ("an invalid If-Modified-Since", &[(SINCE, "yesterday")], 200),
         ("an empty If-Modified-Since", &[(SINCE, "")], 200),
         (
-            "tag that holds, and an earlier date",
+            "a matching ETag and an earlier date",
             &[(NONE_MATCH, "\"a\""), (SINCE, EARLIER)],
             304,
         ),
         (
-            "tag that does not hold, and a later date",
+            "another ETag and a later date",
             &[(NONE_MATCH, "\"b\""), (SINCE, LATER)],
             200,
         ),
-        ("If-Match that holds", &[("if-match", "\"a\"")], 200),
+        ("If-Match that matches", &[("if-match", "\"a\"")], 200),
         (
-            "If-Match with a list that holds",
+            "If-Match with a matching list",
             &[("if-match", "\"x\", \"a\"")],
             200,
         ),
         ("If-Match: *", &[("if-match", "*")], 200),
-        ("If-Match that does not hold", &[("if-match", "\"b\"")], 412),
+        ("If-Match that differs", &[("if-match", "\"b\"")], 412),
         ("a weak If-Match", &[("if-match", "W/\"a\"")], 412),
         (
             "If-Unmodified-Since equal",
@@ -639,22 +638,22 @@ fn client_conditions() -> Vec<Case> {
             412,
         ),
         (
-            "If-Unmodified-Since that is no date",
+            "an invalid If-Unmodified-Since",
             &[("if-unmodified-since", "x")],
             200,
         ),
         (
-            "If-Match that holds, and an earlier If-Unmodified-Since",
+            "a matching If-Match and an earlier If-Unmodified-Since",
             &[("if-match", "\"a\""), ("if-unmodified-since", EARLIER)],
             200,
         ),
         (
-            "If-Match and If-None-Match that hold",
+            "If-Match and If-None-Match both match",
             &[("if-match", "\"a\""), (NONE_MATCH, "\"a\"")],
             304,
         ),
         (
-            "If-Match that does not hold, If-None-Match that does",
+            "If-Match differs and If-None-Match matches",
             &[("if-match", "\"b\""), (NONE_MATCH, "\"a\"")],
             412,
         ),
@@ -691,25 +690,25 @@ fn client_conditions() -> Vec<Case> {
             .then(head().request_header(NONE_MATCH, "\"a\"").hit().gets(304)),
     );
     cases.push(
-        case("9110 §13.1.2", "a weak stored tag and If-None-Match: 304")
+        case("9110 §13.1.2", "a weak stored ETag and If-None-Match: 304")
             .then(get().cc("max-age=60").origin_header("etag", "W/\"a\""))
             .then(get().request_header(NONE_MATCH, "\"a\"").hit().gets(304)),
     );
     cases.push(
-        case("9110 §13.1.1", "a weak stored tag and If-Match: 412")
+        case("9110 §13.1.1", "a weak stored ETag and If-Match: 412")
             .then(get().cc("max-age=60").origin_header("etag", "W/\"a\""))
             .then(get().request_header("if-match", "W/\"a\"").hit().gets(412)),
     );
     cases.push(
         case(
             "9110 §13.1.3",
-            "If-Modified-Since without Last-Modified, later than Date: 304 or 200",
+            "If-Modified-Since before Date, without Last-Modified: 200",
         )
         .then(get().cc("max-age=60"))
         .then(get().request_header(SINCE, EARLIER).hit()),
     );
     cases.push(
-        case("9110 §13.2.1", "conditions do not matter for a stored 404")
+        case("9110 §13.2.1", "conditions are ignored for a stored 404")
             .then(
                 get()
                     .origin_status(404)
@@ -753,7 +752,7 @@ fn client_conditions() -> Vec<Case> {
         cases.push(
             case(
                 "9110 §13.2.1",
-                format!("{name}: {value} on a miss is {status}, and leaves the whole"),
+                format!("{name}: {value} on a miss is {status}, and stores the full response"),
             )
             .then(first)
             .then(get().hit()),
@@ -781,21 +780,24 @@ fn by_head() -> Vec<Case> {
             .origin_header("x-own", "new")
     };
     vec![
-        case(section, "a HEAD with the same validators and length renews")
-            .then(stored())
-            .then(
-                forwarded()
-                    .origin_header("etag", "\"a\"")
-                    .origin_header("last-modified", MODIFIED),
-            )
-            .then(
-                get()
-                    .after(A_SECOND_PASSES)
-                    .hit()
-                    .gets(200)
-                    .has("x-own", "new"),
-            ),
-        case(section, "a HEAD with another tag makes it doubtful")
+        case(
+            section,
+            "a HEAD with the same validators and length refreshes",
+        )
+        .then(stored())
+        .then(
+            forwarded()
+                .origin_header("etag", "\"a\"")
+                .origin_header("last-modified", MODIFIED),
+        )
+        .then(
+            get()
+                .after(A_SECOND_PASSES)
+                .hit()
+                .gets(200)
+                .has("x-own", "new"),
+        ),
+        case(section, "a HEAD with another ETag invalidates")
             .then(stored().cc("max-age=60"))
             .then(
                 forwarded()
@@ -803,7 +805,7 @@ fn by_head() -> Vec<Case> {
                     .origin_header("last-modified", MODIFIED),
             )
             .then(get().either().gets(200).lacks_part("x-own", "old")),
-        case(section, "a HEAD with another length makes it doubtful")
+        case(section, "a HEAD with another length invalidates")
             .then(stored().cc("max-age=60"))
             .then(
                 forwarded()
@@ -811,11 +813,11 @@ fn by_head() -> Vec<Case> {
                     .content("a longer answer"),
             )
             .then(get().either().gets(200).lacks_part("x-own", "old")),
-        case(section, "a HEAD with another date makes it doubtful")
+        case(section, "a HEAD with another date invalidates")
             .then(stored().cc("max-age=60"))
             .then(forwarded().origin_header("last-modified", LATER))
             .then(get().either().gets(200).lacks_part("x-own", "old")),
-        case(section, "a stale answer to GET is validated for HEAD")
+        case(section, "a stale response to GET is revalidated for HEAD")
             .then(stored())
             .then(
                 head()

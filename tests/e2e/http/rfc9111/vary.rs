@@ -16,32 +16,27 @@ fn fresh() -> Exchange {
 fn keys() -> Vec<Case> {
     let mut cases = Vec::new();
     for (name, one, other, same) in [
-        ("queries are told apart", "/?a=1", "/?a=2", false),
-        ("a query and none are told apart", "/", "/?a=1", false),
-        ("an empty query and none are told apart", "/", "/?", false),
         (
-            "the order in a query counts",
-            "/?a=1&b=2",
-            "/?b=2&a=1",
+            "different queries have different keys",
+            "/?a=1",
+            "/?a=2",
             false,
         ),
-        ("the case of a path counts", "/A", "/a", false),
-        ("one query is one key", "/?a=1", "/?a=1", true),
-        ("a slash at the end counts", "/a", "/a/", false),
-        ("an encoded slash is no slash", "/a%2Fb", "/a/b", false),
-        ("an encoded letter is the letter", "/%61", "/a", true),
+        ("a query differs from no query", "/", "/?a=1", false),
+        ("an empty query differs from no query", "/", "/?", false),
+        ("parameter order matters", "/?a=1&b=2", "/?b=2&a=1", false),
+        ("paths are case-sensitive", "/A", "/a", false),
+        ("the same query has the same key", "/?a=1", "/?a=1", true),
+        ("a trailing slash matters", "/a", "/a/", false),
+        ("%2F differs from a slash", "/a%2Fb", "/a/b", false),
+        ("an encoded letter equals the letter", "/%61", "/a", true),
         (
-            "the case of an encoding does not count",
+            "percent-encoding is case-insensitive",
             "/%c3%A9",
             "/%C3%a9",
             true,
         ),
-        (
-            "plus and an encoded space are told apart",
-            "/?a=+",
-            "/?a=%20",
-            false,
-        ),
+        ("a plus differs from %20", "/?a=+", "/?a=%20", false),
     ] {
         let second = get().at(other);
         let second = if same { second.hit() } else { second };
@@ -89,36 +84,36 @@ fn selected() -> Vec<Case> {
     type Headers = &'static [(&'static str, &'static str)];
     let rows: [(&str, &str, Headers, Headers, bool); 55] = [
         (
-            "a field that matches",
+            "a header that matches",
             "X-A",
             &[("x-a", "1")],
             &[("x-a", "1")],
             true,
         ),
         (
-            "a field that differs",
+            "a header that differs",
             "X-A",
             &[("x-a", "1")],
             &[("x-a", "2")],
             false,
         ),
-        ("a field that is absent in both", "X-A", &[], &[], true),
+        ("a header absent in both", "X-A", &[], &[], true),
         (
-            "a field that is absent later",
+            "a header absent in the second request",
             "X-A",
             &[("x-a", "1")],
             &[],
             false,
         ),
         (
-            "a field that is absent first",
+            "a header absent in the first request",
             "X-A",
             &[],
             &[("x-a", "1")],
             false,
         ),
         (
-            "a field that is empty later",
+            "an absent and an empty header",
             "X-A",
             &[],
             &[("x-a", "")],
@@ -139,49 +134,49 @@ fn selected() -> Vec<Case> {
             false,
         ),
         (
-            "other fields",
+            "other headers",
             "X-A",
             &[("x-a", "1"), ("x-b", "1")],
             &[("x-a", "1"), ("x-b", "2")],
             true,
         ),
         (
-            "two fields that match",
+            "two headers that match",
             "X-A, X-B",
             &[("x-a", "1"), ("x-b", "2")],
             &[("x-b", "2"), ("x-a", "1")],
             true,
         ),
         (
-            "two fields, the second of which differs",
+            "two headers, the second of which differs",
             "X-A, X-B",
             &[("x-a", "1"), ("x-b", "2")],
             &[("x-a", "1"), ("x-b", "3")],
             false,
         ),
         (
-            "two fields, the first of which differs",
+            "two headers, the first of which differs",
             "X-A, X-B",
             &[("x-a", "1"), ("x-b", "2")],
             &[("x-a", "3"), ("x-b", "2")],
             false,
         ),
         (
-            "two fields whose values are exchanged",
+            "two headers with swapped values",
             "X-A, X-B",
             &[("x-a", "1"), ("x-b", "2")],
             &[("x-a", "2"), ("x-b", "1")],
             false,
         ),
         (
-            "two fields, one of which is absent in both",
+            "two headers, one of which is absent in both",
             "X-A, X-B",
             &[("x-a", "1")],
             &[("x-a", "1")],
             true,
         ),
         (
-            "two fields, one of which is absent later",
+            "two headers, one of which is absent later",
             "X-A, X-B",
             &[("x-a", "1"), ("x-b", "2")],
             &[("x-a", "1")],
@@ -209,14 +204,14 @@ fn selected() -> Vec<Case> {
             false,
         ),
         (
-            "lines that are one list",
+            "repeated headers and one list",
             "X-A",
             &[("x-a", "1"), ("x-a", "2")],
             &[("x-a", "1, 2")],
             true,
         ),
         (
-            "lines in another order",
+            "repeated headers in another order",
             "X-A",
             &[("x-a", "1"), ("x-a", "2")],
             &[("x-a", "2"), ("x-a", "1")],
@@ -307,7 +302,7 @@ fn selected() -> Vec<Case> {
             true,
         ),
         (
-            "Accept-Language with a range more",
+            "Accept-Language with an extra language",
             "Accept-Language",
             &[("accept-language", "en, de")],
             &[("accept-language", "en, de, fr")],
@@ -349,21 +344,21 @@ fn selected() -> Vec<Case> {
             false,
         ),
         (
-            "Accept-Encoding that is absent, and identity",
+            "Accept-Encoding that is absent, then gzip",
             "Accept-Encoding",
             &[],
             &[("accept-encoding", "gzip")],
             false,
         ),
         (
-            "Accept-Encoding with a weight of nought",
+            "Accept-Encoding with q=0",
             "Accept-Encoding",
             &[("accept-encoding", "gzip")],
             &[("accept-encoding", "gzip;q=0")],
             false,
         ),
         (
-            "Accept-Encoding with a weight of one",
+            "Accept-Encoding with q=1",
             "Accept-Encoding",
             &[("accept-encoding", "gzip")],
             &[("accept-encoding", "gzip;q=1.0")],
@@ -384,7 +379,7 @@ fn selected() -> Vec<Case> {
             false,
         ),
         (
-            "Accept-Language with a weight of nought",
+            "Accept-Language with q=0",
             "Accept-Language",
             &[("accept-language", "en")],
             &[("accept-language", "en;q=0")],
@@ -398,28 +393,28 @@ fn selected() -> Vec<Case> {
             false,
         ),
         (
-            "Accept-Language of any language",
+            "Accept-Language with a wildcard",
             "Accept-Language",
             &[("accept-language", "en")],
             &[("accept-language", "*")],
             false,
         ),
         (
-            "Accept-Language with weights that are none",
+            "Accept-Language with invalid weights",
             "Accept-Language",
             &[("accept-language", "en;q=x, de")],
             &[("accept-language", "en, de;q=x")],
             false,
         ),
         (
-            "Accept with parameters of another order of types",
+            "Accept with different parameters",
             "Accept",
             &[("accept", "text/html;level=1")],
             &[("accept", "text/html;level=2")],
             false,
         ),
         (
-            "Cookie on two lines and another",
+            "Cookie with one cookie fewer",
             "Cookie",
             &[("cookie", "a=1; b=2")],
             &[("cookie", "a=1")],
@@ -454,14 +449,14 @@ fn selected() -> Vec<Case> {
             false,
         ),
         (
-            "an unknown field of the client's that is forwarded",
+            "an unknown request header that is forwarded",
             "Sec-Fetch-Mode",
             &[("sec-fetch-mode", "cors")],
             &[("sec-fetch-mode", "navigate")],
             false,
         ),
         (
-            "a name that is no token",
+            "an invalid header name",
             "X-A, b@d name",
             &[("x-a", "1")],
             &[("x-a", "2")],
@@ -477,7 +472,7 @@ fn selected() -> Vec<Case> {
     for (name, vary, first, second, same) in rows {
         let second = ask(get(), second);
         let second = if same { second.hit() } else { second };
-        let verb = if same { "is the same" } else { "is another" };
+        let verb = if same { "is a hit" } else { "is a miss" };
         cases.push(
             case("9111 §4.1", format!("Vary: {name}, {verb}"))
                 .then(ask(fresh().origin_header("vary", vary), first))
@@ -500,7 +495,7 @@ fn selected() -> Vec<Case> {
     ));
     cases.push(reused(
         "9111 §4.1",
-        "an empty Vary varies by nothing",
+        "an empty Vary is ignored",
         fresh().origin_header("vary", ""),
     ));
     cases.push(
@@ -514,7 +509,7 @@ fn selected() -> Vec<Case> {
             .then(get().request_header("x-b", "2")),
     );
     cases.push(
-        case("9111 §4.1", "Vary goes on to the client")
+        case("9111 §4.1", "Vary is forwarded to the client")
             .then(fresh().origin_header("vary", "X-A"))
             .then(get().hit().has("vary", "X-A")),
     );
@@ -529,25 +524,28 @@ fn many() -> Vec<Case> {
     };
     let again = |value: &str| get().request_header("x-a", value).hit();
     vec![
-        case("9111 §4.1", "a second variant leaves the first")
+        case("9111 §4.1", "a second variant does not replace the first")
             .then(by("1"))
             .then(by("2"))
             .then(again("1"))
             .then(again("2").of(2)),
-        case("9111 §4.1", "three variants are three")
+        case("9111 §4.1", "three variants are stored separately")
             .then(by("1"))
             .then(by("2"))
             .then(by("3"))
             .then(again("3").of(3))
             .then(again("2").of(2))
             .then(again("1")),
-        case("9111 §4.1", "what does not vary any more is for everybody")
-            .then(by("1"))
-            .then(fresh().request_header("x-a", "2"))
-            .then(get().request_header("x-a", "3").either().gets(200)),
         case(
             "9111 §4.1",
-            "an answer by another field does not hide the variants",
+            "a response that no longer varies serves all requests",
+        )
+        .then(by("1"))
+        .then(fresh().request_header("x-a", "2"))
+        .then(get().request_header("x-a", "3").either().gets(200)),
+        case(
+            "9111 §4.1",
+            "a response with a different Vary is stored under its own headers",
         )
         .then(by("1"))
         .then(
@@ -576,7 +574,7 @@ fn many() -> Vec<Case> {
         .then(by("1"))
         .then(get().origin_status(500).request_header("x-a", "2"))
         .then(again("1")),
-        case("9111 §4.1", "a variant goes stale by itself")
+        case("9111 §4.1", "variants expire independently")
             .then(by("1"))
             .then(
                 get()
@@ -589,7 +587,7 @@ fn many() -> Vec<Case> {
             .then(again("2").of(3)),
         case(
             "9111 §4.1",
-            "an answer that may not be shared does not hide the variants",
+            "an uncacheable response does not hide the variants",
         )
         .then(by("1"))
         .then(

@@ -27,7 +27,7 @@ use crate::{
 
 in_both_setups!(
     a_fill_invalidated_by_post_is_not_stored,
-    a_late_304_does_not_bring_back_what_was_invalidated,
+    a_late_304_does_not_restore_an_invalidated_response,
 );
 
 /// RFC 9111 §4.4: a fill that was in progress when its URL was invalidated serves no later request.
@@ -85,10 +85,10 @@ async fn an_object_invalidated_by_post_does_not_come_back_from_a_peer() {
 async fn post(edge: &Node, path: &str) -> Response {
     let (client, url) = (Client::new(), edge.url(path));
     let sent = client.send(Method::POST, &url, &[("host", HOST)], Bytes::new());
-    sent.await.expect("an answer")
+    sent.await.expect("a response")
 }
 
-async fn a_late_304_does_not_bring_back_what_was_invalidated(setup: Setup) {
+async fn a_late_304_does_not_restore_an_invalidated_response(setup: Setup) {
     // RFC 9111 §4.4
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
@@ -112,14 +112,14 @@ async fn a_late_304_does_not_bring_back_what_was_invalidated(setup: Setup) {
     });
     assert_eq!(edge.get("/").await.unwrap().text(), "old");
     let meanwhile = async {
-        eventually("the origin is asked whether it has changed", async || {
+        eventually("the origin gets the revalidation", async || {
             ensure!(request_counts(&origin, "/").1 == 1);
             Ok(())
         })
         .await
-        .expect("it is");
+        .expect("the revalidation arrives");
         assert_eq!(post(edge, "/").await.status, 200);
-        open.send(true).expect("the origin waits for it");
+        open.send(true).expect("the origin is waiting");
     };
     tokio::join!(unshared(edge, "/", &[]), meanwhile);
     assert_eq!(unshared(edge, "/", &[]).await.text(), "new");

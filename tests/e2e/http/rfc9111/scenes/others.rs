@@ -22,8 +22,8 @@ in_both_setups!(
     a_waiting_request_does_not_get_the_private_response_of_another,
     host_and_target_overrides_do_not_reach_a_shared_fill,
     a_no_store_request_does_not_evict_objects_that_others_use,
-    a_bad_request_does_not_evict_what_others_get_when_the_origin_fails,
-    a_bad_request_does_not_make_others_pass,
+    a_bad_request_does_not_evict_the_stale_if_error_copy,
+    a_bad_request_does_not_cause_hit_for_pass,
     a_private_header_reaches_the_client_that_fetched_it,
     an_authorized_response_does_not_update_a_shared_one,
 );
@@ -97,7 +97,10 @@ async fn host_and_target_overrides_do_not_reach_a_shared_fill(setup: Setup) {
             ("x-http-method-override", "DELETE"),
         ];
         edge.get_with(path, &headers).await.unwrap();
-        let seen = origin.received(path).pop().expect("it was asked for");
+        let seen = origin
+            .received(path)
+            .pop()
+            .expect("the origin got the request");
         let expected = format!("for=127.0.0.1;host=\"{reported}\";proto=http");
         assert_eq!(seen.header("x-forwarded-host"), Some(reported), "{host}");
         assert_eq!(seen.header("forwarded"), Some(&*expected), "{host}");
@@ -140,7 +143,7 @@ async fn a_no_store_request_does_not_evict_objects_that_others_use(setup: Setup)
     }
 }
 
-async fn a_bad_request_does_not_evict_what_others_get_when_the_origin_fails(setup: Setup) {
+async fn a_bad_request_does_not_evict_the_stale_if_error_copy(setup: Setup) {
     // RFC 5861 §4
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
@@ -163,10 +166,10 @@ async fn a_bad_request_does_not_evict_what_others_get_when_the_origin_fails(setu
     fails.store(true, Ordering::SeqCst);
     let response = edge.get("/").await.unwrap();
     assert_eq!((response.status, response.text().as_str()), (200, "body"));
-    assert_eq!(origin.received("/").len(), 3, "the origin was asked first");
+    assert_eq!(origin.received("/").len(), 3, "the origin was tried first");
 }
 
-async fn a_bad_request_does_not_make_others_pass(setup: Setup) {
+async fn a_bad_request_does_not_cause_hit_for_pass(setup: Setup) {
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
     for status in [400, 403, 413, 431] {

@@ -17,14 +17,14 @@ use crate::{
 };
 
 in_both_setups!(
-    ranges_of_a_cold_object_are_its_bytes,
+    concurrent_ranges_of_an_uncached_object_are_correct,
     an_unrequested_206_costs_one_origin_request,
-    a_part_of_one_variant_stays_a_part,
+    a_part_of_one_variant_is_not_served_as_a_complete_other_variant,
     a_range_applies_only_to_get,
 );
 
 /// RFC 9110 §14: ranges of an object that is not cached yet, all at once.
-async fn ranges_of_a_cold_object_are_its_bytes(setup: Setup) {
+async fn concurrent_ranges_of_an_uncached_object_are_correct(setup: Setup) {
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
     const LENGTH: u64 = 3 << 20;
@@ -72,7 +72,7 @@ async fn an_unrequested_206_costs_one_origin_request(setup: Setup) {
 }
 
 /// A part of one variant is not mistaken for the whole of another with the same entity tag.
-async fn a_part_of_one_variant_stays_a_part(setup: Setup) {
+async fn a_part_of_one_variant_is_not_served_as_a_complete_other_variant(setup: Setup) {
     // RFC 9111 §3.3, §3.4
     let body = Bytes::from_iter((0..250_000).map(|n| (n % 251) as u8));
     let misses = [RangeMiss::Whole, RangeMiss::Part];

@@ -22,7 +22,7 @@ use crate::{
 
 in_both_setups!(
     concurrent_requests_each_get_their_own_variant,
-    a_304_that_adds_vary_does_not_give_all_clients_the_same,
+    a_304_that_adds_vary_splits_the_response_into_variants,
     vary_on_a_header_that_the_edge_sets_prevents_sharing,
     a_request_that_accepts_no_coding_gets_none,
     constantly_changing_variants_do_not_crash_the_edge,
@@ -60,7 +60,7 @@ async fn concurrent_requests_each_get_their_own_variant(setup: Setup) {
     }
 }
 
-async fn a_304_that_adds_vary_does_not_give_all_clients_the_same(setup: Setup) {
+async fn a_304_that_adds_vary_splits_the_response_into_variants(setup: Setup) {
     // RFC 9111 §4.1
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
