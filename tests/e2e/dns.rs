@@ -126,7 +126,7 @@ impl Steered {
     async fn expect(&self, server: usize, edges: &[usize]) {
         let offers = async || {
             let offered = self.offered(server).await?;
-            ensure!(offered == edges, "it offers {offered:?}");
+            ensure!(offered == edges, "offered: {offered:?}");
             Ok(())
         };
         eventually(&format!("name server {server} offers {edges:?}"), offers)

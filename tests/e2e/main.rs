@@ -130,7 +130,7 @@ fn generate(root: &Path) -> std::io::Result<()> {
 
 /// Converts a path to a command-line argument.
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a temporary directory's name is text")
+    path.to_str().expect("temporary paths are UTF-8")
 }
 
 /// Returns the path of an installed program, and panics if it is missing. A test that calls this must be ignored
@@ -167,7 +167,7 @@ async fn hit(edge: &Node, path: &str, headers: &[(&str, &str)]) -> Response {
         Ok(response)
     })
     .await
-    .expect("it is stored")
+    .expect("the response is cached")
 }
 
 /// Waits until the object for `path` is in the edge's store.

@@ -6,7 +6,7 @@ use tokio::net::TcpListener;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_and_unreachable_edges_leave_without_a_control_plane() {
+async fn dead_and_unreachable_edges_leave_dns_without_a_control_plane() {
     let mut steered = Steered::prepare(free_port(), |plan| plan).await;
     // The firewalls of the edges' HTTPS ports.
     let mut ports = Vec::new();
@@ -50,7 +50,7 @@ async fn dead_and_unreachable_edges_leave_without_a_control_plane() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_counts_its_traffic_across_restarts_and_leaves_when_it_is_used_up() {
+async fn traffic_counts_across_restarts_and_an_edge_over_its_allowance_leaves_dns() {
     let mut steered = Steered::prepare(free_port(), |plan| plan).await;
     steered.cluster.edges[0]
         .configure("traffic", "allowance", "100MB")

@@ -12,7 +12,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs dig")]
-async fn every_behaviour_of_resolvers_gets_the_right_response() {
+async fn each_kind_of_dns_query_gets_the_right_response() {
     let mut steered = Steered::prepare(free_port(), |plan| plan).await;
     steered.start().await;
     let [europe, america, asia] =
@@ -140,7 +140,7 @@ async fn a_flood_is_limited_and_idle_connections_do_not_block_tcp() {
                 return Ok(());
             }
         }
-        anyhow::bail!("all responses are whole")
+        anyhow::bail!("all responses are complete")
     };
     eventually("the flood is limited", gets_truncated)
         .await
@@ -164,11 +164,14 @@ async fn a_name_server_fails_queries_until_it_has_sites_and_then_needs_no_contro
     let mut steered = Steered::prepare(free_port(), |plan| plan).await;
     steered.cluster.edges[0].launch().unwrap();
     let fails = async || {
-        let error = steered.offered(0).await.expect_err("it has no zone");
+        let error = steered
+            .offered(0)
+            .await
+            .expect_err("the name server has no zone yet");
         ensure!(error.to_string().contains("SERVFAIL"), "{error}");
         Ok(())
     };
-    eventually("it responds", fails).await.unwrap();
+    eventually("DNS responds", fails).await.unwrap();
     steered.cluster.edges[0].kill9().await.unwrap();
     steered.start().await;
 
@@ -182,14 +185,14 @@ async fn a_name_server_fails_queries_until_it_has_sites_and_then_needs_no_contro
         .await
         .unwrap();
     steered.cluster.edges[1].launch().unwrap();
-    let first = eventually("it responds", async || steered.offered(1).await)
+    let first = eventually("DNS responds", async || steered.offered(1).await)
         .await
         .unwrap();
-    assert_eq!(first, [0], "it remembers the other edges");
+    assert_eq!(first, [0], "the name server remembers the other edges");
 
     let _old = steered.cluster.edges[1].upgrade().await.unwrap();
     assert_eq!(
-        eventually("it responds", async || steered.offered(1).await)
+        eventually("DNS responds", async || steered.offered(1).await)
             .await
             .unwrap(),
         [0]

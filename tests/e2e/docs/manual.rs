@@ -232,7 +232,7 @@ fn every_message_in_the_manual_exists_in_a_program() {
         // Variable parts are written as `…`.
         let quoted = symptom.split('`').skip(1).step_by(2);
         for part in quoted.flat_map(|text| text.split('…')).map(str::trim) {
-            assert!(known.contains(part), "no program says {part:?}");
+            assert!(known.contains(part), "no program has the message {part:?}");
             count += 1;
         }
     }

@@ -354,7 +354,7 @@ async fn check_certificates(client: &mut SchemaClient<'_>) {
     let (site, at) = ("/v1/sites/{name}", "/v1/sites/private");
     client.request(Method::PUT, site, at, private, 201).await;
     let root = "/v1/certificate-authority";
-    eventually("the cluster has an authority", async || {
+    eventually("the cluster has a CA", async || {
         let root = control.get_admin(root).await?;
         ensure!(root.status == 200, "{}", root.text());
         Ok(())

@@ -102,7 +102,9 @@ async fn started(
     let programs = Binaries::find().await?;
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     for program in [&programs.edge_node, &programs.control_plane] {
-        let directory = program.parent().context("a program lies in a directory")?;
+        let directory = program
+            .parent()
+            .context("the program has no parent directory")?;
         path = [directory.as_os_str(), &path].join(OsStr::new(":"));
     }
     let path = path.to_string_lossy();
@@ -113,7 +115,7 @@ async fn started(
 }
 
 #[test]
-fn every_command_of_the_readme_is_tried() {
+fn every_readme_command_is_covered_by_a_test() {
     let blocks = blocks(&readme(), "sh");
     let lines = blocks.iter().flat_map(|block| block.lines()).map(command);
     let readme = readme();
@@ -150,7 +152,7 @@ async fn one_edge_and_a_cluster_run_as_printed() {
 }
 
 #[tokio::test]
-async fn the_help_of_the_laboratory_needs_no_build() {
+async fn lab_help_needs_no_build() {
     let line = format!("'{}' lab --help", cargo().display());
     let help = shell(&line, checkout()).await.unwrap();
     for flag in ["--edges", "--origin", "--no-delay"] {
@@ -225,7 +227,7 @@ fn base_port() -> u16 {
 /// Runs `cargo lab` as in the README, but on other ports. The requests are sent in order, without pauses.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: builds and runs `cargo lab`"]
-async fn the_laboratory_answers_as_it_says() {
+async fn the_lab_behaves_as_documented() {
     installed("curl");
     let port = base_port();
     let line = format!(
@@ -286,7 +288,7 @@ async fn the_laboratory_answers_as_it_says() {
                 has(" 307 ") && has(&format!("location: http://localhost:{port}/"))
             }
             Some("307 for a visitor in the USA") => has(" 307 ") && has(&place),
-            Some(other) => panic!("no test knows the claim {other:?}"),
+            Some(other) => panic!("no check for the claim {other:?}"),
         };
         assert!(is_true, "{command}   # {claim:?}\n{response}");
     }
@@ -345,7 +347,7 @@ fn files_by_hand() -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn the_files_for_a_cluster_are_right() {
+async fn the_documented_cluster_config_files_are_valid() {
     let dir = tempfile::tempdir().unwrap();
     shell(SECRET, dir.path()).await.unwrap();
     let secret = dir.path().join("secret").display().to_string();
@@ -392,7 +394,7 @@ fn every_example_configuration_turns_public_reading_off() {
 
 /// An edge and a control plane with the example files share neither a port nor a directory.
 #[test]
-fn both_programs_fit_on_one_machine() {
+fn both_programs_can_run_on_one_machine_without_conflicts() {
     let shipped = |name: &str| fs::read_to_string(checkout().join("deploy").join(name)).unwrap();
     let by_hand = |name: &str| {
         let found = files_by_hand().into_iter().find(|(found, _)| found == name);
@@ -434,7 +436,7 @@ fn docker_compose_has_a_volume_for_the_data_of_each_control_plane() {
 /// its edges.
 #[tokio::test]
 #[cfg_attr(not(feature = "external"), ignore = "needs curl")]
-async fn an_own_site_stands_behind_the_edges_of_docker_compose() {
+async fn docker_compose_can_serve_a_custom_origin() {
     installed("curl");
     let compose = fs::read_to_string(checkout().join("docker-compose.yml")).unwrap();
     for part in [
@@ -535,7 +537,7 @@ async fn an_own_site_stands_behind_the_edges_of_docker_compose() {
         .await
         .unwrap();
     let visit = format!("curl -sL -D- http://localhost:{}/", ports[3]);
-    let response = eventually("the site answers", async || {
+    let response = eventually("the site responds", async || {
         let response = shell(&visit, dir.path()).await?;
         ensure!(response.contains("200 OK"), "{response}");
         Ok(response)

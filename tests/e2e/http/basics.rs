@@ -22,7 +22,7 @@ use crate::{SECOND, alone, alone_with_clock, expire, stored};
 const IDLE_BYTES_MAX: u64 = 20 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_is_fetched_once_and_then_served_to_everybody() {
+async fn a_page_is_fetched_once_and_then_served_from_the_cache() {
     let (origin, cluster) = alone().await;
     let edge = &cluster.edges[0];
     let body = Pattern::new(1, 100_000);
@@ -183,7 +183,7 @@ async fn a_large_upload_streams_through() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_origin_learns_of_the_client_and_hop_by_hop_headers_are_removed() {
+async fn the_origin_gets_forwarding_headers_and_no_hop_by_hop_headers() {
     let (origin, cluster) = alone().await;
     let edge = &cluster.edges[0];
     origin.route(
@@ -271,7 +271,7 @@ async fn http2_works_without_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_growing_body_is_shared_and_outlives_the_client_that_began_it() {
+async fn a_fill_is_shared_and_continues_after_its_first_client_disconnects() {
     let (origin, cluster) = alone().await;
     let edge = &cluster.edges[0];
     let body = Pattern::new(5, 4 << 20);
@@ -303,7 +303,7 @@ async fn a_growing_body_is_shared_and_outlives_the_client_that_began_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_clients_of_a_cold_object_are_one_request_to_the_origin() {
+async fn a_hundred_concurrent_misses_cause_one_origin_request() {
     const CLIENTS: usize = 100;
     let (origin, cluster) = alone().await;
     let edge = &cluster.edges[0];
@@ -347,7 +347,7 @@ async fn a_node_with_an_empty_cache_uses_little_memory() {
 /// many objects there are.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
-async fn serving_uses_little_memory_beyond_the_tier() {
+async fn memory_use_beyond_the_memory_tier_is_bounded() {
     const TIER_MIB: u64 = 32;
     const BEYOND_MIB: u64 = 150;
     const SMALL: usize = 20_000;
@@ -440,7 +440,7 @@ async fn a_body_larger_than_memory_passes_in_little_memory() {
         assert_eq!(
             (response.bytes, response.hash),
             (mib << 20, body.hash()),
-            "time {times}"
+            "request {times}"
         );
         assert_eq!(response.cache_status().source(), source);
     }
@@ -450,7 +450,7 @@ async fn a_body_larger_than_memory_passes_in_little_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_flag_makes_a_useful_cache() {
+async fn an_edge_caches_without_a_config_file() {
     let origin = harness::doubles::origin::Origin::start().await.unwrap();
     origin.route("/page", MockResponse::bytes("hello").max_age(60));
     let dir = tempfile::tempdir().unwrap();

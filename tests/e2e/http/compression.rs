@@ -240,7 +240,7 @@ async fn a_large_object_is_compressed_in_the_background() {
         html(&body).header("content-type", "application/json"),
     );
     let gzip = [("accept-encoding", "gzip")];
-    eventually("it is kept compressed", async || {
+    eventually("the compressed copy is cached", async || {
         let (got, coding) = decoded(edge, "/large.json", "gzip", &[]).await?;
         assert!(
             got == body && coding == "gzip",
@@ -248,7 +248,10 @@ async fn a_large_object_is_compressed_in_the_background() {
             got.len()
         );
         let response = edge.get_with("/large.json", &gzip).await?;
-        ensure!(response.header("content-length").is_some(), "not yet");
+        ensure!(
+            response.header("content-length").is_some(),
+            "still streamed"
+        );
         Ok(())
     })
     .await
@@ -300,7 +303,7 @@ async fn a_compressed_copy_is_reused_after_a_restart_and_by_peers() {
     heard_of(other, &holder.id, 2).await.unwrap();
     // Fetch from the peer before checking the RTT, because the first fetch over a new connection inflates it.
     stored(other, "/page").await;
-    eventually("they know how near they are", async || {
+    eventually("the peer's round trip is measured", async || {
         let peers = other.get_admin("/peers").await?.json()?;
         let trip = peers["peers"][0]["rtt_ms"].as_f64();
         ensure!(trip.is_some_and(|ms| ms < 4.5), "{peers}");

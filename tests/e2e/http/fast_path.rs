@@ -254,7 +254,7 @@ async fn waiters_get_the_response_even_if_the_leading_client_leaves() {
         assert!(response.contains("fwd=uri-miss"), "{response}");
         assert!(response.contains("collapsed"), "{response}");
     }
-    eventually("what nobody waited for is stored", async || {
+    eventually("the abandoned response is stored", async || {
         let mut client = Wire::open(edge.http).await?;
         client
             .send(raw_request(

@@ -148,7 +148,7 @@ async fn one_header_size_limit_applies_everywhere() {
                 let got = status(&path, &[]).await;
                 assert!(
                     got.contains(expected),
-                    "answer of {kib} KiB, {version}, {turn}: {got}"
+                    "response of {kib} KiB, {version}, {turn}: {got}"
                 );
             }
             // curl itself sends no more than 64 KiB over HTTP/2.

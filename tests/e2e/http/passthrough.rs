@@ -462,7 +462,10 @@ async fn cookies_split_by_http_2_reach_the_origin_as_one_header() {
         .unwrap();
     assert_eq!((head.status.as_u16(), &body[..]), (200, &b"done"[..]));
     assert_eq!(trailers, HeaderMap::new());
-    let seen = origin.received("/").pop().expect("it was asked for");
+    let seen = origin
+        .received("/")
+        .pop()
+        .expect("the origin got the request");
     let headers = seen.headers.iter().filter(|(name, _)| name == "cookie");
     let values: Vec<_> = headers.map(|(_, value)| value.as_str()).collect();
     assert_eq!(values, ["a=1; b=2; c=3; d=4"]);

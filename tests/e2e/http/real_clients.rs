@@ -165,7 +165,7 @@ async fn a_download_that_is_killed_during_the_fill_is_resumed_during_the_fill() 
         .collect();
     for (file, resumer) in &downloads {
         let mut process = resumer.start(&url, file).unwrap();
-        eventually("a part is there", async || {
+        eventually("the download has started", async || {
             let part = fs::metadata(file)?.len();
             ensure!(part > 200_000, "{part}");
             Ok(())
@@ -196,12 +196,12 @@ async fn a_resumed_download_of_a_changed_object_does_not_mix_versions() {
     nginx.put("page", &old).unwrap();
     stored(edge, "/page").await;
     let tag = edge.get("/page").await.unwrap();
-    let tag = tag.header("etag").expect("nginx has tags").to_owned();
+    let tag = tag.header("etag").expect("nginx sends an ETag").to_owned();
     nginx.put("page", &new).unwrap();
     let reload = [("cache-control", "no-cache")];
     let reloaded = edge.get_with("/page", &reload).await.unwrap();
     assert_eq!(blake3::hash(&reloaded.body), new.hash());
-    eventually("the new one is stored", async || {
+    eventually("the new version is cached", async || {
         ensure!(edge.get("/page").await?.body == new.bytes());
         Ok(())
     })
@@ -420,7 +420,7 @@ fn masked(mut payload: Vec<u8>, mask: Option<[u8; 4]>) -> Vec<u8> {
 /// RFC 8297: a hint is only useful if it arrives before the final response.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs curl and nginx")]
-async fn an_early_hint_is_early() {
+async fn early_hints_arrive_before_the_final_response() {
     let curl = installed("curl");
     let (release, mut released) = tokio::sync::watch::channel(false);
     released.mark_unchanged();
@@ -475,7 +475,7 @@ async fn an_early_hint_is_early() {
 /// RFC 9110 §6.5: trailers of a streamed response reach clients that send `TE: trailers`.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs curl")]
-async fn trailers_reach_clients_that_ask_for_them() {
+async fn trailers_reach_clients_that_request_them() {
     let curl = installed("curl");
     let (origin, cluster) = alone().await;
     let response = "HTTP/1.1 200 OK\r\ncache-control: no-store\r\ntrailer: x-sum\r\n\
@@ -503,7 +503,7 @@ impl ScriptedOrigin {
     {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.expect("a free port");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("the listener is bound");
         let mut accepting = JoinSet::new();
         accepting.spawn(async move {
             let mut connections = JoinSet::new();
@@ -534,8 +534,8 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 async fn read_head(stream: &mut TcpStream) -> Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        ensure!(head.len() < HEAD_BYTES_MAX, "a head without end");
-        head.push(stream.read_u8().await.context("a head that ends early")?);
+        ensure!(head.len() < HEAD_BYTES_MAX, "headers too long");
+        head.push(stream.read_u8().await.context("headers end early")?);
     }
     Ok(String::from_utf8(head)?.to_lowercase())
 }

@@ -126,7 +126,7 @@ async fn origin_timeouts_can_be_set_by_flags() {
             "2s",
         ];
         let mut edge = Process::start("edge", &binaries.edge_node, &args, &[]).unwrap();
-        let response = eventually("the edge answers", async || {
+        let response = eventually("the edge responds", async || {
             let request = b"GET / HTTP/1.1\r\nhost: a.test\r\nconnection: close\r\n\r\n";
             raw(([127, 0, 0, 1], listen).into(), request).await
         });

@@ -120,7 +120,7 @@ async fn an_unresponsive_origin_is_waited_for_only_once() {
     let origin = Origin::start().await.unwrap();
     let plan = Plan::standalone(&origin.url())
         .clock(origin.clock())
-        .site(|site| site.first_byte_timeout = "5s".parse().expect("a span"));
+        .site(|site| site.first_byte_timeout = "5s".parse().expect("a valid duration"));
     let cluster = started(plan).await;
     let edge = &cluster.edges[0];
     let paths: Vec<_> = (0..12).map(|n| format!("/page-{n}")).collect();
@@ -168,7 +168,7 @@ async fn assert_removed_behind_shield(status: u16, control: &str) {
     let gone = MockResponse::bytes("gone").with_status(status);
     origin.route(&path, gone.header("cache-control", control));
     // Within `stale-while-revalidate`, the first request may still get the old page.
-    eventually("it is gone there", async || {
+    eventually("the edge returns the new status", async || {
         let response = one.get(&path).await?;
         ensure!(response.status == status, "{}", response.status);
         Ok(())
@@ -191,7 +191,7 @@ async fn assert_removed_behind_shield(status: u16, control: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn neither_errors_nor_peers_bring_back_what_the_origin_removed() {
+async fn neither_errors_nor_peers_bring_back_an_object_that_the_origin_removed() {
     for (status, control) in [
         (404, "no-store"),
         (410, "max-age=60"),
@@ -330,7 +330,7 @@ async fn purge_tags_do_not_reach_visitors_unless_the_site_forwards_them() {
 
 /// A seek in an 80 MB video that arrives at 10 MB/s must not wait until the fill reaches the requested position.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seek_in_a_film_that_must_be_revalidated_does_not_wait_for_its_fill() {
+async fn a_seek_in_a_video_that_must_be_revalidated_does_not_wait_for_its_fill() {
     const BYTES: u64 = 48 << 20;
     let (origin, cluster) = alone_with_clock().await;
     let edge = &cluster.edges[0];

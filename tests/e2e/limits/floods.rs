@@ -80,7 +80,7 @@ impl Fixture {
             let lines = self.edge().log().matching("hit a flood protection limit");
             let logged = lines.iter().filter(|line| line.contains(&label)).count();
             // One line per minute, however many clients there are.
-            ensure!((1..=3).contains(&logged), "told {logged} times");
+            ensure!((1..=3).contains(&logged), "logged {logged} times");
             Ok(())
         };
         eventually(&format!("clients are stopped at {limit}"), stopped)
@@ -106,7 +106,7 @@ async fn gets_response(stream: &mut TcpStream) -> bool {
         match timeout(60 * SECOND, stream.read_buf(&mut response)).await {
             Ok(Ok(count)) if count > 0 => {}
             Ok(_) => return false,
-            Err(_) => panic!("neither an answer nor an end"),
+            Err(_) => panic!("no response, and the connection is still open"),
         }
     }
     true
@@ -229,7 +229,7 @@ async fn a_connection_with_many_unread_responses_uses_little_memory() {
     let mut stream = TcpStream::connect(fixture.edge().http).await.unwrap();
     let bytes = [PREFACE, &settings, &requests].concat();
     stream.write_all(&bytes).await.unwrap();
-    eventually("all requests are there", async || {
+    eventually("all requests are in flight", async || {
         let there = fixture
             .edge()
             .metric("edge_requests_in_flight", &[])
@@ -266,7 +266,7 @@ async fn connections_per_address_are_limited() {
     assert!(gets_response(&mut connect_from(7, http).await).await);
     assert!(gets_response(&mut open[0]).await);
     open.pop();
-    eventually("there is room again", async || {
+    eventually("a new connection is accepted", async || {
         ensure!(gets_response(&mut connect_from(8, http).await).await);
         Ok(())
     })
@@ -374,7 +374,7 @@ async fn flood(edge: &Node, frames: &[Vec<u8>], pause: Duration) {
     }
     let mut responses = Vec::new();
     let closed = timeout(60 * SECOND, stream.read_to_end(&mut responses)).await;
-    assert!(closed.is_ok(), "the edge takes any number of frames");
+    assert!(closed.is_ok(), "the edge does not limit frames");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -409,7 +409,7 @@ async fn frame_floods_close_only_their_own_connections() {
 /// When streams are reset one by one, the edge has already started to respond to each.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a flood"]
-async fn streams_that_are_reset_count_over_time() {
+async fn stream_resets_are_limited_even_when_sent_one_by_one() {
     let fixture = Fixture::new(|plan| plan.edge_setting("limits", "h2_resets", 2)).await;
     for _ in 0..3 {
         flood(fixture.edge(), &resets(), SECOND / 100).await;
@@ -448,7 +448,7 @@ async fn the_number_of_request_headers_is_limited() {
         let settings = frame(SETTINGS, 0, 0, &[]);
         let request = [PREFACE, &settings, &get(1, "/hot", &headers)].concat();
         stream.write_all(&request).await.unwrap();
-        eventually("it is answered", async || {
+        eventually("the response is counted", async || {
             let now = edge.metric("edge_responses_total", &labels).await?;
             ensure!(now > before + 0.5, "{class}");
             Ok(())
@@ -476,7 +476,7 @@ async fn a_slow_upload_makes_room_at_the_origin() {
     let begin = format!("POST /upload HTTP/1.1\r\nhost: {HOST}\r\ncontent-length: 100000\r\n\r\n");
     let one = Arc::new(Semaphore::new(1));
     let upload = tokio::spawn(trickle(fixture.edge().http, begin, one));
-    eventually("the upload has the place", async || {
+    eventually("the upload holds the slot", async || {
         let inside = fixture.edge().metric("edge_origin_requests_in_flight", &[]);
         ensure!(inside.await? > 0.5);
         Ok(())

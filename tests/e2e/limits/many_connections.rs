@@ -87,7 +87,11 @@ async fn uncacheable_requests_from_many_clients_are_served_concurrently() {
     assert_eq!(numbers.len(), clients * ROUNDS);
     numbers.sort_unstable();
     numbers.dedup();
-    assert_eq!(numbers.len(), clients * ROUNDS, "an answer was given twice");
+    assert_eq!(
+        numbers.len(),
+        clients * ROUNDS,
+        "a response was delivered twice"
+    );
     let requests = origin.shared.requests.load(Ordering::SeqCst);
     assert_eq!(requests, clients * ROUNDS);
     // If the requests had been queued, they would not have been at the origin concurrently.
@@ -131,7 +135,7 @@ async fn visit(
         let request = format!("GET /now HTTP/1.1\r\nhost: {HOST}\r\nx-client: {client}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         let response = timeout(RESPONSE_TIMEOUT, exchange(&mut stream)).await;
-        let (head, body) = response.with_context(|| format!("client {client} waits"))??;
+        let (head, body) = response.with_context(|| format!("client {client} timed out"))??;
         ensure!(head.starts_with("http/1.1 200 "), "{head}");
         ensure!(
             !head.contains("; hit") && !head.contains("; collapsed"),
@@ -148,10 +152,10 @@ async fn visit(
 async fn exchange(stream: &mut BufReader<TcpStream>) -> Result<(String, String)> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        ensure!(head.len() < HEAD_BYTES_MAX, "a head without end");
+        ensure!(head.len() < HEAD_BYTES_MAX, "headers too long");
         match stream.read_u8().await {
             Ok(byte) => head.push(byte),
-            Err(_) if head.is_empty() => bail!("closed"),
+            Err(_) if head.is_empty() => bail!("connection closed"),
             Err(error) => return Err(error.into()),
         }
     }

@@ -95,7 +95,7 @@ impl Fixture {
         let what = format!("{name}{{{label}}} is {value}");
         let check = async || {
             let now = self.edge().metric(name, &[label]).await?;
-            ensure!((now - value).abs() < 0.5, "it is {now}");
+            ensure!((now - value).abs() < 0.5, "current value: {now}");
             Ok(())
         };
         eventually(&what, check).await.unwrap();
@@ -209,7 +209,7 @@ async fn a_background_revalidation_yields_to_client_requests() {
         let response = fixture.edge().get("/old").await.unwrap();
         assert_eq!((response.status, &response.body[..]), (200, &b"old"[..]));
     }
-    let what = "the validation is given up";
+    let what = "the revalidation is dropped";
     let given_up = async || {
         ensure!(fixture.shed("unwanted").await > 0.5);
         Ok(())
@@ -228,7 +228,9 @@ async fn a_background_revalidation_yields_to_client_requests() {
         ensure!(fixture.origin.received("/old").len() > 1);
         Ok(())
     };
-    eventually("it is validated", validated).await.unwrap();
+    eventually("the object is revalidated", validated)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

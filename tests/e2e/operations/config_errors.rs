@@ -22,13 +22,13 @@ async fn check_error(node: &Node) -> Option<String> {
     let config = node.config.to_str().expect("a readable path");
     let (status, output) = run(&node.binary, &["check", "--config", config], &[])
         .await
-        .expect("it runs");
+        .expect("the check command runs");
     (!status.success()).then_some(output)
 }
 
 /// Starts a node that must fail to start, and returns the error.
 async fn failed_start(node: &mut Node) -> String {
-    let error = node.start().await.expect_err("it must not start");
+    let error = node.start().await.expect_err("the node must not start");
     format!("{error:#}")
 }
 
@@ -200,17 +200,17 @@ async fn bad_requests_get_an_error_and_never_reach_the_origin() {
             &[400],
         ),
         (
-            "no request at all",
+            "not an HTTP request",
             "\u{1}\u{2}\u{3}\r\n\r\n".into(),
             &[400],
         ),
         (
-            "a space in a field name",
+            "a space in a header name",
             format!("GET / HTTP/1.1\r\nHost: {HOST}\r\nbad name: x\r\n\r\n"),
             &[400],
         ),
         (
-            "oversized fields",
+            "oversized headers",
             format!("GET / HTTP/1.1\r\nHost: {HOST}\r\nx: {long}\r\n\r\n"),
             &[431],
         ),
@@ -459,7 +459,7 @@ async fn a_node_without_the_secret_is_kept_out_and_logged_once() {
     let [one, two, intruder] = &cluster.edges[..] else {
         unreachable!()
     };
-    eventually("its datagrams arrive", async || {
+    eventually("the intruder's datagrams arrive", async || {
         let count = one
             .metric("edge_gossip_datagrams_total", &[rejected])
             .await?;
@@ -515,7 +515,7 @@ async fn a_node_without_the_secret_is_kept_out_and_logged_once() {
     }
     // For some seconds after startup, the node rejects individual requests instead of the connection.
     let refused = ["peer request refused", "refused a connection between nodes"];
-    let warnings = eventually("it is logged", async || {
+    let warnings = eventually("the refusal is logged", async || {
         let warnings: Vec<_> = refused.map(|text| one.log().matching(text)).concat();
         ensure!(!warnings.is_empty());
         Ok(warnings)

@@ -98,7 +98,7 @@ async fn with_secrets(secrets: &[&[u8]]) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_comment_above_two_secrets_joins_no_clusters() {
+async fn different_secrets_with_the_same_comment_do_not_form_a_cluster() {
     let cluster = with_secrets(&[
         b"# secret of the cluster\n11111111111111111111111111111111\n",
         b"# secret of the cluster\n22222222222222222222222222222222\n",
@@ -116,7 +116,7 @@ async fn the_same_comment_above_two_secrets_joins_no_clusters() {
     .await
     .unwrap();
     for edge in &cluster.edges {
-        let known = eventually("it answers", async || edge.peers().await).await;
+        let known = eventually("the edge responds", async || edge.peers().await).await;
         assert!(known.unwrap().is_empty(), "{}", edge.id);
     }
 }
@@ -133,7 +133,7 @@ async fn a_secret_is_the_same_however_its_file_was_saved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_that_everybody_can_read_is_reported_by_check() {
+async fn a_world_readable_secret_is_reported_by_check() {
     let fixture = Fixture::new().await;
     let secret = fixture.path("secret");
     let file = format!("{SITE}[cluster]\nsecret_file = {secret:?}\n");
@@ -150,14 +150,14 @@ async fn a_secret_that_everybody_can_read_is_reported_by_check() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_that_everybody_can_read_is_reported_at_start() {
+async fn a_world_readable_secret_is_reported_at_start() {
     let plan = Plan::new(1, "http://127.0.0.1:9");
     let mut cluster = plan.prepare().await.unwrap();
     fs::set_permissions(&cluster.secret, fs::Permissions::from_mode(0o644)).unwrap();
     cluster.start().await.unwrap();
     for node in cluster.nodes() {
         let log = node.log();
-        eventually(&format!("{} reports it", node.id), async || {
+        eventually(&format!("{} logs a warning", node.id), async || {
             let expected = log.matching("the cluster secret file is world-readable");
             ensure!(!expected.is_empty());
             Ok(())
@@ -168,7 +168,7 @@ async fn a_secret_that_everybody_can_read_is_reported_at_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_without_an_end_is_rejected() {
+async fn an_endless_file_is_rejected() {
     let fixture = Fixture::new().await;
     let secure = SITE.replace("http:", "https:");
     for setting in [
@@ -212,7 +212,7 @@ async fn a_certificate_that_does_not_exist_is_reported_by_check() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sizes_and_times_are_read_as_people_write_them() {
+async fn sizes_and_durations_accept_common_notations() {
     let fixture = Fixture::new().await;
     for (variable, written, shown) in [
         ("EDGE_CACHE__MEMORY", "512m", "512MiB"),

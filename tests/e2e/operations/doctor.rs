@@ -49,7 +49,7 @@ pub(crate) async fn run_doctor(control: &Node) -> Result<(bool, String)> {
 
 /// Waits until `doctor` fails and prints all of `expected`.
 pub(crate) async fn doctor_finds(control: &Node, expected: &[&str]) {
-    eventually("the doctor finds it", async || {
+    eventually("doctor reports the problem", async || {
         let (is_good, output) = run_doctor(control).await?;
         for words in expected {
             ensure!(output.contains(words), "not {words:?}: {output}");
@@ -62,7 +62,7 @@ pub(crate) async fn doctor_finds(control: &Node, expected: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_a_healthy_cluster_nothing_is_wrong() {
+async fn a_healthy_cluster_has_no_problems() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
     let plan = Plan::new(2, &origin.url()).edge_setting("cache", "disk", "64MiB");
@@ -115,7 +115,7 @@ async fn each_problem_is_reported_with_its_fix() {
         .unwrap();
     cluster.start().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
-    eventually("the edge has met the origin", async || {
+    eventually("the edge has tried the origin", async || {
         let response = cluster.edges[0].get("/a").await?;
         ensure!(response.status >= 500, "{}", response.status);
         let hidden =
@@ -156,7 +156,7 @@ async fn an_origin_that_is_down_is_reported_before_a_visitor_needs_it() {
     let what = format!("The origin {url} of site refuses connections");
     doctor_finds(control, &[&*what, "Start the server"]).await;
     let _listener = origin.listen(64).unwrap();
-    eventually("it is well again", async || {
+    eventually("doctor finds no problem", async || {
         let (is_good, output) = run_doctor(control).await?;
         ensure!(is_good, "{output}");
         Ok(())
@@ -168,7 +168,7 @@ async fn an_origin_that_is_down_is_reported_before_a_visitor_needs_it() {
 /// Visitors steered to an edge's own name get its only site. With several sites, the edge cannot know which one
 /// they want.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_with_one_name_for_all_sites_is_reported_once_there_are_two() {
+async fn an_advertised_url_without_host_placeholder_is_reported_with_two_sites() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
     let private = vec!["127.0.0.0/8"];
@@ -196,7 +196,7 @@ async fn an_edge_with_one_name_for_all_sites_is_reported_once_there_are_two() {
 
     let second = json!({"hosts": ["second.test"], "origins": [origin.url()]});
     registry::put(control, "second", &second).await;
-    eventually("nobody is sent there", async || {
+    eventually("steering returns 503", async || {
         let refused = steered().await?;
         let reported = refused.text();
         ensure!(
@@ -261,7 +261,7 @@ async fn a_full_disk_is_reported_with_its_fix() {
     let ballast = format!("{root}{}", edge.data_dir.join("ballast").display());
     fs::write(&ballast, "").expect("this test needs access to the edge's disk through /proc");
     let control = cluster.control.as_ref().unwrap();
-    eventually("the doctor finds it", async || {
+    eventually("doctor reports the full disk", async || {
         // Fill the disk on every attempt, because the edge may have freed space.
         let written = fs::write(&ballast, vec![1; 32 << 20]);
         ensure!(written.is_err(), "the disk is small");
@@ -334,7 +334,7 @@ async fn a_host_name_that_does_not_point_to_an_edge_is_reported() {
     let doctor = format!("http://{}/v1/doctor", control.http_addr());
     let running = tokio::spawn(control.run(std::future::pending()));
     let client = Client::new();
-    eventually("the doctor has seen it", async || {
+    eventually("doctor reports both problems", async || {
         let report = client.get(&doctor).await?.json()?;
         let problems = report["problems"].as_array().context("no report")?;
         ensure!(problems.len() == 2, "{report}");
@@ -361,8 +361,8 @@ async fn a_host_name_that_does_not_point_to_an_edge_is_reported() {
 async fn read_until(stream: &mut Incoming, reported: &mut String, expected: &[&str]) {
     while !expected.iter().all(|words| reported.contains(words)) {
         let frame = timeout(60 * SECOND, stream.frame()).await;
-        let frame = frame.unwrap_or_else(|_| panic!("nothing but {reported}"));
-        let frame = frame.expect("it goes on").unwrap();
+        let frame = frame.unwrap_or_else(|_| panic!("timed out after receiving {reported}"));
+        let frame = frame.expect("the stream stays open").unwrap();
         let data = frame.into_data().unwrap_or_default();
         reported.push_str(std::str::from_utf8(&data).unwrap());
     }
@@ -447,7 +447,7 @@ async fn a_control_plane_reports_what_edges_hold_and_who_changed_what() {
     assert_eq!(purged.json().unwrap()["complete"], true);
     let deleted = call(control, Method::DELETE, path, None, &Value::Null).await;
     assert_eq!(deleted.status, 200);
-    eventually("all of it is in the journal", async || {
+    eventually("all changes are in the journal", async || {
         for path in ["/v1/changes", "/v1/changes?site=api"] {
             let reported = control.get_admin(path).await?.json()?;
             let entries = reported.as_array().context("a list")?.iter();
@@ -472,7 +472,7 @@ async fn a_control_plane_reports_what_edges_hold_and_who_changed_what() {
     let receipts = last[0]["nodes"].as_array().unwrap();
     let has_it = |one: &&Value| one["state"] == "acknowledged";
     assert_eq!(receipts.iter().filter(has_it).count(), 2, "{last}");
-    eventually("edges have told of themselves", async || {
+    eventually("edges have reported their state", async || {
         let nodes = control.get_admin("/v1/nodes").await?.json()?;
         let nodes = nodes["nodes"].as_array().context("a list")?;
         for edge in nodes.iter().filter(|node| node["role"] == "edge") {

@@ -39,7 +39,7 @@ async fn a_drained_edge_serves_requests_but_gets_no_new_traffic() {
         }
         Ok(())
     };
-    eventually("both are ready", all_ready).await.unwrap();
+    eventually("both edges are ready", all_ready).await.unwrap();
     let nodes = async |words: &[&str]| command(control, &[&["nodes"], words].concat(), None).await;
     let (code, output) = nodes(&["drain", "edge-1"]).await;
     assert!(code == 0 && !output.contains("warning"), "{output}");
@@ -102,7 +102,7 @@ async fn a_drained_edge_serves_requests_but_gets_no_new_traffic() {
     edge.terminate().await.unwrap();
     edge.start().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
-    eventually("it is back", async || {
+    eventually("the edge is back in service", async || {
         let node = node_entry(control, "edge-1").await?;
         ensure!(
             node["phase"] == "ready" && node["drained"] != true,

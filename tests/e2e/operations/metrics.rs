@@ -187,7 +187,7 @@ async fn the_operator_commands_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_explains_what_it_has_and_why() {
+async fn an_edge_explains_what_is_cached_and_why() {
     let (origin, cluster) = crate::alone().await;
     let edge = &cluster.edges[0];
     origin.route("/a", MockResponse::bytes("a").max_age(600));

@@ -30,7 +30,7 @@ async fn an_edge_killed_mid_mirror_causes_no_errors_and_restarts_warm() {
     let [victim, other] = &cluster.edges[..] else {
         unreachable!()
     };
-    eventually("all is on disk", async || {
+    eventually("all files are on disk", async || {
         let held = victim
             .metric("edge_cache_objects", &["tier=\"disk\""])
             .await?;
@@ -46,7 +46,7 @@ async fn an_edge_killed_mid_mirror_causes_no_errors_and_restarts_warm() {
         let mirror = mirror.clone();
         async move { mirror.fetch(&url, HOST, 4).await }
     });
-    eventually("the mirror is in the middle", async || {
+    eventually("the mirror is under way", async || {
         let from_peer = other
             .metric("edge_peer_requests_total", &["peer=\"edge-1\""])
             .await?;
@@ -147,7 +147,7 @@ async fn without_the_origin_fresh_objects_are_served_and_others_fail_clearly() {
     // The origin is used again without any change at the edge.
     let origin = Origin::start_at(address, None).await.unwrap();
     origin.route("/new", MockResponse::bytes("new").max_age(600));
-    eventually("it is served again", async || {
+    eventually("misses are served again", async || {
         ensure!(edge.get("/new").await?.status == 200);
         Ok(())
     })
@@ -183,7 +183,7 @@ async fn an_edge_finishes_its_transfers_on_shutdown() {
     assert_eq!((response.status, response.hash), (200, body.hash()));
     let status = cluster.edges[0].process().wait().await.unwrap();
     assert!(status.success(), "{status}");
-    eventually("the other has noticed", async || {
+    eventually("the other edge drops its peer", async || {
         let peers = cluster.edges[1].peers().await?;
         ensure!(peers.is_empty(), "{peers:?}");
         Ok(())
@@ -258,7 +258,7 @@ async fn a_flipped_bit_on_disk_never_reaches_a_client() {
     if let Ok(response) = Client::new().digest(&edge.url("/big"), &headers).await {
         assert_eq!(response.hash, body.hash());
     }
-    eventually("it is fetched again", async || {
+    eventually("the object is fetched again", async || {
         let response = Client::new().digest(&edge.url("/big"), &headers).await?;
         ensure!(response.hash == body.hash(), "wrong bytes");
         Ok(())

@@ -180,7 +180,7 @@ async fn values_that_only_an_earlier_release_accepted_are_logged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_line_that_is_no_secret_stops_a_new_node_but_not_a_running_cluster() {
+async fn an_invalid_secret_line_stops_a_new_node_but_not_a_running_cluster() {
     let mut cluster = Plan::new(2, "http://127.0.0.1:9").prepare().await.unwrap();
     let stray = "CLUSTER_NAME=production\n";
     let with_secret = format!("{stray}CLUSTER_SECRET={}\n", "1".repeat(32));

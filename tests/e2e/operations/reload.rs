@@ -99,7 +99,7 @@ async fn request_pages(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_client_notices_upgrades_in_a_row() {
+async fn repeated_upgrades_cause_no_client_errors() {
     let (origin, mut cluster) = alone().await;
     for n in 0..PAGES {
         // Some are uncacheable, so they are fetched every time.
@@ -142,7 +142,7 @@ async fn no_client_notices_upgrades_in_a_row() {
         // The slow client reads a little.
         let taken = slow.frame().await.unwrap().unwrap().into_data().unwrap();
         hasher.update(&taken);
-        eventually("all go on", async || {
+        eventually("requests keep succeeding", async || {
             ensure!(request_count.load(Ordering::Relaxed) >= before + 100);
             Ok(())
         })
@@ -255,7 +255,7 @@ async fn a_new_process_that_fails_changes_nothing() {
     let error = format!("{:#}", edge.upgrade().await.err().unwrap());
     assert!(error.contains("99"), "{error}");
     std::fs::write(&version, known).unwrap();
-    eventually("it serves from its store again", async || {
+    eventually("the old process serves hits again", async || {
         let response = edge.get("/page").await?;
         ensure!(response.cache_status().hit, "{:?}", response.cache_status());
         Ok(())
@@ -317,7 +317,7 @@ async fn sigusr2_starts_a_new_process() {
     let (id, slow) = upgraded_by_signal(&origin, edge).await;
     let log = edge.log();
     rustix::process::kill_process(id, rustix::process::Signal::TERM).unwrap();
-    eventually("its ports are free", async || {
+    eventually("the listener is closed", async || {
         ensure!(TcpStream::connect(edge.http).await.is_err());
         Ok(())
     })
@@ -335,7 +335,7 @@ pub(crate) async fn reload(edge: &mut Node) {
     let done = || read("configuration reloaded") + read("reload failed");
     let before = done();
     edge.process().signal_reload();
-    eventually("it has read its configuration", async || {
+    eventually("the reload has finished", async || {
         ensure!(done() > before);
         Ok(())
     })

@@ -127,7 +127,7 @@ impl Service {
         let version: u64 = version.parse().with_context(|| text.clone())?;
         ensure!(
             version >= least,
-            "version {version} after a purge before {least}"
+            "got version {version}, but versions before {least} are purged"
         );
         Ok(())
     }
@@ -243,7 +243,7 @@ async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
     let mut visitors = service.start_visitors(&cluster).await;
     let words = Traces::new([("words", WORDS.as_bytes())]);
     service.renew(cluster.control()).await;
-    eventually("released nodes can be read", async || {
+    eventually("traffic of released nodes is plaintext", async || {
         ensure!(!words.found_on(&recorder.tracks()).is_empty());
         Ok(())
     })
@@ -262,7 +262,7 @@ async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
         if order[..=done].contains(&"control") {
             let mut left = order[done + 1..].to_vec();
             left.sort_unstable();
-            eventually("the command names those that are left", async || {
+            eventually("the remaining plaintext nodes are listed", async || {
                 let reported = plaintext_nodes(control).await?;
                 ensure!(reported == left, "{reported:?}, not {left:?}");
                 let (_, output) = command(control, &["doctor"], None).await;
@@ -284,7 +284,7 @@ async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
         .iter()
         .filter(|node| has_logged(node, SPEAK_IN_THE_CLEAR))
     {
-        eventually("the log tells the end", async || {
+        eventually("the switch to TLS is logged", async || {
             ensure!(has_logged(node, ALL_SPEAK_TLS), "{}", node.id);
             Ok(())
         })
@@ -309,7 +309,7 @@ async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
 
     let edge = &cluster.edges[0];
     eventually(
-        "a connection in the clear is refused, and told",
+        "a new plaintext connection is refused and logged",
         async || {
             let ping = b"GET /v1/ping HTTP/1.1\r\nhost: a\r\n\r\n";
             let response = raw(edge.peer.unwrap(), ping).await.unwrap_or_default();
@@ -433,7 +433,7 @@ async fn private_responses_that_the_latest_release_stored_are_not_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASED")]
-async fn a_setting_refuses_released_nodes_from_the_start() {
+async fn plain_links_never_rejects_nodes_of_the_latest_release() {
     let released = Binaries::released();
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
@@ -450,7 +450,7 @@ async fn a_setting_refuses_released_nodes_from_the_start() {
     let [new, old] = &cluster.edges[..] else {
         unreachable!()
     };
-    eventually("both sides tell it", async || {
+    eventually("both sides log the refusal", async || {
         for node in [control, new] {
             let reported = node.log().matching("refusing nodes of an older version");
             ensure!(

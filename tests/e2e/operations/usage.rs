@@ -155,7 +155,7 @@ impl Stage {
 
     /// Waits until `control` reports what the edges have counted.
     async fn wait_for_usage(&self, control: &Node, token: Option<&str>) -> Value {
-        let agrees = eventually("usage is what the edges have counted", async || {
+        let agrees = eventually("usage matches the edges' counters", async || {
             let path = "/v1/usage?site=site";
             let response = call(control, Method::GET, path, token, &Value::Null)
                 .await
@@ -295,7 +295,7 @@ async fn transfers_until_shutdown_are_in_the_access_log_and_the_usage() {
     // Usage that the edge could not report before it exited is reported after the restart.
     stage.cluster.edges[0].start().await.unwrap();
 
-    let agrees = eventually("usage is what the log says", async || {
+    let agrees = eventually("usage matches the access log", async || {
         let lines = lines(&log);
         let of_site = lines.iter().filter_map(|line| line.strip_prefix("site "));
         let of_site: Vec<_> = of_site.collect();
@@ -355,7 +355,7 @@ async fn site_names_cannot_inject_csv_formulas() {
     }
     registry::put(control, "-1-2", &site).await;
     registry::all_respond(&cluster, "/", 200).await;
-    let listed = eventually("its visitors are counted", async || {
+    let listed = eventually("the site appears in the CSV", async || {
         let csv = succeeds(control, &["usage", "--csv"]).await;
         ensure!(csv.lines().any(|row| row.starts_with("'-1-2,,20")), "{csv}");
         Ok(())
@@ -389,7 +389,7 @@ async fn top_runs_in_a_terminal_until_q_is_pressed() {
     let screens = |written: &[u8]| String::from_utf8_lossy(written).matches("\x1b[H").count();
     while screens(&written) < 3 {
         let more = timeout(60 * SECOND, screen.read_buf(&mut written)).await;
-        assert!(more.unwrap().unwrap() > 0, "it has ended: {written:?}");
+        assert!(more.unwrap().unwrap() > 0, "top exited early: {written:?}");
     }
     keys.write_all(b"q").await.unwrap();
     let rest = timeout(60 * SECOND, screen.read_to_end(&mut written)).await;
@@ -417,7 +417,7 @@ async fn top_lists_urls_referrers_countries_and_errors_and_needs_read_access() {
         edge.get_with("/a", &linked).await.unwrap();
     }
     let control = stage.control();
-    let top = eventually("the lists are there", async || {
+    let top = eventually("the top lists are filled", async || {
         let top = control
             .get_admin("/v1/top?site=site&minutes=10")
             .await?
@@ -492,7 +492,7 @@ const RESIDENT_BYTES_MAX: u64 = 400 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
-async fn a_thousand_sites_on_two_hundred_edges_fit() {
+async fn usage_of_a_thousand_sites_on_two_hundred_edges_fits_in_memory() {
     let origin = Origin::start().await.unwrap();
     let mut cluster = started(Plan::new(1, &origin.url())).await;
     let secret = ClusterSecret::load(&cluster.secret).unwrap();

@@ -39,7 +39,7 @@ async fn sign_in_with(control: &Node, chromium: &Path, token: &str) -> Page {
 async fn assert_page_clean(page: &mut Page) {
     assert_eq!(page.errors().await.unwrap(), Vec::<String>::new());
     let made = page.evaluate("document.querySelector('marquee') !== null");
-    assert_eq!(made.await.unwrap(), false, "text has become an element");
+    assert_eq!(made.await.unwrap(), false, "text was rendered as HTML");
     let foreign = "performance.getEntriesByType('resource').map((one) => one.name).filter((url) => new \
         URL(url).origin !== location.origin)";
     assert_eq!(page.evaluate(foreign).await.unwrap(), json!([]));

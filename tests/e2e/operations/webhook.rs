@@ -31,7 +31,7 @@ async fn announced(control: &Node, is_down: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_problem_and_its_end_are_sent_once_each_even_if_the_first_request_fails() {
+async fn a_problem_and_its_resolution_are_each_sent_once_despite_a_failed_request() {
     let receiver = Origin::start().await.unwrap();
     let has_failed = Arc::new(AtomicBool::new(false));
     receiver.route_by("/hook", move |_| {

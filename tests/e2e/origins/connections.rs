@@ -93,7 +93,7 @@ impl Visitor {
     async fn request(&mut self, request: &str, headers: &str) -> Message {
         let request = format!("{request} HTTP/1.1\r\nHost: {HOST}\r\n{headers}\r\n");
         self.0.write_all(request.as_bytes()).await.unwrap();
-        read(&mut self.0).await.unwrap().expect("an answer")
+        read(&mut self.0).await.unwrap().expect("a response")
     }
 }
 
@@ -153,7 +153,7 @@ async fn ntlm_server(_: usize, mut stream: BufReader<TcpStream>) -> Result<()> {
 
 /// A login that is bound to a connection works through the edge, and no other visitor gets it.
 #[tokio::test(flavor = "multi_thread")]
-async fn visitors_that_log_in_by_connection_read_only_their_own_mail() {
+async fn an_ntlm_login_is_never_shared_between_visitors() {
     let (origin, _accepting) = listening(loopback(), ntlm_server).await;
     let cluster = started(Plan::standalone(&format!("http://{origin}"))).await;
     let edge = cluster.edges[0].url("").replace("http://", "");
@@ -293,7 +293,11 @@ async fn a_post_does_not_use_a_connection_that_is_about_to_close() {
                 );
             }
         }
-        assert_eq!(served.load(Ordering::SeqCst), 6, "none was sent twice");
+        assert_eq!(
+            served.load(Ordering::SeqCst),
+            6,
+            "no request was sent twice"
+        );
     }
 }
 
@@ -371,7 +375,10 @@ async fn a_dns_change_is_followed_under_steady_load() {
     hosts.write(&[("127.0.0.3", "app.test")]);
     let begun = Instant::now();
     while edge.get("/").await.unwrap().text() == "old" {
-        assert!(begun.elapsed() < SECOND * 60, "it stays with the old one");
+        assert!(
+            begun.elapsed() < SECOND * 60,
+            "the edge still uses the old address"
+        );
         sleep(SECOND / 10).await;
     }
 }
@@ -536,7 +543,7 @@ fn client_certificate(authority: &Authority) -> (String, String) {
 /// site and the uploaded certificate.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs nginx")]
-async fn an_origin_may_refuse_everybody_but_the_cdn() {
+async fn an_origin_can_require_a_client_certificate_and_a_secret_header() {
     let private = MutualTlsOrigin::start().await;
     let plan = Plan::new(1, &private.url()).site(|site| {
         site.ca_file = Some(private.file("ca.pem"));
@@ -566,7 +573,7 @@ async fn an_origin_may_refuse_everybody_but_the_cdn() {
     let put = client.send(Method::PUT, &url, &headers, upload.into());
     let put = put.await.unwrap();
     assert!(put.status < 300, "{}", put.text());
-    eventually("the origin answers", async || {
+    eventually("the origin responds", async || {
         // A visitor's own value for the secret header is ignored.
         let headers = [("x-origin-secret", "guessed")];
         let response = edge
@@ -578,7 +585,7 @@ async fn an_origin_may_refuse_everybody_but_the_cdn() {
     })
     .await
     .unwrap();
-    eventually("the origin is well by its checks", async || {
+    eventually("the origin passes its health checks", async || {
         let well = edge.metric("edge_origin_healthy", &[]).await?;
         ensure!(well == 1.0, "{well}");
         Ok(())
@@ -620,7 +627,7 @@ async fn api_sites_cannot_use_a_name_that_resolves_to_a_private_address() {
 
     let site = json!({"hosts": [registry::HOST], "origins": [inside]});
     registry::put(control, "api", &site).await;
-    let response = eventually("the site is there", async || {
+    let response = eventually("the edge has the site", async || {
         let response = registry::get(edge, "/").await;
         ensure!(response.status != 421);
         Ok(response)
@@ -630,7 +637,7 @@ async fn api_sites_cannot_use_a_name_that_resolves_to_a_private_address() {
     assert_eq!(response.status, 502, "{}", response.text());
     let status = response
         .header("cache-status")
-        .context("it has one")
+        .context("no Cache-Status")
         .unwrap();
     assert!(
         status.contains("private-address") && status.contains("origins.allow_private"),

@@ -82,7 +82,7 @@ async fn objects_are_distributed_by_weight_and_fail_over_when_an_origin_is_gone(
     let from_b = count(&bodies, "b");
     assert!(
         (125..175).contains(&from_b),
-        "{from_b} of 200, of which 150 are due"
+        "{from_b} of 200, expected about 150"
     );
     assert_eq!(from_b + count(&bodies, "a"), 200);
     let reported = explained(edge, "/o/0").await;
@@ -148,7 +148,7 @@ async fn an_origin_that_fails_its_health_checks_is_skipped_until_it_recovers() {
     let cluster = started(plan).await;
     let edge = &cluster.edges[0];
     let healthy = async |expected: f64| {
-        eventually("the checks say so", async || {
+        eventually("the health metric is updated", async || {
             let url = a.url();
             let healthy = edge
                 .metric("edge_origin_healthy", &["site=\"site\"", &url])

@@ -24,7 +24,7 @@ fn files_max() -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_through_one_edge_feeds_the_others() {
+async fn a_site_crawled_through_one_edge_is_served_to_the_others_by_peers() {
     let docs = Docs::new().await;
     let mirror = Mirror::of(&docs.root, files_max()).unwrap();
     let plan = Plan::new(3, &docs.origin.url());
@@ -166,7 +166,7 @@ async fn the_control_plane_ranks_by_distance_and_steers() {
             .collect()
     };
     let control = cluster.control();
-    eventually("everybody is ranked", async || {
+    eventually("all peers are ranked", async || {
         let peers = control.get_admin("/v1/peers?node=edge-1").await?.json()?;
         // Virginia before Singapore, seen from Frankfurt.
         anyhow::ensure!(names(&peers, "peers") == ["edge-2", "edge-3"], "{peers}");
@@ -324,7 +324,7 @@ async fn an_object_that_is_hot_in_a_region_is_prefetched() {
             Source::Peer("edge-1".into())
         );
     }
-    eventually("the fourth has it", async || {
+    eventually("the fourth edge has prefetched", async || {
         let warmed = other.metric("edge_warmed_total", &[]).await?;
         anyhow::ensure!(warmed > 0.5, "{warmed}");
         Ok(())
@@ -335,7 +335,7 @@ async fn an_object_that_is_hot_in_a_region_is_prefetched() {
     assert_eq!(response.cache_status().source(), Source::Hit);
     assert_eq!(response.body, body.bytes());
     assert_eq!(origin.requests(), 1);
-    eventually("one offer was taken", async || {
+    eventually("one offer was accepted", async || {
         let taken = holder.metric("edge_offers_total", &["result=\"taken\""]);
         let taken = taken.await?;
         ensure!((taken - 1.0).abs() < 0.5, "{taken}");
@@ -354,7 +354,7 @@ async fn an_object_that_is_hot_in_a_region_is_prefetched() {
 /// busy machine may slow one of the two edges for a while, but a real cost shows in every round.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: compares wall times"]
-async fn a_miss_that_no_peer_can_serve_costs_what_it_costs_alone() {
+async fn a_miss_that_no_peer_can_serve_is_about_as_fast_as_without_peers() {
     const MISSES: usize = 300;
     const ROUNDS_MAX: usize = 5;
     let origin = Origin::start().await.unwrap();

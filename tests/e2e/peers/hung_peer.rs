@@ -140,7 +140,7 @@ async fn misses_bypass_a_hung_edge() {
 
     cluster.edges[0].process().thaw();
     let mut requests = 0;
-    eventually("the edge is asked again", async || {
+    eventually("the resumed edge is used again", async || {
         requests += 1;
         let path = path_at(&cluster.edges[0], &format!("after-{requests}")).await;
         origin.route(&path, MockResponse::bytes("after").max_age(600));
@@ -181,7 +181,7 @@ async fn misses_in_progress_bypass_an_edge_when_it_hangs() {
         })
     });
     let visits: Vec<_> = visits.collect();
-    eventually("the origin is asked for all of them", async || {
+    eventually("all misses reach the origin", async || {
         let requests: usize = paths.iter().map(|path| origin.received(path).len()).sum();
         ensure!(requests >= UNDER_WAY, "{requests}");
         Ok(())
@@ -208,7 +208,7 @@ async fn hash_and_longest_pause(url: String) -> (blake3::Hash, Duration) {
     let (mut hasher, mut longest, mut last) =
         (blake3::Hasher::new(), Duration::ZERO, Instant::now());
     while let Some(frame) = body.frame().await {
-        let bytes = frame.expect("all of the body comes").into_data().unwrap();
+        let bytes = frame.expect("the body is complete").into_data().unwrap();
         hasher.update(&bytes);
         longest = longest.max(last.elapsed());
         last = Instant::now();
@@ -420,7 +420,7 @@ async fn an_edge_with_a_stalled_disk_keeps_serving_and_delays_no_other() {
     stalled.start().await.unwrap();
     let only_there = [("cache-control", "only-if-cached")];
     for path in ["/held?0", "/new?0"] {
-        eventually(&format!("{path} is there"), async || {
+        eventually(&format!("{path} is cached"), async || {
             let status = stalled.get_with(path, &only_there).await?.status;
             ensure!(status == 200, "{status}");
             Ok(())

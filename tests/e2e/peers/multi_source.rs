@@ -72,7 +72,7 @@ async fn timed(edge: &Node, path: &str, body: &Pattern) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: compares wall times"]
-async fn four_holders_are_faster_than_one_and_a_slow_one_delays_nobody() {
+async fn four_holders_are_faster_than_one_and_a_slow_one_causes_no_delay() {
     let origin = Origin::start().await.unwrap();
     let body = Pattern::new(41, BYTES);
     for path in ["/one", "/four", "/slow"] {
@@ -283,7 +283,7 @@ async fn a_request_is_hedged_to_a_second_holder_when_the_first_is_late() {
         };
         let (with, without) = tokio::select! {
             measured = async { tokio::join!(one, two) } => measured,
-            () = hitting => unreachable!("there is always a next one"),
+            () = hitting => unreachable!("the loop never ends"),
         };
         hits.sort();
         let [with, without, noise] = [with, without, hits].map(|took| percentile(&took, 0.99));
@@ -366,7 +366,7 @@ async fn a_miss_that_no_peer_holds_waits_for_no_peer() {
     let requester = &cluster.edges[HOLDERS];
     assert_eq!(requester.get("/held").await.unwrap().text(), "/held");
     let requests = || requester.metric("edge_peer_requests_total", &[]);
-    let before = eventually("a peer is asked for what it holds", async || {
+    let before = eventually("a peer gets a request", async || {
         let requests = requests().await?;
         ensure!(requests > 0.5, "{requests}");
         Ok(requests)

@@ -50,7 +50,7 @@ async fn job_status(control: &Node, id: &str) -> Result<WarmStatus> {
 
 /// Waits until a job's status satisfies `fits`.
 async fn until(control: &Node, id: &str, fits: impl Fn(&WarmStatus) -> bool) -> WarmStatus {
-    eventually("the job is so far", async || {
+    eventually("the job reaches the expected state", async || {
         let status = job_status(control, id).await?;
         ensure!(fits(&status), "{status:?}");
         Ok(status)
@@ -238,7 +238,7 @@ async fn a_job_resumes_after_an_edge_and_the_control_plane_are_killed() {
 /// While clients use all origin slots, warming waits; clients never wait for it. A cancelled job starts no more
 /// fetches.
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_come_first_and_a_cancelled_job_stops() {
+async fn clients_take_priority_over_warming_and_a_cancelled_job_stops() {
     const SLOTS: u32 = 2;
     let origin = Origin::start().await.unwrap();
     let open = watch::Sender::new(false);
@@ -263,7 +263,7 @@ async fn clients_come_first_and_a_cancelled_job_stops() {
             tokio::spawn(async move { Client::new().get_with(&url, &[("host", HOST)]).await })
         })
         .collect();
-    eventually("both are at the origin", async || {
+    eventually("both requests reach the origin", async || {
         ensure!(origin.requests() == u64::from(SLOTS));
         Ok(())
     })
@@ -282,7 +282,7 @@ async fn clients_come_first_and_a_cancelled_job_stops() {
     let urls: Vec<_> = (0..20).map(|n| format!("/{n}")).collect();
     let job = json!({"site": "site", "urls": urls});
     let (first, second) = (submit(control, &job).await, submit(control, &job).await);
-    eventually("the warming gives way", async || {
+    eventually("warming yields to clients", async || {
         let shed = edge
             .metric("edge_shed_total", &["reason=\"unwanted\""])
             .await?;
@@ -293,7 +293,7 @@ async fn clients_come_first_and_a_cancelled_job_stops() {
     .unwrap();
     assert_eq!(origin.requests(), u64::from(SLOTS));
     leaving.abort();
-    eventually("nothing of it stays in the queue", async || {
+    eventually("the origin queue is empty", async || {
         let queue = edge.metric("edge_origin_queue", &[]).await?;
         ensure!(queue < 0.5, "{queue}");
         Ok(())

@@ -42,7 +42,7 @@ fn visit(url: String) -> JoinHandle<HashedResponse> {
 /// of the four objects.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
-async fn fast_and_slow_visitors_get_all_of_the_same_objects() {
+async fn fast_and_slow_visitors_get_complete_objects_despite_eviction() {
     let origin = Origin::start().await.unwrap();
     let plan = one_region(3, &origin.url(), Shield::Region)
         .edge_setting("cluster", "offers", "0B")
@@ -95,19 +95,19 @@ async fn arrives_complete_after(lose: impl AsyncFnOnce(&Origin, &Node)) {
         "PUT" => MockResponse::status(204).into(),
         _ => response.clone().into(),
     });
-    (visit(holder.url(PATH)).await).expect("the visitor gets it");
+    (visit(holder.url(PATH)).await).expect("the visitor gets the object");
     for edge in others {
         (heard_of(edge, &holder.id, 1).await).expect("gossip carries the digest");
     }
     let (slow, slower) = (cluster.link(1, 0), cluster.link(2, 0));
     let visits = [0, 1].map(|edge: usize| visit(others[edge].url(PATH)));
-    eventually("both are sent some of it", async || {
+    eventually("both transfers have started", async || {
         let sent = slow.response_bytes().min(slower.response_bytes());
         ensure!(sent > 3 << 20, "{sent} bytes");
         Ok(())
     })
     .await
-    .expect("both lines are open");
+    .expect("both links carry data");
     // Only the upload limit paces the start. There, each edge cancels its first request and asks for a relay, and the
     // socket buffers of a limited proxy would hold that response behind seconds of cancelled data.
     slow.set(Conditions::limited(2 << 20));
@@ -121,7 +121,7 @@ async fn arrives_complete_after(lose: impl AsyncFnOnce(&Origin, &Node)) {
     }
     let seen = origin.received(PATH);
     let fetched = seen.iter().filter(|seen| seen.method == "GET").count();
-    assert_eq!(fetched, 1, "the holder has sent all of it");
+    assert_eq!(fetched, 1, "the holder sent the whole object");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,7 +141,7 @@ async fn an_object_evicted_mid_transfer_arrives_complete() {
                 return;
             }
         }
-        panic!("it is still there");
+        panic!("the object was not evicted");
     })
     .await;
 }

@@ -303,7 +303,7 @@ async fn a_post_goes_to_the_origin_directly_if_the_relay_does_not_know_its_site(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_object_that_a_second_edge_wants_spreads_to_distant_edges_with_visitors() {
+async fn an_object_requested_at_a_second_edge_is_offered_to_distant_active_edges() {
     let (origin, cluster) = world().await;
     for path in ["/first", "/second", "/once", "/own"] {
         origin.route(path, MockResponse::bytes("object").max_age(600));

@@ -61,7 +61,7 @@ pub(crate) async fn settled(plan: Plan) -> Cluster {
 pub(crate) async fn settle(cluster: &Cluster) {
     cluster.settled().await.unwrap();
     for edge in &cluster.edges {
-        eventually(&format!("{} sees all serve", edge.id), async || {
+        eventually(&format!("{} sees all peers ready", edge.id), async || {
             let peers = edge.get_admin("/peers").await?.json()?;
             let peers = peers["peers"].as_array().cloned().unwrap_or_default();
             ensure!(
@@ -93,7 +93,7 @@ pub(crate) async fn path_at(edge: &Node, name: &str) -> String {
             return path;
         }
     }
-    panic!("{} is home of nothing", edge.id)
+    panic!("{} is not the shield of any path", edge.id)
 }
 
 /// The times to first and to last byte of concurrent clients, each sorted.
@@ -315,7 +315,7 @@ impl BusyClients {
                 tokio::spawn(async move { Client::new().get_with(&url, &[("host", HOST)]).await })
             })
             .collect();
-        eventually("the home has too much to do", async || {
+        eventually("the shield is overloaded", async || {
             let explained = shield.explain(path).await.unwrap();
             let why = explained["homes"]["region"][0]["why"].to_string();
             ensure!(why.contains("redirects"), "{why}");
@@ -438,7 +438,7 @@ async fn clients_do_not_notice_a_shield_killed_during_a_fill() {
         cluster.edges[0].start().await.unwrap();
         settle(&cluster).await;
         // Wait until the ejected shield is tried again (half-open).
-        eventually("the home is back", async || {
+        eventually("the shield is tried again", async || {
             let peers = cluster.edges[1].get_admin("/peers").await?.json()?;
             let peers = peers["peers"].as_array().cloned().unwrap_or_default();
             ensure!(
@@ -631,7 +631,7 @@ async fn an_origin_failure_is_not_retried_and_no_peer_is_blamed() {
 /// If nodes disagree on the shield, one may send a request to another that is already waiting for it. That node
 /// refuses immediately, which prevents a deadlock.
 #[tokio::test(flavor = "multi_thread")]
-async fn differing_views_do_not_deadlock_nodes() {
+async fn nodes_that_disagree_on_the_shield_do_not_deadlock() {
     let origin = Origin::start().await.unwrap();
     let cluster = settled(with_plain_links(one_region(
         2,
@@ -649,7 +649,7 @@ async fn differing_views_do_not_deadlock_nodes() {
     // `other` sends its client's request to the shield, and the shield sends it to the origin.
     let url = other.url(&path);
     let client = tokio::spawn(async move { Client::new().get_with(&url, &[("host", HOST)]).await });
-    eventually("the origin is asked", async || {
+    eventually("the request reaches the origin", async || {
         ensure!(origin.requests() == 1, "{}", origin.requests());
         Ok(())
     })

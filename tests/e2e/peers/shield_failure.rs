@@ -92,7 +92,7 @@ async fn an_unresponsive_shield_is_bypassed() {
     };
     tokio::select! {
         () = requests => {}
-        () = hitting => unreachable!("there is always a next one"),
+        () = hitting => unreachable!("the loop never ends"),
     }
     // Hedging costs the origin at most one more request.
     let requested: usize = paths.iter().map(|path| origin.received(path).len()).sum();
@@ -108,7 +108,7 @@ async fn an_unresponsive_shield_is_bypassed() {
     assert!(took.iter().filter(waited).count() <= 2, "{took:?}");
     cluster.edges[0].process().thaw();
     let mut requested = 0;
-    eventually("the home is asked again", async || {
+    eventually("the shield is used again", async || {
         requested += 1;
         let path = path_at(&cluster.edges[0], &format!("after-{requested}")).await;
         origin.route(&path, MockResponse::bytes("after").max_age(600));
@@ -174,7 +174,7 @@ async fn an_overloaded_shield_is_not_bypassed() {
     }
     let requests =
         |paths: &[String]| -> usize { paths.iter().map(|p| origin.received(p).len()).sum() };
-    eventually("the origin is asked for some", async || {
+    eventually("the first requests reach the origin", async || {
         let requests = requests(&paths);
         ensure!(requests == AT_ONCE as usize, "{requests}");
         Ok(())

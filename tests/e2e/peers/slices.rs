@@ -194,7 +194,7 @@ async fn slices_are_hits_and_are_fetched_from_peers() {
     // The visitor's own range, which shows that the object is cacheable, and four slices.
     assert_eq!(fixture.origin.requests(), 1 + 4);
     // Any range within the slices is a hit as soon as they are stored; until then it joins their fill.
-    eventually("it is a hit", async || {
+    eventually("the range is a hit", async || {
         let within = range(one, 1, 6 * PIECE - 1, 7 * PIECE).await;
         ensure!(within.cache_status().hit, "{:?}", within.cache_status());
         Ok(())
@@ -246,7 +246,7 @@ async fn bytes_are_counted_by_the_source_of_each_slice() {
     };
     range(edge, 1, 0, PIECE - 1).await;
     range(edge, 1, 2 * PIECE, 3 * PIECE - 1).await;
-    eventually("both are counted", async || {
+    eventually("both slices are counted", async || {
         ensure!(counted("origin").await == 2.0 * PIECE as f64);
         Ok(())
     })
@@ -254,7 +254,7 @@ async fn bytes_are_counted_by_the_source_of_each_slice() {
     .unwrap();
     // The first and third slices are cached.
     range(edge, 1, 10, 4 * PIECE - 1).await;
-    eventually("each is counted", async || {
+    eventually("bytes are counted by source", async || {
         let here = counted("memory").await + counted("disk").await;
         let all = (counted("origin").await, here);
         ensure!(
@@ -421,7 +421,7 @@ async fn a_takedown_also_applies_to_slices() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_or_a_change_hits_all_slices() {
+async fn a_purge_or_a_change_invalidates_all_slices() {
     let fixture = Fixture::new(4, Shield::Region, unchanged).await;
     let control = fixture.cluster.control.as_ref().unwrap();
     let mut version = 1;
@@ -445,7 +445,7 @@ async fn a_purge_or_a_change_hits_all_slices() {
             assert_eq!(sent.await.unwrap().status, 200);
         } else {
             // A purge only goes to the nodes that the control plane already knows.
-            eventually("all have purged it", async || {
+            eventually("all edges have the purge", async || {
                 let purged = call(control, Method::POST, "/v1/purges", None, &scope).await;
                 let purged = purged.json()?;
                 let nodes = purged["nodes"].as_array().map_or(0, Vec::len);
@@ -483,7 +483,7 @@ async fn a_change_invalidates_slices_across_a_restart() {
         edge.start().await.unwrap();
         range(edge, 2, 3 * PIECE, 5 * PIECE).await;
         // The last slice is stored in the background after the response.
-        eventually("the new ones are hits", async || {
+        eventually("the new slices are hits", async || {
             let response = range(edge, 2, 3 * PIECE, 5 * PIECE).await;
             ensure!(response.cache_status().hit);
             Ok(())
@@ -506,7 +506,11 @@ async fn stale_slices_are_revalidated() {
     let response = range(edge, 1, 3 * PIECE, 5 * PIECE).await;
     let status = response.header("cache-status").unwrap();
     assert!(status.contains("fwd=stale; fwd-status=304"), "{status}");
-    assert_eq!(fixture.origin.body_bytes(), sent, "all three still held");
+    assert_eq!(
+        fixture.origin.body_bytes(),
+        sent,
+        "no slice was fetched again"
+    );
     let seen = fixture.origin.received(PATH);
     assert_eq!(seen.len(), 1 + 6);
     assert!(

@@ -181,7 +181,7 @@ fn begin(edge: &Node, path: &str) -> Download {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a swarm of edges"]
-async fn ten_edges_pass_an_object_on_to_each_other_while_it_arrives() {
+async fn ten_edges_share_pieces_of_an_object_while_it_is_being_fetched() {
     let fixture = Fixture::new(61).await;
     let direct = fixture.direct().await;
     let path = fixture.path("equal").await;
@@ -211,7 +211,7 @@ async fn ten_edges_pass_an_object_on_to_each_other_while_it_arrives() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a swarm of edges"]
-async fn one_is_killed_and_one_is_corrupted_and_nobody_else_notices() {
+async fn a_killed_edge_and_a_corrupting_link_do_not_affect_other_edges() {
     let mut fixture = Fixture::new(62).await;
     let path = fixture.path("broken").await;
     fixture.cluster.uplink(3).set(Conditions {
@@ -257,7 +257,7 @@ async fn a_shield_is_killed_midway_and_no_client_notices() {
     tokio::time::sleep(share_of_transfer(47)).await;
     assert!(fetching.iter().all(|fetching| !fetching.is_finished()));
     let pieces = fixture.peer_responses("piece").await;
-    assert!(pieces > 8.0, "it is not shared out yet: {pieces}");
+    assert!(pieces > 8.0, "too few pieces were shared: {pieces}");
     fixture.cluster.edges[0].kill9().await.unwrap();
     // Speed up the link to the origin, so that the test does not take a minute.
     fixture.link.set(Conditions::limited(*LINK_RATE * 8));
@@ -270,7 +270,7 @@ async fn a_shield_is_killed_midway_and_no_client_notices() {
 /// One edge already has the whole object, and all others request it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a swarm of edges"]
-async fn what_one_edge_holds_the_others_pass_on_to_each_other_as_well() {
+async fn edges_share_pieces_of_an_object_that_only_one_edge_holds() {
     let fixture = Fixture::new(64).await;
     let path = fixture.path("held").await;
     fixture.link.set(Conditions::default());

@@ -142,7 +142,7 @@ async fn log(control: &Node) -> Result<PurgePage> {
     let response = control.get_admin("/v1/purges").await?;
     ensure!(response.status == 200, "{}", response.text());
     let page: PurgePage = serde_json::from_slice(&response.body)?;
-    ensure!(page.now_ms.is_some(), "it says what time it is");
+    ensure!(page.now_ms.is_some(), "the page has no timestamp");
     // Remove the timestamp, so that two pages of the purge log can be compared.
     Ok(PurgePage {
         now_ms: None,

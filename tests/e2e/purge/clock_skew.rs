@@ -51,7 +51,7 @@ async fn a_clock_skew_of_an_hour_is_reported_everywhere() {
     let edge = an_hour_ahead(&mut cluster.edges[1]).await;
     let (control, late) = (cluster.control.as_ref().unwrap(), &cluster.edges[1]);
 
-    eventually("it says by how much", async || {
+    eventually("the clock skew is reported", async || {
         let ahead_s = late.metric("edge_clock_ahead_seconds", &[]).await?;
         ensure!((3_590.0..=3_600.0).contains(&ahead_s), "{ahead_s}");
         let reported = control.get_admin("/v1/nodes").await?.json()?;

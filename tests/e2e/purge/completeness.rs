@@ -117,7 +117,7 @@ async fn read(url: String, due: Arc<AtomicU64>, old: Arc<Mutex<Vec<String>>>) {
             && let Ok(version) = response.text().parse::<u64>()
             && version < due
         {
-            let text = format!("{url}: version {version}, {due} is due");
+            let text = format!("{url}: version {version}, expected {due}");
             old.lock().unwrap().push(text);
         }
         sleep(READ_EVERY).await;
@@ -125,7 +125,7 @@ async fn read(url: String, due: Arc<AtomicU64>, old: Arc<Mutex<Vec<String>>>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_counts_an_edge_as_soon_as_it_is_ready() {
+async fn a_purge_includes_an_edge_as_soon_as_it_is_ready() {
     let mut fixture = Fixture::new(3).await;
     let mut complete = 0;
     for round in 0..RESTARTS {
@@ -137,7 +137,10 @@ async fn a_purge_counts_an_edge_as_soon_as_it_is_ready() {
         complete += usize::from(status.complete);
         fixture.nothing_old_is_read(&format!("{status:?}")).await;
     }
-    assert!(complete > 0, "else nothing was shown");
+    assert!(
+        complete > 0,
+        "no purge completed, so the test proves nothing"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -189,7 +192,7 @@ async fn an_edge_missing_from_gossip_still_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_absent_edge_counts_after_all_other_nodes_have_restarted_until_it_is_forgotten() {
+async fn an_absent_edge_is_remembered_across_restarts_until_it_is_forgotten() {
     let (origin, _) = numbered().await;
     let plan = Plan::new(3, &origin.url());
     let plan = plan.site(|site| site.purge_limit = Some("10m".parse().unwrap()));
@@ -230,7 +233,7 @@ async fn an_absent_edge_counts_after_all_other_nodes_have_restarted_until_it_is_
     assert_eq!(code, 0, "{output}");
     let (_, table) = command(control, &["nodes"], None).await;
     assert!(!table.contains("edge-2"), "{table}");
-    eventually("purges are complete without it", async || {
+    eventually("purges ignore the forgotten edge", async || {
         let status = purge(control).await;
         ensure!(status.complete && status.nodes.len() == 1, "{status:?}");
         Ok(())
@@ -251,12 +254,12 @@ async fn a_dead_edge_counts_until_its_purge_limit_has_passed() {
     let control = cluster.control.as_ref().unwrap();
     let status = purge(control).await;
     assert!(!status.complete, "{status:?}");
-    eventually("the purge is complete without it", async || {
+    eventually("the purge completes", async || {
         let path = format!("/v1/purges/{}", status.seq);
         let now: PurgeStatus = serde_json::from_slice(&control.get_admin(&path).await?.body)?;
         ensure!(now.complete, "{now:?}");
         let dead = now.nodes.iter().find(|node| node.node.as_str() == "edge-2");
-        let dead = dead.context("it is named all the same")?;
+        let dead = dead.context("the dead edge is not listed")?;
         ensure!(dead.state == PurgeState::Unreachable, "{now:?}");
         Ok(())
     })
@@ -281,7 +284,7 @@ async fn duplicate_node_ids_are_reported_and_one_receipt_does_not_count_for_both
     let control = cluster.control.as_ref().unwrap();
     for node in cluster.edges[..3].iter().chain([control]) {
         let log = node.log();
-        eventually(&format!("{} complains", node.id), async || {
+        eventually(&format!("{} logs the duplicate", node.id), async || {
             let output = log.matching(SAME_ID);
             ensure!(
                 output.iter().any(|line| line.contains("node.id")),
@@ -335,7 +338,7 @@ async fn duplicate_node_ids_are_reported_and_one_receipt_does_not_count_for_both
 /// The edge can only reach a control plane that itself receives no purges.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs etcd")]
-async fn a_control_plane_that_is_cut_off_from_its_store_does_not_vouch_for_the_log() {
+async fn a_control_plane_cut_off_from_its_store_does_not_confirm_the_log() {
     let binary = installed("etcd");
     let etcd = Etcd::start(&binary, 1).await.unwrap();
     let to_etcd = Proxy::start(&etcd.members()[0], Conditions::default())

@@ -142,7 +142,7 @@ fn tag(text: &str) -> Scope {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_scope_purges_what_it_names_and_leaves_the_rest() {
+async fn each_scope_purges_only_matching_objects() {
     let fixture = Fixture::new(1).await;
     let edge = fixture.edge();
     let cases = [
@@ -362,7 +362,7 @@ async fn a_response_in_flight_during_a_purge_serves_only_earlier_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_is_behind_does_not_bring_it_back() {
+async fn a_peer_that_is_behind_does_not_bring_back_a_purged_object() {
     let fixture = Fixture::new(2).await;
     let [behind, ahead] = &fixture.cluster.edges[..] else {
         unreachable!()
@@ -386,7 +386,7 @@ async fn a_peer_that_is_behind_does_not_bring_it_back() {
     {
         assert_eq!(response.0, 2, "{page}");
     }
-    eventually("the other has caught up", async || {
+    eventually("both edges have the purge", async || {
         let seqs = [behind, ahead].map(|edge| edge.metric("edge_purge_seq_applied", &[]));
         let [one, other] = seqs;
         ensure!(one.await? == other.await?);
@@ -403,7 +403,7 @@ async fn a_peer_that_is_behind_does_not_bring_it_back() {
 async fn a_purge_that_was_acknowledged_survives_kill_9() {
     let mut fixture = Fixture::new(1).await;
     all_hits(fixture.edge(), 1).await;
-    eventually("all is on disk", async || {
+    eventually("all pages are on disk", async || {
         let held = fixture
             .edge()
             .metric("edge_cache_objects", &["tier=\"disk\""])
@@ -449,7 +449,7 @@ async fn an_object_purged_while_a_node_was_down_is_not_served_after_its_start() 
     });
     fixture.cluster.edges[0].launch().unwrap();
     let edge = fixture.edge();
-    let first = eventually("it listens", async || edge.get("/a").await)
+    let first = eventually("the edge listens", async || edge.get("/a").await)
         .await
         .unwrap();
     assert!(first.text().ends_with("version 2"), "{}", first.text());
@@ -464,7 +464,7 @@ async fn an_object_purged_while_a_node_was_down_is_not_served_after_its_start() 
     fixture.link.set(Conditions::default());
     fixture.cluster.edges[0].ready().await.unwrap();
     let edge = fixture.edge();
-    eventually("it has caught up", async || {
+    eventually("the edge has caught up", async || {
         let seq = edge.metric("edge_purge_seq_applied", &[]).await?;
         ensure!(seq == 753.0, "{seq}");
         Ok(())
@@ -488,7 +488,7 @@ async fn cut_off() -> Fixture {
 }
 
 async fn reaches(edge: &Node, seq: u64) {
-    eventually("it has everything", async || {
+    eventually("the edge has all purges", async || {
         let applied = edge.metric("edge_purge_seq_applied", &[]).await?;
         ensure!(applied == seq as f64, "{applied} of {seq}");
         Ok(())
@@ -498,7 +498,7 @@ async fn reaches(edge: &Node, seq: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partial_page_does_not_acknowledge_what_it_left_out() {
+async fn a_partial_page_does_not_acknowledge_omitted_purges() {
     let fixture = cut_off().await;
     let (edge, purger) = (fixture.edge(), &fixture.purger);
     let early = purger.log(&[url("/a")], false);
@@ -509,7 +509,7 @@ async fn a_partial_page_does_not_acknowledge_what_it_left_out() {
     purger.omit(&early);
     purger.silent_from(Some(1));
     fixture.link.set(Conditions::default());
-    eventually("the first page is there", async || {
+    eventually("the first page is applied", async || {
         let applied = edge
             .metric("edge_purges_applied_total", &["kind=\"url\""])
             .await?;
@@ -542,7 +542,7 @@ async fn an_interrupted_pull_resumes_where_it_stopped() {
     for silent_from in [seqs[299], seqs[699]] {
         purger.silent_from(Some(silent_from));
         fixture.link.set(Conditions::default());
-        eventually("it has come that far", async || {
+        eventually("the pull reaches the gap", async || {
             ensure!(purger.requested().contains(&silent_from));
             Ok(())
         })
@@ -626,7 +626,7 @@ async fn a_node_that_is_disconnected_for_long_goes_to_the_origin_first() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
-async fn a_hundred_thousand_tags_are_bounded_and_change_nothing() {
+async fn a_hundred_thousand_purged_tags_use_bounded_memory_and_spare_other_objects() {
     let fixture = Fixture::new(1).await;
     let edge = fixture.edge();
     all_hits(edge, 1).await;

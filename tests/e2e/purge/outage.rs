@@ -49,7 +49,10 @@ async fn serves_all(edge: &Node, state: f64, is_hit: bool) {
         for page in PAGES {
             let response = edge.get(page).await?;
             ensure!(response.text() == page, "{page}: {}", response.status);
-            ensure!(!is_hit || response.cache_status().hit, "{page} is no hit");
+            ensure!(
+                !is_hit || response.cache_status().hit,
+                "{page} is not a hit"
+            );
         }
         Ok(())
     })

@@ -74,7 +74,7 @@ async fn nodes(control: &Node) -> Result<Value> {
 
 /// Waits until `liar` is quarantined for its response for `path`.
 async fn in_quarantine(control: &Node, liar: &Liar, path: &str) -> Result<()> {
-    eventually("it is in quarantine", async || {
+    eventually("the liar is quarantined", async || {
         let nodes = nodes(control).await?;
         let one = &nodes["quarantined"][0];
         ensure!(one["node"] == liar.id, "{nodes}");
@@ -142,7 +142,7 @@ async fn origins_that_change_or_fail_cause_no_misbehaviour_reports() {
 
     for path in all {
         let response = edge.get(path).await.unwrap();
-        assert!(response.cache_status().hit, "{path} is still there");
+        assert!(response.cache_status().hit, "{path} is still cached");
     }
     for result in ["result=\"lie\"", "result=\"suspicion\""] {
         let found = edge.metric("edge_audits_total", &[result]).await;
@@ -172,7 +172,7 @@ async fn no_visitor_waits_for_an_audit() {
     let source = response.cache_status().source();
     assert!(matches!(source, Source::Peer(_)), "{source:?}");
     assert_eq!(response.text(), GENUINE);
-    eventually("the origin is asked", async || {
+    eventually("the audit reaches the origin", async || {
         ensure!(origin.received("/a").len() == 2);
         Ok(())
     })
@@ -180,7 +180,7 @@ async fn no_visitor_waits_for_an_audit() {
     .unwrap();
     assert_eq!(edge.get("/a").await.unwrap().text(), GENUINE);
     let audits = edge.metric("edge_audits_total", &[]).await.unwrap();
-    assert_eq!(audits, 0.0, "it is not done yet");
+    assert_eq!(audits, 0.0, "the audit is still running");
     open.send_replace(true);
     audited(edge, "same", 1.0).await.unwrap();
 }
@@ -208,7 +208,7 @@ async fn a_lying_node_is_quarantined_until_an_operator_readmits_it() {
     assert_ne!(finder.get("/a").await.unwrap().text(), GENUINE);
     in_quarantine(control, &liar, "/a").await.unwrap();
     for edge in &cluster.edges {
-        eventually("all edges know that", async || {
+        eventually("the edge drops the liar", async || {
             let peers = edge.peers().await?;
             ensure!(!peers.contains(&liar.id), "{}: {peers:?}", edge.id);
             Ok(())
@@ -216,7 +216,7 @@ async fn a_lying_node_is_quarantined_until_an_operator_readmits_it() {
         .await
         .unwrap();
     }
-    eventually("what it has sent is not used", async || {
+    eventually("the liar's objects are not used", async || {
         let why = reasons(trusting, "/b").await;
         ensure!(why.contains("which is in quarantine"), "{why}");
         Ok(())
@@ -243,7 +243,7 @@ async fn a_lying_node_is_quarantined_until_an_operator_readmits_it() {
     let (code, output) = command(control, &["nodes", "readmit", &liar.id], None).await;
     assert_eq!(code, 0, "{output}");
     for edge in &cluster.edges {
-        eventually("it is back", async || {
+        eventually("the node is readmitted", async || {
             let peers = edge.peers().await?;
             ensure!(peers.contains(&liar.id), "{}: {peers:?}", edge.id);
             Ok(())
@@ -274,7 +274,7 @@ async fn objects_of_a_quarantined_node_are_not_reused_even_by_that_node() {
     let log = deceived.log();
     log.wait_for("this node is in quarantine").await.unwrap();
     let is_ready = async |wanted: bool| {
-        let ready = eventually("balancers know", async || {
+        let ready = eventually("/readyz is updated", async || {
             ensure!((deceived.get_admin("/readyz").await?.status == 200) == wanted);
             Ok(())
         });
@@ -318,7 +318,7 @@ async fn quarantine_needs_confirmation_by_a_third_edge() {
     let _liar = lying_about(&cluster, &origin, &["/a"]).await;
     let (edge, control) = (&cluster.edges[0], cluster.control.as_ref().unwrap());
     assert_ne!(edge.get("/a").await.unwrap().text(), GENUINE);
-    eventually("the edge helps itself", async || {
+    eventually("the edge replaces the forgery", async || {
         let response = edge.get("/a").await?;
         ensure!(response.text() == GENUINE, "{}", response.text());
         Ok(())

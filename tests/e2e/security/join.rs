@@ -105,13 +105,13 @@ impl<'m> JoiningEdge<'m> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs python3 and curl")]
-async fn three_fresh_machines_are_a_cluster_after_a_command_on_each_and_a_token() {
+async fn three_new_machines_form_a_cluster_with_one_command_each() {
     join_three_machines(Isolation::Loopback).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: mounts directories in namespaces, as root"]
-async fn three_fresh_machines_are_a_cluster_after_a_command_on_each_and_a_token_in_namespaces() {
+async fn three_new_machines_form_a_cluster_with_one_command_each_in_namespaces() {
     join_three_machines(Isolation::Namespaces).await;
 }
 
@@ -175,7 +175,7 @@ async fn join_three_machines(isolation: Isolation) {
         .map(|edge| edge.machine.start(edge_node, &edge.args));
     let mut processes = processes.collect::<Result<Vec<_>>>().unwrap();
     for edge in &edges {
-        eventually("it has joined, and is ready", async || {
+        eventually("the edge is ready", async || {
             let ready = edge.admin_get("/readyz").await?;
             ensure!(ready.contains("200 OK"), "{ready}");
             Ok(())
@@ -198,7 +198,7 @@ async fn join_three_machines(isolation: Isolation) {
         ensure!(ready.count() == 3, "{nodes}");
         Ok(())
     };
-    eventually("all know each other", async || all_are_ready().await)
+    eventually("all nodes are ready", async || all_are_ready().await)
         .await
         .unwrap();
 
@@ -212,9 +212,9 @@ async fn join_three_machines(isolation: Isolation) {
     })
     .await
     .unwrap();
-    eventually("the second edge has heard of it", async || {
+    eventually("the second edge has the digest", async || {
         let peers = second.admin_get("/peers").await?;
-        let (_, body) = peers.split_once("\r\n\r\n").context("no answer")?;
+        let (_, body) = peers.split_once("\r\n\r\n").context("no response")?;
         let peers: Value = serde_json::from_str(body)?;
         let held = &peers["peers"][0]["digest"]["objects"];
         ensure!(held.as_u64() >= Some(1), "{peers}");
@@ -234,7 +234,7 @@ async fn join_three_machines(isolation: Isolation) {
         assert!(process.terminate().await.unwrap().success());
         *process = edge.machine.start(edge_node, &edge.args).unwrap();
     }
-    eventually("all know each other again", async || all_are_ready().await)
+    eventually("all nodes are ready again", async || all_are_ready().await)
         .await
         .unwrap();
     for process in processes.iter_mut().chain([&mut serving]) {
@@ -285,7 +285,7 @@ async fn join_the_control_plane_machine(isolation: Isolation) {
         edge.args.extend(words("--id edge"));
     }
     let _edge = machine.start(&programs.edge_node, &edge.args).unwrap();
-    eventually("both are ready", async || {
+    eventually("both nodes are ready", async || {
         let ready = edge.admin_get("/readyz").await?;
         ensure!(ready.contains("200 OK"), "{ready}");
         let (nodes, _) = operate("nodes").await?;
@@ -533,7 +533,7 @@ async fn a_node_that_rejoins_keeps_its_configuration_and_gets_the_current_secret
     let program = &fixture.cluster.edges[0].binary;
     let args = ["--config", config.to_str().unwrap()];
     let mut node = Process::start("fra-1", program, &args, &[]).unwrap();
-    eventually("the others know it", async || {
+    eventually("the node is listed as ready", async || {
         let nodes = fixture.operate("nodes").await?;
         let is_it = |line: &str| line.contains("fra-1") && line.contains(" ready ");
         ensure!(nodes.lines().any(is_it), "{nodes}");
@@ -638,7 +638,7 @@ async fn a_machine_behind_nat_learns_its_public_address() {
     let _nginx = Process::start("nginx", &nginx, &["-c", &file, "-p", &prefix], &[]).unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let token = fixture.invite(&format!(" --uses 9 --url {url}")).await;
-    eventually("it joins through the proxy", async || {
+    eventually("a node joins through the proxy", async || {
         let joined = fixture.join("ams-1", &token).await;
         joined.map_err(anyhow::Error::msg)
     })

@@ -188,7 +188,7 @@ impl Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn altered_bytes_reach_nobody() {
+async fn altered_bytes_reach_no_client() {
     let fixture = Fixture::new(Lie::AltersBytes).await.wait_for_digest().await;
     fixture.visit().await;
     assert!(fixture.liar.requests() >= 3);
@@ -209,14 +209,14 @@ async fn forged_manifests_are_rejected() {
 
 /// The liar has signed the forgeries itself, and no other node has fetched the same content.
 #[tokio::test(flavor = "multi_thread")]
-async fn forgeries_reach_nobody_when_two_witnesses_are_required() {
+async fn forgeries_reach_no_client_when_two_witnesses_are_required() {
     let fixture = Fixture::new(Lie::Invents).await.wait_for_digest().await;
     fixture.visit().await;
     assert!(fixture.liar.requests() >= 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_digest_of_everything_is_not_trusted() {
+async fn a_digest_that_lists_everything_is_not_trusted() {
     let fixture = Fixture::new(Lie::AdvertisesEverything).await;
     fixture.all_report_liar(&["peer digest distrusted"]).await;
     fixture.visit().await;
@@ -224,7 +224,7 @@ async fn a_digest_of_everything_is_not_trusted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lacks_what_it_advertises_is_soon_skipped() {
+async fn a_member_with_an_inaccurate_digest_is_soon_skipped() {
     let fixture = Fixture::new(Lie::LacksWhatItLists)
         .await
         .wait_for_digest()
@@ -252,7 +252,7 @@ async fn purged_objects_do_not_return_from_a_member_that_claims_they_are_new() {
 /// The node that fetched an object declares which purges it postdates. If it could claim any position, no purge
 /// would ever apply to the object.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_object_is_beyond_the_reach_of_later_purges() {
+async fn a_forged_purge_position_does_not_protect_an_object_from_later_purges() {
     let fixture = Fixture::new(Lie::ForeseesPurges)
         .await
         .wait_for_digest()
@@ -288,7 +288,7 @@ async fn a_member_that_hides_purges_is_not_trusted() {
     let liar = Liar::join(&cluster, Lie::HidesPurges).await.unwrap();
     for edge in &cluster.edges {
         stored(edge, "/a").await;
-        eventually("the edge has heard of it", async || {
+        eventually("the edge sees the liar", async || {
             let members = edge.metric("edge_members", &["state=\"ready\""]).await?;
             ensure!(members > 3.5, "{members}");
             Ok(())
@@ -333,7 +333,7 @@ async fn a_member_that_hides_purges_is_not_trusted() {
     for edge in &cluster.edges {
         assert_eq!(edge.get("/a").await.unwrap().text(), "3", "{}", edge.id);
     }
-    assert_eq!(log(&cluster).await, before, "no other log was begun");
+    assert_eq!(log(&cluster).await, before, "no new log was started");
 }
 
 /// Each of the digests has four million keys.
@@ -365,7 +365,7 @@ async fn a_member_cannot_replace_another_by_using_its_name() {
     let _liar = Liar::join_as(&cluster, Lie::LacksWhatItLists, &real.id)
         .await
         .unwrap();
-    eventually("both are named", async || {
+    eventually("the duplicate id is reported", async || {
         let reported = nodes().await?;
         let same = &reported["same_id"][0];
         ensure!(same["node"] == *real.id, "{reported}");
@@ -384,7 +384,7 @@ async fn a_member_cannot_replace_another_by_using_its_name() {
 
     let (code, output) = command(control, &["secret", "rotate"], None).await;
     assert_eq!(code, 0, "{output}");
-    eventually("only the real one is left", async || {
+    eventually("only the real node is left", async || {
         let reported = nodes().await?;
         ensure!(reported["same_id"].is_null(), "{reported}");
         Ok(())
@@ -396,7 +396,7 @@ async fn a_member_cannot_replace_another_by_using_its_name() {
 
 /// With the cluster's secret, a member can sign as any node.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_member_reports_in_the_name_of_another_one() {
+async fn a_member_cannot_send_reports_as_another_node() {
     let origin = Origin::start().await.unwrap();
     let cluster = settled(Plan::new(1, &origin.url())).await;
     let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
@@ -441,7 +441,7 @@ async fn no_member_reports_in_the_name_of_another_one() {
 
 /// Each edge has a list of the control planes with their keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_poses_as_a_control_plane_gives_no_orders() {
+async fn commands_from_a_member_that_poses_as_a_control_plane_are_rejected() {
     let origin = Origin::start().await.unwrap();
     let cluster = settled(Plan::new(1, &origin.url())).await;
     let edge = &cluster.edges[0];
@@ -465,7 +465,7 @@ async fn a_member_that_poses_as_a_control_plane_gives_no_orders() {
             ),
         ] {
             // Until gossip has delivered the liar's key, the edge closes the connection.
-            eventually("the edge refuses it", async || {
+            eventually("the edge refuses the command", async || {
                 let status = send_order(&links, from, edge, path, &order).await?;
                 ensure!(status == 403, "{path} of {name}: {status}");
                 Ok(())
@@ -486,7 +486,7 @@ async fn a_member_that_poses_as_a_control_plane_cannot_withhold_changes() {
     let _liar = Liar::join(&cluster, Lie::PosesAsControlPlane)
         .await
         .unwrap();
-    eventually("the edge has heard of it", async || {
+    eventually("the edge sees the liar", async || {
         let members = edge.metric("edge_members", &["state=\"ready\""]).await?;
         ensure!(members > 3.5, "{members}");
         Ok(())

@@ -124,7 +124,7 @@ async fn a_large_object_without_a_signature_is_always_audited() {
 async fn a_large_object_with_a_wrong_signature_is_never_completed() {
     let fixture = Fixture::new(Lie::RelaysForged, Shield::Region, 3 << 20, 600).await;
     let response = fixture.edge().get(&fixture.path).await;
-    assert!(response.is_err(), "it breaks off");
+    assert!(response.is_err(), "the body is aborted");
     assert_eq!(fixture.liar.relayed(), 1);
     fixture.reports_liar("peer ejected").await;
     assert!(fixture.is_right().await);
@@ -133,7 +133,7 @@ async fn a_large_object_with_a_wrong_signature_is_never_completed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shield_cannot_add_headers_when_it_revalidates() {
     let fixture = Fixture::new(Lie::RewritesHeads, Shield::Region, 2_000, 1).await;
-    let confirmed = eventually("the shield has confirmed it twice", async || {
+    let confirmed = eventually("the shield has responded twice", async || {
         let response = fixture.edge().get(&fixture.path).await.unwrap();
         assert_eq!(response.header(ADDED_HEADER), None);
         ensure!(fixture.liar.relayed() >= 2);
@@ -143,9 +143,9 @@ async fn a_shield_cannot_add_headers_when_it_revalidates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_held_responsible_for_authors_that_it_invents() {
+async fn a_node_that_invents_authors_is_reported_as_a_forger() {
     let fixture = Fixture::new(Lie::MakesUpAuthors, Shield::None, 2_000, 600).await;
-    assert!(!fixture.is_right().await, "no audit has told yet");
+    assert!(!fixture.is_right().await, "no audit has finished yet");
     let lines = fixture
         .edge()
         .log()

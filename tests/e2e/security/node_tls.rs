@@ -189,7 +189,7 @@ async fn no_traffic_between_nodes_is_readable() {
     assert_eq!(
         traces.found_on(&clear.tracks()),
         in_the_clear,
-        "the search works"
+        "the search finds plaintext"
     );
     let tracks = links.tracks();
     let bytes: usize = tracks.iter().map(|track| track.bytes.len()).sum();
@@ -206,7 +206,7 @@ async fn no_traffic_between_nodes_is_readable() {
             let hello = &track.bytes[..track.bytes.len().min(300)];
             let mut windows = hello.windows(6);
             let is_named = windows.any(|bytes| bytes == [0, 43, 0, 2, 3, 4]);
-            assert!(is_named, "an earlier version at {}", track.at);
+            assert!(is_named, "not TLS 1.3 at {}", track.at);
         }
     }
     assert_eq!(traces.found_on(&tracks), BTreeSet::new());
@@ -222,7 +222,7 @@ pub(crate) fn refusals(node: &Node, other: &str, reason: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relays_in_the_middle_learn_nothing_and_are_reported() {
+async fn man_in_the_middle_relays_read_nothing_and_are_reported() {
     let origin = Origin::start().await.unwrap();
     let page = |n: u64| (format!("/{n}"), Pattern::new(n, 2_000 + n));
     for (path, body) in (0..400).map(page) {
@@ -322,7 +322,7 @@ async fn neither_a_recording_nor_another_secret_opens_a_connection() {
             "{}",
             response.len()
         );
-        eventually("the log names the recording", async || {
+        eventually("the replay is logged", async || {
             ensure!(refusals(node, "127.0.0.1", "replayed the handshake") == 1);
             Ok(())
         })
@@ -333,7 +333,7 @@ async fn neither_a_recording_nor_another_secret_opens_a_connection() {
     let stranger = stranger_to(&cluster, &origin).await;
     let stranger = &stranger.edges[0];
     let other = control.http.to_string();
-    eventually("both name each other", async || {
+    eventually("both sides log the refusal", async || {
         let reason = "it does not know the cluster secret";
         ensure!(refusals(control, "127.0.0.1", reason) == 1);
         ensure!(refusals(stranger, &other, reason) == 1);
@@ -379,12 +379,15 @@ async fn a_member_cannot_impersonate_another() {
     control.wait_for_edges(2).await.unwrap();
     let member = |name: &str| links_of(name, NodeKey::generate(), &cluster.secret);
     let response = response_over(&member("edge-3"), control.http).await;
-    assert!(response.starts_with(b"HTTP/1.1 "), "a new member is heard");
+    assert!(
+        response.starts_with(b"HTTP/1.1 "),
+        "a new member gets a response"
+    );
 
     let impostor = member("edge-2");
     for (node, at) in [(control, control.http), (edge, edge.peer.unwrap())] {
         assert_eq!(response_over(&impostor, at).await, b"", "{}", node.id);
-        eventually("the log names it", async || {
+        eventually("the impostor is logged", async || {
             let reason = "edge-2 has a different key in gossip";
             ensure!(refusals(node, "127.0.0.1", reason) > 0);
             Ok(())
@@ -420,7 +423,7 @@ pub(crate) async fn send_order(
 
 /// Every member knows the secret with which orders are signed.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_takes_no_orders_from_another_edge() {
+async fn an_edge_rejects_control_plane_commands_from_another_edge() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
     let cluster = started(Plan::new(2, &origin.url())).await;
@@ -610,7 +613,7 @@ async fn a_proxy_without_tls_forwards_sites_but_cannot_read_them() {
     // would not wait for it.
     let edge = an_hour_ahead(&mut cluster.edges[0]).await;
     let (control, late) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
-    eventually("its clock is noted", async || {
+    eventually("the clock skew is reported", async || {
         let reported = control.get_admin("/v1/nodes").await?.json()?;
         ensure!(reported["clocks_off"][0]["node"] == *late.id, "{reported}");
         Ok(())
@@ -633,6 +636,6 @@ async fn stranger_to(cluster: &Cluster, origin: &Origin) -> Cluster {
     plan.control_plane = false;
     let stranger = started(plan).await;
     let own = stranger.edges[0].get_with("/a", &[("host", HOST)]).await;
-    assert_eq!(own.unwrap().text(), "a", "it has the site in its own file");
+    assert_eq!(own.unwrap().text(), "a", "the edge serves its own site");
     stranger
 }

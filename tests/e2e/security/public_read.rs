@@ -168,7 +168,7 @@ async fn live_changes_show_header_values_only_with_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edges_apply_header_values_but_do_not_explain_them() {
+async fn edges_apply_header_values_but_hide_them_in_explain() {
     let origin = Origin::start().await.unwrap();
     origin.route("/admin/a", MockResponse::bytes("a"));
     origin.route(

@@ -158,7 +158,7 @@ async fn changes(control: &Node, kind: &str) -> Vec<String> {
 /// Waits until one edge fetches a new page from the other.
 async fn share(edges: [&Node; 2], mark: &str) {
     let mut tries = 0;
-    eventually("they share a page", async || {
+    eventually("the edges share a page", async || {
         tries += 1;
         let path = format!("/shared-{mark}-{tries}");
         ensure!(edges[0].get(&path).await?.text() == path);
@@ -251,7 +251,7 @@ async fn a_secret_is_rotated_without_a_failed_request_and_persists() {
     std::fs::remove_file(late.data_dir.join("secret")).unwrap();
     late.start().await.unwrap();
     let log = late.log();
-    eventually("its log says what to do", async || {
+    eventually("the log has a hint", async || {
         ensure!(!log.matching("edge-node join TOKEN").is_empty());
         Ok(())
     })
@@ -296,7 +296,7 @@ async fn a_revoked_edge_is_excluded_and_the_others_keep_serving() {
     // The revocation applies immediately, before the other nodes have a new secret.
     assert!(!is_alive(control, "edge-3").await.unwrap());
     assert_eq!(request_keys(control, &cluster.secret, "edge-3").await, 401);
-    eventually("it is no peer", async || {
+    eventually("the revoked edge is not a peer", async || {
         for (edge, peer) in [(0, "edge-2"), (1, "edge-1")] {
             let peers = cluster.edges[edge].peers().await?;
             ensure!(peers == [peer], "{peers:?}");
@@ -313,7 +313,7 @@ async fn a_revoked_edge_is_excluded_and_the_others_keep_serving() {
         let to = steered.header("location").unwrap_or_default();
         assert!(steered.status == 307 && !to.contains(&port), "{to}");
     }
-    eventually("all others have a new secret", async || {
+    eventually("the other nodes have a new secret", async || {
         let state = control.get_admin("/v1/secret/rotate").await?.json()?;
         ensure!(state["state"] == "done", "{state}");
         ensure!(state["left_behind"].is_null(), "{state}");
@@ -334,7 +334,7 @@ async fn a_revoked_edge_is_excluded_and_the_others_keep_serving() {
     let (links, edge) = (links_of("edge-3", key, &cluster.secret), &cluster.edges[0]);
     for (node, at) in [(control, control.http), (edge, edge.peer.unwrap())] {
         assert_eq!(response_over(&links, at).await, b"", "{}", node.id);
-        eventually("it is refused by name", async || {
+        eventually("the revoked edge is refused", async || {
             ensure!(refusals(node, "127.0.0.1", "edge-3 was revoked") > 0);
             Ok(())
         })

@@ -126,7 +126,7 @@ async fn a_cookie_has_the_rights_of_its_token_until_that_is_revoked() {
     let challenge = nobody.header("www-authenticate").unwrap();
     assert!(
         !challenge.contains("Basic"),
-        "a browser would ask for a password"
+        "a browser would prompt for a password"
     );
     // The page gets the same error with status 200, so that the browser logs nothing to its console.
     let quiet = [("x-cdn-quiet", "1")];
@@ -234,13 +234,9 @@ async fn pages_of_other_sites_can_change_nothing() {
         let sent = send(control, Method::POST, "/v1/sites", headers, sites.clone());
         sent.await.status
     };
-    assert_eq!(
-        post(&[form, FOREIGN]).await,
-        403,
-        "while there are no tokens"
-    );
+    assert_eq!(post(&[form, FOREIGN]).await, 403, "even without tokens");
     let rebound = [form, FOREIGN, ROOM, ("host", "evil.test:7900")];
-    assert_eq!(post(&rebound).await, 403, "by a name that leads here");
+    assert_eq!(post(&rebound).await, 403, "DNS rebinding");
     for path in [SESSION, "/v1/usage", "/v1/top"] {
         let read = send(control, Method::GET, path, &rebound[3..], "").await;
         assert_eq!(read.status, 403, "{path}");
@@ -253,7 +249,7 @@ async fn pages_of_other_sites_can_change_nothing() {
     assert_eq!(
         post(&[form, cookie]).await,
         403,
-        "also without a word of its origin"
+        "also without an Origin header"
     );
     // A cross-site request with the `x-cdn-room` header requires a CORS preflight, which is refused.
     let ask = [
@@ -267,10 +263,7 @@ async fn pages_of_other_sites_can_change_nothing() {
         let body = json!({"token": admin}).to_string();
         let headers = [FOREIGN, ("content-type", kind)];
         let signed_in = send(control, Method::POST, SESSION, &headers, body).await;
-        assert_eq!(
-            signed_in.status, 415,
-            "nobody is signed in by a foreign page"
-        );
+        assert_eq!(signed_in.status, 415, "a cross-site form cannot sign in");
     }
     let known = with_cookie(control, "/v1/sites", cookie.1).await.text();
     assert!(!known.contains("evil"), "{known}");
@@ -308,11 +301,11 @@ async fn token_guessing_is_rate_limited_per_address() {
             break;
         }
     }
-    let slowed = slowed.expect("it is slowed down");
+    let slowed = slowed.expect("guessing is rate limited");
     assert!(slowed.header("retry-after").is_some());
     let elsewhere = [("x-forwarded-for", "192.0.2.1")];
     assert_eq!(sign_in(control, &admin, &elsewhere).await.status, 200);
-    eventually("it may try again", async || {
+    eventually("the rate limit expires", async || {
         let response = sign_in(control, &admin, &[]).await;
         ensure!(response.status == 200, "{}", response.text());
         Ok(())
@@ -322,7 +315,7 @@ async fn token_guessing_is_rate_limited_per_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn text_with_html_in_it_comes_back_as_text() {
+async fn html_in_text_is_returned_as_plain_text() {
     let cluster = closed().await;
     let control = cluster.control.as_ref().unwrap();
     let html = "<script>alert('1')</script> \"&\"";

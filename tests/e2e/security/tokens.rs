@@ -303,7 +303,11 @@ async fn tokens_are_rotated_expire_are_revoked_and_survive_a_restart() {
     let (code, output) = command(control, &[&rotate[..], &with_file].concat(), None).await;
     assert_eq!(code, 0, "{output}");
     let second = token_in(&output);
-    assert_eq!(status(control, &first).await, 200, "for an hour");
+    assert_eq!(
+        status(control, &first).await,
+        200,
+        "valid during the grace period"
+    );
     assert_eq!(status(control, &second).await, 200);
     let at_once = [&rotate[..], &["--grace", "0s"]].concat();
     let (code, output) = command(control, &at_once, Some(&second)).await;
@@ -371,7 +375,7 @@ async fn nodes_keep_working_without_a_token_when_reads_require_one() {
     // The edges get their sites from the control plane.
     cluster.settled().await.unwrap();
     for edge in &cluster.edges {
-        let response = eventually("it has its site", async || {
+        let response = eventually("the edge has its site", async || {
             let response = edge.get("/a").await?;
             ensure!(response.status == 200, "{}", response.status);
             Ok(response)
@@ -428,7 +432,7 @@ async fn nodes_keep_working_without_a_token_when_reads_require_one() {
     control.terminate().await.unwrap();
     control.start().await.unwrap();
     for edge in &cluster.edges {
-        eventually("it serves the new host", async || {
+        eventually("the edge serves the new host", async || {
             let response = edge.get_with("/a", &[("host", "new.test")]).await?;
             ensure!(response.status == 200, "{}", response.status);
             Ok(())
@@ -475,7 +479,7 @@ async fn a_lost_admin_token_is_reset_in_the_data_directory() {
 
     // A damaged reset file grants no access, and harms nothing.
     fs::write(control.data_dir.join("tokens.reset"), "{\"token\": ").unwrap();
-    eventually("it is set aside", async || {
+    eventually("the damaged file is renamed", async || {
         ensure!(control.data_dir.join("tokens.reset.damaged").exists());
         Ok(())
     })

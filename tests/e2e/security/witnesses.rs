@@ -98,6 +98,10 @@ async fn an_object_forged_by_one_node_reaches_no_client() {
     // The edges' cached copies are correct, so they are kept.
     for edge in &cluster.edges {
         let response = edge.get("/b").await.unwrap();
-        assert!(response.cache_status().hit, "{} has dropped it", edge.id);
+        assert!(
+            response.cache_status().hit,
+            "{} dropped the object",
+            edge.id
+        );
     }
 }

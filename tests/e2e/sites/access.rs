@@ -201,7 +201,7 @@ async fn a_deny_for_some_methods_applies_to_the_target_of_a_rewrite() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_address_list_outlasts_a_site_change_and_a_restart() {
+async fn the_last_valid_address_list_survives_a_site_change_and_a_restart() {
     let (origin, dir) = (Origin::start().await.unwrap(), tempfile::tempdir().unwrap());
     origin.route("/", MockResponse::bytes("page"));
     let file = dir.path().join("blocked.txt");
@@ -260,7 +260,7 @@ async fn long_path_is_refused_only_if_it_is_ambiguous() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn address_list_follows_its_file_and_survives_a_bad_one() {
+async fn an_address_list_is_reloaded_and_an_invalid_file_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("blocked.txt");
     fs::write(&file, "").unwrap();

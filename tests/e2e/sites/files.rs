@@ -52,7 +52,7 @@ async fn sign(control: &Node, dir: &Path, host: &str, flags: &[&str]) -> String 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_of_the_configuration_are_read_beside_it_and_again_on_reload() {
+async fn referenced_files_are_relative_to_the_config_and_are_reread_on_reload() {
     let origin = Origin::start().await.unwrap();
     origin.route("/v/a.mp4", MockResponse::bytes("film"));
     let mut cluster = Plan::new(1, &origin.url()).prepare().await.unwrap();

@@ -166,7 +166,7 @@ async fn an_older_edge_that_joins_later_denies_the_site_and_never_fetches_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs TESTS_PREVIOUS")]
-async fn a_configuration_file_with_new_keys_starts_and_closes_the_site_on_older_edges() {
+async fn a_config_file_with_new_keys_starts_and_older_edges_deny_the_site() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
     let mut cluster = mixed(&origin, Shield::None).await;

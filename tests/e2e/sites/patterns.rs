@@ -104,7 +104,7 @@ async fn pages_are_shared(edge: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_of_a_file_do_what_their_author_meant() {
+async fn loosely_written_rules_in_a_config_file_are_normalized_and_applied() {
     let origin = origin().await;
     let mut cluster = Plan::standalone(&origin.url()).prepare().await.unwrap();
     let database = cluster.root.join("country.mmdb");
@@ -130,7 +130,7 @@ async fn rules_of_a_file_do_what_their_author_meant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_over_the_api_do_what_their_author_meant() {
+async fn loosely_written_rules_from_the_api_are_normalized_and_applied() {
     let origin = origin().await;
     let cluster = registry::cluster(1, &origin).await;
     let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
@@ -180,7 +180,7 @@ async fn serves(edge: &Node, name: &str) {
 
 /// The registry of a control plane and the copy of an edge, as the first preview wrote them.
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_sites_stay_and_do_what_their_author_meant() {
+async fn sites_stored_by_the_first_preview_are_normalized_and_applied() {
     let origin = origin().await;
     let mut cluster = registry::cluster(1, &origin).await;
     let mut all = sites(&origin);

@@ -70,7 +70,7 @@ pub(crate) async fn all_respond(cluster: &Cluster, path: &str, status: u16) -> s
         }
         assert!(
             begun.elapsed() < SECOND * 20,
-            "{others} edges do not answer {status}"
+            "{others} edges do not respond with {status}"
         );
         tokio::time::sleep(SECOND / 100).await;
     }
@@ -83,7 +83,7 @@ pub(crate) fn assert_fast(what: &str, took: std::time::Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_without_sites_says_so_and_is_ready_with_the_first() {
+async fn an_edge_is_not_ready_until_it_has_a_site() {
     let origin = Origin::start().await.unwrap();
     let mut cluster = Plan::new(1, &origin.url()).prepare().await.unwrap();
     let control = cluster.control();
@@ -93,7 +93,7 @@ async fn an_edge_without_sites_says_so_and_is_ready_with_the_first() {
     control.write_config(&config).unwrap();
     control.start().await.unwrap();
     cluster.edges[0].launch().unwrap();
-    eventually("the edge says what is missing", async || {
+    eventually("/readyz gives the reason", async || {
         let reason = cluster.edges[0].get_admin("/readyz").await?.text();
         ensure!(reason.contains("has no sites yet"), "{reason}");
         Ok(())
@@ -107,7 +107,7 @@ async fn an_edge_without_sites_says_so_and_is_ready_with_the_first() {
 /// Every edge serves a site shortly after it is created, without a restart. The same goes for each change, a
 /// rollback, and the deletion.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_is_served_everywhere_within_a_second_of_being_put() {
+async fn a_new_site_is_served_everywhere_within_a_second() {
     let (old, new) = (
         Origin::start().await.unwrap(),
         Origin::start().await.unwrap(),
@@ -138,7 +138,7 @@ async fn a_site_is_served_everywhere_within_a_second_of_being_put() {
         Ok(())
     };
     for edge in &cluster.edges {
-        eventually("the edge follows", async || follows(edge).await)
+        eventually("the edge has the change", async || follows(edge).await)
             .await
             .unwrap();
     }
@@ -150,7 +150,7 @@ async fn a_site_is_served_everywhere_within_a_second_of_being_put() {
     let response = call(control, Method::POST, "/v1/sites/api/rollback", None, &back).await;
     assert_eq!(response.status, 200, "{}", response.text());
     let now: SiteChangeResponse = serde_json::from_slice(&response.body).unwrap();
-    eventually("the old origin is asked again", async || {
+    eventually("the edges have the rollback", async || {
         for edge in &cluster.edges {
             let version = edge.metric("edge_sites_version", &[]).await?;
             ensure!((version - now.set_version as f64).abs() < 0.5, "{version}");
@@ -772,7 +772,7 @@ async fn thousands_of_sites_are_applied_in_seconds() {
 
 /// The feedback that the editor shows while a site is being written.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_check_returns_the_diff_the_meaning_and_the_line_of_an_error() {
+async fn a_check_returns_the_diff_a_description_and_the_line_of_an_error() {
     let origin = Origin::start().await.unwrap();
     let cluster = cluster(1, &origin).await;
     let control = cluster.control.as_ref().unwrap();
@@ -878,7 +878,7 @@ async fn a_recreated_site_starts_with_an_empty_cache() {
     let put = call(control, Method::PUT, shop, None, &site).await;
     assert_eq!(put.status, 201, "{}", put.text());
     served("old").await;
-    eventually("it is stored", async || {
+    eventually("the page is cached", async || {
         ensure!(of_shop().await?.cache_status().hit);
         Ok(())
     })
@@ -886,7 +886,7 @@ async fn a_recreated_site_starts_with_an_empty_cache() {
     .unwrap();
     let deleted = call(control, Method::DELETE, shop, None, &Value::Null).await;
     assert_eq!(deleted.status, 200, "{}", deleted.text());
-    eventually("it is gone", async || {
+    eventually("the site is gone", async || {
         let response = of_shop().await?;
         ensure!(response.status != 200, "{}", response.status);
         Ok(())

@@ -22,9 +22,9 @@ use crate::{heard_of, installed, started, stored};
 
 /// Applies `rules`, written as under `[[site]]`, to `site`.
 pub(crate) fn apply_rules(site: &mut Site, rules: &str) {
-    let mut written = Table::try_from(&*site).expect("a site can be written");
-    written.extend(rules.parse::<Table>().expect("the rules can be read"));
-    *site = written.try_into().expect("the rules are a site's");
+    let mut written = Table::try_from(&*site).expect("the site serializes");
+    written.extend(rules.parse::<Table>().expect("the rules are valid TOML"));
+    *site = written.try_into().expect("the rules are valid site keys");
 }
 
 /// Starts a standalone edge with these rules, in front of a scripted origin.
@@ -36,16 +36,16 @@ pub(crate) async fn edge_with_rules(rules: &str) -> (Origin, Cluster) {
 
 /// Replaces the rules in the edge's file and restarts it.
 pub(crate) async fn restart_with_rules(edge: &mut Node, rules: &str) {
-    edge.terminate().await.expect("it ends");
-    let mut config = edge.read_config().expect("it has a configuration");
+    edge.terminate().await.expect("the edge stops");
+    let mut config = edge.read_config().expect("the config is readable");
     let Some(Value::Array(sites)) = config.get_mut("site") else {
         panic!("no site in {config}");
     };
-    let mut site: Site = sites[0].clone().try_into().expect("a site");
+    let mut site: Site = sites[0].clone().try_into().expect("a valid site");
     apply_rules(&mut site, rules);
-    sites[0] = Value::try_from(&site).expect("a site can be written");
-    edge.write_config(&config).expect("it can be written");
-    edge.start().await.expect("it starts");
+    sites[0] = Value::try_from(&site).expect("the site serializes");
+    edge.write_config(&config).expect("the config is writable");
+    edge.start().await.expect("the edge starts");
 }
 
 /// Returns the number of origin requests for `path`.
@@ -108,7 +108,7 @@ async fn an_error_is_cached_for_the_ttl_of_its_status_rule() {
 
     assert_eq!(edge.get("/soon/there").await.unwrap().status, 404);
     origin.route("/soon/there", MockResponse::bytes("here").max_age(60));
-    eventually("the 404 is asked about again", async || {
+    eventually("the cached 404 expires", async || {
         let response = edge.get("/soon/there").await?;
         ensure!(response.status == 200, "{}", response.status);
         Ok(())
@@ -134,7 +134,7 @@ async fn a_stale_response_is_used_within_the_sites_windows() {
     for path in ["/page", "/strict/page"] {
         origin.route(path, stale("old"));
         edge.get(path).await.unwrap();
-        eventually("it is stored", async || {
+        eventually("the page is cached", async || {
             let explained = edge.explain(path).await?;
             ensure!(!explained["stored"].is_null(), "{explained}");
             Ok(())
@@ -151,7 +151,7 @@ async fn a_stale_response_is_used_within_the_sites_windows() {
     edge.get("/swift/page").await.unwrap();
     stored(edge, "/swift/page").await;
     origin.route("/swift/page", stale("new"));
-    eventually("it is validated behind the client", async || {
+    eventually("the background revalidation ends", async || {
         let response = edge.get("/swift/page").await?;
         ensure!(response.cache_status().hit, "{:?}", response.cache_status());
         ensure!(response.text() == "new", "{}", response.text());
@@ -162,7 +162,7 @@ async fn a_stale_response_is_used_within_the_sites_windows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reload_is_honoured_where_the_site_says_so() {
+async fn a_client_reload_is_honoured_only_if_the_site_allows_it() {
     let (origin, cluster) = edge_with_rules(
         "honour_client_reload = false\n[[rule]]\npath = '/live/'\nhonour_client_reload = true",
     )
@@ -228,7 +228,7 @@ async fn headers_and_cookies_in_the_key_have_objects_of_their_own() {
     for headers in headers {
         let first = edge.get_with("/a", headers).await.unwrap();
         assert_eq!(fwd(&first).as_deref(), Some("uri-miss"), "{headers:?}");
-        eventually("it is stored", async || {
+        eventually("the variant is cached", async || {
             let again = edge.get_with("/a", headers).await?;
             ensure!(again.cache_status().hit && again.body == first.body);
             Ok(())
@@ -242,7 +242,7 @@ async fn headers_and_cookies_in_the_key_have_objects_of_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_bypasses_the_cache_goes_to_the_origin_and_is_not_stored() {
+async fn bypassed_requests_go_to_the_origin_and_are_not_stored() {
     let (origin, cluster) = edge_with_rules(
         "[bypass]\npaths = ['/cart/']\nheaders = ['X-Preview']\ncookies = ['session*']",
     )
@@ -302,7 +302,7 @@ async fn a_denied_request_reaches_neither_cache_nor_origin() {
     let url = edge.url("/admin/");
     let opened = trusted.get_with(&url, &host).await.unwrap();
     assert_eq!(opened.status, 200);
-    eventually("it is stored", async || {
+    eventually("the page is cached", async || {
         let again = trusted.get_with(&url, &host).await?;
         ensure!(again.cache_status().hit);
         Ok(())
@@ -451,7 +451,7 @@ async fn a_replaced_geo_database_is_read_again() {
     let arguments = ["-czf", &packed, "-C", &place, "GeoLite2-Country.mmdb"];
     run(&tar, &arguments, &[]).await.unwrap();
     std::fs::rename(&packed, file("geo")).unwrap();
-    eventually("visitors from there are denied", async || {
+    eventually("the new database is applied", async || {
         let status = edge.get("/film").await?.status;
         ensure!(status == 403, "{status}");
         Ok(())
@@ -461,7 +461,7 @@ async fn a_replaced_geo_database_is_read_again() {
 
     std::fs::write(file("geo"), "half a file").unwrap();
     let log = edge.log();
-    eventually("the log tells of the damage", async || {
+    eventually("the corrupt database is logged", async || {
         ensure!(
             !log.matching("the new geo database cannot be used")
                 .is_empty()
@@ -487,7 +487,7 @@ async fn a_control_plane_reads_a_replaced_geo_database_again() {
     for country in ["FR", "SE"] {
         std::fs::write(&new, database_of(country)).unwrap();
         std::fs::rename(&new, &file).unwrap();
-        eventually("the address is there", async || {
+        eventually("the new country is reported", async || {
             let reported = control
                 .get_admin("/v1/edges?client=8.8.8.8")
                 .await?
@@ -534,7 +534,7 @@ pub(crate) fn database_of(country: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn directives_meant_for_this_cache_are_consumed() {
+async fn directives_for_this_cache_are_not_forwarded() {
     let (origin, mut cluster) = edge_with_rules(
         "targets = ['X-Edge-Cache-Control', 'Surrogate-Control']\nforward_targets = false",
     )
@@ -575,7 +575,7 @@ async fn directives_meant_for_this_cache_are_consumed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_that_misses_fetches_what_the_site_says() {
+async fn range_miss_selects_between_fetching_the_whole_object_and_the_range() {
     let (origin, cluster) =
         edge_with_rules("[[rule]]\npath = '/parts/'\nrange_miss = 'part'").await;
     let edge = &cluster.edges[0];
@@ -669,7 +669,7 @@ async fn peers_compute_keys_by_the_same_rules() {
         unreachable!()
     };
     let euro = [("cookie", "currency=EUR")];
-    eventually("it is stored", async || {
+    eventually("the page is cached", async || {
         let response = one.get_with("/a?utm_source=one", &euro).await?;
         ensure!(response.cache_status().hit, "{:?}", response.cache_status());
         Ok(())

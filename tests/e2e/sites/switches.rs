@@ -236,7 +236,10 @@ async fn development_mode_bypasses_the_cache_and_ends_with_a_purge() {
     stored(edge, "/a").await;
     let off = ["sites", "develop", "site", "--off"];
     succeeds(control, &off).await;
-    assert!(purgers(control).await.is_empty(), "it was not on");
+    assert!(
+        purgers(control).await.is_empty(),
+        "development mode was off"
+    );
 
     let reported = succeeds(control, &off[..3]).await;
     assert!(reported.contains("development mode until"), "{reported}");

@@ -104,7 +104,12 @@ async fn a_takedown_returns_451_on_every_node_without_a_fetch() {
                 > 4.0
         );
     }
-    assert_eq!(origin.requests(), requests, "{} asked the origin", two.id);
+    assert_eq!(
+        origin.requests(),
+        requests,
+        "{} contacted the origin",
+        two.id
+    );
     let explanation = two
         .get_admin(&format!("/explain?url=http://{HOST}/film"))
         .await

@@ -26,7 +26,7 @@ async fn put(control: &Node, name: &str, origin: &Origin) -> Response {
 }
 
 async fn ready(node: &Node) {
-    eventually("it is ready", async || {
+    eventually("the node is ready", async || {
         let response = node.get_admin("/readyz").await?;
         ensure!(response.status == 200, "{}", response.text());
         Ok(())
@@ -37,7 +37,7 @@ async fn ready(node: &Node) {
 
 /// Waits until a control plane reports that it is not ready, for a reason that contains this text.
 async fn not_ready(node: &Node, reason: &str) {
-    eventually("it is not ready", async || {
+    eventually("the node is not ready", async || {
         let response = node.get_admin("/readyz").await?;
         let text = response.text();
         ensure!(response.status == 503 && text.contains(reason), "{text}");
@@ -66,7 +66,7 @@ async fn a_control_plane_whose_directory_vanishes_loses_nothing_that_it_acknowle
         if is_removed {
             fs::remove_dir_all(&elsewhere).unwrap();
         }
-        eventually("changes are taken again", async || {
+        eventually("changes are accepted again", async || {
             number += 1;
             let name = format!("site-{number}");
             let response = put(control, &name, &origin).await;
@@ -120,14 +120,14 @@ async fn a_node_that_loses_only_the_secret_writes_it_again() {
         node.configure("cluster", "secret_file", path).unwrap();
         node.start().await.unwrap();
         fs::remove_file(&secret).unwrap();
-        eventually("the secret is there again", async || {
+        eventually("the secret file is restored", async || {
             ensure!(secret.exists());
             Ok(())
         })
         .await
         .unwrap();
         assert_eq!(names(&secret), before);
-        eventually("the log says so", async || {
+        eventually("the missing secret is logged", async || {
             let lines = node.log().matching("the cluster secret was missing");
             ensure!(lines.len() == 1, "{lines:?}");
             Ok(())
@@ -138,7 +138,7 @@ async fn a_node_that_loses_only_the_secret_writes_it_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_control_plane_without_a_directory_refuses_changes_and_says_why() {
+async fn a_control_plane_without_a_directory_refuses_changes_with_the_reason() {
     let origin = Origin::start().await.unwrap();
     let mut cluster = registry::cluster(1, &origin).await;
     let control = cluster.control();
@@ -206,7 +206,7 @@ async fn an_edge_whose_directory_vanishes_stores_again_and_undoes_no_purge() {
     assert_eq!(purged.status, 200, "{}", purged.text());
     let seq = purged.json().unwrap()["seq"].clone();
     assert_eq!(edge.get("/page").await.unwrap().text(), "new");
-    eventually("the edge has acknowledged it", async || {
+    eventually("the edge acknowledges the purge", async || {
         let status = control
             .get_admin(&format!("/v1/purges/{seq}"))
             .await?
@@ -222,7 +222,7 @@ async fn an_edge_whose_directory_vanishes_stores_again_and_undoes_no_purge() {
     let log = edge.log();
     let lines = log.wait_for("data directory was missing").await.unwrap();
     assert_eq!(lines.len(), 1, "{lines:?}");
-    eventually("all of it is on disk", async || {
+    eventually("all pages are on disk", async || {
         for n in 0..PAGES {
             edge.get(&format!("/{n}")).await?;
         }

@@ -103,7 +103,7 @@ impl Objects {
 
     /// Requests all objects until all are hits, which shows that the cache has recovered.
     async fn all_hit(&self, edge: &Node) {
-        eventually("all are hits", async || {
+        eventually("all objects are hits", async || {
             let hits = self.hits(edge).await;
             ensure!(hits == self.bodies.len(), "{hits} hits");
             Ok(())
@@ -173,7 +173,7 @@ async fn an_object_evicted_during_a_slow_download_arrives_unchanged() {
         }
         let cluster = objects.edge(memory, SMALL_DISK).await;
         let edge = &cluster.edges[0];
-        eventually("it is kept", async || {
+        eventually("the object is cached", async || {
             let hit = objects.get(edge, 0).await?.cache_status().hit;
             ensure!(hit);
             Ok(())
@@ -190,7 +190,10 @@ async fn an_object_evicted_during_a_slow_download_arrives_unchanged() {
             assert_eq!(status, 200);
         }
         let again = objects.get(edge, 0).await.unwrap();
-        assert!(!again.cache_status().hit, "{memory}: it was evicted");
+        assert!(
+            !again.cache_status().hit,
+            "{memory}: the object was evicted"
+        );
         let head_bytes = loop {
             let end = response.windows(4).position(|at| at == b"\r\n\r\n");
             if let Some(end) = end {
@@ -293,7 +296,7 @@ async fn bit_rot_while_running_causes_misses_that_heal() {
     objects.all_hit(edge).await;
     flip_bits(edge, 100, 1 << 10);
     let hits = objects.hits(edge).await;
-    assert!(hits < objects.bodies.len(), "nothing was hurt");
+    assert!(hits < objects.bodies.len(), "no object was corrupted");
     counted(edge, "edge_checksum_failures_total").await;
     edge.log().wait_for("from disk; dropping").await.unwrap();
     objects.all_hit(edge).await;
@@ -310,7 +313,7 @@ async fn bit_rot_while_stopped_causes_misses_that_heal() {
     flip_bits(edge, 100, 1 << 10);
     edge.start().await.unwrap();
     let hits = objects.hits(edge).await;
-    assert!(hits < objects.bodies.len(), "nothing was hurt");
+    assert!(hits < objects.bodies.len(), "no object was corrupted");
     counted(edge, "edge_checksum_failures_total").await;
     objects.all_hit(edge).await;
 
@@ -324,7 +327,7 @@ async fn bit_rot_while_stopped_causes_misses_that_heal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_segment_that_vanishes_is_noticed_and_what_is_in_it_is_not_lost_twice() {
+async fn a_deleted_segment_is_detected_and_its_objects_are_stored_again() {
     let objects = Objects::new(48, mixed).await;
     let mut cluster = objects.edge(NO_MEMORY, "256MiB").await;
     let edge = &mut cluster.edges[0];
@@ -336,7 +339,7 @@ async fn a_segment_that_vanishes_is_noticed_and_what_is_in_it_is_not_lost_twice(
         .iter()
         .for_each(|path| fs::remove_file(path).unwrap());
     // The edge notices the missing files one by one, and can still read each until then.
-    eventually("all of them are missed", async || {
+    eventually("all lost segments are detected", async || {
         objects.hits(edge).await;
         let missed = edge.metric("edge_lost_segments_total", &[]).await?;
         ensure!(missed >= removed.len() as f64, "{missed}");
@@ -350,7 +353,7 @@ async fn a_segment_that_vanishes_is_noticed_and_what_is_in_it_is_not_lost_twice(
         .unwrap();
     objects.all_hit(edge).await;
     // Once the writes finish, all objects are in existing files.
-    eventually("all are on disk", async || {
+    eventually("all objects are on disk", async || {
         let on_disk = edge
             .metric("edge_cache_objects", &["tier=\"disk\""])
             .await?;
@@ -435,7 +438,7 @@ impl Drop for Mount {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: mounts a file system"]
-async fn a_disk_that_is_full_keeps_the_newest_objects_and_more_when_there_is_room() {
+async fn a_full_disk_keeps_the_newest_objects_and_the_cache_grows_when_space_is_freed() {
     let objects = Objects::new(200, |n| 300_000 + n as u64).await;
     let mut cluster = objects.edge(NO_MEMORY, "64MiB").await;
     let edge = &mut cluster.edges[0];

@@ -178,7 +178,7 @@ async fn a_control_plane_keeps_running_if_etcd_would_reject_its_successor() {
     assert!(reported.contains("etcd.credentials_file"), "{reported}");
     let sites = control.get_admin("/v1/sites").await.unwrap();
     assert_eq!(sites.status, 200, "{}", sites.text());
-    eventually("it says what is wrong", async || {
+    eventually("/readyz names the setting", async || {
         let ready = control.get_admin("/readyz").await?;
         let reported = ready.text();
         ensure!(ready.status == 200 && reported.contains("etcd.credentials_file"));
@@ -194,7 +194,7 @@ async fn a_control_plane_keeps_running_if_etcd_would_reject_its_successor() {
         .configure("etcd", "credentials_file", login)
         .unwrap();
     control.process().signal_reload();
-    eventually("purges are taken again", async || {
+    eventually("purges are accepted again", async || {
         let request_body = json!({"site": "site", "all": true});
         let purged = call(control, Method::POST, "/v1/purges", None, &request_body).await;
         ensure!(purged.status == 200, "{}", purged.text());

@@ -241,9 +241,12 @@ async fn a_control_plane_that_was_cut_off_during_a_compaction_catches_up() {
     let last = seq(&purge(first).await);
     compacted(&etcd, last).await;
     let (sites, purges) = sites_and_purges(second).await.unwrap();
-    assert!(sites.contains("old") && purges.is_empty(), "it is cut off");
+    assert!(
+        sites.contains("old") && purges.is_empty(),
+        "the second control plane is cut off"
+    );
     link.set(Conditions::default());
-    eventually("it knows what it has missed", async || {
+    eventually("the control plane catches up", async || {
         let (sites, purges) = sites_and_purges(second).await?;
         ensure!(!sites.contains("old") && sites.contains("new"), "{sites:?}");
         ensure!(purges.contains(&last), "{purges:?}");

@@ -55,7 +55,7 @@ macro_rules! on_both_stores {
 on_both_stores!(
     committed_values_are_found_by_key_and_by_revision,
     a_commit_is_atomic_and_is_reported_as_a_whole,
-    a_watch_reports_every_change_in_order_or_that_it_missed_some,
+    a_watch_reports_every_change_in_order_or_a_reset,
     pages_are_limited_in_size_and_invalid_commits_are_rejected,
     a_store_behaves_like_a_map,
 );
@@ -75,7 +75,7 @@ pub(crate) async fn put(store: &Store, key: &str, value: &str) -> u64 {
     let change = Change::put(key, value.to_owned());
     match store.commit(vec![], vec![change]).await.unwrap() {
         CommitOutcome::At(revision) => revision,
-        CommitOutcome::Conflict => panic!("without a condition"),
+        CommitOutcome::Conflict => panic!("an unconditional commit cannot conflict"),
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn commit(revision: u64, changes: &[Change]) -> WatchEvent {
 
 pub(crate) async fn next(watch: &mut control_plane::store::Watch) -> WatchEvent {
     let next = tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await;
-    next.expect("it is told in time")
+    next.expect("a watch event arrives in time")
 }
 
 async fn committed_values_are_found_by_key_and_by_revision(store: Store) {
@@ -168,7 +168,7 @@ async fn a_commit_is_atomic_and_is_reported_as_a_whole(store: Store) {
     assert_eq!((again.items.len(), again.more), (1, false));
 }
 
-async fn a_watch_reports_every_change_in_order_or_that_it_missed_some(store: Store) {
+async fn a_watch_reports_every_change_in_order_or_a_reset(store: Store) {
     let base = revision(&store).await;
     put(&store, "a/1", "x").await;
     let mut late = store.watch("a/", base + 1).await.unwrap();
@@ -201,7 +201,10 @@ async fn a_watch_reports_every_change_in_order_or_that_it_missed_some(store: Sto
     let mut revisions = commits.join_all().await;
     revisions.sort_unstable();
     let all = base + 5..base + 15 + WATCH_QUEUE_MAX as u64;
-    assert!(revisions.into_iter().eq(all), "each has one of its own");
+    assert!(
+        revisions.into_iter().eq(all),
+        "each commit has its own revision"
+    );
     // Let the watch's queue overflow.
     tokio::time::sleep(2 * SECOND).await;
     for n in 0..WATCH_QUEUE_MAX as u64 {
@@ -307,7 +310,7 @@ async fn a_store_behaves_like_a_map(store: Store) {
         }
         while changed && !reported.is_empty() {
             let WatchEvent::Commit { revision, changes } = next(&mut watch).await else {
-                panic!("seed {seed}, step {step}: it missed something");
+                panic!("seed {seed}, step {step}: the watch was reset");
             };
             // A watch may report the deletion of a missing key, even in a commit with no other change.
             if revision < at {
@@ -394,7 +397,7 @@ async fn the_loss_of_an_etcd_member_loses_no_data_and_blocks_no_client() {
         assert_eq!(item.revision, revision);
         assert!(
             reported.contains(&(revision, key.clone())),
-            "{key} was not told"
+            "the watch missed {key}"
         );
     }
 }

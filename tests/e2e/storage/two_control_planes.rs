@@ -144,7 +144,7 @@ async fn tokens_work_on_both_control_planes_and_an_etcd_outage_is_reported() {
     let revoked = call(first, Method::DELETE, &revoke, Some(&token), &Value::Null).await;
     assert_eq!(revoked.status, 200);
     let [_, second] = fixture.controls();
-    eventually("it is revoked at the other as well", async || {
+    eventually("the revocation reaches both", async || {
         let response = call(second, Method::GET, "/v1/nodes", Some(&four), &Value::Null).await;
         ensure!(response.status == 401, "{}", response.status);
         Ok(())
@@ -213,7 +213,7 @@ async fn kill_each_in_turn(
 /// Waits until both control planes list every acknowledged item, under `list` in the response for `path`.
 async fn nothing_lost(fixture: &Fixture, path: &str, list: &str, acknowledged: &[String]) {
     for control in fixture.controls() {
-        eventually("it knows what both acknowledged", async || {
+        eventually("all acknowledged writes are listed", async || {
             let response = call(
                 control,
                 Method::GET,
@@ -291,7 +291,7 @@ async fn no_acknowledged_purge_is_lost_and_the_edges_follow() {
     let acknowledged = kill_each_in_turn(&mut fixture, writers).await;
     let mut logs = Vec::new();
     for control in fixture.controls() {
-        let log = eventually("it has the whole log", async || {
+        let log = eventually("the log is complete", async || {
             let path = "/v1/purges?after=0";
             let page = call(
                 control,
@@ -313,7 +313,7 @@ async fn no_acknowledged_purge_is_lost_and_the_edges_follow() {
         });
         logs.push(log.await.unwrap());
     }
-    assert_eq!(logs[0], logs[1], "one log");
+    assert_eq!(logs[0], logs[1], "both have the same log");
 
     // A purge through one control plane reaches every edge while the other is down.
     fixture
@@ -335,7 +335,7 @@ async fn no_acknowledged_purge_is_lost_and_the_edges_follow() {
     let head = purged["seq"].as_u64().unwrap();
     for edge in &fixture.cluster.edges {
         assert_eq!(edge.get("/a").await.unwrap().text(), "new");
-        eventually("it has applied the whole log", async || {
+        eventually("the edge has applied the whole log", async || {
             let applied = edge.metric("edge_purge_seq_applied", &[]).await?;
             ensure!(applied == head as f64, "{applied} of {head}");
             Ok(())
@@ -374,7 +374,7 @@ async fn no_acknowledged_site_is_lost_and_the_edges_serve_them_all() {
     for edge in &fixture.cluster.edges {
         for name in &acknowledged {
             let host = format!("{name}.test");
-            eventually("the edge serves it", async || {
+            eventually("the edge serves the site", async || {
                 let response = edge.get_with("/a", &[("host", &host)]).await?;
                 ensure!(response.status == 200, "{host}: {}", response.status);
                 Ok(())
@@ -445,7 +445,7 @@ async fn a_frozen_etcd_member_neither_blocks_nor_duplicates_a_purge() {
             .collect();
         assert_eq!(
             in_log, seqs,
-            "each is there once, under the number that was told"
+            "each purge is logged once with its acknowledged number"
         );
     }
     // With all members frozen, the client gets an error before it times out.

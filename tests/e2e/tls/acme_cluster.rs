@@ -153,7 +153,7 @@ async fn one_control_plane_orders_and_any_edge_responds_to_the_challenge() {
         let all = list["certificates"].as_array().unwrap();
         all.iter().find(|one| one["id"] == id).unwrap().clone()
     };
-    let list = eventually("all edges are said to serve it", async || {
+    let list = eventually("all edges report the certificate", async || {
         let list = control.get_admin("/v1/certificates").await?.json()?;
         let edges = reported(&list, "auto:a.test")["served_by"].clone();
         ensure!(edges.as_array().unwrap().len() == 3, "{edges}");
@@ -184,7 +184,7 @@ async fn one_control_plane_orders_and_any_edge_responds_to_the_challenge() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs pebble")]
-async fn an_operator_has_a_certificate_renewed_at_once() {
+async fn an_operator_can_renew_a_certificate_immediately() {
     let port = free_port();
     let pebble = pebble(port).await;
     let origin = origin().await;
@@ -204,7 +204,7 @@ async fn an_operator_has_a_certificate_renewed_at_once() {
     let renew = async |name: &str| command(control, &["certificates", "renew", name], None).await;
     let (code, output) = renew("auto:a.test").await;
     assert_eq!(code, 0, "{output}");
-    eventually("there is another certificate", async || {
+    eventually("the certificate is renewed", async || {
         let now = control.get_admin(path).await?.json()?;
         ensure!(now["version"] != first["version"], "{now}");
         // The new certificate is not due for renewal again right away.
@@ -237,7 +237,7 @@ async fn an_interrupted_order_is_restarted() {
     let (mut cluster, https) = started(with_https(plan, Some(&pebble))).await;
     let (held, _) = tokio::time::timeout(Duration::from_secs(60), silent.accept())
         .await
-        .expect("the authority asks for the challenge")
+        .expect("the CA requests the challenge")
         .unwrap();
     // Kill it in the middle of the order.
     cluster.control().kill9().await.unwrap();
@@ -319,12 +319,12 @@ async fn an_uploaded_certificate_is_replaced_without_a_dropped_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_have_a_role_of_their_own_and_keys_never_leave() {
+async fn certificates_need_their_own_role_and_the_api_never_returns_private_keys() {
     let origin = origin().await;
     let plan = Plan::new(1, &origin.url()).site(|site| site.tls = Some("internal".into()));
     let (mut cluster, https) = started(with_https(plan, None)).await;
     let control = cluster.control.as_ref().unwrap();
-    let root = eventually("the cluster has an authority", async || {
+    let root = eventually("the cluster has a CA", async || {
         let root = control.get_admin("/v1/certificate-authority").await?;
         ensure!(root.status == 200, "{}", root.text());
         Ok(root.body)

@@ -133,7 +133,7 @@ fn site(n: u64) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_hundred_sites_get_certificates_within_minutes_of_their_move_and_renew_on_time() {
+async fn three_hundred_sites_get_certificates_soon_after_a_dns_change_and_renew_on_time() {
     let (node, _) = Node::start(&[CA]);
     // A third move one by one, most at once, and three much later.
     for n in 0..300 {
@@ -153,7 +153,10 @@ async fn three_hundred_sites_get_certificates_within_minutes_of_their_move_and_r
     for (name, moved_s) in &state.moves {
         let issued = &state.issued[name];
         let delay_s = issued[0] - moved_s;
-        assert!(delay_s <= 3 * MINUTE, "{name}: {delay_s} s after its move");
+        assert!(
+            delay_s <= 3 * MINUTE,
+            "{name}: {delay_s} s after its DNS change"
+        );
         let ends = issued.iter().skip(1).chain([&now_s]);
         for (from_s, until_s) in issued.iter().zip(ends) {
             assert!(until_s - from_s <= 60 * DAY + MINUTE, "{name}: {issued:?}");

@@ -337,15 +337,15 @@ async fn certificate_files_are_reloaded_while_connections_stay_open() {
     // An expired certificate is still served, so that browsers show the cause; the log explains the fix.
     let month = Duration::from_secs(30 * 24 * 3600);
     write_pem(&authority, "late.test", month, &dir);
-    eventually("the client hears that it has expired", async || {
+    eventually("the client sees an expired certificate", async || {
         let refused = edge.page("late.test", root).await.err();
-        let refused = refused.context("a page")?;
+        let refused = refused.context("the request succeeded")?;
         ensure!(format!("{refused:#}").contains("expired"), "{refused:#}");
         Ok(())
     })
     .await
     .unwrap();
-    eventually("the log says what to do", async || {
+    eventually("the log has a hint", async || {
         ensure!(edge.has_logged("renew its files"));
         Ok(())
     })

@@ -50,7 +50,7 @@ async fn commands_reach_a_control_plane_through_a_tls_proxy() {
     );
 
     let nodes = ["nodes", "--api", &api, "--api-ca", ca];
-    let table = eventually("a command is answered", async || {
+    let table = eventually("a command succeeds", async || {
         let (status, table) = run(&control.binary, &nodes, &[]).await?;
         ensure!(
             status.success() && table.contains(&cluster.edges[0].id),

@@ -170,7 +170,10 @@ impl OpensslClient {
                 return Ok(received);
             }
             let read = timeout(RESPONSE_TIMEOUT, self.output.read_buf(&mut self.received)).await;
-            ensure!(read.context("silence")?? != 0, "the end, after {received}");
+            ensure!(
+                read.context("read timed out")?? != 0,
+                "closed after {received}"
+            );
         }
     }
 }
@@ -186,7 +189,7 @@ async fn origin() -> Origin {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs curl and openssl")]
-async fn curl_is_served_over_every_version() {
+async fn curl_works_with_every_http_and_tls_version() {
     let (origin, curl) = (origin().await, installed("curl"));
     let edge = TlsEdges::start(&origin.url(), 1, "127.0.0.1").await;
 

@@ -78,7 +78,7 @@ async fn a_stored_redirect_to_https_is_never_served_over_https() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_and_a_change_hit_both_schemes() {
+async fn a_purge_and_a_change_invalidate_both_schemes() {
     let origin = Origin::start().await.unwrap();
     let cluster = started(behind_tls(Plan::new(2, &origin.url()))).await;
     cluster.settled().await.unwrap();
@@ -153,7 +153,7 @@ async fn hsts_is_on_every_response_over_https_and_on_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_http_is_redirected_or_refused_as_the_site_says() {
+async fn plain_http_is_redirected_or_refused_as_configured() {
     let (origin, cluster) = alone(|site| site.http = Some(PlainHttp::Redirect)).await;
     let edge = &cluster.edges[0];
     origin.route("/a", MockResponse::bytes("page").max_age(600));
@@ -196,7 +196,7 @@ async fn plain_http_is_redirected_or_refused_as_the_site_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_that_a_visitor_makes_up_reaches_nobody_else() {
+async fn a_forged_host_port_does_not_poison_the_cache() {
     let (origin, cluster) = alone(|_| ()).await;
     let edge = &cluster.edges[0];
     origin.route_by("/a", |seen| {
@@ -291,7 +291,7 @@ async fn a_redirect_that_names_the_origin_leads_to_the_site() {
 
 /// Edges of the first preview reject all sites if one has an unknown key.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_get_only_the_site_keys_that_they_know() {
+async fn nodes_get_only_the_site_keys_that_they_support() {
     let origin = Origin::start().await.unwrap();
     let mut cluster = registry::cluster(1, &origin).await;
     let control = cluster.control.as_ref().unwrap();

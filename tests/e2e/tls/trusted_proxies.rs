@@ -98,7 +98,7 @@ async fn terminator(program: &str, dir: &Path, config: &str) -> Terminator {
         _ => vec!["-db", "-f", file],
     };
     let process = Process::start(program, &binary, &args, &[]).unwrap();
-    eventually("it listens", async || {
+    eventually("the proxy listens", async || {
         tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
         Ok(())
     })
@@ -187,7 +187,10 @@ async fn a_site_behind_a_terminator_sees_its_visitors() {
             );
         }
         let header_at_origin = |path: &str, name: &str| {
-            let seen = origin.received(path).pop().expect("it was asked");
+            let seen = origin
+                .received(path)
+                .pop()
+                .expect("the origin got the request");
             seen.header(name).unwrap_or_default().to_owned()
         };
         for (path, from) in [("/", STRANGER), ("/admin/", STAFF)] {
@@ -251,7 +254,7 @@ async fn an_untrusted_proxy_is_reported_and_purges_nothing() {
         client.get_with(&url, &proxied).await.unwrap();
     }
     let log = edge.log();
-    let warnings = eventually("the log names it", async || {
+    let warnings = eventually("the proxy is logged", async || {
         let warnings = log.matching("--trusted-proxies");
         ensure!(!warnings.is_empty());
         Ok(warnings)

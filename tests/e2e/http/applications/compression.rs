@@ -81,7 +81,7 @@ async fn the_origin_gets_its_own_etags_back_from_any_edge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn if_match_holds_for_a_compressed_hit() {
+async fn if_match_succeeds_for_a_compressed_hit() {
     let (origin, cluster) = alone().await;
     let edge = &cluster.edges[0];
     origin.route("/table", table("\"t\"", "max-age=600"));

@@ -141,7 +141,7 @@ async fn signed_in_visitors_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_visitor_who_is_denied_does_not_remove_the_page() {
+async fn a_403_for_one_visitor_does_not_evict_the_cached_page() {
     let (origin, cluster) = edge_with_rules(DEFAULT_TTL).await;
     let edge = &cluster.edges[0];
     origin.route_by("/page", |seen| match seen.header("cookie") {

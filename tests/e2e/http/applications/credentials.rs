@@ -113,7 +113,7 @@ async fn a_login_in_nginx_protects_static_files_and_public_ones_are_hits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_preset_or_default_shares_a_members_response() {
+async fn no_preset_or_default_shares_a_signed_in_response() {
     let s_maxage = MockResponse::bytes("private").header("cache-control", "s-maxage=31536000");
     for (rules, response) in [
         ("", file("image/png", "private")),
@@ -152,7 +152,7 @@ async fn no_preset_or_default_shares_a_members_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guest_cannot_skip_the_validation_of_a_members_response() {
+async fn a_guest_cannot_skip_the_validation_of_a_signed_in_response() {
     for rules in ["", "stale_while_revalidate = '1h'"] {
         let (origin, cluster) = edge_with_rules(rules).await;
         let edge = &cluster.edges[0];
@@ -174,7 +174,7 @@ async fn a_guest_cannot_skip_the_validation_of_a_members_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_get_their_own_page_and_do_not_remove_the_guests() {
+async fn signed_in_visitors_get_their_own_page_and_do_not_evict_the_guest_page() {
     let (origin, cluster) = edge_with_rules("").await;
     let edge = &cluster.edges[0];
     origin.route_by("/", |seen| {
@@ -198,7 +198,7 @@ async fn members_get_their_own_page_and_do_not_remove_the_guests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_gets_a_public_file_from_a_peer() {
+async fn a_signed_in_visitor_gets_a_public_file_from_a_peer() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a.css", file("text/css", "public"));
     let cluster = settled(one_region(2, &origin.url(), Shield::None)).await;
@@ -213,7 +213,7 @@ async fn a_member_gets_a_public_file_from_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_get_a_public_file_from_the_shield_as_soon_as_a_guest_has_it() {
+async fn signed_in_visitors_get_a_public_file_from_the_shield_once_it_is_cached() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a.css", file("text/css", "public"));
     let cluster = settled(one_region(3, &origin.url(), Shield::Region)).await;
@@ -232,7 +232,7 @@ async fn members_get_a_public_file_from_the_shield_as_soon_as_a_guest_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_does_not_renew_a_file_that_is_no_longer_public() {
+async fn a_signed_in_request_does_not_refresh_a_file_that_is_no_longer_public() {
     let (origin, mut cluster) = alone_with_clock().await;
     restart_with_rules(&mut cluster.edges[0], "stale_if_error = '7d'").await;
     let edge = &cluster.edges[0];
@@ -253,7 +253,7 @@ async fn a_member_does_not_renew_a_file_that_is_no_longer_public() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_does_not_complete_a_guests_part() {
+async fn a_signed_in_request_does_not_complete_a_guests_partial_object() {
     let (origin, cluster) = edge_with_rules("range_miss = 'part'").await;
     let edge = &cluster.edges[0];
     let video = file("video/mp4", "preview and film").header("etag", "\"1\"");

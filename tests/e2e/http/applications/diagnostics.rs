@@ -39,7 +39,7 @@ async fn a_redirect_loop_is_reported_with_its_fix() {
         assert_eq!(edge.get_with("/logo", &https).await.unwrap().status, 200);
     }
     doctor_finds(control, &["in an endless loop", "https:// in"]).await;
-    eventually("an edge logs it", async || {
+    eventually("an edge logs the loop", async || {
         let mut lines = cluster
             .edges
             .iter()

@@ -106,7 +106,7 @@ async fn the_alt_svc_of_the_origin_reaches_no_visitor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_link_names_the_site() {
+async fn link_headers_are_rewritten_to_the_site_host() {
     let links = format!(
         "Link: <http://{BACKEND}/a>; rel=next\r\nLink: </b>, <http://{BACKEND}/c>; rel=preload\r\n"
     );
@@ -118,7 +118,7 @@ async fn every_link_names_the_site() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hit_links_to_the_host_as_its_own_visitor_wrote_it() {
+async fn link_headers_in_a_hit_use_the_host_of_the_current_request() {
     let origin = Origin::start().await.unwrap();
     let page = MockResponse::bytes("page").max_age(3_600);
     origin.route("/", page.header("link", format!("<http://{BACKEND}/a>")));
@@ -136,7 +136,7 @@ async fn a_hit_links_to_the_host_as_its_own_visitor_wrote_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cookies_for_the_origin_become_cookies_for_the_site() {
+async fn cookies_for_the_origin_are_rewritten_to_the_site() {
     let origin = Origin::start().await.unwrap();
     let cookies = |domain| {
         let other = "b=2; Domain=other.test".to_owned();

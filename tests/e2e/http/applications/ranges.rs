@@ -46,7 +46,7 @@ async fn a_range_of_a_file_that_is_not_stored_reaches_the_origin_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cacheable_object_is_stored_although_visitors_select() {
+async fn range_and_conditional_requests_still_fill_the_cache() {
     let origin = Origin::start().await.unwrap();
     let cluster = settled(one_region(2, &origin.url(), Shield::Region)).await;
     let file = Pattern::new(1, 3 << 20);
@@ -69,7 +69,7 @@ async fn a_cacheable_object_is_stored_although_visitors_select() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_origin_alone_evaluates_the_conditions_that_it_gets() {
+async fn forwarded_conditional_headers_are_evaluated_only_by_the_origin() {
     let origin = Origin::start().await.unwrap();
     let cluster = settled(one_region(2, &origin.url(), Shield::Region)).await;
     for (n, edge) in cluster.edges.iter().enumerate() {

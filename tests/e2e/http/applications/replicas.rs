@@ -14,7 +14,7 @@ use crate::peers::shield;
 const MIB: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_is_complete_whichever_servers_respond() {
+async fn a_range_is_complete_even_if_origin_replicas_have_different_etags() {
     let origin = Origin::start().await.unwrap();
     let plan = Plan::new(2, &origin.url()).site(|site| site.range_miss = Some(RangeMiss::Part));
     let cluster = shield::settled(plan).await;

@@ -114,7 +114,7 @@ async fn visitors_who_wait_at_a_shield_each_get_their_own_page() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cookie_beside_a_shared_response_reaches_only_the_visitor_it_was_set_for() {
+async fn set_cookie_on_a_shared_response_reaches_only_the_original_visitor() {
     let origin = Origin::start().await.unwrap();
     let cluster = three_edges(&origin).await;
     let [shield, first, second] = &cluster.edges[..] else {
@@ -181,7 +181,7 @@ async fn early_hints_and_trailers_pass_a_shield() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_with_analytics_cookies_costs_the_origin_one_request() {
+async fn concurrent_visitors_with_analytics_cookies_cause_one_origin_request() {
     const CLIENTS: usize = 400;
     let origin = Origin::start().await.unwrap();
     let mut plan = Plan::new(8, &origin.url()).site(|site| {

@@ -106,7 +106,7 @@ async fn the_cache_serves_http3_like_other_protocols() {
     let client = fixture.client().await;
     let url = fixture.url("/large");
     for expected in ["fwd=uri-miss", "hit"] {
-        let response = eventually("it is stored", async || {
+        let response = eventually("the object is cached", async || {
             let response = client.get(&url).await?;
             let status = response.head.headers()["cache-status"].to_str()?.to_owned();
             ensure!(status.contains(expected), "{status}");
@@ -176,9 +176,9 @@ async fn a_client_that_resets_too_many_requests_is_stopped() {
         }
     };
     let stopped = timeout(Duration::from_secs(60), resetting).await;
-    assert!(stopped.is_ok(), "the edge takes any number of resets");
+    assert!(stopped.is_ok(), "the edge does not limit resets");
     let edge = &fixture.cluster.edges[0];
-    eventually("it is counted", async || {
+    eventually("the flood is counted", async || {
         let count = edge.metric("edge_flood_total", &["h2-resets"]).await?;
         ensure!((count - 1.0).abs() < 0.5, "{count}");
         Ok(())

@@ -276,7 +276,7 @@ async fn a_response_may_come_before_the_upload_has_ended() {
     assert_eq!(reply.head.status(), StatusCode::PAYLOAD_TOO_LARGE);
     assert!(reply.body == Pattern::new(3, 300_000).bytes());
     // RFC 9114 §4.1: the server then stops the upload with `H3_NO_ERROR`.
-    eventually("the client is told to stop", async || {
+    eventually("the server stops the upload", async || {
         let sent = exchange.send_data(vec![0; 100].into()).await;
         let error = format!("{:?}", sent.err());
         anyhow::ensure!(error.contains("H3_NO_ERROR"), "{error}");
@@ -367,13 +367,13 @@ async fn a_request_cancelled_by_its_client_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_may_move_to_another_address() {
+async fn a_connection_survives_client_address_migration() {
     let server = Server::start(|_| {}, echo);
     let client = server.client().await;
     let before = client.get(&url("/")).await.unwrap().head.headers()["from"].clone();
     let now = client.migrate().unwrap().to_string();
     assert_ne!(before, now);
-    eventually("requests come from there", async || {
+    eventually("requests come from the new address", async || {
         let response = client.get(&url("/")).await?;
         anyhow::ensure!(response.head.headers()["from"] == now);
         Ok(())
@@ -434,7 +434,7 @@ async fn idle_connections_and_stalled_readers_are_closed() {
     exchange.finish().await.unwrap();
     exchange.recv_response().await.unwrap();
     // Data already in flight is read; then the response is cut off.
-    eventually("it is cut off", async || {
+    eventually("the response is aborted", async || {
         // Real time: the reader must stall for longer than the timeout.
         tokio::time::sleep(Duration::from_millis(700)).await;
         let mut read = BytesMut::new();
@@ -444,7 +444,7 @@ async fn idle_connections_and_stalled_readers_are_closed() {
                 Err(_) => return Ok(()),
             }
         }
-        anyhow::bail!("{} bytes came", read.len())
+        anyhow::bail!("{} bytes received", read.len())
     })
     .await
     .unwrap();

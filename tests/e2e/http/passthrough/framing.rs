@@ -27,31 +27,37 @@ async fn a_request_with_ambiguous_framing_is_rejected_and_its_connection_closed(
     let refused: Vec<(&str, Vec<u8>)> = vec![
         // RFC 9112 §6.1 and §6.3
         ("both lengths", both.clone().into()),
-        ("both behind a body", format!("{with_body}{both}").into()),
-        ("both behind chunks", format!("{after_chunks}{both}").into()),
-        ("both behind empty lines", format!("\r\n\r\n{both}").into()),
+        ("both after a body", format!("{with_body}{both}").into()),
+        ("both after chunks", format!("{after_chunks}{both}").into()),
+        ("both after empty lines", format!("\r\n\r\n{both}").into()),
         (
             "two lengths",
             smuggling(&(sized("5") + &sized("6")), "hello"),
         ),
-        ("a plus", smuggling(&sized("+5"), "hello")),
+        (
+            "a length with a plus sign",
+            smuggling(&sized("+5"), "hello"),
+        ),
         ("a list of lengths", smuggling(&sized("5, 5"), "hello")),
         ("two numbers", smuggling(&sized("5 5"), "hello")),
         ("a hex length", smuggling(&sized("0x5"), "hello")),
         ("a negative length", smuggling(&sized("-5"), "hello")),
-        ("no length", smuggling(&sized(""), "hello")),
+        ("an empty length", smuggling(&sized(""), "hello")),
         ("a huge length", smuggling(&sized(&"9".repeat(25)), "hello")),
         (
             "chunked twice",
             smuggling(&coded("chunked, chunked"), "0\r\n\r\n"),
         ),
         (
-            "chunked in two fields",
+            "chunked in two headers",
             smuggling(&(coded("chunked") + chunked), "0\r\n\r\n"),
         ),
-        ("nearly chunked", smuggling(&coded("xchunked"), "0\r\n\r\n")),
         (
-            "chunked and more",
+            "a misspelled chunked",
+            smuggling(&coded("xchunked"), "0\r\n\r\n"),
+        ),
+        (
+            "chunked is not the last coding",
             smuggling(&coded("chunked, identity"), "0\r\n\r\n"),
         ),
         ("identity", smuggling(&coded("identity"), "0\r\n\r\n")),
@@ -65,16 +71,16 @@ async fn a_request_with_ambiguous_framing_is_rejected_and_its_connection_closed(
             "a space before the colon",
             smuggling("Content-Length : 5\r\n", "hello"),
         ),
-        ("a folded field", smuggling("X: a\r\n b\r\n", "")),
+        ("a folded header", smuggling("X: a\r\n b\r\n", "")),
         (
             "a bare CR",
             smuggling("X: a\rContent-Length: 5\r\n", "hello"),
         ),
         ("a NUL", smuggling("X: a\0b\r\n", "")),
         ("no colon", smuggling("X\r\n", "")),
-        ("no name", smuggling(": x\r\n", "")),
+        ("an empty header name", smuggling(": x\r\n", "")),
         (
-            "a space first",
+            "a space before the first header",
             raw_request("GET", "/", "").replace("Host", " Host").into(),
         ),
         // Invalid chunked bodies (RFC 9112 §7.1).
@@ -91,11 +97,11 @@ async fn a_request_with_ambiguous_framing_is_rejected_and_its_connection_closed(
             smuggling(chunked, "+5\r\nhello\r\n0\r\n\r\n"),
         ),
         (
-            "a chunk size in C",
+            "a chunk size with 0x",
             smuggling(chunked, "0x5\r\nhello\r\n0\r\n\r\n"),
         ),
         (
-            "a bare LF behind a size",
+            "a bare LF after a chunk size",
             smuggling(chunked, "5\nhello\r\n0\r\n\r\n"),
         ),
         (
@@ -107,7 +113,7 @@ async fn a_request_with_ambiguous_framing_is_rejected_and_its_connection_closed(
             smuggling(chunked, "5\r\nhello!\r\n0\r\n\r\n"),
         ),
         (
-            "no line end behind a chunk",
+            "no CRLF after a chunk",
             smuggling(chunked, "5\r\nhello0\r\n\r\n"),
         ),
         (
@@ -125,7 +131,10 @@ async fn a_request_with_ambiguous_framing_is_rejected_and_its_connection_closed(
             raw_request("GET", "/\u{1}", "").into(),
         ),
         ("no path", raw_request("GET", HOST, "").into()),
-        ("a star", raw_request("GET", "*", "").into()),
+        (
+            "GET with an asterisk target",
+            raw_request("GET", "*", "").into(),
+        ),
         (
             "another scheme",
             raw_request("GET", &format!("ftp://{HOST}/"), "").into(),
@@ -137,7 +146,7 @@ async fn a_request_with_ambiguous_framing_is_rejected_and_its_connection_closed(
         ),
         ("no host", "GET / HTTP/1.1\r\n\r\n".into()),
         (
-            "no host but a target",
+            "an absolute target without Host",
             format!("GET http://{HOST}/ HTTP/1.1\r\n\r\n").into(),
         ),
         ("an empty host", "GET / HTTP/1.1\r\nHost:\r\n\r\n".into()),
@@ -209,7 +218,7 @@ async fn accepted_requests_are_reframed_with_a_single_length_header() {
             "5\r\nhello\r\n0\r\n\r\n",
         ),
         (
-            "lines that end in LF, behind empty ones",
+            "bare LF line endings after empty lines",
             format!("\r\n\nPOST / HTTP/1.1\nHost: {HOST}\nContent-Length: 5\n\nhello"),
             length,
             "hello",

@@ -136,7 +136,7 @@ async fn a_full_log_is_rotated_by_the_edge_and_no_line_is_lost() {
 
 /// Logging to standard output is the usual setup in containers.
 #[tokio::test(flavor = "multi_thread")]
-async fn standard_output_has_the_lines_and_nothing_else() {
+async fn standard_output_has_only_access_log_lines() {
     let origin = Origin::start().await.unwrap();
     origin.route("/page", MockResponse::bytes("page").max_age(600));
     let plan = Plan::standalone(&origin.url());
@@ -146,7 +146,7 @@ async fn standard_output_has_the_lines_and_nothing_else() {
     let command = "exec \"$0\" --config \"$1\" 2>/dev/null";
     let args = ["-c", command, text(&edge.binary), text(&edge.config)];
     let process = Process::start("edge", Path::new("/bin/sh"), &args, &[]).unwrap();
-    let ready = eventually("it is ready", async || {
+    let ready = eventually("the edge is ready", async || {
         let status = edge.get_admin("/readyz").await?.status;
         ensure!(status == 200, "{status}");
         Ok(())
@@ -154,7 +154,7 @@ async fn standard_output_has_the_lines_and_nothing_else() {
     ready.await.unwrap();
     for (path, line) in [("/page", "200 /page"), ("/none", "404 /none")] {
         edge.get(path).await.unwrap();
-        let written = eventually("its line is there", async || {
+        let written = eventually("the request is logged", async || {
             let last = process.log().tail(1);
             ensure!(last == [line], "{last:?}");
             Ok(())
@@ -177,7 +177,7 @@ async fn a_full_disk_drops_log_lines_but_no_response() {
         assert_eq!(edge.get("/page").await.unwrap().status, 200);
     }
     let output = edge.log();
-    let reported = eventually("the operator is told", async || {
+    let reported = eventually("the write error is logged", async || {
         ensure!(!output.matching("cannot write the access log").is_empty());
         Ok(())
     });
@@ -190,7 +190,7 @@ async fn a_full_disk_drops_log_lines_but_no_response() {
     reload(edge).await;
     edge.get("/page").await.unwrap();
     assert_eq!(wait_for_lines(&log, 1).await, ["/page"]);
-    let counted = eventually("what was lost is counted", async || {
+    let counted = eventually("dropped lines are counted", async || {
         let dropped = edge.metric("edge_access_log_dropped_total", &[]).await?;
         ensure!(dropped == VISITS as f64, "{dropped}");
         Ok(())

@@ -11,7 +11,7 @@ use super::{access, wait_for_lines};
 use crate::started;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn json_has_every_field_and_keeps_text_as_text() {
+async fn json_logs_have_every_field_and_escape_text() {
     const TEXT: &str = "=1+1,<b>\"'a'</b>";
     let origin = Origin::start().await.unwrap();
     origin.route("/page", MockResponse::bytes("page").max_age(600));

@@ -87,7 +87,7 @@ async fn goaccess_awstats_and_fail2ban_read_the_log() {
 /// have the same requests and bytes.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs goaccess and fail2ban")]
-async fn log_counters_and_usage_agree_on_the_traffic_of_a_day() {
+async fn access_log_metrics_and_usage_agree() {
     const VISITORS: usize = 240;
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("access.log");

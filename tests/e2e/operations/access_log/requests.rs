@@ -67,7 +67,7 @@ async fn each_request_is_logged_once_with_its_bytes() {
         expected_lines.push(format!("{request} {status} {bytes} OK"));
     };
     let client = Client::new();
-    let stored = eventually("it is stored", async || {
+    let stored = eventually("the page is cached", async || {
         let url = edge.url("/page");
         let response = client.get_with(&url, &[("host", PLAIN)]).await?;
         let bytes = response.body.len() as u64;
@@ -132,7 +132,7 @@ async fn each_request_is_logged_once_with_its_bytes() {
 
     // Clients that disconnect before the response, and during it.
     let leaves = send_request(edge.http, "/late", "").await;
-    let waits = eventually("the request is there", async || {
+    let waits = eventually("the request is in flight", async || {
         let in_flight = edge.metric("edge_requests_in_flight", &[]).await?;
         ensure!(in_flight == 1.0, "{in_flight}");
         Ok(())

@@ -59,7 +59,7 @@ async fn a_purge_shows_the_receipt_of_each_edge() {
     assert_eq!(last().await.unwrap(), before);
     page.click("The origin gets every request").await.unwrap();
     page.type_text("site\n").await.unwrap();
-    eventually("all of the site is purged", async || {
+    eventually("the whole site is purged", async || {
         ensure!(last().await? > before, "not yet");
         Ok(())
     })
@@ -78,7 +78,7 @@ async fn a_purge_shows_the_receipt_of_each_edge() {
     let purge = call(control, Method::POST, "/v1/purges", Some(&token), &sale);
     assert_eq!(purge.await.status, 200);
     let entry = "[...document.querySelectorAll('.log li')].find((one) => one.innerText.includes('sale'))?.innerText";
-    eventually("all receipts are noted", async || {
+    eventually("the page shows all receipts", async || {
         let noted = page.evaluate(entry).await?;
         let has_all = noted
             .as_str()
@@ -118,7 +118,7 @@ async fn the_edge_list_and_the_map_show_a_crash_and_a_restart() {
     page.wait_for_no_text(&["down"]).await.unwrap();
     let rate =
         "document.querySelector('[href$=\"edge-2\"]').closest('tr').innerText.includes('/s')";
-    eventually("it has traffic", async || {
+    eventually("the edge shows traffic", async || {
         cluster.edges[1].get("/page").await?;
         ensure!(page.evaluate(rate).await? == true);
         Ok(())
@@ -134,7 +134,7 @@ async fn the_edge_list_and_the_map_show_a_crash_and_a_restart() {
     let largest = "{ const size = (spot) => spot.querySelector('.dot').offsetWidth;
         const [first, second] = [...document.querySelectorAll('.spot')].sort((a, b) => size(b) - size(a));
         second && size(first) > size(second) ? first.ariaLabel : null }";
-    eventually("the map marks it", async || {
+    eventually("the map shows the edge as down", async || {
         let label = page.evaluate(largest).await?;
         ensure!(label == "edge-2, down", "{label}");
         Ok(())
@@ -213,7 +213,7 @@ async fn an_edge_is_drained_and_returned_to_service_and_pages_are_warmed() {
     let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
     let (mut page, _) = signed_in(control, &chromium).await;
     let readyz_returns = async |status: u16| {
-        eventually("the edge says whether it is ready", async || {
+        eventually("the edge reports its readiness", async || {
             let ready = edge.get_admin("/readyz").await?;
             ensure!(ready.status == status, "{}", ready.text());
             Ok(())
@@ -246,7 +246,7 @@ async fn an_edge_is_drained_and_returned_to_service_and_pages_are_warmed() {
     for edge in &cluster.edges {
         assert_eq!(edge.get("/page").await.unwrap().text(), "a");
     }
-    assert_eq!(origin.requests(), before, "the edges have it already");
+    assert_eq!(origin.requests(), before, "the page is already cached");
     assert_page_clean(&mut page).await;
     page.close().await.unwrap();
 }
@@ -265,7 +265,7 @@ async fn peer_transfers_are_animated_on_the_map() {
     page.wait_for_text(&["Busiest sites"]).await.unwrap();
     // The second edge requests pages that the first has had time to announce.
     let (mut pages, behind) = (0, 100);
-    eventually("something flies", async || {
+    eventually("a transfer is animated", async || {
         pages += 1;
         let [first, second] = &cluster.edges[..] else {
             bail!("there are two edges")

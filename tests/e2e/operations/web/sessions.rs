@@ -80,7 +80,7 @@ async fn the_first_token_is_created_and_rotated_in_the_ui() {
     page.fill("Name", "ops").await.unwrap();
     page.click("Create the token").await.unwrap();
     page.wait_for_text(&["Secret for ops"]).await.unwrap();
-    eventually("the page says who is here", async || {
+    eventually("the page shows the token's name", async || {
         let name = page.evaluate("document.getElementById('me').textContent");
         let name = name.await?;
         ensure!(name == "ops", "{name}");

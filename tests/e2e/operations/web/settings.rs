@@ -179,7 +179,7 @@ async fn the_editor_completes_keys_and_shares_its_draft_with_the_form() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a browser"]
-async fn maintenance_development_mode_and_a_full_purge_need_no_saving() {
+async fn maintenance_development_mode_and_a_full_purge_apply_without_saving() {
     let (_origin, cluster, mut page, token) = site_page().await;
     let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
     // This site is in the control plane's file: its settings are read-only, but its switches work.

@@ -31,7 +31,7 @@ async fn bodies(cluster: &Cluster) -> Vec<String> {
 }
 
 async fn all_serve(cluster: &Cluster, body: &str) {
-    eventually(&format!("all edges say {body:?}"), async || {
+    eventually(&format!("all edges serve {body:?}"), async || {
         let bodies = bodies(cluster).await;
         ensure!(bodies.iter().all(|actual| actual == body), "{bodies:?}");
         Ok(())
@@ -164,7 +164,7 @@ async fn a_certificate_is_renewed_and_another_one_uploaded() {
     let first = certificate(&own).await.unwrap();
     page.click("Renew now").await.unwrap();
     page.wait_for_text(&["Order started"]).await.unwrap();
-    eventually("there is another one", async || {
+    eventually("the certificate is renewed", async || {
         let now = certificate(&own).await?;
         ensure!(now["version"] != first["version"], "{now}");
         Ok(())

@@ -71,7 +71,7 @@ async fn the_overview_lists_problems_first_and_figures_match_the_api() {
     let put = call(control, Method::PUT, "/v1/sites/down", Some(&token), &down);
     assert_eq!(put.await.status, 201);
     let what = format!("The origin {away} of down refuses connections");
-    eventually("the doctor finds it", async || {
+    eventually("doctor reports the origin", async || {
         let report = read("/v1/doctor").await?.to_string();
         ensure!(report.contains(&what), "{report}");
         Ok(())
@@ -243,7 +243,7 @@ async fn pictures_of_each_view() {
 /// overflow and axe violations. The axe check needs the script in `TESTS_AXE`, which `.ci/run` downloads.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a browser"]
-async fn every_view_is_accessible_and_keeps_text_as_text() {
+async fn every_view_is_accessible_and_escapes_html() {
     let chromium = installed("chromium");
     let axe = std::env::var_os("TESTS_AXE").expect("this test needs axe.min.js; set TESTS_AXE");
     let axe = std::fs::read_to_string(axe).unwrap();

@@ -65,7 +65,7 @@ async fn commands_purge_list_and_show() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn urls_are_understood_as_people_paste_them() {
+async fn pasted_urls_are_normalized() {
     let fixture = Fixture::new(1).await;
     let (control, edge) = (fixture.control(), &fixture.cluster.edges[0]);
     let list = fixture.cluster.root.join("list");

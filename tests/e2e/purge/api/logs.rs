@@ -50,7 +50,7 @@ async fn a_killed_control_plane_loses_no_accepted_purge() {
         let control = fixture.control();
         let count = AtomicUsize::new(0);
         let killed = async {
-            eventually("some are taken", async || {
+            eventually("some purges are accepted", async || {
                 let count = count.load(Ordering::Relaxed);
                 ensure!(count > 10, "{count}");
                 Ok(())
@@ -83,7 +83,7 @@ async fn a_killed_control_plane_loses_no_accepted_purge() {
     assert!(lost.is_empty(), "{lost:?}");
     assert!(known.is_sorted());
     fixture.known_to(control).await;
-    eventually("both edges have all of it", async || {
+    eventually("both edges have all purges", async || {
         let last = status(control, *known.last().context("none")?).await?;
         ensure!(last.complete && last.nodes.len() == 2, "{last:?}");
         Ok(())
@@ -130,7 +130,7 @@ async fn a_lost_log_is_replaced_and_its_purges_are_not_mistaken_for_old_ones() {
         fixture.cluster.control().start().await.unwrap();
         let control = fixture.control();
         fixture.known_to(control).await;
-        eventually("there is another log", async || {
+        eventually("a new log has started", async || {
             let now = log(control).await?;
             ensure!(now.log > before.log, "{now:?}");
             Ok(())
@@ -162,7 +162,7 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
 /// The link is so slow that a single page takes seconds. The pull must not time out and start over.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: waits for a slow link"]
-async fn a_page_is_pulled_over_a_link_that_takes_seconds_for_it() {
+async fn a_page_that_takes_seconds_to_pull_does_not_time_out() {
     pulled_over_a_slow_link(9, 1 << 20).await;
 }
 
@@ -198,7 +198,7 @@ async fn pulled_over_a_slow_link(purges: usize, bytes_per_s: u64) {
     let head = log(fixture.control()).await.unwrap().head;
     link.set(Conditions::limited(bytes_per_s));
     fixture.cluster.edges[0].launch().unwrap();
-    eventually("it has everything", async || {
+    eventually("the edge has all purges", async || {
         let applied = fixture.cluster.edges[0].metric("edge_purge_seq_applied", &[]);
         let applied = applied.await?;
         ensure!(applied == head as f64, "{applied} of {head}");
@@ -206,7 +206,7 @@ async fn pulled_over_a_slow_link(purges: usize, bytes_per_s: u64) {
     })
     .await
     .unwrap();
-    eventually("it trusts its cache", async || {
+    eventually("the edge trusts its cache", async || {
         let explained = fixture.cluster.edges[0].explain("/b").await?;
         ensure!(explained["purges"]["doubt"].is_null(), "{explained}");
         Ok(())

@@ -251,13 +251,13 @@ async fn plugin_purges_work_at_edges_and_control_planes() {
             .received("/a")
             .iter()
             .all(|seen| seen.method == "GET"),
-        "the origin heard of it"
+        "a purge reached the origin"
     );
 }
 
 /// Only the `Fastly-Key` header distinguishes a Fastly API request from a request to a site with the same path.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_site_may_have_the_paths_of_fastly() {
+async fn fastly_api_paths_reach_the_site_without_a_fastly_key() {
     let fixture = Fixture::with(1, |plan| {
         plan.site(|site| site.purge_from = vec!["127.0.0.1".parse().unwrap()])
     })
@@ -285,7 +285,7 @@ async fn a_site_may_have_the_paths_of_fastly() {
 
 /// Older versions of Magento, and WordPress with non-blocking requests, do not wait for the response.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_counts_even_if_its_sender_leaves() {
+async fn a_purge_applies_even_if_its_sender_disconnects() {
     let fixture = Fixture::with(1, |plan| {
         plan.site(|site| site.purge_from = vec!["127.0.0.0/8".parse().unwrap()])
     })
@@ -309,7 +309,7 @@ async fn a_purge_counts_even_if_its_sender_leaves() {
 
 /// HTTP/1.0 allows requests without a `Host`, and a path may start with two slashes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_that_names_no_host_is_for_the_only_site() {
+async fn a_purge_without_a_host_applies_to_the_only_site() {
     let fixture = Fixture::with(1, |plan| {
         plan.site(|site| site.purge_from = vec!["127.0.0.0/8".parse().unwrap()])
     })
@@ -337,7 +337,7 @@ async fn a_purge_that_names_no_host_is_for_the_only_site() {
 
 /// One plugin purges a session's responses at each login. Everything else stays cached.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_login_purges_what_varies_by_cookie_and_nothing_else() {
+async fn a_ban_by_cookie_purges_only_responses_that_vary_by_cookie() {
     let fixture = Fixture::new(1).await;
     let edge = &fixture.cluster.edges[0];
     let hash = MockResponse::bytes("hash")
@@ -368,7 +368,7 @@ async fn a_login_purges_what_varies_by_cookie_and_nothing_else() {
 
 /// The tags that each plugin adds to responses, and its request to purge them.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_plugin_tags_it_can_purge() {
+async fn each_plugins_tag_header_works_with_its_purge_request() {
     let fixture = Fixture::with(1, |plan| {
         plan.site(|site| site.purge_from = vec!["127.0.0.0/8".parse().unwrap()])
     })
@@ -476,7 +476,7 @@ fn with_shop(mut plan: Plan, purge_from: &[&str]) -> Plan {
 
 /// At an edge, the sender's address determines which sites are purged.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tag_is_purged_in_the_sites_that_are_open_to_its_sender() {
+async fn a_tag_purge_applies_to_the_sites_that_allow_the_senders_address() {
     let fixture = Fixture::with(1, |mut plan| {
         plan.site.purge_from = vec!["127.0.0.2".parse().unwrap()];
         with_shop(plan, &["127.0.0.2", "127.0.0.3"])
@@ -513,7 +513,7 @@ async fn a_tag_is_purged_in_the_sites_that_are_open_to_its_sender() {
 
 /// Purges from Magento and Shopware in a cluster with two sites: the token determines which sites are purged.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tag_is_purged_in_the_sites_of_its_sender() {
+async fn a_tag_purge_applies_to_the_sites_of_the_senders_token() {
     let fixture = Fixture::with(1, |plan| with_shop(plan, &[])).await;
     let (control, edge) = (fixture.control(), &fixture.cluster.edges[0]);
     let admin = ["--name", "ops", "--role", "admin"];
@@ -586,7 +586,7 @@ async fn urls_that_an_origin_declares_changed_are_fetched_again() {
             let is_new = version(here, page).await == now;
             assert_eq!(is_new, gone.contains(&page), "{declared} {page}");
         }
-        eventually("the other edge has them, too", async || {
+        eventually("the other edge has the new pages", async || {
             for page in gone {
                 ensure!(version(there, page).await == now, "{page}");
             }
@@ -619,7 +619,7 @@ async fn urls_that_an_origin_declares_changed_are_fetched_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standalone_edge_honours_what_its_origin_declares_changed() {
+async fn a_standalone_edge_invalidates_urls_that_its_origin_declares_changed() {
     let (origin, mut cluster) = alone().await;
     let edge = &cluster.edges[0];
     let changed = MockResponse::bytes("").header("x-cache-invalidate", "/*");

@@ -72,7 +72,7 @@ async fn purged_objects_are_gone_everywhere_when_the_response_arrives() {
         .unwrap()
         .json()
         .unwrap();
-    eventually("gossip tells what was applied", async || {
+    eventually("gossip shows the applied purges", async || {
         let nodes = control.get_admin("/v1/nodes").await?.text();
         let applied = nodes.matches(&format!("\"purge_seq\":{last}")).count();
         ensure!(applied == 4, "{nodes}");
@@ -103,7 +103,7 @@ async fn an_edge_that_is_down_is_reported_and_applies_the_purge_before_serving()
     assert!(reason.contains("cannot be reached"), "{result:?}");
     assert!(
         begun.elapsed() < 10 * SECOND,
-        "it was not waited for to the end"
+        "the purge did not wait for the timeout"
     );
 
     // From the command line: the output and the exit code.
@@ -129,7 +129,7 @@ async fn an_edge_that_is_down_is_reported_and_applies_the_purge_before_serving()
     fixture.cluster.edges[2].start().await.unwrap();
     assert_eq!(version(&fixture.cluster.edges[2], "/b").await, 2);
     let control = fixture.control();
-    eventually("its receipt is there", async || {
+    eventually("the edge's receipt arrives", async || {
         let now = status(control, result.seq).await?;
         ensure!(
             now.complete && state(&now, "edge-3") == PurgeState::Acknowledged,
@@ -148,7 +148,7 @@ async fn an_edge_that_stopped_responding_before_a_purge_is_reported() {
     let mut fixture = Fixture::new(2).await;
     fixture.old_everywhere().await;
     fixture.cluster.edges[1].kill9().await.unwrap();
-    eventually("it is given up", async || {
+    eventually("the edge is declared dead", async || {
         let nodes = fixture.control().get_admin("/v1/nodes").await?.json()?;
         let nodes = nodes["nodes"].as_array().context("no list")?.clone();
         let gone = nodes.iter().filter(|node| node["alive"] == false);
@@ -163,7 +163,7 @@ async fn an_edge_that_stopped_responding_before_a_purge_is_reported() {
     assert_eq!(
         state(&result, "edge-2"),
         PurgeState::Unreachable,
-        "it is named"
+        "the dead edge is listed"
     );
     assert!(
         !result.complete && state(&result, "edge-1") == PurgeState::Acknowledged,
@@ -180,7 +180,7 @@ async fn an_edge_that_stopped_responding_before_a_purge_is_reported() {
     fixture.cluster.edges[1].start().await.unwrap();
     assert_eq!(version(&fixture.cluster.edges[1], "/b").await, 2);
     let control = fixture.control();
-    eventually("its receipt is there", async || {
+    eventually("the edge's receipt arrives", async || {
         let now = status(control, result.seq).await?;
         ensure!(state(&now, "edge-2") == PurgeState::Acknowledged, "{now:?}");
         Ok(())
@@ -225,7 +225,7 @@ async fn either_control_plane_accepts_purges_and_both_report_them() {
         assert_eq!(fixture.purged_pages().await, PAGES);
         seqs.push(result.seq);
         let other = controls[(n + 1) % 2];
-        eventually("the other one tells the same", async || {
+        eventually("the other control plane agrees", async || {
             let there = status(other, result.seq).await?;
             ensure!(there.complete && there.nodes.len() == 2, "{there:?}");
             Ok(())
@@ -247,7 +247,7 @@ async fn either_control_plane_accepts_purges_and_both_report_them() {
 /// least ten counts, with more attempts if all are slow. The times are printed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: compares wall times"]
-async fn twenty_edges_acknowledge_within_the_slowest_round_trip_and_a_little() {
+async fn twenty_edges_acknowledge_within_the_slowest_round_trip_plus_50_ms() {
     const EDGES: u64 = 20;
     const SLOWEST_MS: u64 = 150;
     const FASTEST_MAX_MS: u64 = SLOWEST_MS + 50;

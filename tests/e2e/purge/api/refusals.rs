@@ -117,7 +117,7 @@ async fn an_edge_accepts_purges_only_from_the_sites_allowed_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_without_a_control_plane_says_so() {
+async fn an_edge_without_a_control_plane_rejects_purges_with_the_reason() {
     let mut fixture = Fixture::with(1, |plan| {
         plan.site(|site| site.purge_from = vec!["127.0.0.1".parse().unwrap()])
     })

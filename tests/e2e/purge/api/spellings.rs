@@ -12,7 +12,7 @@ use crate::{security::tokens::call, started, stored};
 /// A cache key has the path as it was sent, because an origin may distinguish spellings. For origins that do not, a
 /// purge of `/dd` must hit every spelling of `/dd`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_hits_its_path_in_whatever_way_it_was_spelt() {
+async fn a_purge_matches_every_spelling_of_its_path() {
     let origin = Origin::start().await.unwrap();
     let spelt = ["/d/%2e%2E/dd", "/./dd", "/g?", "/in/../img/1"];
     for path in spelt.into_iter().chain(["/dd", "/g", "/g?x", "/img/1"]) {

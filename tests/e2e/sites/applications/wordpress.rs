@@ -238,7 +238,10 @@ async fn visit(page: &mut Page, path: &str, words: &str) {
 
 async fn wait_until(page: &mut Page, condition: &str) {
     let holds = eventually(condition, async || {
-        ensure!(page.evaluate(condition).await? == true, "it is false");
+        ensure!(
+            page.evaluate(condition).await? == true,
+            "the condition is false"
+        );
         Ok(())
     });
     holds.await.unwrap();

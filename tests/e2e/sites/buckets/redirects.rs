@@ -34,7 +34,7 @@ fn redirect(to: &str) -> MockResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_object_is_cached_under_the_visitors_url_and_storage_learns_no_secret() {
+async fn the_object_is_cached_under_the_visitors_url_and_storage_gets_no_secret() {
     let (origin, storage, cluster) =
         world("origin_header = { name = 'X-Secret', value = 's' }").await;
     let edge = &cluster.edges[0];
@@ -62,7 +62,7 @@ async fn the_object_is_cached_under_the_visitors_url_and_storage_learns_no_secre
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_origin_decides_for_each_visitor_and_no_location_is_reused() {
+async fn the_origin_authorizes_each_visitor_and_no_signed_location_is_reused() {
     let (origin, storage, cluster) = world("").await;
     let edge = &cluster.edges[0];
     for (path, directive) in [("/private", "private"), ("/validated", "no-cache")] {
@@ -91,7 +91,7 @@ async fn the_origin_decides_for_each_visitor_and_no_location_is_reused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_result_is_shared_only_if_the_redirect_may_be() {
+async fn the_redirect_target_is_shared_only_if_the_redirect_is_cacheable() {
     for rules in [
         "",
         "default_ttl = '1h'",

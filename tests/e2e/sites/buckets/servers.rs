@@ -69,13 +69,13 @@ async fn standalone(site: Site, rules: &str) -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs MinIO")]
-async fn minio_is_a_private_origin() {
+async fn a_private_minio_bucket_works_as_an_origin() {
     Box::pin(serves_a_private_bucket(&S3::minio().await)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs Garage")]
-async fn garage_is_a_private_origin() {
+async fn a_private_garage_bucket_works_as_an_origin() {
     Box::pin(serves_a_private_bucket(&S3::garage().await)).await;
 }
 

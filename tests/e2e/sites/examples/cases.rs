@@ -225,7 +225,7 @@ pub(super) const CASES: &[Case] = &[
             GET /assets/gone | cookie: a=1 | =404  cached",
     },
     Case {
-        name: "a rewrite cannot be left",
+        name: "a path cannot escape the rewrite target",
         rules: "[[site.rule]]\npath = '/img'\nrewrite = '/files/:splat'",
         rows: r"
             GET /img/a        | | =200
@@ -265,7 +265,7 @@ pub(super) const CASES: &[Case] = &[
             POST /closed  | | =200",
     },
     Case {
-        name: "a limit counts by the header that a login removes",
+        name: "a limit can count by Authorization although a login strips it",
         rules: "access = [
             { action = 'login', users = { file = \"htpasswd\" } },
             { action = 'limit', rate = '2/h', per = 'header:Authorization' }]",
@@ -367,7 +367,7 @@ pub(super) const CASES: &[Case] = &[
             GET /a       | | =200  cached  <cache-control: public, s-maxage=9  <cdn-cache-control: max-age=9;",
     },
     Case {
-        name: "a token stays with its site",
+        name: "a token is not leaked to other sites",
         rules: "headers.Referrer-Policy = 'unsafe-url'
             redirects = \"/v/a.mp4 https://other.test/a\\n/v/old /v/new\"
             access = [{ action = 'signed', keys = ['example-key'] }]",
