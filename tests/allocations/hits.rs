@@ -47,14 +47,14 @@ const KINDS: [Kind; 6] = [
         budget: 0,
     },
     Kind {
-        name: "a head",
+        name: "a HEAD request",
         request: "HEAD /small HTTP/1.1\r\nhost: a.test\r\n\r\n",
         status: "HTTP/1.1 200 ",
         body_bytes: 0,
         budget: 0,
     },
     Kind {
-        name: "what the client has",
+        name: "a conditional request",
         request: "GET /small HTTP/1.1\r\nhost: a.test\r\nif-none-match: \"1\"\r\n\r\n",
         status: "HTTP/1.1 304 ",
         body_bytes: 0,
@@ -72,17 +72,17 @@ const KINDS: [Kind; 6] = [
 ];
 
 #[test]
-fn a_hit_in_memory_keeps_to_its_budget_of_allocations() {
+fn a_memory_hit_stays_within_its_allocation_budget() {
     keeps_to_the_budgets(None);
 }
 
 #[test]
-fn a_line_in_the_access_log_takes_no_allocation() {
+fn an_access_log_line_does_not_allocate() {
     keeps_to_the_budgets(Some("/dev/null"));
 }
 
 #[test]
-fn a_hit_takes_no_allocation_after_a_site_has_changed() {
+fn a_hit_does_not_allocate_after_a_site_change() {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -102,7 +102,7 @@ fn a_hit_takes_no_allocation_after_a_site_has_changed() {
         ..own.clone()
     };
     let steps = [
-        ("at first", vec![own.clone()]),
+        ("initially", vec![own.clone()]),
         ("after a change of another site", vec![own, other.clone()]),
         ("after a change of its own site", vec![changed, other]),
     ];
@@ -149,7 +149,7 @@ fn keeps_to_the_budgets(log: Option<&str>) {
             assert!(head.starts_with(kind.status), "{}: {head}", kind.name);
         });
         if fewest > budget {
-            over.push(format!("{}: {fewest}, and not {budget}", kind.name));
+            over.push(format!("{}: {fewest}, budget {budget}", kind.name));
         }
     }
     assert!(over.is_empty(), "allocations in {REQUESTS} hits: {over:#?}");

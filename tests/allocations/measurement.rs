@@ -66,14 +66,14 @@ pub(super) fn fewest_allocations(
             begin.send(()).unwrap();
             let counted = allocation_counter::measure(|| {
                 let ended = runtime.block_on(ended.recv());
-                ended.expect("the client got what it asked for");
+                ended.expect("the client got its responses");
             });
             counted.count_total
         };
         assert_ne!(
             batch(),
             0,
-            "to accept a connection takes memory: nothing is counted"
+            "no allocations counted, although accepting a connection allocates"
         );
         let mut fewest = u64::MAX;
         for _ in 0..BATCHES_MAX {
@@ -108,7 +108,7 @@ impl Client {
         let (mut filled, mut head) = (0, None);
         while head.is_none_or(|head| filled < head + body_bytes) {
             let read = self.stream.read(&mut self.response[filled..]).unwrap();
-            assert_ne!(read, 0, "{request}: the edge hung up");
+            assert_ne!(read, 0, "{request}: the edge closed the connection");
             filled += read;
             let end = |bytes: &[u8]| bytes.windows(4).position(|four| four == b"\r\n\r\n");
             head = head.or_else(|| end(&self.response[..filled]).map(|end| end + 4));

@@ -16,7 +16,7 @@ const BUDGET: usize = 10;
 const BODY_BYTES: usize = 1 << 10;
 
 #[test]
-fn a_plain_miss_keeps_to_its_budget_of_allocations() {
+fn a_plain_miss_stays_within_its_allocation_budget() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let origin = format!("http://{}", listener.local_addr().unwrap());
     // The origin runs on separate threads, so its allocations are not counted. They exit with their connections.
@@ -48,7 +48,7 @@ fn a_plain_miss_keeps_to_its_budget_of_allocations() {
     });
     assert!(
         fewest <= budget,
-        "allocations in {REQUESTS} misses: {fewest}, and not {budget}"
+        "allocations in {REQUESTS} misses: {fewest}, budget {budget}"
     );
 }
 

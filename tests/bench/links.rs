@@ -235,7 +235,7 @@ async fn pair(programs: &Binaries, origin: &Origin, one_way: Duration) -> Result
         anyhow::Ok(())
     }))
     .await?;
-    eventually("the other edge knows what is there", async || {
+    eventually("the other edge has the digest", async || {
         let response = cluster.edges[1].get_admin("/peers").await?.json()?;
         let held = response["peers"][0]["digest"]["objects"].as_u64();
         ensure!(held >= Some(OBJECTS), "{held:?}");

@@ -390,7 +390,7 @@ impl Client {
         let mut line = String::new();
         let mut limited = self.stream.by_ref().take(LINE_BYTES_MAX);
         limited.read_line(&mut line)?;
-        ensure!(line.ends_with("\r\n"), "the server hung up");
+        ensure!(line.ends_with("\r\n"), "the server closed the connection");
         line.truncate(line.len() - 2);
         Ok(line)
     }
@@ -433,7 +433,7 @@ fn paced(
 ) -> Result<serde_json::Value> {
     ensure!(
         rate > 0 && connections > 0,
-        "there has to be something to do"
+        "rate and connections must be positive"
     );
     let gap = Duration::from_secs(1) / rate;
     let start = Instant::now() + Duration::from_millis(100);
@@ -472,7 +472,7 @@ fn herd(server: SocketAddr, target: &str, clients: usize) -> Result<serde_json::
         });
         finished.wait();
         let (took, client) = got?;
-        ensure!(client.body == object.body, "another body");
+        ensure!(client.body == object.body, "wrong body");
         Ok(took.saturating_sub(SLOW))
     })?;
     Ok(percentiles(took))

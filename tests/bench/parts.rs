@@ -94,7 +94,7 @@ fn bench_lookup(criterion: &mut Criterion) {
         let mut digest = Digest::empty();
         digest
             .apply(&holdings.update_since(None).encode())
-            .expect("a snapshot applies to nothing");
+            .expect("a snapshot applies to an empty digest");
         let mut n = 0;
         bench.iter(|| {
             // Half of the looked-up keys are not in the digest.
@@ -226,7 +226,7 @@ fn entry(key: Key) -> Entry {
         selected_by: Vec::new(),
         length: Some(BODY_BYTES as u64),
         part: None,
-        fetched_by: "fra-1".parse().expect("a name"),
+        fetched_by: "fra-1".parse().expect("a valid name"),
         fetched_at: NOW_MS,
         as_of: cluster::purge::Position::default(),
         author: None,
@@ -239,7 +239,10 @@ fn node(n: usize) -> NodeInfo {
     NodeInfo {
         peer: format!("node-{n}:7947"),
         phase: Phase::Ready,
-        ..NodeInfo::new(format!("node-{n}").parse().expect("a name"), Role::Edge)
+        ..NodeInfo::new(
+            format!("node-{n}").parse().expect("a valid name"),
+            Role::Edge,
+        )
     }
 }
 

@@ -94,9 +94,12 @@ async fn measure(objects: u64, tags: u64) -> Result<String> {
     });
     let cluster = Plan::new(1, &origin.url()).start().await?;
     cluster.settled().await?;
-    let (edge, control) = (&cluster.edges[0], cluster.control.as_ref().context("one")?);
+    let (edge, control) = (
+        &cluster.edges[0],
+        cluster.control.as_ref().context("no control plane")?,
+    );
     let none = json!({"site": "site", "tags": ["none"]});
-    eventually("the edge gives a receipt", async || {
+    eventually("the edge acknowledges a purge", async || {
         purge(control, none.clone()).await.map(drop)
     })
     .await?;
@@ -106,7 +109,7 @@ async fn measure(objects: u64, tags: u64) -> Result<String> {
         purge(control, json!({"site": "site", "tags": named})).await?;
     }
     fill(edge.http, HOT + objects).await?;
-    eventually("all is on disk", async || {
+    eventually("all objects are on disk", async || {
         let held = edge
             .metric("edge_cache_objects", &["tier=\"disk\""])
             .await?;
@@ -143,7 +146,10 @@ async fn row(
         let times = &times[of];
         times[(times.len() - 1) * percent / 100].as_secs_f64()
     };
-    let (edge, control) = (&cluster.edges[0], cluster.control.as_ref().context("one")?);
+    let (edge, control) = (
+        &cluster.edges[0],
+        cluster.control.as_ref().context("no control plane")?,
+    );
     let scopes = edge.metric("edge_purge_scopes", &[]).await?;
     let table = edge.metric("edge_purge_table_bytes", &[]).await?;
     let memory = async |node: &Node| node.metric("process_resident_memory_bytes", &[]).await;
@@ -218,7 +224,7 @@ impl EdgeConnection {
         self.head.clear();
         while !self.head.ends_with("\r\n\r\n") {
             let read = self.stream.read_line(&mut self.head).await?;
-            ensure!(read > 0, "the edge hangs up");
+            ensure!(read > 0, "the edge closed the connection");
         }
         ensure!(self.head.starts_with("HTTP/1.1 200"), "{}", self.head);
         self.stream.read_exact(&mut self.body).await?;
@@ -229,7 +235,7 @@ impl EdgeConnection {
     async fn hot(&mut self) -> Result<Duration> {
         let begun = Instant::now();
         for number in 0..HOT {
-            ensure!(self.get(number).await?, "{number} is no hit");
+            ensure!(self.get(number).await?, "{number} is not a hit");
         }
         Ok(begun.elapsed())
     }

@@ -289,7 +289,7 @@ impl Policy for Tier {
             selected_by: Vec::new(),
             length: None,
             part: None,
-            fetched_by: "edge-1".parse().expect("a name"),
+            fetched_by: "edge-1".parse().expect("a valid name"),
             fetched_at: 0,
             as_of: cluster::purge::Position::default(),
             author: None,
@@ -339,7 +339,7 @@ impl Policy for Ring {
         let meta = self.zeros.slice(..OVERHEAD as usize - 64);
         let body = store::Body::Inline(body);
         let append = self.store.append_object(key, request.key, 0, meta, body);
-        self.runtime.block_on(append).expect("the disk takes it");
+        self.runtime.block_on(append).expect("the append succeeds");
         false
     }
 }

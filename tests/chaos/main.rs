@@ -9,7 +9,7 @@ mod tests {
     /// Debug builds share two cores with the load generator, so many responses may be slow. None may be incorrect.
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: every fault once"]
-    async fn every_response_is_correct_or_excused_under_each_fault() {
+    async fn every_response_is_correct_or_explained_by_an_injected_fault() {
         let options = Options {
             seed: 1,
             length: Duration::ZERO,

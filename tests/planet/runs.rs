@@ -61,7 +61,7 @@ fn each_object_is_fetched_from_the_origin_about_once_at_any_cluster_size() {
 }
 
 #[test]
-fn a_trace_is_simulated_as_well() {
+fn a_request_trace_can_be_simulated() {
     let trace: String = (0..3_000)
         .map(|i| format!("/{},{}\n", i * i % 97, 1_000 + i % 7))
         .collect();

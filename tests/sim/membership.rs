@@ -160,7 +160,7 @@ fn the_cluster_forms_again_after_all_nodes_restart() {
 }
 
 #[test]
-fn a_lossy_network_does_not_tear_the_cluster_apart_for_good() {
+fn a_lossy_network_does_not_split_the_cluster_permanently() {
     let all = ["a", "b", "c", "d"];
     let mut gossip = Gossip::of(&all);
     gossip.agree(&all);

@@ -218,7 +218,7 @@ impl Scenario {
 
 async fn get(at: &str, path: &str) -> Result<SimResponse> {
     let result = timeout(LIMIT, hosts::get(at, path)).await;
-    result.context("hangs")?
+    result.context("timed out")?
 }
 
 async fn fetch(edge: &str, n: u64) -> Result<Source> {
@@ -261,7 +261,7 @@ async fn ready() -> Result<()> {
 }
 
 #[test]
-fn edges_share_and_a_partition_is_not_noticed_by_clients() {
+fn edges_share_objects_and_clients_do_not_notice_a_partition() {
     World::new().unwrap().run(|scenario| async move {
         ready().await?;
         scenario.agree(&EDGES, 0).await?;
@@ -285,7 +285,7 @@ fn edges_share_and_a_partition_is_not_noticed_by_clients() {
         }
         sleep(Duration::from_secs(20)).await;
         for edge in EDGES {
-            ensure!(peers(edge).await?.is_empty(), "{edge} still sees somebody");
+            ensure!(peers(edge).await?.is_empty(), "{edge} still has peers");
             scenario.fetch_all(edge).await?;
         }
         for (i, one) in others.iter().enumerate() {
@@ -331,14 +331,14 @@ fn a_peer_crash_during_fetches_causes_no_client_errors() {
         ensure!(sources.iter().all(|s| *s == Source::Hit), "{sources:?}");
         ensure!(
             scenario.origin_requests() == before,
-            "the origin was asked again"
+            "the origin got another request"
         );
         scenario.agree(&EDGES, OBJECTS).await
     });
 }
 
 #[test]
-fn whatever_breaks_between_nodes_clients_get_the_right_bytes() {
+fn clients_get_correct_bytes_under_random_network_faults() {
     let world = World::new().unwrap();
     let mut random = StdRng::seed_from_u64(world.simulation.seed);
     world.run(|scenario| async move {

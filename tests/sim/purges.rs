@@ -156,7 +156,7 @@ fn agree(dir: &Path, edges: &[&str], head: Position) -> Result<()> {
             None => first = Some(content),
             Some(first) => ensure!(
                 *first == content,
-                "{edge} says {content:?}, the first {first:?}"
+                "{edge} has {content:?}, the first edge {first:?}"
             ),
         }
     }
@@ -199,7 +199,7 @@ fn purged_content_is_not_served_despite_crashes_and_partitions() {
 }
 
 #[test]
-fn edges_that_are_cut_off_together_do_not_vouch_for_each_other_beyond_the_limit() {
+fn partitioned_edges_do_not_extend_each_others_purge_limit() {
     let seed = setting("SIM_SEED").unwrap_or_else(|| rand::random_range(0..1 << 32));
     let counts = run(seed, ScenarioKind::Together).unwrap_or_else(|error| panic!("{error:?}"));
     println!("{counts:?}");

@@ -220,7 +220,7 @@ async fn fetch(edge: &str, n: u64, facts: &Shared, log: &LogCapture) -> Result<(
     let began_at = turmoil::sim_elapsed().context("not in a simulation")?;
     let fetched = timeout(BUDGET, get(&format!("{edge}:8080"), &format!("/{n}"))).await;
     let took = began.elapsed();
-    let fetched = fetched.with_context(|| format!("not within {took:?}"))?;
+    let fetched = fetched.with_context(|| format!("timed out after {took:?}"))?;
     // `served` is the response's version, if its headers arrived.
     let cut = |served: Option<u64>, error: anyhow::Error| {
         let messages = log.since(began_at).into_iter();
@@ -252,13 +252,13 @@ async fn fetch(edge: &str, n: u64, facts: &Shared, log: &LogCapture) -> Result<(
     ensure!(response.status == 200, "status {}", response.status);
     let served = response.headers.get("x-version").context("no version")?;
     let served: u64 = served.to_str()?.parse()?;
-    ensure!(served <= version(), "version {served} of the future");
+    ensure!(served <= version(), "version {served} does not exist yet");
     // Without a purge, an old version may be served while it is fresh, and no longer.
     let sent = facts.lock().unwrap().sent.get(&(n, served)).copied();
     let sent = sent.with_context(|| format!("version {served} was never sent"))?;
     ensure!(
         served >= before || sent + OLD_MAX > began,
-        "version {served} of old"
+        "version {served} is outdated"
     );
     match response.body {
         Ok(body) => ensure!(
@@ -281,7 +281,10 @@ async fn ready() -> Result<()> {
         };
         let began = Instant::now();
         while !all_known().await.unwrap_or(false) {
-            ensure!(began.elapsed() < 2 * BUDGET, "{edge} does not know all");
+            ensure!(
+                began.elapsed() < 2 * BUDGET,
+                "{edge} does not know all peers"
+            );
             sleep(Duration::from_millis(200)).await;
         }
     }
@@ -326,7 +329,7 @@ async fn scenario(seed: u64, commands: HostCommands, facts: Shared, log: LogCapt
             sleep(Duration::from_millis(800)).await;
             match event {
                 0 if crashed.is_some() => {
-                    let edge = crashed.take().expect("it has crashed");
+                    let edge = crashed.take().expect("an edge has crashed");
                     commands.lock().unwrap().push((edge, true));
                 }
                 1 => match silent.take() {

@@ -167,7 +167,7 @@ impl Node {
         self.frames.truncate(kept);
         self.synced = kept;
         self.table =
-            PurgeTable::from_bytes(&self.snapshot, self.scopes_max).expect("as it was written");
+            PurgeTable::from_bytes(&self.snapshot, self.scopes_max).expect("a valid snapshot");
         for frame in &self.frames {
             match frame {
                 Frame::Step(step) => {
@@ -195,7 +195,8 @@ const TAGS: [&str; 3] = ["r", "s", "t"];
 fn purge(random: &mut StdRng) -> Purge {
     let count = random.random_range(1..=2);
     let scopes = (0..count).map(|_| {
-        let pick = |random: &mut StdRng, from: &[&'static str]| *from.choose(random).expect("some");
+        let pick =
+            |random: &mut StdRng, from: &[&'static str]| *from.choose(random).expect("not empty");
         let host = match random.random_range(0..3) {
             0 => format!("//{}", pick(random, &HOSTS)),
             _ => String::new(),
@@ -209,7 +210,7 @@ fn purge(random: &mut StdRng) -> Purge {
     });
     Purge {
         scopes: scopes.collect(),
-        site: (*SITES.choose(random).expect("some")).to_owned(),
+        site: (*SITES.choose(random).expect("not empty")).to_owned(),
         soft: random.random_bool(0.4),
     }
 }
@@ -272,12 +273,12 @@ fn check(nodes: &[Node], log: &Log, as_of: Position, exact: bool) {
                         let least = hit(&|record| node.owes(record));
                         assert!(
                             judged >= least,
-                            "node {number} says {judged}, not {least}, of {object:?}"
+                            "node {number} returns {judged}, not {least}, for {object:?}"
                         );
                         let most = hit(&|_| true);
                         assert!(
                             !exact || judged <= most,
-                            "node {number} says {judged}, not {most}, of {object:?}"
+                            "node {number} returns {judged}, not {most}, for {object:?}"
                         );
                     }
                 }
@@ -374,7 +375,7 @@ fn run(seed: u64) {
             let (records, passage) = log.page(node.table.applied(), 5);
             node.take(records, Some(passage), true);
             pages += 1;
-            assert!(pages < PAGES_MAX, "{:?} for ever", node.table.applied());
+            assert!(pages < PAGES_MAX, "stuck at {:?}", node.table.applied());
         }
         assert!(!node.table.has_gap());
         let content = node.table.content();

@@ -66,7 +66,7 @@ pub fn dns(data: &[u8]) {
 
 /// Fuzzes gossip with a datagram from an unknown sender, and with a valid message, intact and with one byte changed.
 pub fn gossip(data: &[u8]) {
-    let secret = |text| ClusterSecret::from_bytes(text).expect("long enough");
+    let secret = |text| ClusterSecret::from_bytes(text).expect("the secret is long enough");
     let ours = secret(b"a secret for the fuzzer");
     let from = ([127, 0, 0, 1], 1).into();
     let mut opener = Opener::new(&ours, "fuzz");
@@ -77,8 +77,8 @@ pub fn gossip(data: &[u8]) {
     };
     let datagrams = Sealer::new(&ours, "fuzz")
         .seal(rest, NOW_MS)
-        .expect("short enough");
-    let (last, before) = datagrams.split_last().expect("at least one");
+        .expect("the message fits");
+    let (last, before) = datagrams.split_last().expect("at least one datagram");
     for datagram in before {
         assert_eq!(opener.open(from, datagram, NOW_MS), Ok(None));
     }
@@ -90,7 +90,10 @@ pub fn gossip(data: &[u8]) {
     let mut stranger = Opener::new(&secret(b"a secret of somebody else"), "fuzz");
     assert!(stranger.open(from, last, NOW_MS).is_err());
     assert_eq!(opener.open(from, last, NOW_MS), Ok(Some(rest.to_vec())));
-    assert!(opener.open(from, last, NOW_MS).is_err(), "replayed");
+    assert!(
+        opener.open(from, last, NOW_MS).is_err(),
+        "a replay is rejected"
+    );
 }
 
 /// Fuzzes cache digests, using the input both as an encoded digest and as a sequence of changes.
@@ -132,7 +135,7 @@ pub fn digest(data: &[u8]) {
 
 fn update(known: &mut Digest, holdings: &Holdings) {
     let response = holdings.update_since(known.version()).encode();
-    known.apply(&response).expect("our own answer");
+    known.apply(&response).expect("our own update is valid");
     assert_eq!(known.version(), Some(holdings.version()));
 }
 
@@ -144,12 +147,12 @@ pub fn manifest(data: &[u8]) {
     let lengths = (0u32..).take(manifest.pieces.len());
     let sum: u64 = lengths.map(|i| manifest.piece_length(i) as u64).sum();
     assert_eq!(sum, manifest.length);
-    let bytes = manifest.encode().expect("it was decoded");
+    let bytes = manifest.encode().expect("a decoded manifest encodes");
     assert_eq!(Manifest::decode(&bytes).as_ref(), Ok(&manifest));
     if let Ok((same, author)) = Manifest::decode_signed(data) {
         assert_eq!(same, manifest);
         let bytes = manifest.encode_signed(author.as_ref());
-        let bytes = bytes.expect("it was decoded");
+        let bytes = bytes.expect("a decoded manifest encodes");
         assert_eq!(Manifest::decode_signed(&bytes), Ok((manifest, author)));
     }
 }
@@ -198,7 +201,7 @@ mod tests {
     /// Regenerates the seed corpus: valid inputs of each kind.
     #[test]
     #[ignore = "writes into the checkout"]
-    fn corpus_from_valid_inputs() {
+    fn regenerate_seed_corpus() {
         let write = |target: &str, name: &str, bytes: &[u8]| {
             let dir = crate::nodes::process::checkout()
                 .join("tests/fuzz/corpus")

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_is_the_same_however_it_is_cut() {
+    fn a_pattern_is_the_same_for_any_chunk_size() {
         let pattern = Pattern::new(7, 3 * BLOCK_BYTES as u64 + 5);
         let whole = pattern.bytes();
         assert_eq!(whole.len() as u64, pattern.length());

@@ -22,13 +22,13 @@ export default async function measuring(room) {
     assert.ok(way.length === 65 && way.every(([longitude]) => Math.abs(longitude) > 169));
   });
 
-  test('edges of one city are one marker, under the name of the busiest', () => {
+  test('edges in one city share a marker, named after the busiest', () => {
     const edges = Array.from({ length: 200 }, (_, i) => ({ id: `e${i}`, at: [(i % 5) * 50, 0], size: i / 200 }));
     const groups = gathered(edges, (at) => at);
     assert.deepEqual(groups.map(({ members }) => [members[0].id, members.length]), [['e199', 40], ['e198', 40], ['e197', 40], ['e196', 40], ['e195', 40]]);
   });
 
-  test('an edge that others do not reach is not ready', () => {
+  test('an unreachable edge is not shown as ready', () => {
     const problems = [{ place: 'fra-1', kind: 'warn' }, { place: 'fra-1', kind: 'bad' }, { place: 'vir-1', kind: 'warn' }, { kind: 'bad' }];
     for (const [id, state, expected] of [['fra-1', 'ready', 'bad'], ['vir-1', 'ready', 'warn'], ['sin-1', 'ready', 'ready'], ['fra-1', 'drained', 'drained'], ['fra-1', 'gone', 'gone']]) {
       assert.equal(judged({ id, state }, problems).state, expected, `${id} ${state}`);
@@ -42,7 +42,7 @@ export default async function measuring(room) {
     }
   });
 
-  test('periods without traffic are zeros, and what was not recorded is left out', () => {
+  test('periods without traffic are zeros, and unrecorded periods are omitted', () => {
     const last = NOW - 20_000 - MINUTE;
     const minutes = [{ at: last, requests: 60, hits: 30, bytes: 7500, memory: 7500, origin_bytes: 0, statuses: [0, 54, 0, 0, 6], p50: 2 }];
     const hour = periods('hour', { minutes }, NOW);

@@ -99,7 +99,7 @@ test('a site is serialized as TOML and parsed back', () => {
   for (const site of [SITE, RULES, JSON.parse('{"headers": {"__proto__": "x"}}'), ...awkward]) assert.deepEqual(plain(parsed(written(site))), site);
 });
 
-test('TOML is parsed as people write it, and a syntax error is not guessed at', () => {
+test('valid TOML is parsed, and a syntax error gives null', () => {
   for (const [toml, site] of [
     ['a.b = \'c:\\d\' # note\r\n"a".\'e f\' = [1_000, -2.5,\n  true, # x\n]', { a: { b: 'c:\\d', 'e f': [1000, -2.5, true] } }],
     ['[[site]]\nname = "a"\n[[site.rule]]\n[site.rule.headers]\nA = "\\u00e9"\n[[site.rule]]', { name: 'a', rule: [{ headers: { A: 'é' } }, {}] }],
@@ -109,7 +109,7 @@ test('TOML is parsed as people write it, and a syntax error is not guessed at', 
   ]) assert.deepEqual(plain(parsed(toml)), site, toml);
 });
 
-test('highlighting preserves the text, and knows inline tables and multi-line strings', () => {
+test('highlighting preserves the text, and recognizes inline tables and multi-line strings', () => {
   for (const toml of [TOML, written(RULES), 'a = "x # y" # z', "b = 'q", 'c = """\n\\', '"q k" = 1', '[[', '']) {
     assert.equal(highlighted(toml).map((line) => line.map(([, text]) => text).join('')).join('\n'), toml);
   }
@@ -133,7 +133,7 @@ test('keys and values are completed from the schema of the table that the cursor
   ]) assert.deepEqual(completions(before, schemas).items.map((one) => one.text), texts, before);
 });
 
-test('the form changes only what it shows', () => {
+test('the form changes only the keys that it shows', () => {
   const [ai, challenge, office] = [{ action: 'deny', agents: ['@ai'] }, { action: 'challenge' }, { action: 'allow', addresses: ['10.0.0.0/8'] }];
   const limit = { action: 'limit', rate: '5/s', burst: 9 }, heavy = { url: 'https://p', weight: 3 };
   // These rules are narrower than the switches, so they are left alone.
@@ -171,7 +171,7 @@ test('a changed list item is one difference, not a removal and an addition', () 
     ['default_ttl: 5m > 10m', 'query.ignore: undefined > gclid', 'rule /s/, ttl: 10m > 1h', 'rule: path /t/, ttl 1s > undefined']);
 });
 
-test('receipts are grouped into few rows, and the headline claims only what is confirmed', () => {
+test('receipts are grouped into few rows, and the headline counts only confirmed edges', () => {
   const edges = Array.from({ length: 200 }, (_, i) => ({ id: `e${i}`, name: `e${i}`, city: `c${i % 20}` }));
   const nodes = edges.map(({ id }, i) => (i % 2 ? { node: id, state: 'acknowledged', ms: i } : { node: id, state: 'pending' }));
   const found = rows(nodes, edges);

@@ -397,7 +397,7 @@ impl Facts {
         if self.is_all_due {
             due.hard = Bound {
                 version: due.version,
-                why: "all is well again".to_owned(),
+                why: "all faults have ended".to_owned(),
             };
         }
         for accepted in &self.accepted {
@@ -456,13 +456,13 @@ impl Facts {
         }
         let free = link_since.max(control.since);
         if free.max(life.since).max(at) + RECONNECT_MAX <= now {
-            return Some("in reach for long");
+            return Some("connected for long enough");
         }
         if learns < PurgeKnowledge::Started {
             return None;
         }
         if at <= life.since && free <= life.since {
-            return Some("taken before it started");
+            return Some("accepted before the edge started");
         }
         if learns < PurgeKnowledge::All {
             return None;
@@ -470,7 +470,7 @@ impl Facts {
         let (from, until) = self.alone.get(edge).copied().unwrap_or_default();
         // The edge has neither restarted nor lost the control plane again since it was cut off from all nodes.
         if from + ALONE <= until && at <= until && free <= until && life.since <= from {
-            return Some("taken while it was alone");
+            return Some("accepted while the edge was isolated");
         }
         None
     }

@@ -128,19 +128,19 @@ fn check(
     }
     ensure!(
         version <= facts.versions[n],
-        "version {version} of the future"
+        "version {version} does not exist yet"
     );
     match response.body {
         Ok(bytes) => ensure!(
             bytes == body(n, version),
-            "{} bytes of no version",
+            "{} bytes match no version",
             bytes.len()
         ),
         // A truncation needs a newer version at the origin. It may predate the request, if that joined a fill (seed
         // 100658).
         Err(error) => ensure!(
             facts.versions[n] > 0 && facts.changed[n] >= due.since,
-            "cut without a reason: {error:#}"
+            "truncated without a reason: {error:#}"
         ),
     }
     let newest = if due.hard.version >= due.soft.version {
@@ -153,7 +153,7 @@ fn check(
     facts.counts.learnt += u64::from(newest.version > 0 && !newest.why.ends_with("acknowledged"));
     ensure!(
         version >= due.hard.version,
-        "version {version} after {}: {} is due ({header})",
+        "version {version} after {}: expected {} ({header})",
         due.hard.why,
         due.hard.version
     );
@@ -163,7 +163,7 @@ fn check(
         let is_stale = object.while_revalidating && status.hit;
         ensure!(
             is_stale,
-            "version {version} after the soft {}: {} is due ({header})",
+            "version {version} after the soft {}: expected {} ({header})",
             due.soft.why,
             due.soft.version
         );

@@ -159,7 +159,9 @@ impl Story {
                 4..6 => Scope::Prefix(format!("{host}{}", &object.target[..2])),
                 6..9 => {
                     let tags: Vec<_> = object.tags.split(' ').collect();
-                    let tag = *tags.choose(&mut self.random).expect("each has two");
+                    let tag = *tags
+                        .choose(&mut self.random)
+                        .expect("each object has two tags");
                     Scope::Tag(tag.to_owned())
                 }
                 _ => Scope::All,
@@ -419,7 +421,7 @@ impl Story {
         };
         if !scopes.is_empty() {
             let is_taken = purge(&self.stage, &self.edges, scopes, false, PurgeWait::All).await?;
-            ensure!(is_taken, "the control plane takes no purge");
+            ensure!(is_taken, "the control plane did not accept the purge");
         }
         self.same_head().await?;
         // The first request for a stale object starts its revalidation.
@@ -520,7 +522,7 @@ async fn purge(
     let Some(response) = response else {
         let mut facts = stage.facts();
         facts.unanswered(covers);
-        facts.note(now(), "a purge is not answered");
+        facts.note(now(), "a purge gets no response");
         return Ok(false);
     };
     let mut status: PurgeStatus = serde_json::from_slice(&response)?;
@@ -559,7 +561,7 @@ fn receipts(
     let mut text = format!("purge {}:", status.seq);
     for receipt in &status.nodes {
         let edge = edges.iter().find(|edge| **edge == receipt.node.as_str());
-        let edge = edge.context("a receipt of nobody")?;
+        let edge = edge.context("a receipt from an unknown edge")?;
         match receipt.state {
             PurgeState::Acknowledged => facts.acknowledged(taken, edge),
             _ => facts.counts.late += 1,

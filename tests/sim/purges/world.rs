@@ -280,7 +280,9 @@ pub(super) async fn send(
 /// Returns the body of a successful GET to a node.
 pub(super) async fn get_text(at: &str, path: &str) -> Result<String> {
     let sending = send(at, Method::GET, path, &[], Bytes::new());
-    let response = timeout(ADMIN_TIMEOUT, sending).await.context("hangs")??;
+    let response = timeout(ADMIN_TIMEOUT, sending)
+        .await
+        .context("timed out")??;
     ensure!(response.status == 200, "status {}", response.status);
     Ok(String::from_utf8(response.body?.to_vec())?)
 }

@@ -416,7 +416,7 @@ fn size_of_dir(dir: &Path) -> io::Result<u64> {
 
 /// Returns the CPU time that a node has used, in seconds.
 fn cpu_seconds(node: &mut Node) -> Result<f64> {
-    let id = node.process().id().context("has ended")?;
+    let id = node.process().id().context("the process has exited")?;
     let stat = fs::read_to_string(format!("/proc/{id}/stat"))?;
     let (_, fields) = stat.rsplit_once(')').context("no name")?;
     let ticks = fields.split_whitespace().skip(11).take(2);

@@ -487,7 +487,9 @@ async fn description(
         .control
         .as_ref()
         .context("the lab has a control plane")?;
-    let steer = control.steer.context("it steers")?;
+    let steer = control
+        .steer
+        .context("the control plane has no steering listener")?;
     writeln!(text, "  origin         {about}, in {}", origin_region.city)?;
     writeln!(
         text,

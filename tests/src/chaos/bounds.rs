@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn all_files_beneath_a_directory_count() {
+    fn disk_usage_includes_subdirectories() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("a")).unwrap();
         for name in ["b", "a/c"] {

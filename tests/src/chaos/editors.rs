@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_purge_binds_edges_that_have_acknowledged_it_at_once_and_others_after_the_limit() {
+    fn a_purge_applies_to_an_edge_on_acknowledgement_or_after_the_purge_limit() {
         let receipt = |node: &str, state| PurgeReceipt {
             node: node.parse().unwrap(),
             state,

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn serving_purged_content_is_a_finding_once_the_edge_is_bound() {
+    fn serving_purged_content_is_a_finding_once_the_purge_applies_to_the_edge() {
         let mut judge = Judge::default();
         // One edge is bound immediately, another only after the purge limit.
         judge.purged(1, Object(1), s(19), 4);
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edge_with_a_copy_has_no_excuse_when_the_origin_fails() {
+    fn an_origin_failure_does_not_excuse_an_error_from_an_edge_with_a_copy() {
         let error = |edge| exchange(edge, ExchangeOutcome::Error(503, String::new()));
         let mut judge = Judge::default();
         judge.fault_started(Fault::OriginFails(OriginFault::Errors), s(19));

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_each_minute_and_the_rest_is_added_up() {
+    fn the_table_has_one_row_per_minute_and_totals_are_summed() {
         let mut ledger = Ledger::new(|_| {});
         let right = || ExchangeOutcome::Correct {
             version: 1,

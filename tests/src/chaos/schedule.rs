@@ -243,7 +243,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_seed_has_one_schedule() {
+    fn the_same_seed_gives_the_same_schedule() {
         assert_eq!(schedule(7, 10 * MINUTE), schedule(7, 10 * MINUTE));
         assert_ne!(schedule(7, 10 * MINUTE), schedule(8, 10 * MINUTE));
         // A longer run begins like a shorter one.

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_byte_is_found_and_another_version_is_named() {
+    fn a_wrong_byte_is_detected_and_a_mixed_in_version_is_identified() {
         let request = request(RequestKind::Whole);
         let read = |body: &[u8]| {
             let mut reading = BodyVerifier::begin(&request, 200, &fields(2), 3).unwrap();

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn every_object_is_found_by_its_path_and_knows_its_reader() {
+    fn objects_are_found_by_path_and_personalized_ones_identify_the_reader() {
         for object in Object::all() {
             assert_eq!(Object::at(&object.path()), Some(object));
             let received = request(object, "fr");
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_grow_and_their_end_is_known() {
+    fn an_edit_increments_the_version_and_records_when_the_old_one_ended() {
         let ago = Duration::from_secs(3);
         let world = World::new(Instant::now() - ago);
         let object = Object(5);

@@ -91,13 +91,13 @@ fn members(header: &str) -> Vec<Vec<String>> {
     let mut members = vec![vec![String::new()]];
     let (mut quoted, mut escaped) = (false, false);
     for c in header.chars() {
-        let member = members.last_mut().expect("begins with one");
+        let member = members.last_mut().expect("starts with one element");
         match c {
             ',' if !quoted => members.push(vec![String::new()]),
             ';' if !quoted => member.push(String::new()),
             _ => {
                 quoted ^= c == '"' && !escaped;
-                member.last_mut().expect("begins with one").push(c);
+                member.last_mut().expect("starts with one element").push(c);
             }
         }
         escaped = c == '\\' && quoted && !escaped;
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_member_counts() {
+    fn the_last_cache_status_member_is_used() {
         let status = CacheStatus::parse(
             "far; hit, edge-1; fwd=uri-miss; stored; ttl=30; detail=\"peer:edge, 2; x\"",
         );

@@ -79,7 +79,7 @@ impl Response {
         Ok(Self {
             status: parts.status.as_u16(),
             headers: parts.headers,
-            body: whole.context("body broke off")?.to_bytes(),
+            body: whole.context("body aborted")?.to_bytes(),
         })
     }
 
@@ -234,9 +234,9 @@ impl Client {
         let (mut left, mut first_byte) = (body, None);
         while let Some(frame) = timeout(READ_TIMEOUT, incoming.frame())
             .await
-            .context("body fell silent")?
+            .context("body stalled")?
         {
-            if let Ok(data) = frame.context("body broke off")?.into_data() {
+            if let Ok(data) = frame.context("body aborted")?.into_data() {
                 first_byte.get_or_insert_with(Instant::now);
                 let at = body.len() - left.len();
                 let rest = left.strip_prefix(&data[..]);
@@ -275,7 +275,7 @@ impl Client {
         let sent = self.pooled.request(request.body(body).context("request")?);
         let response = timeout(READ_TIMEOUT, sent)
             .await
-            .context("head took too long")?
+            .context("headers took too long")?
             .with_context(|| format!("no response to {url}"))?;
         Ok(response.into_parts())
     }
@@ -330,7 +330,7 @@ impl Connection {
         let body = Full::new(body).map_err(|never| match never {}).boxed();
         let sent = self.sender.send_request(request.body(body)?);
         let response = timeout(READ_TIMEOUT, sent).await;
-        Ok(response.context("head took too long")??.into_parts())
+        Ok(response.context("headers took too long")??.into_parts())
     }
 }
 
@@ -344,9 +344,9 @@ pub async fn digest(parts: http::response::Parts, mut body: Incoming) -> Result<
     let (mut bytes, mut first_byte) = (0, None);
     while let Some(frame) = timeout(READ_TIMEOUT, body.frame())
         .await
-        .context("body fell silent")?
+        .context("body stalled")?
     {
-        if let Ok(data) = frame.context("body broke off")?.into_data() {
+        if let Ok(data) = frame.context("body aborted")?.into_data() {
             first_byte.get_or_insert_with(Instant::now);
             bytes += data.len() as u64;
             hasher.update(&data);
@@ -376,7 +376,7 @@ pub async fn get_h2c(edge: SocketAddr, host: &str, path: &str) -> Result<HashedR
     let uri: Uri = format!("http://{host}{path}").parse()?;
     let request = Request::get(uri).body(empty())?;
     let response = timeout(READ_TIMEOUT, sender.send_request(request)).await;
-    let (parts, body) = response.context("head took too long")??.into_parts();
+    let (parts, body) = response.context("headers took too long")??.into_parts();
     let digested = digest(parts, body).await;
     driver.abort();
     digested
@@ -407,7 +407,7 @@ pub async fn post_h2c(
         sender.send_request(request.body(Full::new(body))?),
     )
     .await;
-    let (parts, body) = response.context("head took too long")??.into_parts();
+    let (parts, body) = response.context("headers took too long")??.into_parts();
     let whole = timeout(READ_TIMEOUT, body.collect()).await;
     let whole = whole.context("body took too long")??;
     let trailers = whole.trailers().cloned().unwrap_or_default();
@@ -431,7 +431,7 @@ pub async fn raw(to: SocketAddr, request: &[u8]) -> Result<Bytes> {
         io::Result::Ok(())
     };
     match timeout(RAW_TIMEOUT, pin!(reading)).await {
-        Ok(Err(error)) if response.is_empty() => bail!("nothing but {error}"),
+        Ok(Err(error)) if response.is_empty() => bail!("no response: {error}"),
         _ => Ok(response.freeze()),
     }
 }

@@ -50,7 +50,7 @@ impl WireOrigin {
     /// No connection comes.
     pub async fn accept(&self) -> Result<Wire> {
         let accepted = timeout(IO_TIMEOUT, self.listener.accept()).await;
-        let (stream, _) = accepted.context("nobody connects to the origin")??;
+        let (stream, _) = accepted.context("no connection to the origin")??;
         Ok(Wire::over(stream))
     }
 
@@ -114,7 +114,7 @@ impl Wire {
     /// Fails if the other end has disconnected.
     pub async fn send(&mut self, text: impl AsRef<[u8]>) -> Result<()> {
         let written = timeout(IO_TIMEOUT, self.stream.write_all(text.as_ref())).await;
-        Ok(written.context("the other end takes nothing")??)
+        Ok(written.context("write timed out")??)
     }
 
     /// Half-closes the connection: nothing more will be sent.
@@ -192,9 +192,9 @@ impl Wire {
     }
 
     async fn more(&mut self) -> Result<bool> {
-        ensure!(self.read.len() < READ_BYTES_MAX, "it does not end");
+        ensure!(self.read.len() < READ_BYTES_MAX, "too much data");
         let read = timeout(IO_TIMEOUT, self.stream.read_buf(&mut self.read)).await;
-        Ok(read.context("the other end says nothing")?? > 0)
+        Ok(read.context("read timed out")?? > 0)
     }
 }
 

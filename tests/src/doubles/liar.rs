@@ -573,7 +573,7 @@ mod tests {
 
     /// The flood digests must be valid, so that an edge refuses them only for their size.
     #[test]
-    fn a_flood_consists_of_good_digests() {
+    fn flood_digests_are_valid() {
         let (mut digest, mut version) = (Digest::empty(), DigestVersion { epoch: 7, seq: 0 });
         let flood = snapshot(version, 5, 32);
         for seq in 1..4 {

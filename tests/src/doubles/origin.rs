@@ -358,7 +358,7 @@ async fn read_head(reader: &mut Reader) -> io::Result<Option<ReceivedRequest>> {
     };
     loop {
         let line = read_line(reader, &mut budget).await?;
-        let line = line.ok_or_else(|| bad("head ends early"))?;
+        let line = line.ok_or_else(|| bad("headers end early"))?;
         if line.is_empty() {
             return Ok(Some(request));
         }

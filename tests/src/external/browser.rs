@@ -100,9 +100,9 @@ impl Page {
         args.extend(["--remote-debugging-port=0", &user_data, "about:blank"]);
         let browser = Process::start("chromium", chromium, &args, &[])?;
         let log = browser.log().clone();
-        let (at, path) = eventually("chromium takes commands", async || {
+        let (at, path) = eventually("chromium accepts commands", async || {
             let lines = log.matching("DevTools listening on ws://");
-            let lines = lines.first().context("it does not listen")?;
+            let lines = lines.first().context("chromium is not listening")?;
             let (_, address) = lines.split_once("ws://").context("no address")?;
             let (at, _) = address.split_once('/').context("no path")?;
             let targets = Client::new().get(&format!("http://{at}/json/list")).await?;
@@ -231,9 +231,9 @@ impl Page {
             json!(name),
             json!(option),
         );
-        let steps = eventually(&format!("there is a list {name:?}"), async || {
+        let steps = eventually(&format!("the list {name:?} exists"), async || {
             let steps = self.evaluate(&find).await?;
-            steps.as_i64().context("there is none")
+            steps.as_i64().context("no such list or option")
         })
         .await?;
         let key = if steps < 0 { "ArrowUp" } else { "ArrowDown" };
@@ -325,7 +325,7 @@ impl Page {
     ///
     /// Fails if one is still missing after a minute.
     pub async fn wait_for_text(&mut self, words: &[&str]) -> Result<()> {
-        eventually(&format!("the page says {words:?}"), async || {
+        eventually(&format!("the page shows {words:?}"), async || {
             let text = self.text().await?;
             let missing = words.iter().find(|words| !text.contains(**words));
             ensure!(missing.is_none(), "no {missing:?} in: {text}");
@@ -340,7 +340,7 @@ impl Page {
     ///
     /// One is still there after a minute.
     pub async fn wait_for_no_text(&mut self, words: &[&str]) -> Result<()> {
-        eventually(&format!("the page says {words:?} no more"), async || {
+        eventually(&format!("the page no longer shows {words:?}"), async || {
             let text = self.text().await?;
             let there = words.iter().find(|words| text.contains(**words));
             ensure!(there.is_none(), "{there:?} in: {text}");
@@ -415,7 +415,7 @@ impl Page {
         self.socket.send(&command.to_string()).await?;
         loop {
             let message = self.socket.receive().await;
-            let message = message.with_context(|| format!("no answer to {method}"))?;
+            let message = message.with_context(|| format!("no response to {method}"))?;
             let mut message: Value = serde_json::from_slice(&message)?;
             if message["id"] == self.calls {
                 let error = &message["error"];

@@ -273,7 +273,7 @@ impl Etcd {
     /// The process is not running.
     pub async fn kill9(&mut self, index: usize) -> Result<()> {
         let process = self.members[index].process.take();
-        process.context("it does not run")?.kill9().await
+        process.context("etcd is not running")?.kill9().await
     }
 
     /// Suspends a member until [`Etcd::thaw`]. Its connections stay open.

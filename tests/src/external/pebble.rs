@@ -163,7 +163,11 @@ impl Pebble {
     ///
     /// The process is not running.
     pub fn log(&self) -> crate::nodes::process::Log {
-        self.process.as_ref().expect("it runs").log().clone()
+        self.process
+            .as_ref()
+            .expect("Pebble is running")
+            .log()
+            .clone()
     }
 }
 

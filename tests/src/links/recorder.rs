@@ -249,7 +249,7 @@ impl Traces {
             let index = traces.names.len();
             traces.names.push(name.to_owned());
             for word in bytes.chunks_exact(8) {
-                let word = u64::from_be_bytes(word.try_into().expect("it has eight bytes"));
+                let word = u64::from_be_bytes(word.try_into().expect("the slice has eight bytes"));
                 traces.words.entry(word).or_insert(index);
                 traces.filter[filter_index(word)] = true;
             }

@@ -405,7 +405,7 @@ impl Ports {
     }
 
     fn edge(&self, first: u16, index: usize) -> SocketAddr {
-        self.at(first + u16::try_from(index).expect("few edges"))
+        self.at(first + u16::try_from(index).expect("the index fits in u16"))
     }
 
     /// Returns an edge's HTTP address, skipping the port that the steering listener uses.
@@ -526,7 +526,7 @@ impl Cluster {
             others.sort_unstable();
             eventually(&format!("{} knows {others:?}", edge.id), async || {
                 let known = edge.peers().await?;
-                ensure!(known == others, "it knows {known:?}");
+                ensure!(known == others, "known peers: {known:?}");
                 Ok(())
             })
             .await?;
@@ -539,7 +539,7 @@ impl Cluster {
                 let departed = ["state=\"departed\""];
                 let departed = control.metric("control_plane_nodes", &departed).await?;
                 let alive = all - departed;
-                ensure!(alive >= f64::from(wanted), "it knows {alive}");
+                ensure!(alive >= f64::from(wanted), "live nodes: {alive}");
                 Ok(())
             })
             .await?;

@@ -97,7 +97,7 @@ impl Machines {
                 machine.dir.display()
             );
             let holder = hold(&machine.name, &["--net", "--mount", "--uts"], &own).await?;
-            let id = holder.id().context("it has ended")?;
+            let id = holder.id().context("the process has exited")?;
             machine.address = Ipv4Addr::new(10, 77, 0, n);
             let address = machine.address;
             for (at, line) in [
@@ -128,7 +128,7 @@ async fn hold(name: &str, kinds: &[&str], setup: &str) -> Result<Process> {
     let script = format!("{setup} && echo held && exec sleep 3600");
     let args = [kinds, &["sh", "-c", &script]].concat();
     let mut process = Process::start(name, Path::new(UNSHARE), &args, &[])?;
-    let held = eventually("the namespaces are there", async || {
+    let held = eventually("the namespaces exist", async || {
         match process.try_wait()? {
             Some(status) => Ok(Err(status)),
             None => {

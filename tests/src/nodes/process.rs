@@ -186,7 +186,7 @@ impl Binaries {
 pub fn checkout() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("this package lies in the workspace")
+        .expect("this package is in the workspace")
 }
 
 /// Returns a loopback port that is free for TCP and UDP, is outside the ephemeral range, and was not given to another
@@ -298,7 +298,7 @@ impl Log {
     ///
     /// Fails if none appear within a minute.
     pub async fn wait_for(&self, text: &str) -> Result<Vec<String>> {
-        eventually(&format!("the log says {text:?}"), async || {
+        eventually(&format!("the log contains {text:?}"), async || {
             let lines = self.matching(text);
             ensure!(!lines.is_empty(), "{}", self.tail(5).join("\n"));
             Ok(lines)
@@ -418,7 +418,7 @@ impl Process {
     }
 
     fn status_bytes(&self, field: &str) -> Result<u64> {
-        let id = self.id().context("has ended")?;
+        let id = self.id().context("the process has exited")?;
         let status = std::fs::read_to_string(format!("/proc/{id}/status"))?;
         let line = status.lines().find_map(|l| l.strip_prefix(field));
         let kib: u64 = line
@@ -565,7 +565,7 @@ mod tests {
         let script = "trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 0.05; done";
         let mut process = Process::start("shell", sh, &["-c", script], &[]).unwrap();
         let log = process.log().clone();
-        eventually("it speaks", async || {
+        eventually("the shell is ready", async || {
             ensure!(!log.matching("ready").is_empty());
             Ok(())
         })
@@ -588,7 +588,7 @@ mod tests {
         let process = Process::start("sleep", Path::new("/bin/sleep"), &["1000"], &[]).unwrap();
         let id = process.id().unwrap();
         drop(process);
-        eventually("it is gone", async || {
+        eventually("the process is gone", async || {
             let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
             ensure!(stat.is_empty() || stat.contains(") Z "), "{stat}");
             Ok(())
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_holder_of_a_connection_is_found() {
+    async fn the_process_that_owns_a_connection_is_found() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let me = std::process::id();

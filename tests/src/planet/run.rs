@@ -582,5 +582,5 @@ fn number_of(id: &NodeId) -> usize {
     id.as_str()
         .trim_start_matches("edge-")
         .parse()
-        .expect("edges bear numbers")
+        .expect("edge ids end in a number")
 }

@@ -148,7 +148,7 @@ impl World {
             }
         };
         let machines = (0..nodes).map(machine).collect();
-        let origin = matrix.site("eastus").expect("the matrix has it");
+        let origin = matrix.site("eastus").expect("the matrix has eastus");
         Self {
             matrix,
             machines,

@@ -32,7 +32,7 @@ impl Member {
         }
         let mut bytes = BytesMut::new();
         for frame in frames.unwrap_or_else(|| vec![Frame::Refused(Refusal::Unknown)]) {
-            frame.write(&mut bytes).expect("a block at most");
+            frame.write(&mut bytes).expect("a frame fits in one block");
         }
         bytes
     }

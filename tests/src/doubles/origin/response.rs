@@ -369,7 +369,7 @@ impl<'a> Source<'a> {
     async fn next(&mut self, at: u64, most: usize) -> io::Result<Bytes> {
         match self {
             Self::Bytes(bytes) => {
-                let at = usize::try_from(at).expect("within bytes in memory");
+                let at = usize::try_from(at).expect("the offset fits in usize");
                 Ok(bytes.slice(at..at + most))
             }
             Self::Pattern(pattern) => Ok(pattern.chunk(at, most)),

@@ -192,7 +192,7 @@ impl Node {
         );
         let args = [&args[..], &[script.as_str()]].concat();
         let process = Process::start(&self.id, unshare, &args, &[])?;
-        eventually("it is ready", async || {
+        eventually("the node is ready", async || {
             let status = self.get_admin("/readyz").await?.status;
             ensure!(status == 200, "{status}");
             Ok(())
@@ -207,7 +207,7 @@ impl Node {
     ///
     /// Fails if the new process exits, or is not serving within a minute. The node then keeps the old process.
     pub async fn upgrade(&mut self) -> Result<Process> {
-        let old = self.process.take().context("it does not run")?;
+        let old = self.process.take().context("the node is not running")?;
         let config = path_text(&self.config);
         let mut args: Vec<_> = self
             .subcommand
@@ -248,7 +248,7 @@ impl Node {
         let begun = tokio::time::Instant::now();
         let mut launches_left = LAUNCHES_MAX - 1;
         loop {
-            let process = self.process.as_mut().context("it was not started")?;
+            let process = self.process.as_mut().context("the node was not started")?;
             if let Some(status) = process.try_wait()? {
                 process.wait().await?;
                 let log_tail = process.log().tail(20).join("\n");
@@ -289,7 +289,7 @@ impl Node {
     ///
     /// The process is not running.
     pub fn process(&mut self) -> &mut Process {
-        self.process.as_mut().expect("it runs")
+        self.process.as_mut().expect("the node is running")
     }
 
     /// The log of the running process.
@@ -298,7 +298,11 @@ impl Node {
     ///
     /// The process is not running.
     pub fn log(&self) -> Log {
-        self.process.as_ref().expect("it runs").log().clone()
+        self.process
+            .as_ref()
+            .expect("the node is running")
+            .log()
+            .clone()
     }
 
     /// Sends SIGTERM, and waits for the end.
@@ -309,7 +313,7 @@ impl Node {
     pub async fn terminate(&mut self) -> Result<ExitStatus> {
         self.process
             .take()
-            .context("it does not run")?
+            .context("the node is not running")?
             .terminate()
             .await
     }
@@ -322,7 +326,7 @@ impl Node {
     pub async fn kill9(&mut self) -> Result<()> {
         self.process
             .take()
-            .context("it does not run")?
+            .context("the node is not running")?
             .kill9()
             .await
     }
@@ -404,7 +408,9 @@ impl Node {
     /// Fails if there is no valid response.
     pub async fn peers(&self) -> Result<Vec<String>> {
         let response = self.get_admin("/peers").await?.json()?;
-        let peers = response["peers"].as_array().context("no peers in it")?;
+        let peers = response["peers"]
+            .as_array()
+            .context("no peers in the response")?;
         let ids = peers.iter().filter_map(|p| p["id"].as_str());
         let mut ids: Vec<_> = ids.map(str::to_owned).collect();
         ids.sort();
@@ -419,7 +425,9 @@ impl Node {
     pub async fn wait_for_edges(&self, count: usize) -> Result<()> {
         eventually(&format!("{} knows {count} edges", self.id), async || {
             let nodes = self.get_admin("/v1/nodes").await?.json()?;
-            let nodes = nodes["nodes"].as_array().context("no nodes in it")?;
+            let nodes = nodes["nodes"]
+                .as_array()
+                .context("no nodes in the response")?;
             let edges = nodes.iter().filter(|node| node["role"] == "edge");
             let ready = edges.filter(|node| node["alive"] == true && node["phase"] == "ready");
             ensure!(ready.count() == count, "{nodes:?}");

@@ -52,7 +52,7 @@ impl Run {
                 let mut digest = Digest::clone(&self.digests[node]);
                 digest
                     .apply(&response)
-                    .expect("a digest takes its node's answers");
+                    .expect("a digest accepts its node's updates");
                 self.digests[node] = Arc::new(digest);
             }
         }
