@@ -2,4 +2,5 @@
 
 pub mod cluster;
 pub mod machines;
+mod pauses;
 pub mod process;

@@ -23,6 +23,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use super::pauses::Pausable;
+
 /// Maximum number of lines of a process's log that are kept.
 const LOG_LINES_MAX: usize = 20_000;
 /// Lines of the log shown when a test fails.
@@ -266,6 +268,7 @@ fn socket_inode(from: SocketAddr, to: SocketAddr) -> Option<u32> {
 pub struct Process {
     name: String,
     child: Child,
+    pausable: Arc<Pausable>,
     log: Log,
     readers: Vec<JoinHandle<()>>,
 }
@@ -360,6 +363,8 @@ impl Process {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {}", binary.display()))?;
+        let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        let pausable = Pausable::new(id.context("it has no process ID")?)?;
         let log = Log::new();
         let out = child.stdout.take().expect("stdout is piped");
         let err = child.stderr.take().expect("stderr is piped");
@@ -370,6 +375,7 @@ impl Process {
         Ok(Self {
             name: name.to_owned(),
             child,
+            pausable,
             log,
             readers,
         })
@@ -478,12 +484,12 @@ impl Process {
 
     /// Suspends it, to simulate a machine that hangs; see [`Process::thaw`].
     pub fn freeze(&self) {
-        self.signal(Signal::STOP);
+        self.pausable.set_frozen(true);
     }
 
     /// Resumes the suspended process.
     pub fn thaw(&self) {
-        self.signal(Signal::CONT);
+        self.pausable.set_frozen(false);
     }
 
     /// Sends SIGHUP, which reloads its configuration.
