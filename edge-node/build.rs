@@ -19,13 +19,15 @@ const UNPATCHED: &str = "a packaged crate lacks the patched http crate, so it re
 
 /// The program's sources, relative to its package. Only a change to these reruns this script, so a commit alone does
 /// not trigger a rebuild.
-const SOURCES: [&str; 15] = [
+const SOURCES: [&str; 17] = [
     "Cargo.toml",
     "build.rs",
     "src",
     "web",
     "cache",
+    "fetch",
     "serve",
+    "state",
     "upstream",
     "../cluster/data",
     "../cluster/runtime",

@@ -27,20 +27,18 @@ use cluster::{
     site::https::{AUTO, INTERNAL},
     wire::{EdgeHealth, ErrorResponse, HEALTH_PROBLEMS_MAX},
 };
+use fetch::Forgeries;
 use runtime::clock::Clock;
+use state::{
+    metrics::Metrics,
+    purges::Purges,
+    sites::{Sites, public_endpoints::PublicEndpoints},
+};
 use tokio::sync::watch;
 use tower::ServiceBuilder;
 use upstream::Upstream;
 
-use crate::{
-    certificates::Certificates,
-    dns::Dns,
-    proxy::Forgeries,
-    purges::Purges,
-    sites::{Sites, public_endpoints::PublicEndpoints},
-    telemetry::metrics::Metrics,
-    trust::TrustState,
-};
+use crate::{certificates::Certificates, dns::Dns, trust::TrustState};
 
 /// Response timeout, needed because `/explain` may read from disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

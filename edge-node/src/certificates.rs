@@ -33,6 +33,7 @@ use cluster::{
 };
 use runtime::{clock::Clock, log_limit::LogLimit, net::Net, sync::locked};
 use serde::{Deserialize, Serialize};
+use state::{metrics::Metrics, sites::Sites};
 use tokio::{
     sync::{Notify, watch},
     task::{AbortHandle, spawn_blocking},
@@ -48,7 +49,7 @@ use self::{
     on_demand::OnDemandLimit,
 };
 pub use self::{internal_ca::authority, plan::in_comments};
-use crate::{config::CertificateSection, sites::Sites, telemetry::metrics::Metrics};
+use crate::config::CertificateSection;
 
 /// Interval between checks of certificate files and sites.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);

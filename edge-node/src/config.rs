@@ -7,7 +7,7 @@ pub(crate) mod sites;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Arc,
@@ -25,7 +25,7 @@ use cluster::{
 };
 use runtime::process::directory::to_absolute;
 use serde::{Deserialize, Serialize};
-use serve::{GuardConfig, config::LimitsSection};
+use serve::{GuardConfig, config::LimitsSection, visitor::is_private};
 use settings::{
     BadConfig, bad, check_gossip, check_size_unit, directory, host_and_port, listen,
     network::Network,
@@ -463,6 +463,16 @@ impl ConfigFile {
 }
 
 impl Config {
+    /// Checks whether `address` belongs to a single client. Trusted proxies carry many visitors, and so may addresses
+    /// that are exempt from the connection limit. A private address may hide all visitors: it can be a container's
+    /// host, or a proxy that is missing from the configuration.
+    pub(crate) fn is_one_client(&self, address: IpAddr) -> bool {
+        let mut proxies = self.listen.trusted_proxies.iter();
+        !is_private(address)
+            && !proxies.any(|network| network.contains(address))
+            && self.limits.connections_max(address).is_some()
+    }
+
     /// Returns the settings for flood protection.
     pub(crate) fn guard(&self) -> GuardConfig {
         GuardConfig {
@@ -572,6 +582,24 @@ mod tests {
         let config = parse(SITE).unwrap();
         assert_eq!(config.id.as_str(), "host-1");
         assert!(config.cluster.is_none());
+    }
+
+    #[test]
+    fn shared_addresses_do_not_count_as_one_client() {
+        let text = "[listen]\ntrusted_proxies = ['198.51.100.0/24']\n[limits]\nexempt = ['203.0.113.0/24']\n\
+                    [[site]]\nname = 'www'\nhosts = ['*']\norigins = ['http://o']";
+        let file: ConfigFile = toml::from_str(text).unwrap();
+        let config = file.check("edge-1").unwrap();
+        for (address, is_one) in [
+            ("192.0.2.1", true),
+            ("2001:db8::1", true),
+            ("198.51.100.1", false),
+            ("203.0.113.1", false),
+            ("172.17.0.1", false),
+        ] {
+            let found = config.is_one_client(address.parse().unwrap());
+            assert_eq!(found, is_one, "{address}");
+        }
     }
 
     #[test]

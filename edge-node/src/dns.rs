@@ -20,6 +20,10 @@ use cluster::{
 };
 use runtime::{clock::Clock, net::Net, process::json_file, sync::locked};
 use serde::{Deserialize, Serialize};
+use state::{
+    metrics::{Metrics, as_i64, raise_all},
+    sites::Sites,
+};
 use steering::{
     dns::server::NameServer,
     health::Edge,
@@ -36,13 +40,7 @@ use upstream::Upstream;
 
 pub(crate) use self::name_server::{NameServerSetup, listen_addresses};
 use self::{sampler::VisitQueue, shedding::Usage};
-use crate::{
-    certificates::Certificates,
-    config::Config,
-    sites::Sites,
-    telemetry::metrics::{Metrics, as_i64, raise_all},
-    trust::TrustState,
-};
+use crate::{certificates::Certificates, config::Config, trust::TrustState};
 
 /// The file in the data directory with the [`SavedState`].
 const FILE: &str = "steering.json";

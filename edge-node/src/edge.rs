@@ -15,12 +15,18 @@ use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, time::Durati
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals, store::OpenError};
 use cluster::{crypto::identity::NodeKey, membership::MembershipError};
+use fetch::{Auditor, Forgeries};
 use runtime::{
     clock::Clock,
     net::{Listener, Net, SystemNet},
     process::handover::{Predecessor, Step},
 };
 use serve::{ConnectionLimits, Guard, floods::Floods, handover::Handover};
+use state::{
+    metrics::{Metrics, Shed},
+    purges::{Checks, Purges},
+    sites::Sites,
+};
 use steering::load::meter::Meter;
 use tokio::{
     sync::{mpsc, watch},
@@ -43,13 +49,8 @@ use crate::{
     dns::{Dns, DnsParts, NameServerSetup},
     edge::reload::{ReloadHandle, apply_secret},
     peer_api::PeerApi,
-    proxy::{Auditor, Forgeries, Proxy},
-    purges::{Checks, Purges},
-    sites::Sites,
-    telemetry::{
-        metrics::{Metrics, Shed},
-        records::Records,
-    },
+    proxy::Proxy,
+    telemetry::records::Records,
     workers::{self, summaries::scarce_memory},
 };
 

@@ -1,19 +1,16 @@
 //! An edge node: an HTTP cache that tries its peers before the origin.
 //!
-//! The [`serve`] crate accepts connections, and [`proxy`] looks each request up in the [`cache`] crate. On a miss, the
-//! request drives a fill from peers or the origin (the [`upstream`] crate); if the request ends first, the fill
-//! continues in its own task. Each module uses only those listed after it:
+//! The [`serve`] crate accepts connections, and [`proxy`] serves each request from the [`cache`] crate. On a miss, the
+//! [`fetch`] crate fills the cache from peers or the origin (the [`upstream`] crate). The [`state`] crate has the sites,
+//! purges and metrics. Each module uses only those listed after it:
 //!
 //! - [`edge`]: builds, runs, reloads and upgrades the node;
 //! - [`workers`]: background jobs; [`peer_api`]: serves other edges;
 //! - [`admin`]: serves the operator;
 //! - [`dns`]: the name server, and this edge's load and measurements for steering;
-//! - [`proxy`]: serves visitors and fills the cache;
-//! - [`popularity`]: offers popular objects to other edges;
+//! - [`proxy`]: serves visitors;
 //! - [`certificates`]; [`config`];
-//! - [`telemetry`]: metrics and the access log;
-//! - [`purges`]: the purges that this node has applied; [`trust`]: the nodes that it trusts;
-//! - [`sites`]: the compiled rules of each site.
+//! - [`telemetry`]: the access log and traffic summaries; [`trust`]: the nodes that this node trusts.
 //!
 //! **Invariant:** the cache and upstream crates do not depend on each other.
 
@@ -25,20 +22,18 @@ pub mod config;
 mod dns;
 pub mod edge;
 mod peer_api;
-mod popularity;
 mod proxy;
-mod purges;
-mod sites;
 mod telemetry;
 mod trust;
 mod workers;
 
 /// The purge journal and the list of recent purges, exported for the simulations.
 #[doc(hidden)]
-pub use self::purges::{
+pub use state::purges::{
     journal::{Frame, Journal},
     recent::RecentRecords,
 };
+
 pub use self::{
     certificates::{authority, in_comments as certificates_in_comments},
     config::sites::check_credentials,

@@ -8,7 +8,7 @@
 //! - `pass` goes straight to the origin, and [padding] contacts no other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
-//!   [popular](crate::popularity::announce) objects, each at most once a minute. This node fetches them as
+//!   [popular](state::popularity::announce) objects, each at most once a minute. This node fetches them as
 //!   for a client. That may cause requests to other nodes, but never another prefetch.
 //! - Name servers and control planes read the state of [steering](dns), from memory only.
 //! - A control plane drains this node, or returns it to service, for the operator.
@@ -49,11 +49,17 @@ use cluster::{
     object::key::Key,
     wire::{self, WarmBatch},
 };
+use fetch::{Auditor, Fetcher, Prefetcher, Relay, RelayRequest};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use runtime::{clock::Clock, log_limit::LogLimit};
 use serve::{Connection, NotAdmitted};
+use state::{
+    metrics::Metrics,
+    popularity::announce::{self, Announcer},
+    purges::Purges,
+};
 use tokio::{sync::Semaphore, time::timeout};
 use tracing::warn;
 use upstream::{
@@ -67,15 +73,7 @@ use self::{
     inspection::INSPECTIONS_MAX,
     upload_limits::Uploads,
 };
-use crate::{
-    admin::Admin,
-    peer_api::prefetch::Warmer,
-    popularity::announce::{self, Announcer},
-    proxy::{Auditor, Fetcher, Prefetcher, Relay, RelayRequest},
-    purges::Purges,
-    telemetry::metrics::Metrics,
-    trust::TrustState,
-};
+use crate::{admin::Admin, peer_api::prefetch::Warmer, trust::TrustState};
 
 /// Maximum number of addresses whose first refusal is logged; beyond that, refusals are only counted.
 const LOGGED_MAX: usize = 1024;
@@ -134,7 +132,7 @@ impl PeerApi {
         membership: Weak<Membership>,
     ) -> Self {
         Self {
-            announcer: fetcher.announcer().clone(),
+            announcer: fetcher.services().announcer.clone(),
             relay: Relay::new(fetcher.clone()),
             auditor: Auditor::new(fetcher.clone()),
             warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),

@@ -1,43 +1,26 @@
-//! The request path: receive → lookup → fetch → deliver. The cache and the upstream crate do not depend on each other;
-//! the modules here look objects up in the cache and fill it from upstream.
+//! The visitor's path: receive → lookup → deliver. The [`Fetcher`] looks objects up and fetches them.
 //!
 //! A client always reads from an entry, complete or growing, so the same code delivers a hit, a miss and a coalesced
-//! request. A fetch outlives the request that leads it ([`fill::running_fill`]), so a client that disconnects does not
-//! cancel the response for others.
+//! request.
 //!
 //! The modules form layers. Each uses only those that come later in this list:
 //!
 //! 1. [`fast`]: [`FastProxy`] serves plain client requests, and leaves the rest to `Proxy`.
-//! 2. [`receive`], [`cached`], [`ranges`], [`pass`], [`respond`]: the steps by which [`Proxy`] serves a client.
-//! 3. [`audit`], [`prefetch`], [`for_peers`]: [`Auditor`] compares objects from other nodes with the origin,
-//!    [`Prefetcher`] fetches objects ahead of demand, and [`Relay`] serves other nodes.
-//! 4. [`lookup`], [`fill`]: [`Fetcher`] looks objects up and fetches them, for all of the above.
-//! 5. [`invalidation`]: removes changed objects, here and on other nodes.
-//! 6. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
-//! 7. [`services`]: the cache, the upstream clients and the other [`Services`] that every layer uses.
-//! 8. [`guard`]: rate limits, logins, signed links and the browser challenge.
+//! 2. [`receive`], [`cached`], [`pass`], [`respond`]: the steps by which [`Proxy`] serves a client.
+//! 3. [`guard`]: rate limits, logins, signed links and the browser challenge.
 
-mod audit;
 mod cached;
 mod fast;
-mod fill;
-mod for_peers;
 mod guard;
-mod invalidation;
-mod lookup;
 mod pass;
-mod prefetch;
-mod ranges;
 mod receive;
-mod request;
 pub(crate) mod respond;
-mod server_timing;
-mod services;
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cache::{Filler, Source, deliver::cache_status::Fwd};
+use fetch::{Fetcher, SiteRequest, add_server_timing};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use runtime::{
@@ -45,39 +28,29 @@ use runtime::{
     request_error::{Kind, ServeError},
 };
 use serve::{Connection, body::RequestBody, floods::Floods, visitor::TrustedProxies};
+use state::{
+    Services,
+    metrics::Outcome,
+    sites::{forward, rules::origin_plan::FALLBACK},
+};
 use tokio::sync::watch;
 use upstream::origin::wants_event_stream;
 
 pub(crate) use self::{
-    audit::{Auditor, Forgeries},
     fast::{FastProxy, multiplexed::LastSite},
-    fill::{Fetcher, slice::wanted_slices},
-    for_peers::{
-        shield::{Relay, RelayRequest},
-        swarm::SwarmBody,
-    },
-    guard::AccessGuard,
     pass::upload::UploadLimits,
-    prefetch::{PrefetchError, Prefetcher, RetryAdvice},
     receive::purge_methods::is_purge,
-    request::validity::SiteUrl,
-    services::Services,
 };
 use self::{
-    request::SiteRequest,
+    guard::AccessGuard,
     respond::{
         alt_svc,
-        body::{InFlightRequest, Payload},
+        body::{InFlightRequest, Payload, Trace},
         build_response,
         compressor::Compressor,
     },
 };
-use crate::{
-    certificates::Certificates,
-    config::Config,
-    sites::{forward, rules::origin_plan::FALLBACK},
-    telemetry::{metrics::Outcome, records::Records},
-};
+use crate::{certificates::Certificates, config::Config, telemetry::records::Records};
 
 /// The handler for client requests. A cloneable handle.
 #[derive(Clone)]
@@ -88,6 +61,8 @@ pub(crate) struct Proxy {
 /// The state that only client requests need.
 struct ProxyState {
     fetcher: Arc<Fetcher>,
+    /// The counters and keys of access rules.
+    guard: AccessGuard,
     compressor: Compressor,
     /// The certificates, which supply responses to ACME challenges.
     certificates: Certificates,
@@ -117,10 +92,15 @@ impl Proxy {
         records: Records,
         http3: Option<u16>,
     ) -> Self {
-        let via = forward::via(Version::HTTP_11, &fetcher.services.me);
+        let via = forward::via(Version::HTTP_11, &fetcher.services().me);
+        let secret = config
+            .cluster
+            .as_ref()
+            .map(|cluster| cluster.secret.clone());
         let trusted_proxies = TrustedProxies::new(&config.listen.trusted_proxies);
         let state = Arc::new(ProxyState {
-            compressor: Compressor::new(fetcher.services.clone()),
+            compressor: Compressor::new(fetcher.services().clone()),
+            guard: AccessGuard::new(secret),
             fetcher: Arc::new(fetcher),
             certificates,
             floods,
@@ -142,7 +122,7 @@ impl Proxy {
     }
 
     fn services(&self) -> &Services {
-        &self.state.fetcher.services
+        self.state.fetcher.services()
     }
 
     /// Sets the trusted proxies. The change applies to new connections.
@@ -157,7 +137,7 @@ impl Proxy {
 
     /// Waits briefly for running fills to finish, then refuses new ones.
     pub(crate) async fn drain(&self) {
-        self.fetcher().admission.drain().await;
+        self.fetcher().drain().await;
     }
 
     /// Handles one request. Errors are turned into responses.
@@ -211,7 +191,7 @@ impl Proxy {
             return origin_response;
         }
         if is_purge(&request) {
-            if let Err(error) = request::parse::check_framing(flaw, request.headers()) {
+            if let Err(error) = receive::parse::check_framing(flaw, request.headers()) {
                 let request_line = format!("{} {}", request.method(), request.uri());
                 return self.error_response(None, request_line, &error, true);
             }
@@ -288,7 +268,7 @@ impl Proxy {
         };
         self.edit_response(request, &mut response, error.as_ref());
         let started_ms = request.validity.now_ms;
-        server_timing::finish(
+        add_server_timing(
             self.services(),
             request.site(),
             started_ms,
@@ -358,7 +338,7 @@ impl Proxy {
         headers.insert(header::ALLOW, forward::ALLOW);
         // RFC 9110 §9.3.7: a response to OPTIONS without content states its length as zero.
         headers.insert(header::CONTENT_LENGTH, 0.into());
-        let trace = request.trace(Outcome::Pass, Source::Memory, status);
+        let trace = Trace::of(request, Outcome::Pass, Source::Memory, status);
         Some(Ok(build_response(status, headers, Payload::empty(trace))))
     }
 }

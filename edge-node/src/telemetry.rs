@@ -1,4 +1,3 @@
-//! Prometheus [`metrics`], and the [`records`] of requests for the access log and the traffic summaries.
+//! The [`records`] of requests, for the access log and the traffic summaries.
 
-pub(crate) mod metrics;
 pub(crate) mod records;

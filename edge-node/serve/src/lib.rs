@@ -15,7 +15,7 @@
 //!
 //! - [`http3`], [`listener`], [`server`], [`stream`], [`preamble`], [`open_connections`];
 //! - [`limits`]: the settings of one listener, which include its [`guard`], [`handover`] and [`unserved`] recorder;
-//! - [`fast_path`]; [`visitor`]: the client behind any proxies;
+//! - [`fast_path`]; [`visitor`]: the client behind any proxies, and its request's ID;
 //! - [`connection`]; the request [`body`];
 //! - [`floods`]; [`config`].
 

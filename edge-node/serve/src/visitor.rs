@@ -2,6 +2,8 @@
 //! derives it, from the connection's [`ConnectionInfo`] and the headers of trusted proxies; no other module looks at
 //! the socket. No I/O.
 
+pub mod identity;
+
 use std::{
     borrow::Cow,
     net::{IpAddr, SocketAddr},

@@ -30,20 +30,10 @@ use cluster::{
     purge::{Hit, Position, Verdict},
     site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
 };
+use fetch::{SiteUrl, wanted_slices};
 use serde::Serialize;
 use serve::visitor::{Scheme, Visitor};
-use upstream::{
-    origin::selection::OriginReport,
-    peers::{AvoidedPeer, cost::Comparison},
-    shield::report::ShieldsReport,
-};
-
-use super::{
-    Admin, error_response,
-    why::{self, Case},
-};
-use crate::{
-    proxy::{SiteUrl, wanted_slices},
+use state::{
     purges::{PurgeSubject, Purges, tags::tag_names},
     sites::{
         ResolvedSite, Sites,
@@ -55,6 +45,16 @@ use crate::{
             path::PathForms,
         },
     },
+};
+use upstream::{
+    origin::selection::OriginReport,
+    peers::{AvoidedPeer, cost::Comparison},
+    shield::report::ShieldsReport,
+};
+
+use super::{
+    Admin, error_response,
+    why::{self, Case},
 };
 
 /// The response body of `/explain`.

@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use cache::TierUsage;
 use cluster::{membership::node::Phase, wire::Outage};
+use state::metrics::{as_i64, raise, raise_all};
 
 use super::Admin;
-use crate::telemetry::metrics::{as_i64, raise, raise_all};
 
 impl Admin {
     pub(super) fn refresh_metrics(&self) {

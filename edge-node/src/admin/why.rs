@@ -14,9 +14,8 @@ use cache::{
 };
 use cluster::site::access::Access;
 use http::{HeaderMap, Method, header};
+use state::sites::rules::{Bypass, CompiledSite, access::Verdict};
 use upstream::peers::cost::{Comparison, Order};
-
-use crate::sites::rules::{Bypass, CompiledSite, access::Verdict};
 
 /// A request, and everything that determines its response.
 #[derive(Clone)]
@@ -379,7 +378,7 @@ mod tests {
     use serve::visitor::Scheme;
 
     use super::*;
-    use crate::sites::rules::{access::AccessRequest, path::PathForms};
+    use state::sites::rules::{access::AccessRequest, path::PathForms};
 
     const STORED_MS: u64 = 784_111_777_000;
     const NOW_MS: u64 = STORED_MS + 12_000;

@@ -9,14 +9,12 @@ use cluster::{
     site::{BadSite, Site, SiteMap, SiteSet},
 };
 use runtime::process::{json_file, write_behind::WriteBehind};
+use state::sites::{Sites, public_endpoints::PublicEndpoints, rules::access::address_file::Ranges};
 use tokio::task::{JoinError, spawn_blocking};
 use tracing::warn;
 use upstream::origin::credentials;
 
-use crate::{
-    config::Config,
-    sites::{Sites, public_endpoints::PublicEndpoints, rules::access::address_file::Ranges},
-};
+use crate::config::Config;
 
 /// The file in the data directory with the local copy of the site registry.
 pub(crate) const FILE: &str = "sites.json";

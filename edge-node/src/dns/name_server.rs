@@ -18,6 +18,7 @@ use cluster::{
     wire::{self, LocatedNetwork, Zone},
 };
 use futures_util::{StreamExt, future::join_all, stream};
+use state::sites::Sites;
 use steering::{
     dns::{records::Records, response::Authority, server::DnsSockets},
     health::monitor::{Monitor, UPDATE_INTERVAL},
@@ -28,7 +29,6 @@ use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 use tracing::{debug, error, info};
 
 use super::Dns;
-use crate::sites::Sites;
 
 /// Interval between fetches of the edges' new measurements, and between checks for a new geo database.
 const PULL_INTERVAL: Duration = Duration::from_secs(5);

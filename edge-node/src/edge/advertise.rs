@@ -8,12 +8,10 @@ use std::{
 
 use cluster::membership::{node::NodeInfo, outward_address};
 use serve::visitor::{Scheme, is_private};
+use state::sites::{public_endpoints::authority, rules::own_names::with_port};
 
 use super::{Addresses, StartError};
-use crate::{
-    config::AdvertiseSection,
-    sites::{public_endpoints::authority, rules::own_names::with_port},
-};
+use crate::config::AdvertiseSection;
 
 /// The clients of a listener.
 #[derive(Clone, Copy, Debug)]

@@ -7,12 +7,12 @@ use std::{
 };
 
 use cache::{store, tiers::changes};
+use state::purges::{journal, last_contact, origin_declared};
 use upstream::peers::ranking;
 
 use crate::{
     certificates,
     config::sites,
-    purges::{journal, last_contact, origin_declared},
     trust,
     workers::{seeds, summaries::leftovers},
 };

@@ -9,8 +9,16 @@ use cluster::{
     link::{Links, auth::Verifier},
     membership::Membership,
 };
+use fetch::{Fetcher, FetcherConfig, Forgeries};
 use runtime::clock::Clock;
 use serve::{Guard, floods::Floods};
+use state::{
+    Services,
+    metrics::Metrics,
+    popularity::announce::Announcer,
+    purges::{Checks, Purges},
+    sites::{Sites, public_endpoints::PublicEndpoints},
+};
 use tokio::{sync::watch, task::JoinSet};
 use upstream::Upstream;
 
@@ -20,11 +28,8 @@ use crate::{
     config::{Config, sites},
     dns::Dns,
     peer_api::{PeerApi, upload_limits::Uploads},
-    popularity::announce::Announcer,
-    proxy::{AccessGuard, Fetcher, Forgeries, Proxy, Services},
-    purges::{Checks, Purges},
-    sites::{Sites, public_endpoints::PublicEndpoints},
-    telemetry::{metrics::Metrics, records::Records},
+    proxy::Proxy,
+    telemetry::records::Records,
     trust::TrustState,
     workers::{
         self,
@@ -70,12 +75,6 @@ impl Parts {
         let (cache, metrics) = (self.cache.clone(), self.metrics.clone());
         let services = Services {
             announcer: Announcer::new(self.upstream.clone(), cache, metrics, offers),
-            guard: AccessGuard::new(
-                config
-                    .cluster
-                    .as_ref()
-                    .map(|cluster| cluster.secret.clone()),
-            ),
             me: config.id.clone(),
             cache: self.cache.clone(),
             upstream: self.upstream.clone(),
@@ -85,8 +84,14 @@ impl Parts {
             metrics: self.metrics.clone(),
             clock: self.clock.clone(),
         };
+        let current = self.config.clone();
+        let fetcher_config = FetcherConfig {
+            fills: config.limits.fills,
+            audits: config.peer.audits,
+            is_one_client: Box::new(move |address| current.load().is_one_client(address)),
+        };
         Proxy::new(
-            Fetcher::new(services, &self.config, self.refusals.clone()),
+            Fetcher::new(services, fetcher_config, self.refusals.clone()),
             &config,
             self.certificates.clone(),
             self.floods.clone(),

@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use cluster::{crypto::secret::ClusterSecret, membership::Membership};
 use runtime::process::reload::Changes;
 use serve::{Guard, visitor::TrustedProxies};
+use state::sites::{Sites, public_endpoints::PublicEndpoints};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -19,7 +20,6 @@ use crate::{
         sites::{self, SitesError},
     },
     proxy::{Proxy, UploadLimits},
-    sites::{Sites, public_endpoints::PublicEndpoints},
     telemetry::records::Records,
 };
 

@@ -19,6 +19,14 @@ use cluster::{
     object::digest::Holdings,
 };
 use runtime::{clock::Clock, process::directory::LockedDir};
+use state::{
+    metrics::Metrics,
+    purges::{Checks, Purges},
+    sites::{
+        Sites,
+        public_endpoints::{PublicEndpoints, PublicEndpointsParts},
+    },
+};
 use tokio::{sync::watch, task::spawn_blocking};
 use upstream::{Upstream, UpstreamConfig};
 
@@ -26,15 +34,7 @@ use super::{Addresses, Environment, StartError, advertise::advertise};
 use crate::{
     certificates::{Certificates, CertificatesParts},
     config::{Config, sites},
-    purges::{Checks, Purges},
-    sites::{
-        Sites,
-        public_endpoints::{PublicEndpoints, PublicEndpointsParts},
-    },
-    telemetry::{
-        metrics::Metrics,
-        records::{Records, RecordsParts},
-    },
+    telemetry::records::{Records, RecordsParts},
     trust::{TrustParts, TrustState},
     workers,
 };

@@ -12,6 +12,7 @@ use cache::{entry::growing::BodyError, tiers::body_reader::BodyReader};
 use futures_util::stream::{BoxStream, StreamExt as _};
 use http_body::{Body, Frame};
 use runtime::timer::Alarm;
+use state::metrics::Metrics;
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc::Receiver},
     time::Instant,
@@ -19,7 +20,6 @@ use tokio::{
 use upstream::shield::protocol;
 
 use super::upload_limits::Upload;
-use crate::telemetry::metrics::Metrics;
 
 /// Timeout for reading the next bytes of an object from disk. Beyond it, the disk is stalled, and the peer is better
 /// served elsewhere.

@@ -11,6 +11,7 @@ use cluster::{
         manifest::{Manifest, PieceHash, author::Author, run_hash},
     },
 };
+use fetch::SwarmBody;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use tokio::time::timeout;
@@ -20,7 +21,6 @@ use upstream::{
 };
 
 use super::{PeerApi, PeerBody, Transfer, pieces, response_with, upload_limits::Upload};
-use crate::proxy::SwarmBody;
 
 /// Maximum wait for a piece that is still arriving or being read from disk. The peer waits longer for the response
 /// headers ([`peers::HEAD_TIMEOUT`]), which leaves time for a slow connection.

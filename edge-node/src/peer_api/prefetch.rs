@@ -11,20 +11,17 @@ use cluster::{
     object::key::Key,
     wire::{WARM_IDLE_TIMEOUT_S, WarmBatch, WarmResult, WarmSource, WarmStep},
 };
+use fetch::{PrefetchError, Prefetcher, RetryAdvice};
 use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
+use state::metrics::Metrics;
 use tokio::{
     sync::Semaphore,
     time::{sleep, timeout},
 };
 use tracing::debug;
-
-use crate::{
-    proxy::{PrefetchError, Prefetcher, RetryAdvice},
-    telemetry::metrics::Metrics,
-};
 
 /// Maximum number of concurrent prefetches: enough for small files from an origin 100 ms away, and few compared with
 /// the fills that clients may cause.

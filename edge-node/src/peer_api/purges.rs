@@ -16,12 +16,13 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use serde::Serialize;
 use serve::Connection;
+use state::purges::ApplyError;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use upstream::shield::protocol;
 
 use super::{PeerApi, PeerBody, requested_url, response_with, signed_body};
-use crate::{purges::ApplyError, trust::PurgeHandling};
+use crate::trust::PurgeHandling;
 
 /// Maximum body size: a page of records plus the surrounding JSON.
 const BODY_BYTES_MAX: usize = PURGE_PAGE_BYTES_MAX + (64 << 10);

@@ -1,18 +1,16 @@
 //! Serves a client request through the cache: looks it up, starts or joins a fill, and chooses what to deliver.
 
+mod ranges;
+
 use std::sync::Arc;
 
 use cache::{FillRole, Filler, deliver::cache_status::Fwd, entry::Entry};
-use http::{Method, Response, header};
+use fetch::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX, SiteRequest, StaleEntry};
+use http::{Method, Response};
 use runtime::request_error::{Kind, ServeError, Side};
+use state::metrics::Outcome;
 
-use super::{
-    Proxy,
-    lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX, StaleEntry},
-    request::SiteRequest,
-    respond::body::Payload,
-};
-use crate::telemetry::metrics::Outcome;
+use super::{Proxy, respond::body::Payload};
 
 impl Proxy {
     /// Serves a request through the cache. Starts with a lookup, unless an earlier lookup has already yielded `filler`.
@@ -28,7 +26,7 @@ impl Proxy {
             let found = match filler.take() {
                 Some(filler) => LookupResult::absent(filler),
                 None => {
-                    let in_slices = || may_slice && self.prefers_slices(request);
+                    let in_slices = || may_slice && self.fetcher().prefers_slices(request);
                     self.fetcher().look_up(request, in_slices).await
                 }
             };
@@ -111,22 +109,13 @@ impl Proxy {
         }
         if stale.is_usable {
             if let FillRole::Fill(filler) = role {
-                let stored = Some(entry.clone());
-                // The visitor does not wait for the revalidation, so it need not carry the visitor's range.
-                let request = match site_request.head.headers.contains_key(header::RANGE) {
-                    true => &Arc::new(site_request.for_whole(self.services().now())),
-                    false => site_request,
-                };
-                let fill = (self.fetcher()).begin_fill(filler, request, stored, method.clone());
-                drop(fill);
+                self.fetcher()
+                    .revalidate_in_background(filler, site_request, entry.clone());
             }
             return Ok(Attempt::Entry(entry, DeliveryInfo::hit(Outcome::Stale)));
         }
-        let outages = &self.fetcher().outages;
-        match outages.unresponsive(&site_request.site().name) {
-            Some((error, false))
-                if site_request.may_serve_on_error(&entry, self.services().now()) =>
-            {
+        match self.fetcher().outage(site_request) {
+            Some(error) if site_request.may_serve_on_error(&entry, self.services().now()) => {
                 role.leave();
                 Ok(Attempt::Entry(
                     entry,
@@ -195,7 +184,7 @@ impl Proxy {
         // If the origin has ignored this request's range, requesting it again would not help.
         let may_skip_ahead = delivery.own_headers.is_none();
         if may_skip_ahead && request.is_range_out_of_reach(entry) {
-            if let Some(response) = self.pass_from_holders(request).await? {
+            if let Some(response) = self.serve_from_holders(request).await? {
                 return Ok(Some(response));
             }
             let sliced = self.serve_from_slices(request, Some(entry), Fwd::Partial);

@@ -13,9 +13,10 @@ mod write;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::clock::Clock;
 use serve::fast_path::PlainRequest;
+use state::Services;
 use tokio::time::Instant;
 
-use super::{Proxy, services::Services};
+use super::Proxy;
 
 /// The fast-path handler for plain requests. Requests that it cannot decide take the full path through the [`Proxy`]. A
 /// cloneable handle.

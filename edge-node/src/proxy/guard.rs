@@ -13,11 +13,16 @@ use cluster::{
         access::{Action, Count, DIFFICULTY_DEFAULT, Per, Rate},
         path_pattern::PathPattern,
         secret,
-        signed::{Bearer, LinkError, SignedLink},
+        signed::{Bearer, LinkError},
     },
 };
+use fetch::{Credentials, SiteRequest};
 use http::{HeaderMap, HeaderValue};
 use runtime::{clients::client, request_error::Kind};
+use state::sites::rules::{
+    access::{AccessRule, Refusal},
+    path::PathForms,
+};
 use tokio::time::Instant;
 
 use self::{
@@ -25,7 +30,6 @@ use self::{
     limiter::{Counter, Limiter, Quota},
     passwords::{LoginError, Passwords, basic_credentials},
 };
-use crate::sites::rules::{access::AccessRule, path::PathForms};
 
 /// How many wrong passwords an address may send.
 const LOGIN_FAILURES: Rate = Rate {
@@ -51,25 +55,16 @@ pub(super) struct GuardedRequest<'a> {
     pub now_ms: u64,
 }
 
-/// The parts of a request that only access rules see, and not the cache, other nodes or the origin.
-#[derive(Debug, Default)]
-pub(super) struct Credentials {
-    /// The signed link, and the request target as it was sent.
-    pub link: Option<(SignedLink, String)>,
-    pub authorization: Option<HeaderValue>,
-    /// The request headers before the site's rules changed them, if an access rule needs them.
-    pub sent_headers: Option<HeaderMap>,
-}
-
-/// Why the guard refuses a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
-    /// The visitor must wait this long.
-    Limited(Duration),
-    /// The visitor must solve a challenge of this difficulty.
-    Challenge(u8),
-    /// Any other error.
-    Other(Kind),
+impl<'a> GuardedRequest<'a> {
+    pub(super) fn of(request: &'a SiteRequest) -> Self {
+        let sent_headers = request.credentials.sent_headers.as_ref();
+        Self {
+            site: request.site(),
+            address: request.client.visitor.address,
+            headers: sent_headers.unwrap_or(&request.head.headers),
+            now_ms: request.validity.now_ms,
+        }
+    }
 }
 
 impl AccessGuard {
@@ -245,16 +240,6 @@ impl AccessGuard {
     fn challenge_keys(&self) -> Vec<[u8; 32]> {
         let secret = self.secret.as_ref();
         secret.map_or_else(|| vec![self.own_key], ClusterSecret::challenge_keys)
-    }
-}
-
-impl Refusal {
-    pub(super) fn kind(self) -> Kind {
-        match self {
-            Self::Limited(_) => Kind::RateLimited,
-            Self::Challenge(_) => Kind::Challenge,
-            Self::Other(kind) => kind,
-        }
     }
 }
 

@@ -7,26 +7,19 @@ pub(super) mod upload;
 use std::sync::Arc;
 
 use cache::{
-    Outcome as Filled,
     deliver::cache_status::Fwd,
     entry::{self, Entry},
     policy,
 };
+use fetch::{DeliveryInfo, SiteRequest, StoreResult, origin_error};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header};
 use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
+use state::{Moment, sites::forward};
 use upstream::{http_client, origin::OriginBody};
 
 use self::upload::Contention;
-use super::{
-    Proxy,
-    fill::{origin::FetchingShield, origin_request::origin_error},
-    invalidation::targets,
-    lookup::DeliveryInfo,
-    request::{SiteRequest, validity::Moment},
-    respond::body::Payload,
-};
-use crate::sites::forward;
+use super::{Proxy, respond::body::Payload};
 
 impl Proxy {
     /// Forwards the request to the origin and streams the response to this client.
@@ -54,11 +47,13 @@ impl Proxy {
             is_unread,
         } = self.send(request, body, headers, fwd).await?;
         let (status, header_map) = (response.status(), response.headers());
-        self.invalidate(request, status, header_map, moment).await;
+        self.fetcher()
+            .invalidate(request, status, header_map, moment)
+            .await;
         let storable = may_store.then(|| request.storable(&response));
         let mut response = if request.head.method == Method::POST
             && request.client.login.is_none()
-            && self.is_reusable(request, &response)
+            && request.is_reusable(&response)
         {
             // The conditional and range headers of a POST do not apply to its response.
             let plain = HeaderMap::new();
@@ -86,25 +81,6 @@ impl Proxy {
             response.headers_mut().insert(header::CONNECTION, close);
         }
         Ok(response)
-    }
-
-    /// Invalidates the cached objects that the response to a pass-through request shows to be outdated.
-    async fn invalidate(
-        &self,
-        request: &SiteRequest,
-        status: StatusCode,
-        headers: &HeaderMap,
-        moment: Moment,
-    ) {
-        let invalidation = &self.fetcher().invalidation;
-        if policy::invalidates(&request.head.method, status) {
-            invalidation.invalidate_changed(request, headers).await;
-        }
-        invalidation.purge_on_write(request, status, headers).await;
-        // A response on a visitor's authenticated origin connection says nothing about the shared cached copy.
-        if request.client.login.is_none() {
-            (invalidation.withdraw(request, status, moment, None, None)).await;
-        }
     }
 
     /// Forwards a request that `entry` can serve only after revalidation, as a conditional request if possible.
@@ -149,8 +125,8 @@ impl Proxy {
             Ok(PassResponse {
                 response, moment, ..
             }) => {
-                let (invalidation, status) = (&self.fetcher().invalidation, response.status());
-                (invalidation.withdraw(request, status, moment, None, None)).await;
+                let status = response.status();
+                self.fetcher().withdraw(request, status, moment).await;
                 return Ok(self.pass_fill_response(request, response, fwd));
             }
             Err(error) if has_fallback => DeliveryInfo::stale_on_error(&error, fwd),
@@ -197,12 +173,9 @@ impl Proxy {
             }
             None => (http_client::empty(), None),
         };
-        let slot = self.fetcher().admission.origin_slot(site_request).await?;
-        site_request.progress.forwarded.get_or_init(|| fwd);
+        let slot = self.fetcher().origin_slot(site_request).await?;
         let moment = self.services().moment();
-        site_request.open_interim();
-        let request = site_request.to_origin(site_request.head.method.clone(), headers, body);
-        let sending = (self.fetcher()).send_by_fastest_route(site_request, request, slot);
+        let sending = self.fetcher().pass(site_request, headers, body, slot, fwd);
         let result = sending.await;
         let response = result.map_err(|error| match &upload {
             Some(upload) if upload.is_too_large() => ServeError::new(Kind::BodyTooLarge, error),
@@ -211,8 +184,8 @@ impl Proxy {
         if let Some(upload) = &upload {
             upload.response_started();
         }
-        let is_error = policy::is_error(response.status());
-        (self.fetcher().outages).responded(&site_request.site().name, is_error);
+        self.fetcher()
+            .record_response(site_request, response.status());
         let is_unread = site_request.head.version == Version::HTTP_11
             && upload.is_some_and(|upload| upload.is_unread());
         Ok(PassResponse {
@@ -232,21 +205,6 @@ impl Proxy {
         }
     }
 
-    /// Checks whether the response to a POST may serve later GETs (RFC 9110 §9.3.3): it has an explicit lifetime, and
-    /// its `Content-Location` is the request target.
-    fn is_reusable(&self, request: &SiteRequest, response: &Response<OriginBody>) -> bool {
-        let names = &request.site.edits.origin_names;
-        let own = names.replaced(response.headers(), request.visited_url());
-        let location = own.get(header::CONTENT_LOCATION);
-        let location = location.and_then(|location| {
-            let (uri, host) = (&request.head.uri, &request.client.visitor.host);
-            targets::resolve(location.to_str().ok()?, uri, host)
-        });
-        response.status().is_success()
-            && location.is_some_and(|location| location == request.target())
-            && (request.storable(response)).is_ok_and(|freshness| freshness.basis.is_explicit())
-    }
-
     /// Stores the response to a pass-through request, such as a POST, and streams it to the client.
     async fn store_and_deliver(
         &self,
@@ -256,30 +214,19 @@ impl Proxy {
         fwd: Fwd,
         headers: &HeaderMap,
     ) -> Result<Response<Payload>, ServeError> {
-        if response.extensions().get::<FetchingShield>().is_some() {
-            return Ok(self.pass_response(request, response, fwd));
-        }
-        let Ok(slot) = self.fetcher().admission.fill_slot() else {
-            return Ok(self.pass_response(request, response, fwd));
-        };
-        let Some(filler) = self.fetcher().claim(request).await else {
-            // The object is already cached, or another request has just started to fetch it.
-            return Ok(self.pass_response(request, response, fwd));
-        };
-        let waiter = filler.follow();
-        let mut fill = (self.fetcher()).begin_storing(filler, request, response, moment, slot);
-        if let Filled::Shared(entry) = fill.outcome(waiter).await {
-            let delivery = DeliveryInfo {
-                own_headers: request.progress.take_own_headers(),
-                ..DeliveryInfo::filled(true, fwd, entry.head.status)
-            };
-            fill.detach();
-            if let Some(response) = self.deliver(request, headers, &entry, delivery).await? {
-                return Ok(response);
+        let origin_response = match self.fetcher().store(request, response, moment, fwd).await {
+            StoreResult::Declined(response) => Some(response),
+            StoreResult::Started(fill, stored) => {
+                if let Some((entry, delivery)) = stored
+                    && let Some(response) = self.deliver(request, headers, &entry, delivery).await?
+                {
+                    return Ok(response);
+                }
+                fill.private_response().await
             }
-        }
+        };
         let error = || ServeError::new(Kind::Internal, "the origin's response was lost");
-        let origin_response = fill.private_response().await.ok_or_else(error)?;
+        let origin_response = origin_response.ok_or_else(error)?;
         Ok(self.pass_response(request, origin_response, fwd))
     }
 }

@@ -4,6 +4,7 @@
 mod accounting;
 pub(super) mod challenge;
 mod login;
+pub(super) mod parse;
 mod plain_http;
 pub(super) mod purge_methods;
 mod rules;
@@ -11,22 +12,20 @@ mod untrusted;
 
 use cache::policy;
 use cluster::{certificate::acme::challenge_token, site::https::PlainHttp};
+use fetch::{Caller, RequestHead, SiteRequest};
 use http::{Method, Request, Version};
 use runtime::request_error::{Kind, ServeError};
 use serve::{
-    Connection, body::RequestBody, connection::framing::Flaw, floods::Flood, visitor::VisitorSource,
+    Connection,
+    body::RequestBody,
+    connection::framing::Flaw,
+    floods::Flood,
+    visitor::{VisitorSource, identity::Identity},
 };
+use state::sites::{Sites, forward};
 use upstream::http_client::fast::HeaderCase;
 
-use super::{
-    Proxy,
-    pass::tunnel,
-    request::{Caller, RequestHead, SiteRequest, parse},
-};
-use crate::{
-    sites::{Sites, forward},
-    telemetry::records::identity::Identity,
-};
+use super::{Proxy, pass::tunnel};
 
 impl Proxy {
     /// Validates a request and resolves its site and cache key. `identity` is that of its access record, if any.

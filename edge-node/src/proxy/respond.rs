@@ -20,16 +20,17 @@ use cache::{
     policy::{self, Freshness},
 };
 use cluster::site::signed::without_token;
+use fetch::{DeliveryInfo, FetchingShield, SiteRequest};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use runtime::request_error::{ERROR_TYPE, Kind, RETRY_AFTER, ServeError};
+use state::{metrics::Outcome, sites::forward};
 use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
 
 use self::{
     body::{Payload, Trace},
     compressor::Encoding,
 };
-use super::{Proxy, fill::origin::FetchingShield, lookup::DeliveryInfo, request::SiteRequest};
-use crate::{sites::forward, telemetry::metrics::Outcome};
+use super::Proxy;
 
 impl Proxy {
     /// Builds the response from `entry`, applying the range and conditions in `headers`. Returns `None` if part of the
@@ -45,7 +46,7 @@ impl Proxy {
         entry: &Arc<Entry>,
         delivery: DeliveryInfo,
     ) -> Result<Option<Response<Payload>>, ServeError> {
-        self.fetcher().takedowns.check_body(request, entry).await?;
+        self.fetcher().check_body(request, entry).await?;
         let from_disk = Arc::default();
         let (encoding, varies) = self
             .state
@@ -72,7 +73,7 @@ impl Proxy {
             self.record_transfer(entry);
         }
         let source = source_of(entry, &delivery);
-        let mut trace = request.trace(delivery.outcome, source, plan.head.status);
+        let mut trace = Trace::of(request, delivery.outcome, source, plan.head.status);
         trace.from_disk = from_disk;
         if let Body::Growing(growing) = &stored.body {
             trace.growing = Some(growing.clone());
@@ -127,8 +128,7 @@ impl Proxy {
             && !freshness.is_fresh(now_ms)
         {
             request.metrics.stale_on_error.inc();
-            let outages = &self.fetcher().outages;
-            outages.served_stale(&request.site().name, &error.detail);
+            self.fetcher().record_served_stale(request, error);
         }
         let filled_from = delivery.filled.then(|| entry.from.to_string());
         let failed = delivery.origin_error.as_ref().map(|error| error.token());
@@ -200,7 +200,7 @@ impl Proxy {
         };
         let detail = from.to_string();
         self.add_unstored_status(request, fwd, parts.status, &detail, &mut parts.headers);
-        let trace = request.trace(Outcome::Pass, from.source(), parts.status);
+        let trace = Trace::of(request, Outcome::Pass, from.source(), parts.status);
         let payload = match request.head.method {
             Method::HEAD => Payload::empty(trace),
             _ => Payload::origin(body, trace),
@@ -267,7 +267,8 @@ impl Proxy {
         let (status, message) = (error.status(), error.sentence());
         let what = without_token(&what).into_owned();
         tracing::debug!(what, side = ?error.side(), kind = error.token(), detail = &*without_token(&error.detail), "sending error response");
-        let trace = |request: &SiteRequest| request.trace(Outcome::Error, Source::Memory, status);
+        let trace =
+            |request: &SiteRequest| Trace::of(request, Outcome::Error, Source::Memory, status);
         let siteless = || Trace::new(Outcome::Error, Source::Memory, status);
         let mut trace = request.map_or_else(siteless, trace);
         trace.request_line = what;
@@ -317,19 +318,6 @@ impl Proxy {
             false => Payload::whole(text.into(), trace),
         };
         build_response(status, headers, payload)
-    }
-}
-
-impl SiteRequest {
-    /// Creates the trace for a response to this request.
-    pub(super) fn trace(&self, outcome: Outcome, source: Source, status: StatusCode) -> Trace {
-        let mut trace = Trace::new(outcome, source, status);
-        // The request line and the visitor's address are only needed if requests are logged.
-        if body::is_logged() {
-            trace.request_line = format!("{} {}", self.head.method, self.head.uri);
-            trace.visitor = self.client.visitor.known_address();
-        }
-        trace
     }
 }
 

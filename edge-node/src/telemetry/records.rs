@@ -4,10 +4,9 @@
 //! A record starts as a [`Draft`], which holds the request's details until the response has ended. If neither reader is
 //! enabled, a request costs two relaxed atomic loads.
 //!
-//! Imports go one way: from the readers to [`draft`], and from there to [`identity`].
+//! Imports go one way: from the readers to [`draft`].
 
 mod draft;
-pub(crate) mod identity;
 pub(crate) mod log;
 pub(crate) mod summary;
 
@@ -25,16 +24,16 @@ use cache::Source;
 use cluster::membership::node::NodeId;
 use runtime::{clock::Clock, forwarded::HeaderSource};
 use serve::{connection::protocol::Protocol, visitor::Scheme};
+use state::{
+    metrics::{Metrics, Outcome},
+    sites::Sites,
+};
 use tokio::{task::spawn_blocking, time::timeout};
 
 pub(crate) use self::draft::{Draft, Head};
 use self::{
     log::{AccessLog, AccessLogConfig},
     summary::Samples,
-};
-use crate::{
-    sites::Sites,
-    telemetry::metrics::{Metrics, Outcome},
 };
 
 /// Timeout for flushing the access log when the process exits.

@@ -3,9 +3,8 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use state::sites::Sites;
 use tokio::{task::spawn_blocking, time::sleep};
-
-use crate::sites::Sites;
 
 /// Time between two checks of the files.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,13 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use state::sites::Sites;
 use tokio::{
     task::JoinSet,
     time::{MissedTickBehavior, interval},
 };
 use upstream::Upstream;
-
-use crate::sites::Sites;
 
 /// Resolution of the checks' intervals, of which the shortest is a second.
 const TICK: Duration = Duration::from_millis(100);

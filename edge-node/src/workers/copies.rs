@@ -6,14 +6,13 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use cache::Cache;
 use runtime::process::error_chain;
+use state::{purges::Purges, sites::Sites};
 use tokio::{task::spawn_blocking, time::sleep};
 use tracing::warn;
 
 use crate::{
     certificates::Certificates,
     config::{Config, sites},
-    purges::Purges,
-    sites::Sites,
     trust::TrustState,
 };
 

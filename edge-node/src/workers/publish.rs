@@ -12,10 +12,9 @@ use cluster::{
     membership::{Membership, node::Load},
 };
 use runtime::clock::Clock;
+use state::metrics::Metrics;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use upstream::Upstream;
-
-use crate::telemetry::metrics::Metrics;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of nodes in a cluster that publish their round-trip times per second. These take hundreds of bytes and always

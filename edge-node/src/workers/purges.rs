@@ -5,7 +5,7 @@
 //! valid as of the time at which its store last responded.
 //!
 //! If no control plane responds, the peers that are furthest in the log are queried. Any of them may lie, so their
-//! purges take effect here but [prove nothing](crate::purges::Purges::apply_unconfirmed): the same records are
+//! purges take effect here but [prove nothing](state::purges::Purges::apply_unconfirmed): the same records are
 //! requested from a control plane later.
 //!
 //! Before this node trusts its cache after a start, it *joins*: it registers with every reachable control plane, so
@@ -33,6 +33,11 @@ use cluster::{
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use runtime::sync::locked;
+use state::purges::{
+    Checks, Purges,
+    pull::{Batch, Pull},
+    watch::{CHECK_INTERVAL, CHECK_WAIT_MAX, CUT_OFF},
+};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
@@ -41,14 +46,7 @@ use tokio::{
 use tracing::{debug, info, warn};
 use upstream::{Upstream, control_plane::purge_log::PageTimeouts, http_client::Reuse};
 
-use crate::{
-    purges::{
-        Checks, Purges,
-        pull::{Batch, Pull},
-        watch::{CHECK_INTERVAL, CHECK_WAIT_MAX, CUT_OFF},
-    },
-    trust::{TrustState, is_control_plane},
-};
+use crate::trust::{TrustState, is_control_plane};
 
 /// Timeout for a control plane or a peer to start responding.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);

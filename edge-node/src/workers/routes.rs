@@ -4,10 +4,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cluster::{placement::origin_label, site::Site};
+use state::sites::Sites;
 use tokio::time::{MissedTickBehavior, interval};
 use upstream::{Upstream, peers::warm_links::WarmLinks};
-
-use crate::sites::Sites;
 
 /// Interval between checks for new sites and changed routes.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -10,6 +10,7 @@ use cluster::{
     wire::StoredSiteSet,
 };
 use runtime::process::write_behind::WriteBehind;
+use state::sites::{Sites, public_endpoints::PublicEndpoints};
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 use tracing::{info, warn};
 use upstream::Upstream;
@@ -17,7 +18,6 @@ use upstream::Upstream;
 use crate::{
     admin::Readiness,
     config::{Config, sites},
-    sites::{Sites, public_endpoints::PublicEndpoints},
 };
 
 /// The readiness status before the node has sites.
@@ -197,7 +197,8 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::{config::ConfigFile, sites::public_endpoints::PublicEndpointsParts};
+    use crate::config::ConfigFile;
+    use state::sites::public_endpoints::PublicEndpointsParts;
 
     /// Timeout for every wait in these tests.
     const WAIT_MAX: Duration = Duration::from_secs(30);

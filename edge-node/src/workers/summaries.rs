@@ -20,6 +20,7 @@ use cluster::{
     wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary, Traffic},
 };
 use runtime::{clock::Clock, sync::locked};
+use state::metrics::Metrics;
 use tokio::{
     sync::watch,
     task::{JoinSet, spawn_blocking},
@@ -36,7 +37,7 @@ use cache::Cache;
 
 use self::{machine::CpuTimes, outbox::Outbox};
 use crate::{
-    telemetry::{metrics::Metrics, records::summary::Samples},
+    telemetry::records::summary::Samples,
     trust::{TrustState, is_control_plane},
 };
 

@@ -81,9 +81,11 @@ fn sources(path: &Path, all: &mut Vec<PathBuf>) {
 /// An object is signed when another node first asks for it, so no visitor waits for a signature.
 #[test]
 fn only_responses_to_other_nodes_sign_objects() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../edge-node/src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../edge-node");
     let mut files = Vec::new();
-    sources(&root, &mut files);
+    for folder in ["src", "fetch/src", "state/src"] {
+        sources(&root.join(folder), &mut files);
+    }
     let signs = |file: &&PathBuf| {
         let code = fs::read_to_string(file).unwrap();
         code.contains(".author_to_send(")
@@ -92,7 +94,7 @@ fn only_responses_to_other_nodes_sign_objects() {
     let signing: BTreeSet<_> = signing
         .map(|file| file.strip_prefix(&root).unwrap())
         .collect();
-    let expected = ["peer_api/holder.rs", "proxy/for_peers/shield.rs"];
+    let expected = ["src/peer_api/holder.rs", "fetch/src/for_peers/shield.rs"];
     assert_eq!(signing, expected.map(Path::new).into());
 }
 
@@ -124,7 +126,7 @@ fn registered(path: &str, prefix: &str) -> BTreeSet<String> {
 fn every_metric_of_both_programs_is_in_the_manual() {
     let page = file("docs/reference/metrics.md");
     for (program, prefix) in [
-        ("edge-node/src/telemetry/metrics.rs", "edge_"),
+        ("edge-node/state/src/metrics.rs", "edge_"),
         ("control-plane/src/metrics.rs", "control_plane_"),
     ] {
         let quoted = page.split('`').filter(|text| text.starts_with(prefix));

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use cluster::site::{Site, redirects::RequestUrl};
 use serve::visitor::Scheme;
+use state::sites::rules::access::{Checks, Verdict};
 
 use super::{KeyedRequest, Reasons};
-use crate::sites::rules::access::{Checks, Verdict};
 
 impl KeyedRequest<'_> {
     /// Describes the settings of the rules that match the path.

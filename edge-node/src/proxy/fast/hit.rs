@@ -19,6 +19,7 @@ use cache::{
     tiers::body_reader::BodyReader,
 };
 use cluster::{object::key::Key, site::redirects::RequestUrl};
+use fetch::SiteUrl;
 use futures_util::TryStreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::forwarded::HeaderSource;
@@ -26,18 +27,16 @@ use serve::{
     fast_path::{self, Chunks},
     visitor::{Scheme, Visitor},
 };
+use state::sites::rules::{
+    access::{AccessRequest, Checks, Verdict},
+    by_path::PathSettings,
+    headers::Variables,
+    origin_plan::FALLBACK,
+    response_edits::controls_caches,
+};
 
 use super::{FastProxy, host_context::HostContext};
-use crate::{
-    proxy::{guard::GuardedRequest, request::validity::SiteUrl},
-    sites::rules::{
-        access::{AccessRequest, Checks, Verdict},
-        by_path::PathSettings,
-        headers::Variables,
-        origin_plan::FALLBACK,
-        response_edits::controls_caches,
-    },
-};
+use crate::proxy::guard::GuardedRequest;
 
 /// The parts of a plain request that a cache lookup needs.
 pub(super) struct HitRequest<'a> {
@@ -248,7 +247,8 @@ impl FastProxy {
             now_ms: hit.now_ms,
         };
         let rules = site.access.selected(hit.checks).map(|(_, rule)| rule);
-        self.services()
+        self.proxy
+            .state
             .guard
             .admits_hit(rules, request)
             .then_some(())

@@ -9,15 +9,10 @@ use serve::{
     connection::{country::Country, protocol::ProtocolVersions},
     visitor::Visitor,
 };
+use state::{metrics::Outcome, sites::forward};
 
 use super::{FastProxy, RequestTime, hit::Hit, host_context::HostContext};
-use crate::{
-    sites::forward,
-    telemetry::{
-        metrics::Outcome,
-        records::{Completion, Draft, Head, Records},
-    },
-};
+use crate::telemetry::records::{Completion, Draft, Head, Records};
 
 /// The response details in the access record of a hit.
 pub(super) struct HitRecord {

@@ -7,18 +7,18 @@ use cluster::object::key::Key;
 use http::HeaderMap;
 use runtime::forwarded::HeaderSource;
 use serve::visitor::{Scheme, Visitor, VisitorSource};
-use upstream::origin::fast_path::OriginFastPath;
-
-use super::FastProxy;
-use crate::{
-    proxy::request::parse,
+use state::{
+    metrics::SiteMetrics,
     sites::{
         Sites,
         public_endpoints::SchemeDecision,
         rules::{CompiledSite, fast_path::FastPathScope},
     },
-    telemetry::metrics::SiteMetrics,
 };
+use upstream::origin::fast_path::OriginFastPath;
+
+use super::FastProxy;
+use crate::proxy::receive::parse;
 
 /// How long to cache whether a host has a certificate, in milliseconds.
 const CERTIFICATE_TTL_MS: u64 = 1_000;

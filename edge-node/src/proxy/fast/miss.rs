@@ -22,13 +22,24 @@ use cache::{
     },
 };
 use cluster::{object::key::Key, site::signed::has_token, wire::origin_id};
+use fetch::{DeliveryInfo, DetachOnDrop, FillSlot};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Version, header};
 use runtime::forwarded::HeaderSource as _;
 use serve::{
     Connection,
     connection::protocol::ProtocolVersions,
     fast_path::{self, PendingResponse, PlainRequest},
-    visitor::Visitor,
+    visitor::{
+        Visitor,
+        identity::{Identity, REQUEST_ID, TRACEPARENT},
+    },
+};
+use state::{
+    Moment,
+    sites::{
+        forward::{self, HeaderAction, Hop},
+        rules::webdav,
+    },
 };
 use upstream::{
     http_client::fast::BorrowedResponse,
@@ -42,18 +53,6 @@ use super::{
     host_context::HostContext,
     pending::{PendingRequest, PendingResult},
     write::{HEAD_CAPACITY, write_cache_status, write_header, write_headers, write_status},
-};
-use crate::{
-    proxy::{
-        fill::{admission::FillSlot, detach_on_drop::DetachOnDrop},
-        lookup::DeliveryInfo,
-        request::validity::Moment,
-    },
-    sites::{
-        forward::{self, HeaderAction, Hop},
-        rules::webdav,
-    },
-    telemetry::records::identity::{Identity, REQUEST_ID, TRACEPARENT},
 };
 
 /// Response headers, besides hop-by-hop ones, that prevent storing or serving a response unchanged. A response with one
@@ -106,7 +105,7 @@ impl FastProxy {
         if !can_forward_unchanged(request) || !shields.is_for_origin(&context.site.config, key) {
             return None;
         }
-        let slot = self.proxy.fetcher().admission.try_fill_slot()?;
+        let slot = self.proxy.fetcher().try_fill_slot()?;
         let filler = self.services().cache.claim_absent(key, received.at)?;
         filler.set_reach(Level::Origin as u8);
         let Some(mut ready) = fast_path.reserve() else {

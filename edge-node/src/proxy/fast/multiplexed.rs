@@ -9,6 +9,7 @@ use serve::{
     Connection,
     fast_path::{HeaderClass, classify_header},
 };
+use state::sites::{forward, public_endpoints::SchemeDecision};
 
 use super::{
     FastProxy, RequestTime,
@@ -17,7 +18,6 @@ use super::{
 };
 use crate::{
     proxy::{receive::challenge, respond::body::Payload},
-    sites::{forward, public_endpoints::SchemeDecision},
     telemetry::records::Head,
 };
 

@@ -5,24 +5,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cache::{Filler, policy};
+use fetch::{Caller, RequestHead, SiteRequest};
 use http::{Response, Version};
 use serve::{
     Connection,
     connection::protocol::ProtocolVersions,
     fast_path::{self, FastResponse, PendingResponse, PlainRequest},
-    visitor::Visitor,
+    visitor::{Visitor, identity::Identity},
 };
+use state::sites::ResolvedSite;
 use tokio::time::Instant;
 use upstream::http_client::fast::HeaderCase;
 
 use super::{FastProxy, filter_headers, host_context::HostContext, method_of};
 use crate::{
-    proxy::{
-        request::{Caller, RequestHead, SiteRequest},
-        respond::body::{Account, InFlightRequest, Payload},
-    },
-    sites::ResolvedSite,
-    telemetry::records::{Head, identity::Identity},
+    proxy::respond::body::{Account, InFlightRequest, Payload},
+    telemetry::records::Head,
 };
 
 /// The context of a pending plain request: its visitor, connection, and request and trace IDs.

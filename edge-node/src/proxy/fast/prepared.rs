@@ -20,15 +20,15 @@ use cache::{
 use cluster::object::integrity::CONTENT_DIGEST;
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use runtime::forwarded::HeaderSource;
-
-use super::{FastProxy, hit::Hit, write::write_head};
-use crate::sites::{
+use state::sites::{
     forward,
     rules::{
         own_names::{self, VisitedUrl},
         response_edits::make_private,
     },
 };
+
+use super::{FastProxy, hit::Hit, write::write_head};
 
 impl FastProxy {
     /// Returns the hit in the content coding that the visitor accepts, with its prepared headers. Returns `None` if the

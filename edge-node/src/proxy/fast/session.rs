@@ -16,8 +16,9 @@ use serve::{
     fast_path::{
         FastPath, FastResponse, PendingResponse, PlainRequest, SentBytesRecorder as _, Session,
     },
-    visitor::VisitorSource,
+    visitor::{VisitorSource, identity::Identity},
 };
+use state::sites::{forward, public_endpoints::SchemeDecision, rules::response_edits::add_via};
 
 use super::{
     FastProxy, RequestTime, filter_headers,
@@ -30,8 +31,7 @@ use super::{
 };
 use crate::{
     proxy::receive::challenge,
-    sites::{forward, public_endpoints::SchemeDecision, rules::response_edits::add_via},
-    telemetry::records::{Draft, Head, identity::Identity},
+    telemetry::records::{Draft, Head},
 };
 
 impl FastPath for FastProxy {

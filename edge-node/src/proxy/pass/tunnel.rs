@@ -10,12 +10,14 @@ use std::{
 };
 
 use cache::{Source, deliver::cache_status::Fwd, policy};
+use fetch::{SiteRequest, origin_error};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use runtime::{net::BoxStream, request_error::ServeError};
 use serve::body::RequestBody;
+use state::metrics::Outcome;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{oneshot, watch},
@@ -24,17 +26,12 @@ use tokio::{
 use tracing::debug;
 use upstream::{http_client, shield::pass::tunnel::Tunnel};
 
-use crate::{
-    proxy::{
-        Proxy,
-        fill::origin_request::origin_error,
-        request::SiteRequest,
-        respond::{
-            body::{Payload, Trace},
-            build_response,
-        },
+use crate::proxy::{
+    Proxy,
+    respond::{
+        body::{Payload, Trace},
+        build_response,
     },
-    telemetry::metrics::Outcome,
 };
 
 const UPGRADE_HEADERS: [HeaderName; 2] = [header::CONNECTION, header::UPGRADE];
@@ -78,15 +75,11 @@ impl Proxy {
         if let Some(protocol) = protocol {
             headers.insert(header::UPGRADE, protocol);
         }
-        let slot = self.fetcher().admission.origin_slot(site_request).await?;
-        site_request.progress.forwarded.get_or_init(|| Fwd::Bypass);
-        site_request.open_interim();
-        let request = site_request.to_origin(
-            site_request.head.method.clone(),
-            headers,
-            http_client::empty(),
-        );
-        let sending = (self.fetcher()).send_by_fastest_route(site_request, request, slot);
+        let slot = self.fetcher().origin_slot(site_request).await?;
+        let body = http_client::empty();
+        let sending = self
+            .fetcher()
+            .pass(site_request, headers, body, slot, Fwd::Bypass);
         let result = sending.await;
         let mut origin_response = result.map_err(origin_error)?;
         if origin_response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -107,7 +100,7 @@ impl Proxy {
             headers.insert(name, value);
         }
         let status = StatusCode::SWITCHING_PROTOCOLS;
-        let mut trace = site_request.trace(Outcome::Pass, Source::Origin, status);
+        let mut trace = Trace::of(site_request, Outcome::Pass, Source::Origin, status);
         trace.tunnel = Some(tunnel);
         let mut response = build_response(status, headers, Payload::empty(trace));
         *response.extensions_mut() = std::mem::take(origin_response.extensions_mut());

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use fetch::RequestHead;
 use http::{HeaderMap, Method, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -27,8 +28,6 @@ use upstream::{
     http_client::{self, BoxError},
     origin::Origins,
 };
-
-use crate::proxy::request::RequestHead;
 
 /// The window over which a client's upload rate is measured. Only time spent waiting for the client counts.
 const RATE_WINDOW: Duration = Duration::from_secs(10);

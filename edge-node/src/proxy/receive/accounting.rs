@@ -16,6 +16,7 @@ use serve::{
     fast_path::SentBytesRecorder as _,
     preamble::{Handshake, HandshakeObserver},
 };
+use state::{metrics::Outcome, sites::Sites};
 use tokio::time::Instant;
 
 use crate::{
@@ -23,11 +24,7 @@ use crate::{
         Proxy,
         respond::body::{Account, InFlightRequest, Payload, Trace},
     },
-    sites::Sites,
-    telemetry::{
-        metrics::Outcome,
-        records::{Draft, Head},
-    },
+    telemetry::records::{Draft, Head},
 };
 
 impl Proxy {

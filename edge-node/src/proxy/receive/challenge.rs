@@ -5,14 +5,12 @@ use bytes::Bytes;
 use cache::Source;
 use cluster::certificate::acme::CHALLENGE_PATH;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use state::metrics::Outcome;
 
-use crate::{
-    proxy::{
-        Proxy,
-        request::parse,
-        respond::body::{Payload, Trace},
-    },
-    telemetry::metrics::Outcome,
+use crate::proxy::{
+    Proxy,
+    receive::parse,
+    respond::body::{Payload, Trace},
 };
 
 /// Checks whether a request target may be an ACME challenge, which must not be served from the cache.

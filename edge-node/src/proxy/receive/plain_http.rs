@@ -1,9 +1,9 @@
 //! The redirect from plain HTTP to HTTPS.
 
+use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
-
-use crate::{proxy::request::SiteRequest, sites::rules::own_names::with_port};
+use state::sites::rules::own_names::with_port;
 
 /// How long browsers may cache a permanent redirect. Without `Cache-Control` they keep it forever, although the site
 /// may change it, or one day have no certificate.

@@ -16,21 +16,18 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, heade
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use runtime::request_error::{ERROR_TYPE, Kind, ServeError};
 use serve::{Connection, body::RequestBody, visitor::VisitorSource};
+use state::{metrics::Outcome, sites::Sites};
 use tokio::time::{Duration, Instant, sleep, timeout};
 use upstream::control_plane::submit_purge::SubmitPurgeError;
 
 use super::no_site;
-use crate::{
-    proxy::{
-        Proxy,
-        request::parse,
-        respond::{
-            body::{Payload, Trace},
-            build_response,
-        },
+use crate::proxy::{
+    Proxy,
+    receive::parse,
+    respond::{
+        body::{Payload, Trace},
+        build_response,
     },
-    sites::Sites,
-    telemetry::metrics::Outcome,
 };
 
 /// Maximum body size of a purge request. Only Fastly API requests have a body: at most 256 tags of 1 KiB.

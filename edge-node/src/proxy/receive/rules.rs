@@ -11,22 +11,25 @@ use cluster::site::{
     access::{Action, Count},
     normal_host,
 };
+use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
-
-use super::plain_http::{REDIRECT_CACHE_CONTROL, https_redirect};
-use crate::{
-    proxy::{
-        Proxy,
-        guard::Refusal,
-        request::SiteRequest,
-        respond::{body::Payload, build_response},
-    },
+use state::{
+    metrics::Outcome,
     sites::{
         public_endpoints::SchemeDecision,
-        rules::access::{Checks, Verdict},
+        rules::access::{Checks, Refusal, Verdict},
     },
-    telemetry::metrics::Outcome,
+};
+
+use super::plain_http::{REDIRECT_CACHE_CONTROL, https_redirect};
+use crate::proxy::{
+    Proxy,
+    guard::GuardedRequest,
+    respond::{
+        body::{Payload, Trace},
+        build_response,
+    },
 };
 
 impl Proxy {
@@ -112,13 +115,13 @@ impl Proxy {
             if is_preflight && rule.written.action != Action::Limit {
                 continue;
             }
-            let (guard, country) = (&self.services().guard, request.client.country.as_deref());
+            let (guard, country) = (&self.state.guard, request.client.country.as_deref());
             let applied = guard
-                .apply(rule, request.guarded(), credentials, country)
+                .apply(rule, GuardedRequest::of(request), credentials, country)
                 .await;
-            applied.map_err(|refusal| request.refuse(index, refusal))?;
+            applied.map_err(|refusal| refuse(request, index, refusal))?;
         }
-        self.fetcher().takedowns.check_request(request, verdict)
+        self.fetcher().check_verdict(request, verdict)
     }
 
     /// Counts a request that the cache cannot serve for the limits on misses, once.
@@ -137,10 +140,10 @@ impl Proxy {
         let mut rules = request.site.access.selected(request.decisions.checks);
         rules.try_for_each(|(index, rule)| {
             let counted = self
-                .services()
+                .state
                 .guard
-                .count(rule, request.guarded(), Count::Misses);
-            counted.map_err(|refusal| request.refuse(index, refusal))
+                .count(rule, GuardedRequest::of(request), Count::Misses);
+            counted.map_err(|refusal| refuse(request, index, refusal))
         })
     }
 
@@ -160,16 +163,14 @@ impl Proxy {
             ..self.cache_status(Handling::Generated)
         }
         .append_to(&mut headers);
-        let trace = request.trace(Outcome::Pass, Source::Memory, status);
+        let trace = Trace::of(request, Outcome::Pass, Source::Memory, status);
         build_response(status, headers, Payload::empty(trace))
     }
 }
 
-impl SiteRequest {
-    /// Notes that the access rule with this index refuses the request, and returns the error.
-    fn refuse(&self, index: usize, refusal: Refusal) -> ServeError {
-        let _ = self.progress.refusal.set(refusal);
-        let detail = format!("access rule {} of site {}", index + 1, self.site().name);
-        ServeError::new(refusal.kind(), detail)
-    }
+/// Notes that the access rule with this index refuses the request, and returns the error.
+fn refuse(request: &SiteRequest, index: usize, refusal: Refusal) -> ServeError {
+    let _ = request.progress.refusal.set(refusal);
+    let detail = format!("access rule {} of site {}", index + 1, request.site().name);
+    ServeError::new(refusal.kind(), detail)
 }

@@ -26,7 +26,7 @@ use upstream::origin::{OriginBody, OriginError};
 
 pub(crate) use self::{
     in_flight::InFlightRequest,
-    trace::{Account, BytesBySource, Trace, is_logged},
+    trace::{Account, Trace},
 };
 
 /// A response body.

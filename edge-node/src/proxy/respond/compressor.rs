@@ -17,9 +17,11 @@ use cache::{
     key,
 };
 use cluster::{object::manifest::PieceHash, site::compression::Coding};
+use fetch::SiteRequest;
 use futures_util::StreamExt as _;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
+use state::Services;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::spawn_blocking,
@@ -29,7 +31,6 @@ use tracing::debug;
 use upstream::{origin::is_event_stream, peers::FIRST_PIECES};
 
 use super::body::Payload;
-use crate::proxy::{request::SiteRequest, services::Services};
 
 /// Maximum size of a body that is compressed before its first response, which takes a few milliseconds.
 const INLINE_BYTES_MAX: u64 = 128 << 10;
@@ -60,23 +61,21 @@ pub(super) enum Encoding {
     OnTheFly(Coding),
 }
 
-impl SiteRequest {
-    /// Returns the content coding to apply to an uncompressed response to this request. `headers` are the request
-    /// headers whose range and conditions apply to the response.
-    fn coding(&self, headers: &HeaderMap) -> Option<Coding> {
-        // HEAD reports the length that ranges refer to, whether or not a compressed copy exists. `If-Match` needs the
-        // strong ETag, which only the uncompressed body has.
-        if self.head.method == Method::HEAD
-            || headers.contains_key(header::RANGE)
-            || headers.contains_key(header::IF_MATCH)
-            || choice::has_no_transform(&self.head.headers)
-        {
-            return None;
-        }
-        let accepted = self.head.headers.get_all(header::ACCEPT_ENCODING).iter();
-        let accepted = accepted.map(HeaderValue::as_bytes);
-        choice::coding_for(accepted, self.rules.compression.codings())
+/// Returns the content coding to apply to an uncompressed response to `request`. `headers` are the request
+/// headers whose range and conditions apply to the response.
+fn coding_for(request: &SiteRequest, headers: &HeaderMap) -> Option<Coding> {
+    // HEAD reports the length that ranges refer to, whether or not a compressed copy exists. `If-Match` needs the
+    // strong ETag, which only the uncompressed body has.
+    if request.head.method == Method::HEAD
+        || headers.contains_key(header::RANGE)
+        || headers.contains_key(header::IF_MATCH)
+        || choice::has_no_transform(&request.head.headers)
+    {
+        return None;
     }
+    let accepted = request.head.headers.get_all(header::ACCEPT_ENCODING).iter();
+    let accepted = accepted.map(HeaderValue::as_bytes);
+    choice::coding_for(accepted, request.rules.compression.codings())
 }
 
 impl Compressor {
@@ -100,7 +99,7 @@ impl Compressor {
         if !choice::is_compressible(compression, head.status, &*head.headers, entry.length()) {
             return (Encoding::Identity, false);
         }
-        let Some(coding) = request.coding(headers) else {
+        let Some(coding) = coding_for(request, headers) else {
             return (Encoding::Identity, true);
         };
         let encoding = match entry.codings.of(coding) {
@@ -291,7 +290,7 @@ impl Compressor {
             return;
         }
         choice::vary(response.headers_mut());
-        if let Some(coding) = request.coding(&HeaderMap::new()) {
+        if let Some(coding) = coding_for(request, &HeaderMap::new()) {
             self.encode_response(response, coding);
         }
     }

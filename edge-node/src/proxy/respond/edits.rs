@@ -1,14 +1,15 @@
 //! The last steps of a site's rules: error pages, then response headers.
 
 use bytes::Bytes;
+use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header};
 use runtime::request_error::{Kind, ServeError};
+use state::sites::rules::{
+    access::Refusal, headers::set, origin_plan::FALLBACK, response_edits::make_private,
+};
 
 use super::body::Payload;
-use crate::{
-    proxy::{Proxy, guard::Refusal, request::SiteRequest},
-    sites::rules::{headers::set, origin_plan::FALLBACK, response_edits::make_private},
-};
+use crate::proxy::{Proxy, guard::GuardedRequest};
 
 /// `Retry-After` during maintenance, in seconds.
 const MAINTENANCE_RETRY_S: u64 = 300;
@@ -96,9 +97,9 @@ impl Proxy {
         let page = match (refusal, own, error) {
             (Some(Refusal::Challenge(difficulty)), ..) => {
                 let body = self
-                    .services()
+                    .state
                     .guard
-                    .challenge_body(request.guarded(), difficulty);
+                    .challenge_body(GuardedRequest::of(request), difficulty);
                 page("Checking your browser", &body, node)
             }
             (_, Some(own), _) => own.clone(),

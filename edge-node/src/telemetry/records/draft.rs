@@ -12,10 +12,10 @@ use runtime::forwarded::HeaderSource;
 use serve::{
     TlsVersion,
     connection::protocol::{Protocol, ProtocolVersions},
-    visitor::Scheme,
+    visitor::{Scheme, identity::Identity},
 };
 
-use super::{Completion, FIELDS, IDENTITIES, MESSAGES, Record, Records, identity::Identity};
+use super::{Completion, FIELDS, IDENTITIES, MESSAGES, Record, Records};
 
 /// Maximum number of headers in a log format, besides `Referer` and `User-Agent`: each is kept in memory until the
 /// response has ended.

@@ -26,6 +26,7 @@ use std::{
 use arc_swap::ArcSwap;
 use runtime::sync::locked;
 use settings::quantity::Share;
+use state::sites::Sites;
 
 pub(crate) use self::{
     destination::{Destination, Rotation},
@@ -33,7 +34,6 @@ pub(crate) use self::{
 };
 use self::{lines::Lines, writer::Writer};
 use super::{Draft, FLUSH_MAX, Record, RecordsParts};
-use crate::sites::Sites;
 
 /// The configuration of an access log.
 #[derive(Clone, Debug)]

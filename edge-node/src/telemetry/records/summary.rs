@@ -282,7 +282,7 @@ mod tests {
     use serve::{connection::protocol::Protocol, visitor::Scheme};
 
     use super::*;
-    use crate::telemetry::metrics::Outcome;
+    use state::metrics::Outcome;
 
     fn record<'a>(target: &'a str, status: u16, referer: &'a str) -> Record<'a> {
         Record {

@@ -6,15 +6,12 @@ use bytes::Bytes;
 use cache::{Source, deliver::cache_status};
 use cluster::{membership::node::NodeId, site::privacy::Privacy};
 use http::{Response, StatusCode};
-use serve::fast_path::SentBytesRecorder;
+use serve::{fast_path::SentBytesRecorder, visitor::identity::Identity};
+use state::metrics::{Outcome, SiteMetrics};
 
 use super::{
     Payload, Trace,
     trace::{Account, InFlightGuard},
-};
-use crate::telemetry::{
-    metrics::{Outcome, SiteMetrics},
-    records::identity::Identity,
 };
 
 /// A request that has no response yet. Dropping it means that the client has left: the request is counted and recorded

@@ -10,15 +10,14 @@ use std::{
 };
 
 use cache::{Source, entry::growing::GrowingBody};
+use fetch::{BytesBySource, SiteRequest};
 use http::StatusCode;
 use serve::connection::{country::Country, protocol::ProtocolVersions};
+use state::metrics::{Metrics, Outcome, SiteMetrics};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::debug;
 
-use crate::telemetry::{
-    metrics::{Metrics, Outcome, SiteMetrics},
-    records::{Completion, Draft, Records},
-};
+use crate::telemetry::records::{Completion, Draft, Records};
 
 /// The accounting data of a response. Dropping it counts and records the request.
 pub(crate) struct Trace {
@@ -75,6 +74,22 @@ impl Trace {
             sent: 0,
             is_truncated: false,
         }
+    }
+
+    /// Creates the trace for a response to `request`.
+    pub(crate) fn of(
+        request: &SiteRequest,
+        outcome: Outcome,
+        source: Source,
+        status: StatusCode,
+    ) -> Self {
+        let mut trace = Self::new(outcome, source, status);
+        // The request line and the visitor's address are only needed if requests are logged.
+        if is_logged() {
+            trace.request_line = format!("{} {}", request.head.method, request.head.uri);
+            trace.visitor = request.client.visitor.known_address();
+        }
+        trace
     }
 
     /// Creates the trace of a request whose client left before there was a response.
@@ -210,23 +225,8 @@ impl Drop for InFlightGuard {
     }
 }
 
-/// Bytes of one body, by where they came from.
-#[derive(Debug, Default)]
-pub(crate) struct BytesBySource([AtomicU64; Source::ALL.len()]);
-
-impl BytesBySource {
-    /// Adds `bytes` to the count of `source`.
-    pub(crate) fn add(&self, source: Source, bytes: u64) {
-        self.0[source as usize].fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    fn of(&self, source: Source) -> u64 {
-        self.0[source as usize].load(Ordering::Relaxed)
-    }
-}
-
 /// Checks whether individual requests are logged; if not, a [`Trace`] needs no log text.
-pub(crate) fn is_logged() -> bool {
+fn is_logged() -> bool {
     tracing::enabled!(target: "access", tracing::Level::DEBUG)
         || tracing::enabled!(tracing::Level::DEBUG)
 }

@@ -8,16 +8,14 @@ mod variable;
 use std::{io::Write as _, time::Duration};
 
 use cluster::site::signed::value_without_token;
+use state::metrics::Outcome;
 
 pub(super) use self::second::Second;
 use self::{
     escape::{Escape, push_address, push_number, push_seconds},
     variable::{Variable, describe_errors, field_index, lookup},
 };
-use crate::telemetry::{
-    metrics::Outcome,
-    records::{Draft, Record},
-};
+use crate::telemetry::records::{Draft, Record};
 
 const COMBINED: &str = "$remote_addr - $remote_user [$time_local] \"$request\" $status $body_bytes_sent \
                         \"$http_referer\" \"$http_user_agent\"";

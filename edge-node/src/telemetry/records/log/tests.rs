@@ -10,12 +10,10 @@ use serve::{
     connection::protocol::{Protocol, ProtocolVersions},
     visitor::Scheme,
 };
+use state::metrics::{Metrics, Outcome};
 
 use super::*;
-use crate::telemetry::{
-    metrics::{Metrics, Outcome},
-    records::{Completion, Head, Records},
-};
+use crate::telemetry::records::{Completion, Head, Records};
 
 fn compiled(sites: &[Site]) -> Sites {
     let set = SiteSet {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use runtime::{clock::Clock, log_limit::LogLimit};
+use state::metrics::Metrics;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -21,7 +22,7 @@ use super::{
     lines::{CHUNK_BYTES, Chunk, Lines, SITE_END},
     syslog::Syslog,
 };
-use crate::telemetry::{metrics::Metrics, records::RecordsParts};
+use crate::telemetry::records::RecordsParts;
 
 /// Maximum interval between writes; under load they are more frequent.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,0 +1,135 @@
+//! Cache fills: the sources of a missing object, and the order in which they are tried.
+//!
+//! A fill starts in [`running_fill`], and [`source_order`] chooses among [`peers`], [`shield`] and [`origin`]. A body
+//! whose source fails continues in [`relayed_body`] or [`piece_fetch`].
+
+pub(super) mod admission;
+pub(super) mod audit_queue;
+pub(super) mod detach_on_drop;
+pub(super) mod from_nodes;
+pub(super) mod last_hop;
+pub(super) mod next_source;
+pub(super) mod origin;
+pub(super) mod origin_request;
+pub(super) mod outage;
+pub(super) mod peer_copy;
+pub(super) mod peers;
+pub(super) mod piece_fetch;
+mod piece_verifier;
+pub(super) mod pieces;
+pub(super) mod purged;
+pub(super) mod relayed_body;
+pub(super) mod running_fill;
+pub(super) mod shield;
+pub(super) mod slice;
+pub(super) mod source_order;
+mod verification;
+pub(super) mod version;
+
+use std::sync::Arc;
+
+use settings::quantity::Share;
+use state::{Services, sites::rules::access::Verdict};
+use upstream::origin::queue::OriginSlot;
+
+use cache::{entry::Entry, policy::refusals::Refusals};
+use runtime::{log_limit::LogLimit, request_error::ServeError};
+use tokio::sync::Semaphore;
+
+use self::{
+    admission::{Admission, ClientCheck, FillSlot},
+    audit_queue::AuditQueue,
+    outage::Outages,
+};
+use super::{
+    invalidation::Invalidation,
+    request::{SiteRequest, takedown::TakedownCheck},
+};
+
+/// The component that looks objects up and fetches missing ones from other nodes or the origin.
+pub struct Fetcher {
+    pub(super) services: Arc<Services>,
+    pub(super) admission: Admission,
+    pub(super) takedowns: TakedownCheck,
+    pub(super) outages: Outages,
+    pub(super) invalidation: Invalidation,
+    pub(super) audits: AuditQueue,
+    pub(super) refusals: Refusals,
+    /// The slot that allows one [probe for purged objects](Self::probe_for_purged) at a time.
+    purge_probe_slot: Semaphore,
+    /// The rate limit for warnings about edges that fetched a body that does not match its digest.
+    digest_mismatch_log: LogLimit,
+    /// The rate limit for warnings about shields that sent unsigned objects.
+    unsigned_object_log: LogLimit,
+}
+
+/// The settings of a [`Fetcher`].
+pub struct FetcherConfig {
+    /// Maximum number of concurrent fills.
+    pub fills: usize,
+    /// The share of objects from other nodes that is audited.
+    pub audits: Share,
+    /// Checks whether an address belongs to a single client, which then gets only its share of an origin's slots.
+    pub is_one_client: ClientCheck,
+}
+
+impl Fetcher {
+    /// Creates a fetcher. It records in `refusals` why responses were not stored.
+    pub fn new(services: Services, config: FetcherConfig, refusals: Refusals) -> Self {
+        let services = Arc::new(services);
+        Self {
+            admission: Admission::new(services.clone(), config.fills, config.is_one_client),
+            takedowns: TakedownCheck(services.clone()),
+            outages: Outages::default(),
+            invalidation: Invalidation::new(services.clone()),
+            audits: AuditQueue::new(config.audits, services.metrics.clone()),
+            refusals,
+            purge_probe_slot: Semaphore::new(1),
+            digest_mismatch_log: LogLimit::default(),
+            unsigned_object_log: LogLimit::default(),
+            services,
+        }
+    }
+
+    /// Returns the services that this fetcher uses.
+    pub fn services(&self) -> &Arc<Services> {
+        &self.services
+    }
+
+    /// Tries to acquire a slot for a fill that the caller runs itself.
+    pub fn try_fill_slot(&self) -> Option<FillSlot> {
+        self.admission.try_fill_slot()
+    }
+
+    /// Acquires a slot at the site's origins, queueing if necessary.
+    pub async fn origin_slot(&self, request: &SiteRequest) -> Result<OriginSlot, ServeError> {
+        self.admission.origin_slot(request).await
+    }
+
+    /// Waits briefly for running fills to finish, then refuses new ones.
+    pub async fn drain(&self) {
+        self.admission.drain().await;
+    }
+
+    /// Fails if `verdict` denies the request or takes its URL down.
+    pub fn check_verdict(&self, request: &SiteRequest, verdict: Verdict) -> Result<(), ServeError> {
+        self.takedowns.check_request(request, verdict)
+    }
+
+    /// Fails if the body of `entry` is taken down.
+    pub async fn check_body(&self, request: &SiteRequest, entry: &Entry) -> Result<(), ServeError> {
+        self.takedowns.check_body(request, entry).await
+    }
+
+    /// Returns the last error if the site's origin is unresponsive, and enough requests are trying it already.
+    pub fn outage(&self, request: &SiteRequest) -> Option<ServeError> {
+        let (error, may_try) = self.outages.unresponsive(&request.site().name)?;
+        (!may_try).then_some(error)
+    }
+
+    /// Records that a stale object is served in place of the origin's `error`.
+    pub fn record_served_stale(&self, request: &SiteRequest, error: &ServeError) {
+        let site = &request.site().name;
+        self.outages.served_stale(site, &error.detail);
+    }
+}

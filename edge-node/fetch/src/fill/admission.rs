@@ -1,0 +1,129 @@
+//! Load shedding on this node. Fills without waiters, such as background revalidations, are shed first; then new misses
+//! and pass-through requests. Cache hits are unaffected, because they need none of the slots managed here.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use state::{Services, metrics::Shed};
+
+use cache::Filler;
+use cluster::membership::node::NodeId;
+use runtime::request_error::{Kind, ServeError};
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+use upstream::origin::queue::{OriginSlot, QueueError};
+
+use crate::request::SiteRequest;
+
+/// How long a shutdown waits for fills after all clients are served. Committing a complete body takes far less time,
+/// and an incomplete one is not worth waiting for.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Admission control: decides which work may start on this node, and counts the work it sheds.
+pub(crate) struct Admission {
+    fills: Arc<Semaphore>,
+    fills_max: u32,
+    services: Arc<Services>,
+    is_one_client: ClientCheck,
+}
+
+/// A function that checks whether an address belongs to a single client.
+pub(crate) type ClientCheck = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
+
+/// A slot for one fill. Dropping it lets another fill start.
+pub type FillSlot = OwnedSemaphorePermit;
+
+impl Admission {
+    pub(crate) fn new(services: Arc<Services>, fills: usize, is_one_client: ClientCheck) -> Self {
+        let fills_max = u32::try_from(fills).unwrap_or(u32::MAX);
+        Self {
+            fills: Arc::new(Semaphore::new(fills_max as usize)),
+            fills_max,
+            services,
+            is_one_client,
+        }
+    }
+
+    /// Checks whether there is capacity for prefetches: at least half of the fill slots are free.
+    pub(crate) fn has_spare_capacity(&self) -> bool {
+        self.fills.available_permits() * 2 >= self.fills_max as usize
+    }
+
+    /// Acquires a fill slot. There is no queue: if all slots are taken, the request fails.
+    pub(crate) fn fill_slot(&self) -> Result<FillSlot, ServeError> {
+        let permit = self.fills.clone().try_acquire_owned();
+        permit.map_err(|_| self.shed(Shed::Fills, "too many concurrent fills"))
+    }
+
+    /// Tries to acquire a fill slot, for callers that can do without one. A failure is not counted as load shedding.
+    pub(crate) fn try_fill_slot(&self) -> Option<FillSlot> {
+        self.fills.clone().try_acquire_owned().ok()
+    }
+
+    /// Waits up to `DRAIN_TIMEOUT` for running fills to finish, then refuses new ones.
+    pub(crate) async fn drain(&self) {
+        let all = timeout(DRAIN_TIMEOUT, self.fills.acquire_many(self.fills_max)).await;
+        self.fills.close();
+        drop(all);
+    }
+
+    /// Acquires a slot at the site's origins, queueing if necessary.
+    pub(crate) async fn origin_slot(
+        &self,
+        request: &SiteRequest,
+    ) -> Result<OriginSlot, ServeError> {
+        let client = self.client(request);
+        let origins = &self.services.upstream.origins;
+        let slot = origins.acquire_slot(request.site(), client).await;
+        slot.map_err(|rejection| {
+            let reason = match rejection {
+                QueueError::Full => Shed::OriginQueueFull,
+                QueueError::Timeout => Shed::OriginQueueTimeout,
+            };
+            self.shed_for(Kind::OriginBusy, reason, rejection)
+        })
+    }
+
+    /// Acquires an origin slot for a fill. A fill without waiters does not queue: for example a background
+    /// revalidation, or a fill whose clients have disconnected.
+    pub(super) async fn fill_origin_slot(
+        &self,
+        request: &SiteRequest,
+        filler: &Filler,
+    ) -> Result<OriginSlot, ServeError> {
+        tokio::select! {
+            biased;
+            slot = self.origin_slot(request) => slot,
+            () = filler.no_waiters() => Err(self.shed(Shed::Unwanted, "no client is waiting for the fill")),
+        }
+    }
+
+    /// Returns the client address to charge an origin slot to, or `None` if many visitors may share that address.
+    fn client(&self, request: &SiteRequest) -> Option<IpAddr> {
+        let address = request.client.visitor.known_address()?;
+        (self.is_one_client)(address).then_some(address)
+    }
+
+    /// Returns the error for an overloaded shield. This node does not fetch the object itself instead, because n nodes
+    /// would then send the origin n times as many requests as the shield is allowed to.
+    pub(super) fn shed_by_shield(&self, shield: &NodeId, kind: Kind) -> ServeError {
+        let detail = format!("shield {shield} is overloaded");
+        self.shed_for(kind, Shed::Shield, detail)
+    }
+
+    /// Checks whether the process is shutting down and refuses new fills.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.fills.is_closed()
+    }
+
+    fn shed(&self, reason: Shed, detail: impl ToString) -> ServeError {
+        self.shed_for(Kind::Overloaded, reason, detail)
+    }
+
+    fn shed_for(&self, kind: Kind, reason: Shed, detail: impl ToString) -> ServeError {
+        self.services.metrics.shed(reason);
+        ServeError::new(kind, detail)
+    }
+}

@@ -1,0 +1,202 @@
+//! Fills from the origin: the requests for missing, stale and partial objects, and the storing of their responses.
+
+mod response;
+mod rest;
+mod unstored;
+
+use std::sync::atomic::Ordering;
+
+use cache::{
+    Filler,
+    entry::{Entry, Head, Provenance},
+    policy::{self, RequestFacts, UnstorableReason, refusals::Refusal},
+    vary,
+};
+use cluster::membership::node::NodeId;
+use http::{HeaderMap, Method, Response, StatusCode};
+use runtime::request_error::{Kind, ServeError};
+use state::{Moment, sites::forward};
+use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
+
+use super::Fetcher;
+use crate::request::{SiteRequest, progress::LeaderSender};
+
+/// A response extension that names the shield that fetched the response from the origin for this node.
+#[derive(Clone)]
+pub struct FetchingShield(pub NodeId);
+
+impl Fetcher {
+    /// Sends the visitor's request to the origin, for an object that is not stored or whose `stale` entry cannot be
+    /// revalidated for this visitor.
+    pub(crate) async fn fetch(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        stale: Option<&Entry>,
+        method: Method,
+        leader: LeaderSender,
+    ) {
+        let headers = self.origin_headers(request, self.fill_headers(request));
+        let (is_conditional, is_head) = (forward::is_conditional(&headers), method == Method::HEAD);
+        if request.is_authorized() && !self.services.cache.is_cacheable(request.object_key()) {
+            request
+                .progress
+                .is_likely_private
+                .store(true, Ordering::Relaxed);
+        }
+        let result = self.request_origin(Some(&filler), request, method, headers);
+        let (mut response, moment) = match result.await {
+            Ok(result) => result,
+            Err(error) => return filler.fail(error),
+        };
+        let has_fallback =
+            stale.is_some_and(|entry| request.may_serve_on_error(entry, self.services.now()));
+        if policy::is_error(response.status()) && (has_fallback || filler.has_rescue()) {
+            return fail_with(filler, request, response, leader);
+        }
+        if is_head {
+            let _ = leader.send(response);
+            return filler.retry_lookups();
+        }
+        if is_conditional {
+            response.extensions_mut().insert(ConditionsSent);
+        }
+        let filled = self.fill_from_response(filler, request, response, moment, leader);
+        filled.await;
+    }
+
+    /// Revalidates `entry` with the origin.
+    pub(crate) async fn validate(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        entry: &Entry,
+        method: Method,
+        leader: LeaderSender,
+    ) {
+        let (stored, targets) = (&entry.head.headers, &request.rules.targets);
+        let headers = self.conditional_headers(request, stored);
+        let headers = headers.unwrap_or_else(|| self.unconditional_headers(request));
+        let is_head = method == Method::HEAD;
+        let result = self.request_origin(Some(&filler), request, method, headers);
+        let (response, moment) = match result.await {
+            Ok(result) => result,
+            Err(error) => return filler.fail(error),
+        };
+        let status = response.status();
+        if status == StatusCode::NOT_MODIFIED {
+            let fresh = policy::freshen(stored, response.headers(), targets, self.services.now());
+            let received = (response.headers(), moment);
+            self.renew(filler, request, entry, fresh, received, leader)
+                .await;
+        } else if policy::is_error(status) && request.may_serve_on_error(entry, self.services.now())
+        {
+            fail_with(filler, request, response, leader);
+        } else if !is_head {
+            if status == StatusCode::PARTIAL_CONTENT && request.object.slice.is_none() {
+                // The response is a range of a newer version, and may not replace the entry, so drop the entry.
+                filler.forget_stored().await;
+            }
+            self.fill_from_response(filler, request, response, moment, leader)
+                .await;
+        } else {
+            let length = entry.length().filter(|_| status == StatusCode::OK);
+            let fresh = length.and_then(|length| {
+                let now_ms = self.services.now();
+                policy::freshen_by_head(stored, length, response.headers(), targets, now_ms)
+            });
+            if fresh.is_some() {
+                let received = (response.headers(), moment);
+                return self
+                    .renew(filler, request, entry, fresh, received, leader)
+                    .await;
+            }
+            // RFC 9111 §4.3.5: the origin has a different representation than the stored one.
+            if status == StatusCode::OK {
+                // Copies on other nodes are outdated too.
+                let before_ms = moment.ms.saturating_sub(1);
+                let cache = &self.services.cache;
+                cache.outdate(request.object.key, before_ms).await;
+            }
+            let (invalidation, own_filler) = (&self.invalidation, Some(&mut filler));
+            (invalidation.withdraw(request, status, moment, own_filler, None)).await;
+            filler.retry_lookups();
+            let _ = leader.send(response);
+        }
+    }
+
+    /// Refreshes `entry` with `fresh`, its headers after merging the `received` ones. If they may not be stored, only
+    /// this request is served with them. If `fresh` is `None` or varies by more headers, the object
+    /// is fetched again.
+    async fn renew(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        entry: &Entry,
+        fresh: Option<HeaderMap>,
+        (received, moment): (&HeaderMap, Moment),
+        leader: LeaderSender,
+    ) {
+        // If the new `Vary` names more headers, refetch: the entry is only known to match those that selected it.
+        let Some(headers) =
+            fresh.and_then(|fresh| vary::with_stored_vary(&entry.head.headers, fresh))
+        else {
+            filler.forget_stored().await;
+            if request.head.method == Method::HEAD {
+                return filler.retry_lookups();
+            }
+            return Box::pin(self.fetch(filler, request, None, Method::GET, leader)).await;
+        };
+        // This request's own cache directives must not affect the copy that is stored for others.
+        let facts = RequestFacts {
+            credentials: request.renewing_credentials(&entry.head),
+            ..RequestFacts::of(&Method::GET, &HeaderMap::new())
+        };
+        let (status, rules) = (entry.head.status, &*request.rules);
+        let (_, withheld) = policy::split_headers(received, &rules.targets, moment.ms);
+        let freshness = match policy::storable(&facts, status, &headers, rules, moment.ms) {
+            Ok(freshness) => freshness,
+            Err(reason) => {
+                let refusal = Refusal::of(reason, status, &headers, rules, self.services.now());
+                self.refusals.record(request.object.key, refusal);
+                let response = self.last_response(request, entry, headers, withheld);
+                // Guests can still revalidate the entry.
+                if reason != UnstorableReason::Credentials {
+                    filler.forget_stored().await;
+                }
+                if let Some(response) = response {
+                    let _ = leader.send(response);
+                }
+                return filler.retry_lookups();
+            }
+        };
+        let mut head = Head {
+            length: entry.length(),
+            part: entry.head.part.clone(),
+            selected_by: entry.head.selected_by.clone(),
+            ..self.head(request, status, headers, Some(freshness), moment)
+        };
+        let author = entry.head.author.as_ref();
+        // Keep the entry's authorship if another node fetched it, or vouched for some of its stored headers.
+        let is_vouched = author.is_some_and(|author| author.voucher.is_some());
+        if is_vouched || entry.head.fetched_by != self.services.me {
+            head = head.with_authorship_of(&entry.head);
+        }
+        request.progress.set_own_headers(withheld);
+        filler.refresh(entry, head, Provenance::Origin).await;
+    }
+}
+
+/// Fails a fill with the origin's error `response`, which is kept for the request in case no holder can replace it.
+fn fail_with(
+    filler: Filler,
+    request: &SiteRequest,
+    response: Response<OriginBody>,
+    leader: LeaderSender,
+) {
+    let detail = format!("origin responded with {}", response.status());
+    if let (true, Ok(mut page)) = (filler.has_rescue(), request.progress.error_page.lock()) {
+        *page = Some(Box::new((response, leader)));
+    }
+    filler.fail(ServeError::new(Kind::BadResponse, detail));
+}

@@ -1,0 +1,320 @@
+//! Handles an origin response: decides whether to store it, and writes it to the cache.
+
+use cache::{
+    BodyWriter, Filler,
+    coding::choice,
+    entry::{self, Head, Provenance, growing::BodyError},
+    policy::{self, Freshness, UnstorableReason, credentials, part::Extent, validator},
+    vary::{self, Vary},
+};
+use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
+use http::{HeaderMap, Response, StatusCode, header, response::Parts};
+use http_body_util::BodyExt;
+use state::Moment;
+use tracing::debug;
+use upstream::{
+    origin::{OriginBody, is_event_stream},
+    shield::protocol::ConditionsSent,
+};
+
+use super::FetchingShield;
+use crate::{
+    fill::{
+        Fetcher,
+        relayed_body::{RelayedFill, StopReason},
+        slice,
+        version::{is_digest_mismatch, strong_etag},
+    },
+    request::{SiteRequest, progress::LeaderSender},
+};
+
+impl Fetcher {
+    pub(crate) async fn fill_from_response(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        response: Response<OriginBody>,
+        moment: Moment,
+        leader: LeaderSender,
+    ) {
+        let status = response.status();
+        let (invalidation, informed_node) = (&self.invalidation, request.requester.node.as_ref());
+        (invalidation.withdraw(request, status, moment, Some(&mut filler), informed_node)).await;
+        let decision = self.store_decision(request, &response, moment);
+        let is_relayed = response.extensions().get::<FetchingShield>().is_some();
+        if is_relayed && decision.storable.is_ok() {
+            // The next request goes to the origin directly, and its response is stored.
+            self.services.cache.mark_cacheable(request.object_key());
+            let _ = leader.send(response);
+            return filler.retry_lookups();
+        }
+        if decision.storable.is_err() || !decision.fits {
+            // The future is boxed because the call is recursive: it may fetch again.
+            return Box::pin(
+                self.leave_unstored(filler, request, response, decision, leader, None),
+            )
+            .await;
+        }
+        let (parts, body) = response.into_parts();
+        let (head, expected) = self.head_to_store(request, &parts, decision, moment);
+        let from = Provenance::Origin;
+        let (filler, head) = match body.whole() {
+            Some(bytes) if expected.is_none_or(|length| length == bytes.len() as u64) => {
+                let shared = filler.share_whole(head, from.clone(), bytes);
+                match shared.await {
+                    Ok(()) => return,
+                    Err(back) => *back,
+                }
+            }
+            _ => (filler, head),
+        };
+        let mut writing = filler.share(head, from);
+        match pump(&mut writing, body, expected).await {
+            Ok(()) => writing.commit().await,
+            Err(BodyError::Source(error))
+                if can_resume(&writing.entry().head) && !is_digest_mismatch(&error) =>
+            {
+                let body = RelayedFill::new(self, request, writing);
+                Box::pin(body.end(Err(StopReason::SourceFailed(error)), &[])).await;
+            }
+            Err(error) => {
+                debug!(uri = %request.head.uri, %error, "fill ended early");
+                writing.fail(error);
+            }
+        }
+    }
+
+    /// Returns the `Head` to store for a response, and the body length that its range declares, if any. Records the
+    /// headers that only this request gets.
+    fn head_to_store(
+        &self,
+        request: &SiteRequest,
+        parts: &Parts,
+        decision: StoreDecision,
+        moment: Moment,
+    ) -> (Head, Option<u64>) {
+        let StoreDecision {
+            status,
+            length,
+            extent,
+            storable,
+            ..
+        } = decision;
+        let (headers, withheld) = self.split_headers(request, parts.status, &parts.headers);
+        request.progress.set_own_headers(withheld);
+        let mut head = self.head(request, status, headers, storable.ok(), moment);
+        let expected = match &extent {
+            Extent::Whole(declared) => *declared,
+            Extent::Part(part) => Some(part.length()),
+            Extent::Unknown => None,
+        };
+        head.length = expected.or(length);
+        if expected.is_some() {
+            head.headers.remove(header::CONTENT_LENGTH);
+        }
+        if let Extent::Part(part) = extent {
+            (head.length, head.part) = (Some(part.of), Some(part));
+            self.services.cache.mark_cacheable(request.object.key);
+        }
+        (head, expected)
+    }
+
+    /// Determines how much of the object a response contains, and whether it may be stored.
+    pub(super) fn store_decision(
+        &self,
+        request: &SiteRequest,
+        response: &Response<OriginBody>,
+        moment: Moment,
+    ) -> StoreDecision {
+        let (status, headers) = (response.status(), response.headers());
+        let length = entry::content_length(headers);
+        let limit = request.rules.object_bytes_max;
+        let limit = limit.min(self.services.cache.object_bytes_max());
+        let extent = request.extent(status, headers, length, limit);
+        let is_selection = match status {
+            _ if request.object.slice.is_some() => false,
+            StatusCode::PARTIAL_CONTENT => request.head.headers.contains_key(header::RANGE),
+            StatusCode::NOT_MODIFIED => response.extensions().get::<ConditionsSent>().is_some(),
+            _ => false,
+        };
+        // A 206 or 304 is cacheable if a 200 with the same headers would be.
+        let is_part = status == StatusCode::PARTIAL_CONTENT && extent != Extent::Unknown;
+        let status = match is_selection || is_part {
+            true => StatusCode::OK,
+            false => status,
+        };
+        let storable =
+            policy::storable(&request.facts(), status, headers, &request.rules, moment.ms);
+        if let Err(reason) = storable {
+            debug!(uri = %request.head.uri, %reason, "response is not cacheable");
+        }
+        let is_for_slices = is_selection
+            && !self.services.cache.is_cacheable(request.object.key)
+            // `Last-Modified` alone does not prove that the request can be repeated: the link may be for one use.
+            && storable.is_ok_and(|f| f.is_shareable() && f.basis != policy::Basis::Heuristic)
+            && validator::range_condition(headers).is_some()
+            && request.wanted_slices(&self.services).is_some();
+        let fits = match &extent {
+            // `Connection` lists `Cache-Control` as hop-by-hop, so it would not be stored, but other nodes need it to
+            // compute freshness.
+            _ if policy::headers::is_named_by_connection(headers, &header::CACHE_CONTROL) => false,
+            Extent::Whole(declared) => declared.or(length).is_none_or(|length| length <= limit),
+            // A partial response is stored only if it is fresh and fits in one piece.
+            Extent::Part(part) => {
+                let fresh = storable.is_ok_and(|f| !f.no_cache && f.is_fresh(self.services.now()));
+                fresh
+                    && part.length() <= PIECE_BYTES as u64
+                    && !request.rules.fill_whole
+                    && !is_for_slices
+            }
+            Extent::Unknown => false,
+        };
+        StoreDecision {
+            status,
+            length,
+            limit,
+            extent,
+            storable,
+            fits,
+            is_selection,
+            is_for_slices,
+        }
+    }
+
+    /// Splits response headers into those to store and those that only go to the client that caused the fetch.
+    pub(in crate::fill) fn split_headers(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        received: &HeaderMap,
+    ) -> (HeaderMap, HeaderMap) {
+        let rules = &request.rules;
+        let (mut stored, withheld) =
+            policy::split_headers(received, &rules.targets, self.services.now());
+        if choice::is_compressed_by_origin(&rules.compression, &stored) {
+            // Many origins compress for clients that accept it without sending `Vary`.
+            choice::vary(&mut stored);
+        }
+        if status == StatusCode::PARTIAL_CONTENT && request.object.slice.is_none() {
+            stored.remove(header::CONTENT_RANGE);
+            // `Content-Digest` covers only this range, which may later be joined with other ranges of the object.
+            stored.remove(CONTENT_DIGEST);
+        }
+        (stored, withheld)
+    }
+
+    /// Builds the `Head` to store with these headers, which the policy has found storable for this request. `freshness`
+    /// is set if it was already computed from the received headers.
+    pub(super) fn head(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        mut headers: HeaderMap,
+        freshness: Option<Freshness>,
+        moment: Moment,
+    ) -> Head {
+        let requested_ms = moment.ms;
+        let selected_by = match vary::selecting_headers(&headers) {
+            Vary::Headers(header_map) => vary::normal_values(&header_map, &request.head.headers),
+            Vary::None | Vary::Any => Vec::new(),
+        };
+        let rules = &request.rules;
+        let freshness =
+            freshness.unwrap_or_else(|| Freshness::of(status, &headers, rules, requested_ms));
+        if credentials::is_unchecked(&freshness, &headers, rules) {
+            headers.insert(&credentials::MARK, 1.into());
+        }
+        Head {
+            freshness,
+            status,
+            headers: headers.into(),
+            requested_ms,
+            selected_by,
+            length: None,
+            part: None,
+            fetched_by: self.services.me.clone(),
+            fetched_at: requested_ms,
+            as_of: moment.as_of,
+            author: None,
+        }
+    }
+}
+
+/// The caching decision for an origin response.
+pub(super) struct StoreDecision {
+    /// The status. For a partial response, the status of the whole object.
+    pub(super) status: StatusCode,
+    /// The body length, if the response declares it.
+    pub(super) length: Option<u64>,
+    /// Maximum size of a stored object.
+    pub(super) limit: u64,
+    /// How much of the object the response contains.
+    pub(super) extent: Extent,
+    /// The freshness, or the reason why the response may not be stored.
+    pub(super) storable: Result<Freshness, UnstorableReason>,
+    /// Whether the response's length and extent allow storing it.
+    fits: bool,
+    /// Whether the response is a 206 or 304 caused by the visitor's own `Range` or conditional headers.
+    pub(super) is_selection: bool,
+    /// Whether the response is the first range of a cacheable object that is stored in slices. If so, it is dropped and
+    /// slices are fetched instead.
+    pub(super) is_for_slices: bool,
+}
+
+impl SiteRequest {
+    /// Returns how much of the object a response of `length` bytes contains. `bytes_max` is the object size limit.
+    fn extent(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        length: Option<u64>,
+        bytes_max: u64,
+    ) -> Extent {
+        match Extent::of(status, headers) {
+            _ if let Some(slice) = &self.object.slice => {
+                slice::extent(slice.piece, status, headers, bytes_max)
+            }
+            _ if status == StatusCode::NOT_MODIFIED => Extent::Unknown,
+            // A 206 to a request without `Range` (RFC 9110 §15.3.7). Storing it would trigger an origin request for the
+            // rest.
+            Extent::Part(_) if !self.head.headers.contains_key(header::RANGE) => Extent::Unknown,
+            // Without `Content-Length` the range can only be checked at the end, but the client is sent its length
+            // first.
+            Extent::Part(_) | Extent::Whole(Some(_)) if length.is_none() => Extent::Unknown,
+            // An event stream belongs to a single client and is never stored.
+            _ if is_event_stream(headers) => Extent::Unknown,
+            extent => extent,
+        }
+    }
+}
+
+/// Checks whether the body can be resumed from the same version if its source fails.
+fn can_resume(head: &Head) -> bool {
+    head.part.is_none() && strong_etag(&head.headers).is_some()
+}
+
+/// Copies the origin's body into `writing`, and checks its length against `expected`, if known.
+pub(super) async fn pump(
+    writing: &mut BodyWriter,
+    mut body: OriginBody,
+    expected: Option<u64>,
+) -> Result<(), BodyError> {
+    let mut length: u64 = 0;
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| BodyError::Source(error.to_string()))?;
+        match frame.into_data() {
+            Ok(bytes) => {
+                length += bytes.len() as u64;
+                writing.write(bytes).await?;
+            }
+            Err(frame) => writing.set_trailers(frame.into_trailers().unwrap_or_default()),
+        }
+    }
+    match expected {
+        Some(expected) if expected != length => {
+            let error = format!("received {length} bytes of a range, expected {expected}");
+            Err(BodyError::Source(error))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,224 @@
+//! Responses that are not stored. Such a response goes to the request that led the fill, and determines what the
+//! waiting requests do.
+
+use bytes::Bytes;
+use cache::{
+    Filler, deliver,
+    entry::Entry,
+    policy::{self, UnstorableReason, part::Extent, refusals::Refusal},
+};
+use futures_util::TryStreamExt as _;
+use http::{HeaderMap, Method, Response, StatusCode, header};
+use http_body::Frame;
+use state::Moment;
+use upstream::{
+    origin::{OriginBody, is_event_stream},
+    shield::route::ShieldTarget,
+};
+
+use super::{FetchingShield, fail_with, response::StoreDecision};
+use crate::{
+    fill::Fetcher,
+    request::{SiteRequest, progress::LeaderSender},
+};
+
+/// The conclusion about a URL that can be drawn from a response that is not stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Finding {
+    /// The URL is cacheable, but the visitor did not request the whole object.
+    Cacheable,
+    /// The URL is not cacheable, and the next response is unlikely to differ.
+    Uncacheable,
+    /// The response says nothing about cacheability: the visitor's own precondition or range failed.
+    FailedSelection,
+    /// The response says nothing about whether the URL is cacheable for later requests or other visitors.
+    Unknown,
+}
+
+impl Fetcher {
+    /// Handles the response that `shield` got from the origin for this request, and that is not stored here. `stale` is
+    /// the stored copy.
+    pub(crate) async fn pass_from_shield(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        (mut response, shield): (Response<OriginBody>, &ShieldTarget),
+        stale: Option<&Entry>,
+        leader: LeaderSender,
+    ) {
+        let (status, now_ms) = (response.status(), self.services.now());
+        let has_fallback = stale.is_some_and(|entry| request.may_serve_on_error(entry, now_ms));
+        (response.extensions_mut()).insert(FetchingShield(shield.id.clone()));
+        if policy::is_error(status) && (has_fallback || filler.has_rescue()) {
+            return fail_with(filler, request, response, leader);
+        }
+        let (invalidation, moment) = (&self.invalidation, Moment::unknown(now_ms));
+        (invalidation.withdraw(request, status, moment, Some(&mut filler), Some(&shield.id))).await;
+        let decision = self.store_decision(request, &response, moment);
+        let passing =
+            self.leave_unstored(filler, request, response, decision, leader, Some(shield));
+        passing.await;
+    }
+
+    /// Gives `response`, which came from the origin or through `shield`, to the request that led the fill, and ends or
+    /// continues the fill for the others.
+    pub(super) async fn leave_unstored(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        response: Response<OriginBody>,
+        decision: StoreDecision,
+        leader: LeaderSender,
+        shield: Option<&ShieldTarget>,
+    ) {
+        let (cache, key, status) = (&self.services.cache, request.object.key, response.status());
+        let finding = match request.is_authorized() {
+            true => Finding::Unknown,
+            false => decision.finding(status, request.object.slice.is_some()),
+        };
+        let is_newly_cacheable = finding == Finding::Cacheable && !cache.is_cacheable(key);
+        if is_newly_cacheable {
+            cache.mark_cacheable(key);
+        }
+        if finding == Finding::Cacheable && status == StatusCode::PARTIAL_CONTENT {
+            if request.rules.fill_whole {
+                // A takedown by hash can be checked only on the whole body, so if the site has any, the client waits
+                // for the whole object instead of getting this 206.
+                match request.site.takedowns.has_hashes() {
+                    true => drop((leader, response)),
+                    false => drop(leader.send(response)),
+                }
+                return self.fetch_whole(filler, request, shield).await;
+            }
+            if decision.is_for_slices {
+                return filler.retry_lookups();
+            }
+        }
+        if let Some(refusal) = self.refusal(request, &response, &decision) {
+            self.refusals.record(key, refusal);
+        }
+        // A page that has moved must not be served stale, whichever spelling of its URL was requested.
+        let is_outdated = match decision.storable {
+            Err(UnstorableReason::Spelling) => status.is_success() || status.is_redirection(),
+            Err(_) => finding == Finding::Uncacheable && !status.is_client_error(),
+            Ok(_) => false,
+        };
+        if is_outdated {
+            filler.forget_stored().await;
+        }
+        if let Some(slice) = request.object.slice
+            && finding == Finding::Uncacheable
+            && status.is_success()
+        {
+            self.disable_slicing(slice.whole);
+        }
+        let is_for_group = finding != Finding::FailedSelection
+            && (decision.storable)
+                .is_err_and(|reason| request.start_group_pass(cache, reason, &response));
+        // Send the response before publishing the fill's outcome, so that the leading request finds it. Its client may
+        // be gone.
+        let _ = leader.send(response);
+        match is_newly_cacheable || finding == Finding::FailedSelection {
+            // One of the waiting requests starts a new fill for a response that can be stored.
+            true => filler.retry_lookups(),
+            false => filler.not_shared(finding == Finding::Uncacheable && !is_for_group),
+        }
+    }
+
+    /// Builds the response to `request` from `entry`, which the origin revalidated with `headers` that forbid storing
+    /// it.
+    /// Adds the `withheld` headers. Returns `None` if the body has been evicted.
+    pub(super) fn last_response(
+        &self,
+        request: &SiteRequest,
+        entry: &Entry,
+        headers: HeaderMap,
+        withheld: HeaderMap,
+    ) -> Option<Response<OriginBody>> {
+        let mut renewed = entry.with_body(entry.body.clone());
+        renewed.head.headers = headers.into();
+        let (method, now_ms) = (&request.head.method, self.services.now());
+        let plan = deliver::plan(method, &request.head.headers, &renewed, now_ms);
+        let body = match plan
+            .content
+            .open(|range| entry.open(range, &self.services.cache))
+        {
+            Ok(Some(reading)) => {
+                let frames = reading.into_stream().map_ok(Frame::data);
+                OriginBody::streamed(frames.map_err(|error| error.to_string()), plan.length)
+            }
+            Ok(None) => OriginBody::relayed(Bytes::new()),
+            Err(_) => return None,
+        };
+        let mut response = Response::new(body);
+        (*response.status_mut(), *response.headers_mut()) = (plan.head.status, plan.head.headers);
+        response.headers_mut().remove(header::AGE);
+        response.headers_mut().extend(withheld);
+        Some(response)
+    }
+
+    /// Continues a fill with a request for the whole object, through the `shield` that the range came through.
+    async fn fetch_whole(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        shield: Option<&ShieldTarget>,
+    ) {
+        let whole = Box::new(request.for_whole(self.services.now()));
+        let route = shield.into_iter().cloned().collect();
+        let (leader, _) = tokio::sync::oneshot::channel();
+        Box::pin(self.fill_from_upstream(filler, &whole, None, Method::GET, route, leader)).await;
+    }
+
+    /// Returns why `response` is not stored, for `/explain`; `None` if it has no body to store.
+    fn refusal(
+        &self,
+        request: &SiteRequest,
+        response: &Response<OriginBody>,
+        decision: &StoreDecision,
+    ) -> Option<Refusal> {
+        let (headers, now_ms) = (response.headers(), self.services.now());
+        Some(match (decision.storable, decision.excess_length()) {
+            (Err(UnstorableReason::Credentials), _) => {
+                Refusal::unlocked(&request.facts().credentials, now_ms)
+            }
+            (Err(reason), _) => {
+                Refusal::of(reason, decision.status, headers, &request.rules, now_ms)
+            }
+            (Ok(_), Some(length)) => Refusal::too_large(length, decision.limit, now_ms),
+            (Ok(_), _) if is_event_stream(headers) => Refusal::event_stream(now_ms),
+            (Ok(_), _) if response.status() == StatusCode::NOT_MODIFIED => return None,
+            (Ok(_), _) => Refusal::partial(now_ms),
+        })
+    }
+}
+
+impl StoreDecision {
+    /// Returns the length of the whole object, if it is known to exceed the limit.
+    fn excess_length(&self) -> Option<u64> {
+        let length = match &self.extent {
+            Extent::Part(part) => Some(part.of),
+            _ => self.length,
+        };
+        length.filter(|length| *length > self.limit)
+    }
+
+    /// Returns what the response, which has this `status`, says about its URL or about the slice that was requested.
+    fn finding(&self, status: StatusCode, is_slice: bool) -> Finding {
+        let is_about_object = matches!(self.extent, Extent::Whole(_)) || is_slice;
+        match (status.as_u16(), self.storable) {
+            (412 | 416, _) if !is_slice => Finding::FailedSelection,
+            // A client or server error may be specific to this one request, so it says nothing about the URL.
+            (400..=403 | 405..=409 | 411.., _) => Finding::Unknown,
+            (_, Err(reason)) if !reason.is_persistent() => Finding::Unknown,
+            (_, Ok(freshness)) if self.is_selection && self.excess_length().is_none() => {
+                match freshness.is_shareable() {
+                    true => Finding::Cacheable,
+                    false => Finding::Unknown,
+                }
+            }
+            _ if self.is_selection || is_about_object => Finding::Uncacheable,
+            _ => Finding::Unknown,
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! A peer's copy of an object, and the check that two nodes fetched it from the origin where that is required
+//! (`peer.witnesses`). One node can forge and sign an object, but no other node will have fetched the same one.
+//!
+//! Holders are queried one at a time. If their copies all come from one node, this node fetches from the origin too. An
+//! [`Auditor`](crate::Auditor) then compares the rejected copies with the stored one in the background.
+
+use std::{mem, ops::Range};
+
+use cache::entry::Head;
+use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
+use runtime::sync::locked;
+use upstream::peers::{PeerObject, selection::Candidate};
+
+use super::Fetcher;
+use crate::request::{SiteRequest, audit_item::AuditItem};
+
+/// Maximum number of holders queried to find two witnesses. Each costs a round trip. If the copies come from two nodes
+/// in equal parts, three holders yield both in three cases out of four, and four holders in seven out of eight.
+pub(super) const WITNESS_QUERIES_MAX: usize = 4;
+
+/// A peer's copy of an object that can serve a request.
+pub(crate) struct PeerCopy {
+    /// The peer that has this copy, followed by the other holders, best first.
+    pub(crate) holders: Vec<Candidate>,
+    /// The object, with the pieces of the peer's first response.
+    pub(crate) object: PeerObject,
+    /// The object's status, headers and cache metadata.
+    pub(crate) head: Head,
+    /// The pieces that the request needs.
+    pub(crate) pieces: Range<u32>,
+}
+
+impl PeerCopy {
+    fn is_same_as(&self, other: &Self) -> bool {
+        let [one, other] = [self, other].map(|copy| &copy.object.manifest);
+        one.is_same_response(other)
+    }
+}
+
+impl Fetcher {
+    /// Adds one more holder's copy to those in `copies`. Returns the object once this node or two others are known to
+    /// have fetched it; only the copies that differ from it then remain in `copies`.
+    pub(super) fn add_witness(
+        &self,
+        copies: &mut Vec<PeerCopy>,
+        copy: PeerCopy,
+    ) -> Option<PeerCopy> {
+        copies.push(copy);
+        let signed = copies.iter().filter_map(|copy| {
+            let witness = self.witness(copy)?;
+            Some((witness, &copy.object.manifest))
+        });
+        let signed: Vec<_> = signed.collect();
+        let is_confirmed =
+            |copy: &PeerCopy| is_witnessed(&copy.object.manifest, &self.services.me, &signed);
+        let at = copies.iter().position(is_confirmed)?;
+        // Store the signature of a random one of the nodes that fetched the object, so that a node that queries several
+        // holders finds different signers.
+        let signed_copies = copies.iter();
+        let signed_copies = signed_copies
+            .filter(|copy| self.witness(copy).is_some() && copy.is_same_as(&copies[at]));
+        let signed_copies: Vec<_> = signed_copies.collect();
+        let PeerCopy { object, head, .. } =
+            signed_copies[rand::random_range(0..signed_copies.len())];
+        let (manifest, author) = (object.manifest.clone(), object.author.clone());
+        let head = head.clone();
+        let mut copy = copies.swap_remove(at);
+        (copy.object.manifest, copy.object.author, copy.head) = (manifest, author, head);
+        copies.retain(|other| !other.is_same_as(&copy));
+        Some(copy)
+    }
+
+    /// Returns the node that fetched this copy from the origin, if that node alone is accountable for it.
+    fn witness<'h>(&self, copy: &'h PeerCopy) -> Option<&'h NodeId> {
+        let PeerObject {
+            manifest, author, ..
+        } = &copy.object;
+        let peers = &self.services.upstream.peers;
+        peers.witness(manifest, author.as_ref()?)
+    }
+
+    /// Queues the [rejected copies](SiteRequest::reject_copies) for comparison with the object that is now stored.
+    pub(super) fn audit_rejected(&self, request: &SiteRequest) {
+        if !self.services.upstream.two_witnesses {
+            return;
+        }
+        let rejected = mem::take(&mut *locked(&request.progress.rejected_copies));
+        for item in rejected {
+            self.audits.add(Some(Box::new(item)));
+        }
+    }
+}
+
+impl SiteRequest {
+    /// Records the holders' `copies` that this node rejected, for a later audit.
+    pub(super) fn reject_copies(&self, copies: &[PeerCopy]) {
+        if copies.is_empty() {
+            return;
+        }
+        let rejected = copies.iter().map(|copy| {
+            let (from, object) = (&copy.holders[0].id, &copy.object);
+            AuditItem::rejected(self, &copy.head, from, object)
+        });
+        locked(&self.progress.rejected_copies).extend(rejected);
+    }
+}

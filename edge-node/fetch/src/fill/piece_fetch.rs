@@ -1,0 +1,243 @@
+//! Fetches the pieces of an object with a known manifest from its holders. If they fail, it falls back to the origin or
+//! to nodes that hold the object by then. Each piece is verified against the manifest, so versions never mix.
+
+use std::{mem, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use cache::{
+    deliver::range,
+    entry::{self, growing::BodyError},
+};
+use cluster::object::manifest::{Manifest, PIECE_BYTES};
+use http::{Method, StatusCode, header};
+use http_body_util::BodyExt as _;
+use tokio::time::sleep;
+use tracing::info;
+use upstream::{
+    origin::OriginBody,
+    peers::{PieceStream, selection::Candidate},
+    transfer::multi_source::MultiSourceFetch,
+};
+
+use super::{
+    Fetcher,
+    next_source::{NextSource, RemainingSources},
+    piece_verifier::PieceVerifier,
+    pieces,
+    version::{CHANGED, begins_at, is_change, strong_etag},
+};
+use crate::request::SiteRequest;
+
+/// An ordered stream of verified pieces. Dropping it cancels the requests for them.
+pub(crate) struct PieceFetch {
+    manifest: Arc<Manifest>,
+    /// The pieces that are still to come.
+    missing: Range<u32>,
+    source: Option<PieceSource>,
+    remaining: RemainingSources<'static>,
+    /// Why the last source failed.
+    reason: String,
+}
+
+enum PieceSource {
+    Holders(Box<MultiSourceFetch>),
+    Origin(Box<OriginPieces>),
+}
+
+/// An origin response body, split into verified pieces.
+struct OriginPieces {
+    body: OriginBody,
+    /// Number of bytes to skip before the first missing piece.
+    skip: u64,
+    /// Received bytes that are not yet part of a piece.
+    bytes: Bytes,
+    pieces: PieceVerifier,
+}
+
+impl Fetcher {
+    /// Starts fetching these `pieces` of an object. `in_progress` has the pieces that the first of the `holders` is
+    /// already sending. `has_strong_etag` says whether a strong ETag allows range requests to the origin for this
+    /// version.
+    pub(crate) fn fetch_pieces(
+        &self,
+        request: &SiteRequest,
+        manifest: Manifest,
+        pieces: Range<u32>,
+        in_progress: Option<PieceStream>,
+        holders: Vec<Candidate>,
+        has_strong_etag: bool,
+    ) -> PieceFetch {
+        let mut fetch = PieceFetch {
+            manifest: Arc::new(manifest),
+            missing: pieces,
+            source: None,
+            remaining: RemainingSources::new(&[], has_strong_etag),
+            reason: String::new(),
+        };
+        fetch.request_from_holders(self, request, in_progress, holders);
+        fetch
+    }
+}
+
+impl PieceFetch {
+    /// Returns the next piece, or `None` after the last.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no source is left. Earlier pieces are valid, and no more follow.
+    pub(crate) async fn next(
+        &mut self,
+        fetcher: &Fetcher,
+        request: &SiteRequest,
+    ) -> Option<Result<Bytes, BodyError>> {
+        while !self.missing.is_empty() {
+            let piece = match &mut self.source {
+                Some(source) => source.piece().await,
+                None => match self.next_source() {
+                    Some((next, pause)) => {
+                        if !pause.is_zero() {
+                            sleep(pause).await;
+                        }
+                        // Boxed because the future that opens a fallback source is large, and most transfers never need
+                        // it.
+                        match Box::pin(self.open_source(next, fetcher, request)).await {
+                            Ok(()) => continue,
+                            Err(error) => Err(error),
+                        }
+                    }
+                    None => {
+                        self.missing.start = self.missing.end;
+                        return Some(Err(BodyError::Source(mem::take(&mut self.reason))));
+                    }
+                },
+            };
+            match piece {
+                Ok(bytes) => {
+                    self.missing.start += 1;
+                    return Some(Ok(bytes));
+                }
+                Err(error) => {
+                    let piece = self.missing.start;
+                    info!(uri = %request.head.uri, piece, error, "source failed mid-body");
+                    self.source = None;
+                    // Once the object has changed, keep that as the reported reason, whatever fails later.
+                    if !is_change(&self.reason) {
+                        self.reason = error;
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    fn next_source(&mut self) -> Option<(NextSource<'static>, Duration)> {
+        let received_bytes = u64::from(self.missing.start) * PIECE_BYTES as u64;
+        self.remaining.next(received_bytes, is_change(&self.reason))
+    }
+
+    async fn open_source(
+        &mut self,
+        next: NextSource<'_>,
+        fetcher: &Fetcher,
+        request: &SiteRequest,
+    ) -> Result<(), String> {
+        match next {
+            NextSource::Origin => {
+                let origin = self.request_from_origin(fetcher, request).await?;
+                self.source = Some(PieceSource::Origin(Box::new(origin)));
+            }
+            NextSource::Shield(_) | NextSource::Holders => {
+                let holders = fetcher.services.upstream.peers.holders(request.object.key);
+                self.request_from_holders(fetcher, request, None, holders);
+            }
+        }
+        Ok(())
+    }
+
+    fn request_from_holders(
+        &mut self,
+        fetcher: &Fetcher,
+        request: &SiteRequest,
+        in_progress: Option<PieceStream>,
+        holders: Vec<Candidate>,
+    ) {
+        let gathering = fetcher.services.upstream.transfers.gather(
+            request.object.key,
+            &request.head.headers,
+            self.manifest.clone(),
+            self.missing.clone(),
+            in_progress,
+            holders,
+        );
+        self.source = Some(PieceSource::Holders(Box::new(gathering)));
+    }
+
+    async fn request_from_origin(
+        &self,
+        fetcher: &Fetcher,
+        request: &SiteRequest,
+    ) -> Result<OriginPieces, String> {
+        let Range { start, end } = pieces::bytes_of(&self.missing, self.manifest.length);
+        let mut headers = fetcher.whole_object_headers(request);
+        let stored = entry::headers_of(&self.manifest);
+        let is_part = start > 0 || end < self.manifest.length;
+        if let Some(tag) = strong_etag(&stored).filter(|_| is_part) {
+            let range = range::header_value(&(start..end), self.manifest.length);
+            headers.insert(header::RANGE, range);
+            headers.insert(header::IF_RANGE, tag.clone());
+        }
+        let result = fetcher.request_origin(None, request, Method::GET, headers);
+        let (response, _) = result.await.map_err(|error| error.detail)?;
+        let offset = request.slice_offset() + start;
+        let skip = match response.status() {
+            StatusCode::PARTIAL_CONTENT if begins_at(response.headers(), offset) => 0,
+            StatusCode::OK => offset,
+            status => {
+                return Err(format!(
+                    "origin responded with {status} instead of the rest of an object"
+                ));
+            }
+        };
+        let mut pieces = PieceVerifier::new(self.manifest.clone());
+        pieces.resume_at(start);
+        Ok(OriginPieces {
+            body: response.into_body(),
+            skip,
+            bytes: Bytes::new(),
+            pieces,
+        })
+    }
+}
+
+impl PieceSource {
+    /// Returns the next piece.
+    async fn piece(&mut self) -> Result<Bytes, String> {
+        match self {
+            Self::Holders(gathering) => match gathering.next().await {
+                Some(piece) => piece.map_err(|error| error.to_string()),
+                None => Err("holders sent too few pieces".to_owned()),
+            },
+            Self::Origin(origin) => origin.piece().await,
+        }
+    }
+}
+
+impl OriginPieces {
+    async fn piece(&mut self) -> Result<Bytes, String> {
+        loop {
+            let taken = self.pieces.take(&mut self.bytes);
+            if let Some((_, piece, _)) = taken.map_err(|_| CHANGED.to_owned())? {
+                return Ok(piece);
+            }
+            let bytes = match self.body.frame().await {
+                Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+                Some(Err(error)) => return Err(error.to_string()),
+                None => return Err("the origin's body is shorter than the peer's".to_owned()),
+            };
+            let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX);
+            let skipped = skipped.min(bytes.len());
+            self.skip -= skipped as u64;
+            self.bytes = bytes.slice(skipped..);
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The sources of the rest of a body, and why one of them stops.
+
+use bytes::Bytes;
+use cache::entry::growing::BodyError;
+use cluster::membership::node::NodeId;
+use http_body_util::BodyExt as _;
+use upstream::{
+    origin::OriginBody,
+    shield::{
+        protocol::{BodyPart, PieceAt, RelayError, RelayedBody},
+        route::ShieldTarget,
+    },
+    transfer::multi_source::MultiSourceFetch,
+};
+
+/// The reason why a source stopped sending a body.
+pub(crate) enum StopReason {
+    /// The source failed; another one may be tried.
+    SourceFailed(String),
+    /// The source's own upstream failed. Another source may be tried if it can resume at this offset.
+    UpstreamFailed(String),
+    /// The source switched to swarm distribution, starting with this piece.
+    Swarm(PieceAt),
+    /// A permanent failure; no other source is tried.
+    Fatal(BodyError),
+}
+
+pub(super) fn stop_reason(error: RelayError) -> StopReason {
+    match error {
+        RelayError::Shield(error) => StopReason::SourceFailed(error.to_string()),
+        RelayError::Source(error) => StopReason::UpstreamFailed(error),
+    }
+}
+
+/// The source of the rest of a body.
+pub(crate) enum BodySource<'a> {
+    Shield(Box<RelayedBody>, &'a ShieldTarget),
+    /// The peers that hold the object, and the edge that fetched their copy from the origin.
+    Holders(Box<MultiSourceFetch>, NodeId),
+    Origin(Box<OriginBody>),
+}
+
+impl BodySource<'_> {
+    /// Returns the node that the body comes from, or `None` for the origin.
+    pub(super) fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Shield(_, shield) => Some(shield.id.clone()),
+            Self::Holders(_, by) => Some(by.clone()),
+            Self::Origin(_) => None,
+        }
+    }
+
+    pub(super) async fn next(&mut self) -> Option<Result<Bytes, StopReason>> {
+        match self {
+            Self::Shield(relayed, _) => Some(match relayed.next().await? {
+                Ok(BodyPart::Bytes(bytes)) => Ok(bytes),
+                Ok(BodyPart::Piece(at)) => Err(StopReason::Swarm(at)),
+                Err(error) => Err(stop_reason(error)),
+            }),
+            Self::Holders(gathering, _) => {
+                let piece = gathering.next().await?;
+                Some(piece.map_err(|error| StopReason::SourceFailed(error.to_string())))
+            }
+            Self::Origin(body) => match body.frame().await? {
+                Ok(frame) => Some(Ok(frame.into_data().unwrap_or_default())),
+                Err(error) => Some(Err(StopReason::SourceFailed(error.to_string()))),
+            },
+        }
+    }
+}

@@ -1,0 +1,554 @@
+//! Fills through a key's shields. The shields are tried in order, then the origin, all within one deadline. A relayed
+//! body is passed on block by block as it arrives. If the shield fails midway, the next source must prove that it sends
+//! the same version before its bytes are used.
+
+use std::{ops::ControlFlow, sync::atomic::Ordering, time::Duration};
+
+use bytes::Bytes;
+use cache::{
+    Filler,
+    entry::{self, Entry, Head, Provenance},
+    key,
+    policy::{self, CacheControl, RequestFacts, Reuse},
+};
+use cluster::{
+    object::{
+        integrity::Check,
+        manifest::{Manifest, piece_hashes},
+    },
+    purge::Position,
+    site::rules::Shield,
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use runtime::request_error::{Kind, ServeError};
+use state::Moment;
+use tokio::time::timeout_at;
+use tracing::debug;
+use upstream::{
+    http_client::Fault,
+    origin::OriginBody,
+    peers::PeerError,
+    shield::{
+        protocol::{
+            BLOCK_BYTES, BodyPart, OriginFault, PrivateResponse, Refusal, RelayHead, RelayedBody,
+            ShieldRequest, ShieldResponse,
+        },
+        route::{self, Level, ShieldRoute, ShieldTarget},
+    },
+};
+
+use super::{
+    Fetcher,
+    from_nodes::headers_with_age,
+    pieces::is_swarm_sized,
+    relayed_body::{BodySource, RelayedFill},
+};
+use crate::request::{SiteRequest, progress::LeaderSender};
+
+/// The next step after a shield's response. `Continue` tries the next shield. `Break` with a filler means that this
+/// node must fetch from the origin; without one, the fill has its outcome.
+type ShieldStep = ControlFlow<Option<(Filler, LeaderSender)>, (Filler, LeaderSender)>;
+
+/// The shield that has responded to a fill, and the state of the fill's route.
+#[derive(Clone, Copy)]
+struct Responder<'a> {
+    shield: &'a ShieldTarget,
+    /// The shields that were not tried yet.
+    others: &'a [ShieldTarget],
+    /// The highest shield level that the fill may still wait for if it goes on to another source.
+    reach: Level,
+    /// This node's purge log position when it sent the request.
+    purge_position: Position,
+}
+
+impl Fetcher {
+    /// Returns the shields for this request. There are none if its response is unlikely to serve other edges, if it may
+    /// not be forwarded as it is, or if a shield would compute another key.
+    pub(crate) fn route(&self, request: &SiteRequest, stored: Option<&Entry>) -> ShieldRoute {
+        let is_part = stored.is_some_and(|entry| entry.head.part.is_some());
+        let wants_part =
+            !request.rules.fill_whole && request.head.headers.contains_key(header::RANGE);
+        if is_part || wants_part || request.is_authorized() {
+            return ShieldRoute::new();
+        }
+        let (shields, level) = (&self.services.upstream.shields, request.requester.level);
+        let mut route = shields.route(request.site(), request.object.key, level);
+        let (distrust, now_ms) = (self.services.cache.distrusted(), self.services.now());
+        route.retain(|shield| !distrust.has(&shield.id, now_ms));
+        let may_forward = || {
+            let (site, rules, target) = (&request.site().name, &request.site.key, request.target());
+            let headers = self.fill_headers(request);
+            shields.may_forward(target, &headers)
+                && key::key(site, request.host_in_key(), target, &headers, rules)
+                    == request.object_key()
+        };
+        if route.is_empty() || may_forward() {
+            route
+        } else {
+            ShieldRoute::new()
+        }
+    }
+
+    /// Tries the shields on `route`. Returns the filler if this node must fetch from the origin itself. `stored` is the
+    /// stale entry, if any.
+    pub(crate) async fn fill_from_shields(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        route: &[ShieldTarget],
+        stored: Option<&Entry>,
+        mut leader: LeaderSender,
+    ) -> Option<(Filler, LeaderSender)> {
+        if route.is_empty() {
+            return Some((filler, leader));
+        }
+        let deadline = request.deadline();
+        let (headers, on_interim) = (self.shield_headers(request), request.on_interim());
+        let wanted = ShieldRequest {
+            etag: stored.and_then(|entry| entry.head.headers.get(header::ETAG)),
+            allows_swarm: true,
+            // A URL that is cacheable for guests may be private for a visitor with credentials.
+            may_hedge: self.is_known_cacheable(request) && !request.has_credentials(),
+            ..request.forwarded_request(&headers, on_interim.as_ref())
+        };
+        let purge_position = self.services.purges.as_of();
+        let mut shields = self.services.upstream.shields.request(route, wanted);
+        let mut busy = None;
+        let error = loop {
+            let (shield, reply) = match timeout_at(deadline, shields.next()).await {
+                // One edge may be the last hop for the whole cluster, and must not limit its capacity.
+                Ok(None) => match busy.filter(|_| request.site().shield() != Shield::Auto) {
+                    Some(shield) => break self.admission.shed_by_shield(shield, Kind::Overloaded),
+                    None => return Some((filler, leader)),
+                },
+                Ok(Some((index, Ok(reply)))) => (&route[index], reply),
+                Ok(Some((index, Err(error)))) => {
+                    if error == PeerError::Busy {
+                        busy = Some(&route[index].id);
+                    }
+                    debug!(home = %route[index].id, %error, "shield request failed");
+                    continue;
+                }
+                Err(_) => break self.shields_timed_out(request),
+            };
+            if matches!(reply, ShieldResponse::Refused(Refusal::Busy)) {
+                busy = Some(&shield.id);
+            }
+            let from = Responder {
+                shield,
+                others: &route[shields.tried()..],
+                reach: shields.reach(),
+                purge_position,
+            };
+            let filled = self.fill_from_shield(filler, request, stored, reply, from, leader);
+            match filled.await {
+                ControlFlow::Continue(back) => (filler, leader) = back,
+                ControlFlow::Break(end) => return end,
+            }
+        };
+        filler.fail(error);
+        None
+    }
+
+    /// Records that no shield responded before the deadline, and returns the error.
+    fn shields_timed_out(&self, request: &SiteRequest) -> ServeError {
+        let error = ServeError::new(Kind::Timeout, "shield timed out waiting for the origin");
+        self.outages.failed(&request.site().name, &error);
+        error
+    }
+
+    /// Handles a shield's response.
+    async fn fill_from_shield(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        stored: Option<&Entry>,
+        reply: ShieldResponse,
+        from: Responder<'_>,
+        leader: LeaderSender,
+    ) -> ShieldStep {
+        let (shield, purge_position) = (from.shield, from.purge_position);
+        match reply {
+            ShieldResponse::Refused(refusal) => {
+                let handling = self.handle_refusal(filler, request, stored, refusal, from, leader);
+                return handling.await;
+            }
+            ShieldResponse::Private(response) => {
+                let response = (response.into_response().await, shield);
+                Box::pin(self.pass_from_shield(filler, request, response, stored, leader)).await;
+                return ControlFlow::Break(None);
+            }
+            // The shield's copy was purged; the next source may have a newer one.
+            ShieldResponse::NotModified(reply) if !self.is_relayed_newer(request, &reply) => {}
+            ShieldResponse::NotModified(reply) => {
+                let refreshing = self.refresh_from_shield(filler, request, stored, reply, from);
+                return ControlFlow::Break(refreshing.await.err().map(|filler| (filler, leader)));
+            }
+            ShieldResponse::Object(relayed) if !self.is_relayed_newer(request, &relayed.head) => {}
+            ShieldResponse::Object(mut relayed) => {
+                let credentials = request.facts().credentials;
+                let head = self.relayed_head(request, &relayed.head, purge_position, credentials);
+                let own_headers = relayed.head.own_headers.take();
+                let Some(head) = head else {
+                    debug!(home = %shield.id, "shield's object cannot be stored for this request");
+                    let is_streamed = !relayed.head.length.is_some_and(is_swarm_sized);
+                    let Some(own_headers) = own_headers.filter(|_| is_streamed) else {
+                        return ControlFlow::Break(Some((filler, leader)));
+                    };
+                    // The shield has already sent this request to the origin, so pass its response on rather than
+                    // repeat the request.
+                    let response = (unstored_response(*relayed, own_headers).await, shield);
+                    Box::pin(self.pass_from_shield(filler, request, response, None, leader)).await;
+                    return ControlFlow::Break(None);
+                };
+                if let Some(headers) = own_headers {
+                    request.progress.set_own_headers(headers);
+                }
+                let storing =
+                    self.store_relayed(filler, request, head, *relayed, shield, from.others);
+                match Box::pin(storing).await {
+                    Ok(()) => return ControlFlow::Break(None),
+                    Err(back) => filler = back,
+                }
+            }
+        }
+        ControlFlow::Continue((filler, leader))
+    }
+
+    /// Refreshes the `stored` entry, which a shield has revalidated. Returns the filler as the error if the shield's
+    /// headers cannot be used.
+    async fn refresh_from_shield(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        stored: Option<&Entry>,
+        reply: Box<RelayHead>,
+        from: Responder<'_>,
+    ) -> Result<(), Filler> {
+        let Some(entry) = stored else {
+            return Err(filler);
+        };
+        let (shield, own_headers) = (from.shield, reply.own_headers.clone());
+        let head = self.revalidated_head(request, entry, *reply, shield, from.purge_position);
+        let Some(head) = head else {
+            return Err(filler);
+        };
+        let to_audit = self.audits.sample(request, &head, &shield.id, None);
+        if let Some(headers) = own_headers {
+            request.progress.set_own_headers(headers);
+        }
+        let from = Provenance::Shield(shield.id.clone());
+        filler.refresh(entry, head, from).await;
+        self.audits.add(to_audit);
+        Ok(())
+    }
+
+    /// Returns the new `Head` for `entry`, which `shield` has revalidated. Returns `None` if the headers are
+    /// unusable, or contain changes that no known node has signed together with the body stored here.
+    fn revalidated_head(
+        &self,
+        request: &SiteRequest,
+        entry: &Entry,
+        reply: RelayHead,
+        shield: &ShieldTarget,
+        purge_position: Position,
+    ) -> Option<Head> {
+        let credentials = request.renewing_credentials(&entry.head);
+        let mut head = self.relayed_head(request, &reply, purge_position, credentials)?;
+        let tags = [&head, &entry.head].map(|head| head.headers.get(header::ETAG));
+        if head.selected_by != entry.head.selected_by || tags[0] != tags[1] {
+            return None;
+        }
+        head.length = entry.length();
+        let (peers, key) = (&self.services.upstream.peers, request.object.key);
+        let stored = entry.manifest()?;
+        let manifest = Manifest {
+            length: stored.length,
+            pieces: stored.pieces.clone(),
+            ..reply.about
+        };
+        // A signature that does not match the stored body is no proof of forgery: with a weak ETag, the shield's body
+        // may differ.
+        let verify = |author| {
+            peers
+                .verify_author(&shield.id, key, &manifest, Some(author))
+                .ok()?
+        };
+        let nodes = (&shield.id, &self.services.me);
+        if let author @ Some(_) = reply.author.and_then(verify) {
+            return Some(head.with_author(nodes, &manifest, author));
+        }
+        // A shield cannot sign an object that it is still fetching, so keep the stored author if the response is the
+        // same.
+        if manifest.is_same_response(&stored) {
+            return Some(head.with_authorship_of(&entry.head));
+        }
+        head.fetched_by = entry.head.fetched_by.clone();
+        let head = head.with_author(nodes, &manifest, None);
+        (!peers.requires_signatures(&shield.id)).then_some(head)
+    }
+
+    /// Handles a shield's refusal.
+    async fn handle_refusal(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        stored: Option<&Entry>,
+        refusal: Refusal,
+        Responder { shield, reach, .. }: Responder<'_>,
+        leader: LeaderSender,
+    ) -> ShieldStep {
+        debug!(home = %shield.id, uri = %request.head.uri, refusal = refusal.label(), "shield refused the request");
+        let error = match refusal {
+            Refusal::Crossed | Refusal::Unknown | Refusal::Behind | Refusal::SentOn => {
+                filler.set_reach(reach as u8);
+                return ControlFlow::Continue((filler, leader));
+            }
+            Refusal::Busy => return ControlFlow::Continue((filler, leader)),
+            Refusal::OriginBusy => {
+                let admission = &self.admission;
+                admission.shed_by_shield(&shield.id, Kind::OriginBusy)
+            }
+            // The shield cannot share the slice. Do not fetch it from the origin either: each waiting request fetches
+            // its own range.
+            Refusal::Pass if request.object.slice.is_some() => {
+                filler.not_shared(false);
+                return ControlFlow::Break(None);
+            }
+            Refusal::Pass => {
+                request
+                    .progress
+                    .is_unshareable
+                    .store(true, Ordering::Relaxed);
+                return ControlFlow::Break(Some((filler, leader)));
+            }
+            Refusal::TakenDown => {
+                let detail = format!("taken down according to shield {}", shield.id);
+                ServeError::new(Kind::Blocked, detail)
+            }
+            // The request has not reached the origin, and the path from here may work.
+            Refusal::OriginFailed { detail, .. }
+                if request.site().shield() == Shield::Auto
+                    && Fault::find_in_message(&detail).is_some_and(Fault::is_connect) =>
+            {
+                return ControlFlow::Break(Some((filler, leader)));
+            }
+            Refusal::OriginFailed { fault, detail } => {
+                self.origin_failed_at_shield(request, shield, fault, &detail)
+            }
+            Refusal::OriginError {
+                status,
+                fields: headers,
+                body,
+            } => {
+                let Some(response) = error_response(status, &headers, body) else {
+                    return ControlFlow::Break(Some((filler, leader)));
+                };
+                let passed =
+                    self.pass_from_shield(filler, request, (response, shield), stored, leader);
+                Box::pin(passed).await;
+                return ControlFlow::Break(None);
+            }
+        };
+        filler.fail(error);
+        ControlFlow::Break(None)
+    }
+
+    /// Records an origin failure that a shield reported, and returns the error.
+    fn origin_failed_at_shield(
+        &self,
+        request: &SiteRequest,
+        shield: &ShieldTarget,
+        fault: OriginFault,
+        detail: &str,
+    ) -> ServeError {
+        let (kind, site) = (kind_of(fault, detail), request.site());
+        let detail = format!("shield {}: {detail}", shield.id);
+        let origins = &self.services.upstream.origins;
+        origins.record_remote_failure(site, &detail);
+        let error = ServeError::new(kind, detail);
+        self.outages.failed(&site.name, &error);
+        error
+    }
+
+    /// Checks whether a shield's object was fetched for this very request, or is newer than all purges known here.
+    fn is_relayed_newer(&self, request: &SiteRequest, reply: &RelayHead) -> bool {
+        let as_of = reply.about.as_of;
+        reply.own_headers.is_some()
+            || (request.validity.purges).is_untouched(&request.site().name, as_of)
+            || self.is_newer(request, &entry::headers_of(&reply.about), as_of, "home")
+    }
+
+    /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request. The
+    /// `credentials` count if the origin responded to this very request.
+    fn relayed_head(
+        &self,
+        request: &SiteRequest,
+        reply: &RelayHead,
+        purge_position: Position,
+        mut credentials: Vec<String>,
+    ) -> Option<Head> {
+        let (rules, now_ms) = (&*request.rules, self.services.now());
+        let age = Duration::from_millis(reply.age_ms);
+        let (mut headers, then_ms) = headers_with_age(&reply.about, age, now_ms);
+        let status = entry::status_of(&reply.about);
+        credentials.retain(|_| reply.own_headers.is_some());
+        let facts = RequestFacts {
+            credentials,
+            ..request.facts()
+        };
+        let freshness = policy::storable(&facts, status, &headers, rules, then_ms).ok()?;
+        let has_age = |(name, _): &(String, _)| name == header::AGE.as_str();
+        if reply.own_headers.is_some() && !reply.about.fields.iter().any(has_age) {
+            // The visitor gets `Age` only if the origin sent it, just as if this node had fetched the response itself.
+            headers.remove(header::AGE);
+        }
+        let head = Head::from_manifest(&reply.about, headers, freshness, then_ms);
+        let mut head = head.clamp_dates(purge_position, now_ms);
+        head.length = reply.length;
+        let reuse = policy::reuse(&head.freshness, &CacheControl::default(), rules, now_ms);
+        let is_fresh = reply.asked_for_you || reuse == Reuse::Fresh;
+        // A response that the origin sent for this very request cannot predate a known change to the object. Later
+        // changes cancel the fill.
+        let is_new = reply.own_headers.is_some() || self.is_unchanged(request, &head);
+        (is_fresh && is_new && self.is_usable_here(request, &head)).then_some(head)
+    }
+
+    /// Stores the object that a shield relays. Returns the filler as the error if the shield failed before any waiter
+    /// saw a response.
+    async fn store_relayed(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        mut head: Head,
+        mut relayed: RelayedBody,
+        shield: &ShieldTarget,
+        others: &[ShieldTarget],
+    ) -> Result<(), Filler> {
+        let moment = Moment {
+            ms: head.fetched_at,
+            as_of: head.as_of,
+        };
+        let (invalidation, status) = (&self.invalidation, head.status);
+        (invalidation.withdraw(request, status, moment, Some(&mut filler), Some(&shield.id))).await;
+        let from = Provenance::Shield(shield.id.clone());
+        let audits = &self.audits;
+        let to_audit = audits.sample(request, &head, &shield.id, None);
+        let mut first = Bytes::new();
+        let small = head.length.filter(|length| *length <= BLOCK_BYTES as u64);
+        // A small body arrives in one exchange and is stored in one step.
+        if let Some(length) = small {
+            let Some(bytes) = small_body(&mut relayed, length).await else {
+                return Err(filler);
+            };
+            // No client has seen the body yet, so if it is wrong, the next source can still send the right one.
+            if let Some(check) = Check::of(&head.headers) {
+                let compared = self.matches_digest(request, (&head, &from), check, &bytes);
+                if !compared.await {
+                    filler.supersede(self.services.now()).await;
+                    return Err(filler);
+                }
+            }
+            let Some(signed) =
+                self.with_verified_author(request, head, &mut relayed, shield, &bytes)
+            else {
+                return Err(filler);
+            };
+            let shared = filler.share_whole(signed, from.clone(), bytes.clone());
+            match shared.await {
+                Ok(()) => {
+                    audits.add(to_audit);
+                    return Ok(());
+                }
+                Err(back) => (filler, head) = *back,
+            }
+            first = bytes;
+        }
+        filler.set_body_reach(route::reach(others).max(shield.level) as u8);
+        let metadata = small.is_none().then(|| relayed.head.about.clone());
+        let rest = BodySource::Shield(Box::new(relayed), shield);
+        let mut writing = filler.share(head, from);
+        writing.start_digest_check();
+        let mut body = RelayedFill::new(self, request, writing).relayed(metadata);
+        let written = body.write_rest(first, rest).await;
+        Box::pin(body.end(written, others)).await;
+        audits.add(to_audit);
+        Ok(())
+    }
+
+    /// Adds the author of a small relayed `body` to its `head`. Returns `None` if the signature is wrong, or is
+    /// required and missing.
+    fn with_verified_author(
+        &self,
+        request: &SiteRequest,
+        head: Head,
+        relayed: &mut RelayedBody,
+        shield: &ShieldTarget,
+        body: &Bytes,
+    ) -> Option<Head> {
+        let manifest = Manifest {
+            length: body.len() as u64,
+            pieces: piece_hashes(body),
+            ..relayed.head.about.clone()
+        };
+        let author = relayed.author.take();
+        let author = self.verify_relayed_author(request, &shield.id, &manifest, author);
+        Some(head.with_author((&shield.id, &self.services.me), &manifest, author.ok()?))
+    }
+}
+
+/// Converts an object that a shield fetched for this request into a response that is not stored or shared.
+async fn unstored_response(relayed: RelayedBody, own_headers: HeaderMap) -> Response<OriginBody> {
+    let mut head = Response::new(());
+    *head.status_mut() = entry::status_of(&relayed.head.about);
+    *head.headers_mut() = entry::headers_of(&relayed.head.about);
+    head.headers_mut().extend(own_headers);
+    PrivateResponse::of_object(head, relayed)
+        .into_response()
+        .await
+}
+
+/// Reads a relayed body of at most one block. Returns `None` if it does not have this `length` or ends with an error.
+async fn small_body(relayed: &mut RelayedBody, length: u64) -> Option<Bytes> {
+    let mut body = Vec::new();
+    while let Some(chunk) = relayed.next().await {
+        match chunk {
+            Ok(BodyPart::Bytes(bytes)) if body.len() + bytes.len() <= BLOCK_BYTES => {
+                body.extend_from_slice(&bytes);
+            }
+            _ => return None,
+        }
+    }
+    (body.len() as u64 == length).then(|| body.into())
+}
+
+pub(crate) fn kind_of(fault: OriginFault, detail: &str) -> Kind {
+    match fault {
+        // Older nodes have no separate fault code for a private origin, so it is read from the detail.
+        OriginFault::Unreachable
+            if Fault::find_in_message(detail) == Some(Fault::PrivateAddress) =>
+        {
+            Kind::PrivateOrigin
+        }
+        OriginFault::Unreachable => Kind::Unreachable,
+        OriginFault::BadAnswer => Kind::BadResponse,
+        OriginFault::Timeout => Kind::Timeout,
+    }
+}
+
+pub(crate) fn error_response(
+    status: u16,
+    headers: &[(String, Vec<u8>)],
+    body: Vec<u8>,
+) -> Option<Response<OriginBody>> {
+    let mut response = Response::new(OriginBody::relayed(body.into()));
+    *response.status_mut() = StatusCode::from_u16(status)
+        .ok()
+        .filter(StatusCode::is_server_error)?;
+    for (name, value) in headers {
+        let name = http::HeaderName::from_bytes(name.as_bytes()).ok()?;
+        let value = HeaderValue::from_bytes(value).ok()?;
+        response.headers_mut().append(name, value);
+    }
+    Some(response)
+}

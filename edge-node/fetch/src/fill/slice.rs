@@ -1,0 +1,166 @@
+//! Requests for slices. A slice is one piece of a large object under its own key; see [`ranges`](crate::ranges).
+
+use std::ops::Range;
+
+use cache::{
+    Cache,
+    deliver::range,
+    entry::Entry,
+    key,
+    policy::{
+        CacheControl, Rules,
+        part::{Extent, Part},
+    },
+};
+use cluster::object::key::Key;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use state::Services;
+use upstream::{Upstream, shield::protocol::Slice};
+
+use super::{Fetcher, pieces};
+use crate::request::SiteRequest;
+
+/// Returns the slices that serve a miss of this request, as far as they can be determined from `length`, which may be
+/// unknown. Returns `None` if the miss is served another way.
+pub fn wanted_slices(
+    request: (&Method, &HeaderMap, &CacheControl),
+    (rules, upstream): (&Rules, &Upstream),
+    key: Key,
+    length: Option<u64>,
+) -> Option<Range<u32>> {
+    // Slices pay off only if peers could use them, or if the range is too long to store as a partial object.
+    let is_worth_it = |pieces: &Range<u32>| pieces.len() > 1 || upstream.peers.is_enabled();
+    let pieces = slices_of(request, length).filter(is_worth_it)?;
+    // If a peer holds the whole object, the pieces come from there.
+    (!rules.fill_whole && upstream.peers.holders(key).is_empty()).then_some(pieces)
+}
+
+/// Returns the slices that a request wants of an object of `length` bytes, if known. Returns `None` if it cannot use
+/// slices, for example because it has `Authorization` or `only-if-cached`.
+pub(crate) fn slices_of(
+    (method, headers, cache_control): (&Method, &HeaderMap, &CacheControl),
+    length: Option<u64>,
+) -> Option<Range<u32>> {
+    let is_excluded = headers.contains_key(header::AUTHORIZATION) || cache_control.only_if_cached;
+    (!is_excluded && *method == Method::GET).then(|| pieces::sliced(headers, length))?
+}
+
+/// Returns `Extent::Whole` if a response is exactly the requested slice, otherwise `Extent::Unknown`, which is not
+/// stored. `bytes_max` is the object size limit.
+pub(crate) fn extent(
+    piece: u32,
+    status: StatusCode,
+    headers: &HeaderMap,
+    bytes_max: u64,
+) -> Extent {
+    let part = Part::of(headers).filter(|_| status == StatusCode::PARTIAL_CONTENT);
+    match part {
+        Some(part) if part.range == bytes_of(piece, part.of) && part.of <= bytes_max => {
+            Extent::Whole(Some(part.length()))
+        }
+        _ => Extent::Unknown,
+    }
+}
+
+/// Returns the byte range of a piece in a body of `length` bytes.
+pub(crate) fn bytes_of(piece: u32, length: u64) -> Range<u64> {
+    pieces::bytes_of(&(piece..piece.saturating_add(1)), length)
+}
+
+impl SiteRequest {
+    /// Returns the offset of the requested slice in the object, or 0 if the request is for the whole object.
+    pub(crate) fn slice_offset(&self) -> u64 {
+        let piece = self.object.slice.map_or(0, |slice| slice.piece);
+        bytes_of(piece, u64::MAX).start
+    }
+
+    /// Returns the `Range` value for the requested slice or object, starting `from` bytes into it.
+    pub(crate) fn range_from(&self, from: u64) -> HeaderValue {
+        let end = |slice: Slice| bytes_of(slice.piece, u64::MAX).end;
+        let end = self.object.slice.map_or(u64::MAX, end);
+        range::header_value(&(self.slice_offset() + from..end), u64::MAX)
+    }
+
+    /// Returns the parts of the request that determine its slices.
+    pub(crate) fn slice_inputs(&self) -> (&Method, &HeaderMap, &CacheControl) {
+        (&self.head.method, &self.head.headers, &self.cache_control)
+    }
+
+    /// Returns the slices that a miss of this request needs, if it is to be served from slices.
+    pub(crate) fn wanted_slices(&self, services: &Services) -> Option<Range<u32>> {
+        let by = (&*self.rules, &services.upstream);
+        wanted_slices(self.slice_inputs(), by, self.object.key, None)
+    }
+
+    /// Returns the index of the first slice that the request wants, or `None` if it cannot use slices. `stored` is the
+    /// cached entry that lacks the range, if any.
+    pub fn first_slice(&self, stored: Option<&Entry>) -> Option<u32> {
+        let pieces = slices_of(self.slice_inputs(), stored.and_then(Entry::length))?;
+        Some(pieces.start)
+    }
+
+    /// Returns the request for one slice of this request's object.
+    pub(crate) fn for_slice(&self, piece: u32, services: &Services) -> Self {
+        let mut request = self.for_whole(services.now());
+        request.select_slice(piece, &services.cache);
+        request
+    }
+
+    /// Turns this request into a request for one slice of its object.
+    pub(crate) fn select_slice(&mut self, piece: u32, cache: &Cache) {
+        let whole = self.object.key;
+        self.object.key = key::slice_key(whole, piece);
+        self.object.slice = Some(Slice { piece, whole });
+        self.object.changed_ms = cache.changed_ms(whole);
+    }
+}
+
+/// Returns the key of the marker that disables slicing for an object: the key of slice `u32::MAX`, which no real body
+/// has.
+fn no_slicing_key(whole: Key) -> Key {
+    key::slice_key(whole, u32::MAX)
+}
+
+impl Fetcher {
+    /// Checks whether the request is for a slice of an object for which slicing is currently disabled.
+    pub(crate) fn is_slicing_disabled(&self, request: &SiteRequest) -> bool {
+        let (cache, slice) = (&self.services.cache, request.object.slice);
+        slice.is_some_and(|slice| cache.is_hit_for_pass(no_slicing_key(slice.whole)))
+    }
+
+    /// Disables slicing of `whole` for a while, because the origin does not send shareable slices of it.
+    pub(crate) fn disable_slicing(&self, whole: Key) {
+        let cache = &self.services.cache;
+        cache.start_hit_for_pass(no_slicing_key(whole));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slice_is_exactly_one_piece() {
+        const MAX: u64 = 10 << 20;
+        let whole = |length| Extent::Whole(Some(length));
+        for (piece, status, content, expected) in [
+            (0, 206, "bytes 0-1048575/3000000", whole(1 << 20)),
+            (2, 206, "bytes 2097152-2999999/3000000", whole(902_848)),
+            // The whole object fits in this slice.
+            (0, 206, "bytes 0-9/10", whole(10)),
+            (0, 206, "bytes 0-1048574/3000000", Extent::Unknown),
+            (1, 206, "bytes 0-1048575/3000000", Extent::Unknown),
+            (0, 206, "bytes 0-2097151/3000000", Extent::Unknown),
+            (0, 206, "bytes 0-1048575/*", Extent::Unknown),
+            (0, 206, "bytes 0-1048575/10485761", Extent::Unknown),
+            (0, 200, "bytes 0-1048575/3000000", Extent::Unknown),
+            (0, 206, "", Extent::Unknown),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::CONTENT_RANGE, content.parse().unwrap());
+            let status = StatusCode::from_u16(status).unwrap();
+            let extent = extent(piece, status, &headers, MAX);
+            assert_eq!(extent, expected, "{status} {content}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The order in which sources are tried for a missing object, and the measurement of their response times.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use cache::{
+    FillObserver, Filler, Outcome,
+    entry::{Body, Entry, Provenance},
+};
+use cluster::site::rules::Shield;
+use http::{HeaderMap, Method};
+use runtime::request_error::ServeError;
+use tokio::time::Instant;
+use tracing::debug;
+use upstream::{
+    peers::{
+        cost::{FetchSource, Order, Sample},
+        selection::Candidate,
+    },
+    shield::{
+        protocol,
+        route::{Level, ShieldRoute},
+    },
+};
+
+use super::Fetcher;
+use crate::request::{SiteRequest, progress::LeaderSender};
+
+impl Fetcher {
+    /// Fills from holders, then from shields or the origin. The order is reversed if holders are too slow
+    /// ([`upstream::peers::cost`]) or the object was [purged recently](super::purged).
+    pub(crate) async fn fill(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        stored: Option<Arc<Entry>>,
+        method: Method,
+        route: ShieldRoute,
+        leader: LeaderSender,
+    ) {
+        let peers = &self.services.upstream.peers;
+        let is_stale = stored
+            .as_ref()
+            .is_some_and(|entry| entry.head.part.is_none());
+        // A stale copy is revalidated upstream, not with holders. A shield tries holders before the origin, whatever
+        // that costs: its digests may list holders that the requester does not know of.
+        let skips_peers = !peers.is_enabled() || request.is_sent_by_fast_path();
+        if is_stale || request.requester.level != Level::Client || skips_peers {
+            if !is_stale && request.requester.level != Level::Client {
+                let mut holders = peers.holders(request.object.key);
+                if !holders.is_empty()
+                    && (request.is_just_purged() || self.is_origin_nearer(request, &holders))
+                {
+                    holders.clear();
+                }
+                filler = match Box::pin(self.fill_from_peers(filler, request, &holders)).await {
+                    Ok(()) => return,
+                    Err(filler) => filler,
+                };
+            }
+            let filled = self.fill_from_upstream(filler, request, stored, method, route, leader);
+            return filled.await;
+        }
+        let observer = filler.observe();
+        let filled = self.fill_in_best_order(filler, request, stored, method, route, leader);
+        filled.await;
+        if let Some(Outcome::Shared(entry)) = observer.outcome() {
+            self.report_demand(request, &entry);
+        }
+    }
+
+    /// Checks whether the route to the origin is faster than the best of `holders`.
+    fn is_origin_nearer(&self, request: &SiteRequest, holders: &[Candidate]) -> bool {
+        let (peers, path) = (&self.services.upstream.peers, request.head.uri.path());
+        (holders.first()).is_some_and(|holder| peers.is_too_far(request.site(), path, &holder.id))
+    }
+
+    /// Reports a visitor's miss, which `entry` served. If another edge had fetched the object shortly before, it is
+    /// becoming popular.
+    fn report_demand(&self, request: &SiteRequest, entry: &Arc<Entry>) {
+        let is_visitor = request.client.visitor.known_address().is_some();
+        if !is_visitor || request.site().shield() != Shield::Auto {
+            return;
+        }
+        let announcer = &self.services.announcer;
+        announcer.record_miss(&request.site().name);
+        let was_cached = !request.progress.has_reached_origin.load(Ordering::Relaxed);
+        if let Provenance::Peer(source) | Provenance::Shield(source) = &entry.from
+            && was_cached
+            && request.object.slice.is_none()
+        {
+            let url = || {
+                let headers =
+                    protocol::request_headers(request.anonymous_request(&HeaderMap::new()));
+                Some(protocol::url_headers(&headers.ok()?))
+            };
+            announcer.spread(request.object.key, entry, source, self.services.now(), url);
+        }
+    }
+
+    /// Fills a client's miss from holders or from upstream, whichever should be faster, and measures the result.
+    async fn fill_in_best_order(
+        &self,
+        mut filler: Filler,
+        request: &SiteRequest,
+        stored: Option<Arc<Entry>>,
+        method: Method,
+        route: ShieldRoute,
+        leader: LeaderSender,
+    ) {
+        let peers = &self.services.upstream.peers;
+        let (site, path) = (request.site(), request.head.uri.path());
+        let (started, observer) = (Instant::now(), filler.observe());
+        let holders = peers.holders(request.object.key);
+        let is_just_purged = !holders.is_empty() && request.is_just_purged();
+        let order = (!holders.is_empty()).then(|| {
+            match is_just_purged || self.is_origin_nearer(request, &holders) {
+                true => Order::OriginFirst,
+                false => peers.choose_source(site, path),
+            }
+        });
+        let mut rescued = None;
+        match order {
+            None => {}
+            Some(Order::OriginFirst) => rescued = Some(filler.rescue()),
+            Some(Order::PeersFirst) => {
+                filler = match self.fill_from_peers(filler, request, &holders).await {
+                    Ok(()) => {
+                        return self
+                            .record_fill_cost(request, FetchSource::Peer, started, &observer)
+                            .await;
+                    }
+                    Err(filler) => filler,
+                }
+            }
+        }
+        let upstream_started = Instant::now();
+        // Boxed to keep this future small for fills that a peer serves.
+        Box::pin(self.fill_from_upstream(filler, request, stored, method, route, leader)).await;
+        if let Some((filler, error)) = rescued.and_then(|mut rescued| rescued.try_recv().ok()) {
+            debug!(uri = %request.head.uri, detail = error.detail, "origin failed; trying holders");
+            let filled = self.fill_from_peers(filler, request, &holders).await;
+            return end_rescue(request, filled, error);
+        }
+        if order == Some(Order::PeersFirst)
+            && let Some(headers_at) = observer.outcome_at()
+        {
+            peers.record_failed_fetch(site, path, headers_at - started);
+        }
+        self.record_fill_cost(request, FetchSource::Origin, upstream_started, &observer)
+            .await;
+        if is_just_purged {
+            Box::pin(self.probe_for_purged(request, &holders, &observer)).await;
+        }
+    }
+
+    /// Fills from the shields on the `route`, or else from the origin.
+    pub(super) async fn fill_from_upstream(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        stored: Option<Arc<Entry>>,
+        method: Method,
+        route: ShieldRoute,
+        leader: LeaderSender,
+    ) {
+        if request.object.slice.is_some() && !self.is_known_cacheable(request) {
+            // No peer had the slice, and the URL is not known to be cacheable, so forward the visitor's own range
+            // request instead.
+            return filler.not_shared(false);
+        }
+        let _try = self.outages.begin_attempt(&request.site().name);
+        let (stale, part) = match stored {
+            Some(entry) if entry.head.part.is_none() => (Some(entry), None),
+            part => (None, part),
+        };
+        let stored = stale.as_deref();
+        let Some((filler, leader)) = self
+            .fill_from_shields(filler, request, &route, stored, leader)
+            .await
+        else {
+            return;
+        };
+        filler.set_reach(Level::Origin as u8);
+        match (stale, part) {
+            (Some(stale), _) if !request.may_differ_from(&stale.head) => {
+                self.validate(filler, request, &stale, method, leader).await
+            }
+            (None, Some(part)) => self.fetch_rest(filler, request, &part, leader).await,
+            (stale, _) => {
+                let method = if stale.is_some() { method } else { Method::GET };
+                self.fetch(filler, request, stale.as_deref(), method, leader)
+                    .await;
+            }
+        }
+    }
+
+    /// Records the duration and size of a finished fill that started at `started`.
+    async fn record_fill_cost(
+        &self,
+        request: &SiteRequest,
+        from: FetchSource,
+        started: Instant,
+        observer: &FillObserver,
+    ) {
+        let (Some(Outcome::Shared(entry)), Some(headers_at)) =
+            (observer.outcome(), observer.outcome_at())
+        else {
+            return;
+        };
+        let bytes = match &entry.body {
+            // The fill has finished, so waiting for the end of the body returns immediately.
+            Body::Growing(growing) if growing.ended().await.is_ok() => growing.length(),
+            Body::Growing(_) => return,
+            _ => entry.length().unwrap_or(0),
+        };
+        if entry.head.status.is_success() {
+            let sample = Sample {
+                first: headers_at - started,
+                rest: headers_at.elapsed(),
+                bytes,
+            };
+            let (site, path) = (request.site(), request.head.uri.path());
+            let peers = &self.services.upstream.peers;
+            peers.record_fetch(site, path, from, sample);
+        }
+    }
+}
+
+/// Ends a fill that holders were to rescue after the origin failed with `error`. If they could not, the request gets
+/// the origin's error page, if there is one.
+fn end_rescue(request: &SiteRequest, filled: Result<(), Filler>, error: ServeError) {
+    let page = request.progress.error_page.lock().ok();
+    match (filled, page.and_then(|mut page| page.take())) {
+        (Ok(()), _) => {}
+        (Err(filler), None) => filler.fail(error),
+        (Err(filler), Some(page)) => {
+            let (response, leader) = *page;
+            let _ = leader.send(response);
+            filler.not_shared(false);
+        }
+    }
+}

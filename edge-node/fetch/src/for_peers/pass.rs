@@ -1,0 +1,137 @@
+//! The relay's side of a request that [passes](upstream::shield::pass) through this node to the origin.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cache::entry::growing::BodyError;
+use futures_util::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream},
+};
+use http::{HeaderMap, Request, Response, StatusCode, header};
+use http_body::Body as _;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper_util::rt::TokioIo;
+use state::Services;
+use tokio::sync::{mpsc, oneshot};
+use upstream::{
+    http_client::{self, Body, OnInterim, header_case},
+    origin::{OriginBody, queue::OriginSlot},
+    shield::{
+        pass::{PassedRequest, tunnel},
+        protocol::{Frame, Refusal, ResponseHead},
+    },
+};
+
+use super::frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone};
+use crate::{fill::last_hop, server_timing};
+
+/// The body of the response to the requesting node.
+type ResponseStream = BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>>;
+
+/// Starts to send `passed` to the origin. Returns the protocol's frames, followed by the origin's body.
+pub(super) fn serve(services: Arc<Services>, passed: PassedRequest) -> ResponseStream {
+    let (frames, mut received) = mpsc::channel(FRAME_QUEUE_MAX);
+    let (send_body, body) = oneshot::channel();
+    tokio::spawn(async move {
+        // A requester that disconnects early is not an error.
+        if let Ok(Some(body)) = fetch(&services, FrameSender::new(frames), passed).await {
+            let _ = send_body.send(body);
+        }
+    });
+    let frames = stream::poll_fn(move |context| received.poll_recv(context));
+    let body = stream::once(body).flat_map(stream::iter).flatten();
+    Box::pin(
+        frames
+            .map(|bytes| Ok(http_body::Frame::data(bytes)))
+            .chain(body),
+    )
+}
+
+/// Sends the frames up to the origin's headers, and returns the origin's body if there is a response.
+async fn fetch(
+    services: &Services,
+    mut out: FrameSender,
+    PassedRequest {
+        site,
+        key,
+        host,
+        request,
+    }: PassedRequest,
+) -> Result<Option<ResponseStream>, RequesterGone> {
+    let (site, started_ms) = (
+        services.sites.load().compiled_site(&site).cloned(),
+        services.now(),
+    );
+    let Some((site, slot)) = site
+        .as_deref()
+        .and_then(|site| Some((site, OriginSlot::held_elsewhere(&site.config)?)))
+    else {
+        return out
+            .send(&[Frame::Refused(Refusal::Unknown)])
+            .await
+            .map(|()| None);
+    };
+    let (mut parts, body) = request.into_parts();
+    header_case::unpack(&mut parts.headers, &mut parts.extensions).await;
+    let (mut request, mut from_visitor) = (Request::from_parts(parts, body), None);
+    if request.headers().contains_key(header::UPGRADE) {
+        from_visitor = Some(std::mem::replace(request.body_mut(), http_client::empty()));
+    } else if !request.body().is_end_stream() {
+        request = request.map(|body| continued(body, out.on_interim()));
+    }
+    request.extensions_mut().insert(out.on_interim());
+    let fetching = last_hop::fetch(
+        &services.upstream.origins,
+        (site, key, &host),
+        request,
+        slot,
+    );
+    let mut response = match out.wait(Box::pin(fetching)).await? {
+        Ok(response) => response,
+        Err(error) => {
+            return out
+                .send(&[Frame::OriginError(Box::new(error))])
+                .await
+                .map(|()| None);
+        }
+    };
+    server_timing::add_hop(services, &site.config, started_ms, response.headers_mut());
+    let extensions = response.extensions().clone();
+    header_case::pack(response.headers_mut(), &extensions).await;
+    let head = ResponseHead::of(&response, response.body().size_hint().exact());
+    out.send(&[Frame::Private(Box::new(head))]).await?;
+    Ok(
+        match from_visitor.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+            Some(from_visitor) => connect(response, from_visitor).await,
+            None => Some(stream_of(BodyStream::new(response.into_body()))),
+        },
+    )
+}
+
+/// Makes the first read of `body` send `100 Continue` to the requester, which holds back all or most of the
+/// body until then.
+fn continued(body: Body, on_interim: OnInterim) -> Body {
+    let frames = stream::once(async move {
+        on_interim.send(StatusCode::CONTINUE, &HeaderMap::new());
+        BodyStream::new(body)
+    });
+    StreamBody::new(frames.flatten()).boxed_unsync()
+}
+
+/// Passes the visitor's bytes to the connection that `response` has upgraded, and returns the origin's bytes.
+async fn connect(response: Response<OriginBody>, from_visitor: Body) -> Option<ResponseStream> {
+    let origin = TokioIo::new(hyper::upgrade::on(response).await.ok()?);
+    let (from_origin, to_origin) = tokio::io::split(origin);
+    tokio::spawn(tunnel::write_frames(
+        BodyStream::new(from_visitor),
+        to_origin,
+    ));
+    Some(stream_of(tunnel::frames_of(from_origin)))
+}
+
+fn stream_of<E: ToString>(
+    frames: impl Stream<Item = Result<http_body::Frame<Bytes>, E>> + Send + 'static,
+) -> ResponseStream {
+    Box::pin(frames.map(|frame| frame.map_err(|error| BodyError::Source(error.to_string()))))
+}

@@ -1,0 +1,243 @@
+//! The response that a shield relays to another node: a shared object, the origin's response to that node's request, or
+//! a refusal with a reason. Slices for visitors are looked up in the same way.
+
+use std::sync::Arc;
+
+use cache::{FillRole, deliver::cache_status::Fwd, entry::Entry};
+use http::{Method, Response, header};
+use http_body_util::{BodyExt as _, Limited};
+use runtime::request_error::{Kind, ServeError};
+use state::{metrics, sites::forward};
+use upstream::{
+    http_client,
+    origin::OriginBody,
+    shield::{
+        protocol::{ConditionsSent, OriginFault, Refusal},
+        route::may_join,
+    },
+};
+
+use crate::{
+    fill::{Fetcher, origin_request::origin_error},
+    lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX},
+    request::SiteRequest,
+};
+
+/// Maximum size of an origin error page that is relayed. For a larger one, the requester contacts the origin itself.
+const ERROR_BYTES_MAX: usize = 64 << 10;
+
+/// The result of a fill request from another node.
+pub(crate) enum RelayResponse {
+    /// An entry, and how this node obtained it.
+    Entry(Arc<Entry>, DeliveryInfo),
+    /// A stale object that may be served because the origin failed. If the requester has the same one, it gets the
+    /// refusal and serves its own.
+    StaleOnError(Arc<Entry>, DeliveryInfo, Refusal),
+    /// The origin's response to a forwarded request, which is not stored.
+    Private(Box<Response<OriginBody>>),
+    /// A refusal, with its reason.
+    Refused(Refusal),
+}
+
+impl Fetcher {
+    /// Looks up the object for another node's request or for a slice, and fetches it if necessary.
+    pub(crate) async fn find_for_relay(
+        self: &Arc<Self>,
+        request: &Arc<SiteRequest>,
+    ) -> RelayResponse {
+        request.check_purge_state().await;
+        if forward::is_loop(&request.head.headers, &self.services.me) {
+            return RelayResponse::Refused(Refusal::Pass);
+        }
+        for _ in 0..ROUNDS_MAX {
+            let (role, stored, fwd) = match self.look_up(request, || false).await {
+                LookupResult::Fresh(entry) if !may_wait_for(request, &entry) => {
+                    return RelayResponse::Refused(Refusal::Crossed);
+                }
+                LookupResult::Fresh(entry) => {
+                    return RelayResponse::Entry(entry, DeliveryInfo::hit(metrics::Outcome::Hit));
+                }
+                // A stale object that may still be served here is too old for another node to store.
+                LookupResult::Stale(stale) => (stale.role, Some(stale.entry), stale.fwd),
+                LookupResult::Missing {
+                    part: None,
+                    role: FillRole::Fill(filler),
+                    ..
+                } if self.is_slicing_disabled(request) => {
+                    filler.not_shared(false);
+                    return RelayResponse::Refused(Refusal::Pass);
+                }
+                LookupResult::Missing { part, role, fwd } => (role, part, fwd),
+                LookupResult::Retry => continue,
+                LookupResult::Pass | LookupResult::Unavailable | LookupResult::MissingSlices(_) => {
+                    return RelayResponse::Refused(Refusal::Pass);
+                }
+            };
+            if let Some(found) = self.fill_for_relay(request, role, stored, fwd).await {
+                return found;
+            }
+        }
+        RelayResponse::Refused(Refusal::Pass)
+    }
+
+    /// Sends a distant node's request to the origin although its response cannot be shared, because a refusal would cost
+    /// that node another round trip. The request is refused after all if the origin's slots are in demand.
+    pub(super) async fn pass_for_relay(&self, request: &SiteRequest) -> RelayResponse {
+        let (upstream, site, requester) =
+            (&self.services.upstream, request.site(), &request.requester);
+        let is_relayed = requester.forwarder.is_some()
+            && request.object.slice.is_none()
+            && !forward::is_loop(&request.head.headers, &self.services.me)
+            && (requester.node.as_ref())
+                .is_some_and(|node| upstream.shields.relays_for(site, node));
+        let Some(slot) = is_relayed
+            .then(|| upstream.origins.acquire_spare_slot(site))
+            .flatten()
+        else {
+            return RelayResponse::Refused(Refusal::Pass);
+        };
+        let mut headers = request.head.headers.clone();
+        self.add_hop(request, &mut headers);
+        let to_origin = request.to_origin(Method::GET, headers, http_client::empty());
+        match self.send_by_fastest_route(request, to_origin, slot).await {
+            Ok(mut response) => {
+                response.extensions_mut().insert(ConditionsSent);
+                RelayResponse::Private(Box::new(response))
+            }
+            Err(error) => RelayResponse::Refused(refusal_of(&origin_error(error))),
+        }
+    }
+
+    /// Checks whether the requester should be referred to the next shield.
+    fn should_refer(&self, request: &SiteRequest) -> bool {
+        let (upstream, requester) = (&self.services.upstream, &request.requester);
+        requester.may_be_referred
+            && upstream
+                .shields
+                .should_redirect(request.site(), request.object.key, requester.level)
+    }
+
+    /// Starts a fill or joins the running one. Returns `None` if the lookup must be repeated.
+    async fn fill_for_relay(
+        self: &Arc<Self>,
+        request: &Arc<SiteRequest>,
+        mut role: FillRole,
+        stored: Option<Arc<Entry>>,
+        fwd: Fwd,
+    ) -> Option<RelayResponse> {
+        match &mut role {
+            FillRole::Follow(waiter) => {
+                let reach = waiter.reach().await;
+                if reach.is_some_and(|reach| !may_join(request.requester.level, reach)) {
+                    return Some(RelayResponse::Refused(Refusal::Crossed));
+                }
+            }
+            // Never refer the requester elsewhere for an object that is already being fetched here or only needs
+            // revalidation: one node decides for a key and sticks to its decision.
+            FillRole::Fill(_) if stored.is_none() && self.should_refer(request) => {
+                role.leave();
+                return Some(RelayResponse::Refused(Refusal::SentOn));
+            }
+            FillRole::Fill(_) => {}
+        }
+        let result = self.fill_or_join(request, role, stored, fwd).await;
+        self.relay_response(request, result, fwd).await
+    }
+
+    /// Converts the outcome of a fill into the response to relay. Returns `None` if the lookup must be repeated.
+    async fn relay_response(
+        &self,
+        request: &SiteRequest,
+        result: FetchResult,
+        fwd: Fwd,
+    ) -> Option<RelayResponse> {
+        let refusal = match result {
+            FetchResult::Entry(entry, delivery)
+                if !delivery.leads && !may_wait_for(request, &entry) =>
+            {
+                Refusal::Crossed
+            }
+            FetchResult::NeedsValidation(entry) if !may_wait_for(request, &entry) => {
+                Refusal::Crossed
+            }
+            // A partial object is only for the request that it was fetched for.
+            FetchResult::Entry(entry, delivery)
+                if entry.head.part.is_some() && delivery.is_fetched() =>
+            {
+                Refusal::Pass
+            }
+            // The partial object has just been revalidated, so repeat the lookup to fetch the rest.
+            FetchResult::Entry(entry, _) if entry.head.part.is_some() => return None,
+            FetchResult::Entry(entry, delivery) => {
+                return Some(RelayResponse::Entry(entry, delivery));
+            }
+            FetchResult::Retry => return None,
+            FetchResult::Private(Some(response))
+                if request.requester.forwarder.is_some() && request.object.slice.is_none() =>
+            {
+                return Some(RelayResponse::Private(response));
+            }
+            FetchResult::Private(Some(origin_response)) => {
+                error_of(*origin_response).await.unwrap_or(Refusal::Pass)
+            }
+            FetchResult::Private(None) | FetchResult::NeedsValidation(_) => Refusal::Pass,
+            FetchResult::StaleOnError(entry, error) => {
+                let delivery = DeliveryInfo::stale_on_error(&error, fwd);
+                return Some(RelayResponse::StaleOnError(
+                    entry,
+                    delivery,
+                    refusal_of(&error),
+                ));
+            }
+            FetchResult::Failed(_) if self.admission.is_shutting_down() => Refusal::Unknown,
+            FetchResult::Failed(error) => refusal_of(&error),
+        };
+        Some(RelayResponse::Refused(refusal))
+    }
+}
+
+/// Checks whether the request may wait for this body without a deadlock: the body is complete, or none of its sources
+/// can be waiting for the requester.
+fn may_wait_for(request: &SiteRequest, entry: &Entry) -> bool {
+    entry
+        .reach()
+        .is_none_or(|reach| may_join(request.requester.level, reach))
+}
+
+/// Maps a local error to the refusal that the requesting node gets.
+fn refusal_of(error: &ServeError) -> Refusal {
+    let fault = match error.kind {
+        // Report a private origin address as unreachable, because older nodes do not know `PrivateOrigin`. The error
+        // detail tells the two apart.
+        Kind::Unreachable | Kind::PrivateOrigin => OriginFault::Unreachable,
+        Kind::BadResponse | Kind::ResponseTooLarge | Kind::ResponseLength => OriginFault::BadAnswer,
+        Kind::Timeout => OriginFault::Timeout,
+        Kind::Blocked => return Refusal::TakenDown,
+        Kind::OriginBusy => return Refusal::OriginBusy,
+        Kind::Overloaded => return Refusal::Busy,
+        // Any other error is local to this node, so the requester may succeed with another node.
+        _ => return Refusal::Unknown,
+    };
+    Refusal::OriginFailed {
+        fault,
+        detail: error.detail.clone(),
+    }
+}
+
+/// Returns the origin's error page for a slice or an anonymous request, if the response is one.
+async fn error_of(response: Response<OriginBody>) -> Option<Refusal> {
+    let (head, body) = response.into_parts();
+    if !head.status.is_server_error() || head.headers.contains_key(header::SET_COOKIE) {
+        return None;
+    }
+    let body = Limited::new(body, ERROR_BYTES_MAX).collect().await.ok()?;
+    let headers = head.headers.iter();
+    Some(Refusal::OriginError {
+        status: head.status.as_u16(),
+        fields: headers
+            .filter(|(name, _)| **name != header::CONTENT_LENGTH)
+            .map(|(name, value)| (name.as_str().to_owned(), value.as_bytes().to_vec()))
+            .collect(),
+        body: body.to_bytes().into(),
+    })
+}

@@ -1,0 +1,594 @@
+//! The shield's side of a fill request from another node. The shield looks the object up, fetches it if necessary, and
+//! relays it as it arrives. Concurrent requests from all nodes share one fetch. A large object is [distributed in a
+//! swarm](super::swarm) among them.
+//!
+//! **Invariant:** to serve such a request, this node queries only shields of a lower level. It waits only for fills and
+//! incoming bodies that depend on lower levels than its own ([`upstream::shield::route`]). A holder that it queries
+//! responds from storage and waits for no other node.
+
+use std::{net::IpAddr, ops::Range, pin::pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use cache::{
+    entry::{
+        Body, Entry,
+        growing::{BodyError, Follower},
+    },
+    policy,
+    tiers::body_reader::BodyStream,
+};
+use cluster::{
+    membership::node::NodeId,
+    object::{
+        key::Key,
+        manifest::{Manifest, PIECE_BYTES, PieceHash, author::Author},
+    },
+};
+use futures_util::{FutureExt as _, StreamExt as _, stream::BoxStream};
+use http::{HeaderMap, HeaderValue, Uri, Version, header};
+use serve::visitor::Visitor;
+use state::{
+    Services, metrics,
+    sites::{forward, public_endpoints::SchemeDecision},
+};
+use tokio::{sync::mpsc, time::timeout};
+use upstream::{
+    peers::Peers,
+    shield::{
+        pass::PassedRequest,
+        protocol::{self, BLOCK_BYTES, Frame, Refusal, RelayHead, Slice, VisitorRequest},
+        route::Level,
+    },
+};
+
+use super::{
+    frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
+    pass, private,
+    relay_response::RelayResponse,
+    swarm::{Member, READ_TIMEOUT, SwarmBody, Swarms},
+};
+use crate::{
+    fill::{Fetcher, pieces, version::strong_etag},
+    lookup::DeliveryInfo,
+    request::{Caller, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
+    server_timing,
+};
+
+/// How long a request waits for this node to catch up with the purges that the requester knows: two round trips to a
+/// control plane.
+const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+
+/// A fill request from another node to this node as the shield of a key.
+#[derive(Debug)]
+pub struct RelayRequest {
+    /// The cache key, as computed by the requester.
+    pub key: Key,
+    /// The shield level at which this node is addressed.
+    pub level: Level,
+    /// The requesting node.
+    pub requester: NodeId,
+    /// The requesting node's address.
+    pub from: IpAddr,
+    /// The headers of the node's request.
+    pub fields: HeaderMap,
+    /// The visitor's request, unless this request is anonymous.
+    pub forwarded: Option<VisitorRequest>,
+}
+
+/// The parts of a node's request that determine how an entry is relayed.
+struct RelayOptions {
+    /// The ETag of the version that the requester has, wholly or in part.
+    etag: Option<HeaderValue>,
+    /// The first piece that the requester lacks.
+    first_piece: u32,
+    /// The requester, if it takes part in swarms.
+    swarm_member: Option<NodeId>,
+    wants_author: bool,
+}
+
+impl RelayOptions {
+    fn of(request: &RelayRequest) -> Self {
+        let headers = &request.fields;
+        let accepts_swarm = headers.contains_key(protocol::SWARM_HEADER);
+        Self {
+            etag: headers.get(protocol::HAVE_HEADER).cloned(),
+            first_piece: protocol::parse_first_piece(headers),
+            swarm_member: accepts_swarm.then(|| request.requester.clone()),
+            wants_author: headers.contains_key(protocol::AUTHORS_HEADER),
+        }
+    }
+
+    /// Checks whether the requester has the version in `entry`.
+    fn has(&self, entry: &Entry) -> bool {
+        self.etag.is_some() && entry.head.headers.get(header::ETAG) == self.etag.as_ref()
+    }
+
+    /// Checks whether the requester's version, which is in `entry`, can be resumed at `first_piece`.
+    fn can_resume(&self, entry: &Entry) -> bool {
+        let start = u64::from(self.first_piece) * PIECE_BYTES as u64;
+        strong_etag(&entry.head.headers).is_some()
+            && entry.length().is_some_and(|length| start < length)
+    }
+}
+
+/// A body that may be distributed in a swarm, and the requester's membership in that swarm.
+struct SwarmRelay {
+    entry: Arc<Entry>,
+    length: u64,
+    member: Member,
+}
+
+impl SwarmRelay {
+    /// Returns the pieces from byte `at` onwards if swarm distribution starts there, and a reader for them if the body
+    /// is still arriving.
+    fn rest_from(&self, at: u64) -> Option<(Range<u32>, Option<Follower>)> {
+        let is_piece = at.is_multiple_of(PIECE_BYTES as u64) && at < self.length;
+        let pieces = pieces::touched(&(at..self.length));
+        if !is_piece || !self.member.is_shared(pieces.start) {
+            return None;
+        }
+        let follower = match &self.entry.body {
+            Body::Growing(growing) => Some(growing.follow(at).ok()?),
+            _ => None,
+        };
+        Some((pieces, follower))
+    }
+}
+
+/// The state needed to send the author of a relayed object, if the requester asked for it.
+struct AuthorSigner<'a> {
+    services: &'a Services,
+    key: Key,
+    entry: Arc<Entry>,
+    /// The manifest sent to the requester, without the piece hashes.
+    manifest: Manifest,
+    is_wanted: bool,
+}
+
+impl AuthorSigner<'_> {
+    /// Returns the author frame for a complete body, or `None` if it was not requested or no node is accountable for
+    /// the body.
+    fn frame(&self) -> Option<Frame> {
+        if !self.is_wanted {
+            return None;
+        }
+        let (entry, known_author) = (&self.entry, self.entry.head.author.as_ref());
+        let (length, pieces, known_author) = match &entry.body {
+            Body::Growing(growing) => {
+                let known_author = match growing.author() {
+                    Some(late) => Some(late.as_ref()?),
+                    None => known_author,
+                };
+                (growing.length(), growing.hashes()?, known_author)
+            }
+            _ => {
+                let manifest = entry.manifest()?;
+                (manifest.length, manifest.pieces, known_author)
+            }
+        };
+        let manifest = Manifest {
+            length,
+            pieces,
+            ..self.manifest.clone()
+        };
+        let peers = &self.services.upstream.peers;
+        let author = peers.author_to_send(self.key, &manifest, known_author)?;
+        if known_author.is_none_or(|known_author| !Arc::ptr_eq(known_author, &author)) {
+            self.services.cache.cache_author(entry, author.clone());
+        }
+        Some(Frame::Author(Box::new(Author::clone(&author))))
+    }
+}
+
+/// The handler for requests from other nodes, as a key's shield or as a holder that runs a swarm. A cloneable handle.
+#[derive(Clone)]
+pub struct Relay {
+    fetcher: Arc<Fetcher>,
+    swarms: Swarms,
+}
+
+impl Relay {
+    /// Creates a relay for the objects that `fetcher` finds or fetches.
+    pub fn new(fetcher: Arc<Fetcher>) -> Self {
+        let swarms = Swarms::default();
+        Self { fetcher, swarms }
+    }
+
+    fn services(&self) -> &Services {
+        &self.fetcher.services
+    }
+
+    /// Returns the other edges.
+    pub fn peers(&self) -> &Peers {
+        &self.services().upstream.peers
+    }
+
+    /// Returns the check that blocks denied and taken-down content.
+    pub fn takedowns(&self) -> &TakedownCheck {
+        &self.fetcher.takedowns
+    }
+
+    /// Records that a control plane has announced this version of the sites.
+    pub fn sites_announced(&self, version: u64) {
+        self.services().upstream.sites.announced(version);
+    }
+
+    /// Records that `id` did not get piece `index` of `object` from `late`. Returns the node that now has the piece, or
+    /// `None` if `id` is to get it from this node.
+    pub fn report_late_holder(
+        &self,
+        object: u64,
+        index: u32,
+        late: &NodeId,
+        id: &NodeId,
+    ) -> Option<NodeId> {
+        self.swarms.report_late_holder(object, index, late, id)
+    }
+
+    /// Returns the object number and body of the swarm under `key` whose piece `index` has this
+    /// [`run_hash`](cluster::object::manifest::run_hash).
+    pub fn swarm_with_piece(
+        &self,
+        key: Key,
+        index: u32,
+        run: PieceHash,
+    ) -> Option<(u64, Arc<SwarmBody>)> {
+        self.swarms.with_piece(key, index, run)
+    }
+
+    /// Starts serving `relay_request` and returns the stream of encoded response frames.
+    pub fn serve(&self, relay_request: RelayRequest) -> mpsc::Receiver<Bytes> {
+        let (frames, receiver) = mpsc::channel(FRAME_QUEUE_MAX);
+        let relay = self.clone();
+        tokio::spawn(async move {
+            // A requester that disconnects early is not an error.
+            let _ = relay
+                .relay_to(FrameSender::new(frames), relay_request)
+                .await;
+        });
+        receiver
+    }
+
+    /// Starts sending another node's uncacheable request to the origin, and returns the body of the response.
+    pub fn pass(
+        &self,
+        request: PassedRequest,
+    ) -> BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>> {
+        pass::serve(self.fetcher.services.clone(), request)
+    }
+
+    async fn relay_to(
+        &self,
+        mut out: FrameSender,
+        relay_request: RelayRequest,
+    ) -> Result<(), RequesterGone> {
+        let options = RelayOptions::of(&relay_request);
+        let purged = protocol::parse_purge_position(&relay_request.fields);
+        let purges = &self.services().purges;
+        let wait_max = match purges.doubt() {
+            None => CATCH_UP_MAX,
+            // This node may be out of sync with the purge log, so do not wait for it to catch up: only a control plane
+            // can fix that.
+            Some(_) => Duration::ZERO,
+        };
+        let catching_up = purges.catch_up(purged, wait_max);
+        let Some(request) = self
+            .site_request_from_node(relay_request, &out)
+            .map(Arc::new)
+        else {
+            return out.send(&[Frame::Refused(Refusal::Unknown)]).await;
+        };
+        let found = match out.wait(catching_up).await? {
+            true => {
+                let resume_etag = options.etag.as_ref().filter(|_| options.first_piece > 0);
+                self.find_in_time(&mut out, &request, resume_etag).await?
+            }
+            // This shield has missed purges, so its copy may be invalid.
+            false => RelayResponse::Refused(Refusal::Behind),
+        };
+        let (entry, delivery) = match found {
+            RelayResponse::Private(mut response) => {
+                self.add_timing(&request, response.headers_mut());
+                return private::relay(&mut out, *response).await;
+            }
+            RelayResponse::StaleOnError(entry, _, refusal) if options.has(&entry) => {
+                return out.send(&[Frame::Refused(refusal)]).await;
+            }
+            RelayResponse::Entry(entry, delivery)
+            | RelayResponse::StaleOnError(entry, delivery, _) => (entry, delivery),
+            RelayResponse::Refused(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
+        };
+        let relaying = self.relay_entry(&mut out, &request, entry, delivery, options);
+        relaying.await
+    }
+
+    /// Relays `entry`, or only its headers if the requester has the same version.
+    async fn relay_entry(
+        &self,
+        out: &mut FrameSender,
+        request: &SiteRequest,
+        entry: Arc<Entry>,
+        mut delivery: DeliveryInfo,
+        options: RelayOptions,
+    ) -> Result<(), RequesterGone> {
+        let mut head = Box::new(self.relay_head(&entry, &delivery));
+        let signer = AuthorSigner {
+            services: self.services(),
+            key: request.object.key,
+            entry: entry.clone(),
+            manifest: head.about.clone(),
+            is_wanted: options.wants_author,
+        };
+        let is_forwarded = request.requester.forwarder.is_some();
+        let mut own_headers = delivery.own_headers.take().filter(|_| is_forwarded);
+        if let Some(headers) = &mut own_headers {
+            self.add_timing(request, headers);
+        }
+        // The origin may have sent another body under the same entity tag.
+        let is_own_body = own_headers.is_some() && delivery.is_fetched();
+        let mut frames = Vec::from_iter(own_headers.map(|headers| Frame::OwnHeaders(*headers)));
+        let is_same = options.has(&entry) && !is_own_body;
+        if is_same && options.first_piece == 0 {
+            frames.extend(signer.frame());
+            frames.push(Frame::Same(head));
+            return out.send(&frames).await;
+        }
+        if is_same && options.can_resume(&entry) {
+            head.from = options.first_piece;
+        }
+        let start = u64::from(head.from) * PIECE_BYTES as u64;
+        let cache = &self.services().cache;
+        let Ok(reading) = entry.open(start..entry.length().unwrap_or(u64::MAX), cache) else {
+            cache.forget(entry.key).await;
+            return out.send(&[Frame::Refused(Refusal::Pass)]).await;
+        };
+        let swarm = (options.swarm_member).and_then(|id| self.join_swarm(&entry, id));
+        let body = reading.into_stream();
+        let is_stored = !matches!(entry.body, Body::Growing(_));
+        frames.push(Frame::Head(head));
+        let relayed = relay_body(out, frames, (body, is_stored), start, swarm);
+        let Some((mut frames, sent)) = relayed.await? else {
+            return Ok(());
+        };
+        if let (true, Body::Growing(growing)) = (signer.is_wanted, &entry.body) {
+            // Pieces are relayed before the body ends, and the body may still fail verification.
+            if let Err(error) = out.wait(growing.ended()).await? {
+                return out.send(&[Frame::Failed(error.to_string())]).await;
+            }
+            let trailers = growing.trailers().filter(|_| is_forwarded);
+            frames.extend(trailers.cloned().map(Frame::Trailers));
+        }
+        frames.extend(signer.frame());
+        frames.push(Frame::End(sent));
+        out.send(&frames).await
+    }
+
+    fn add_timing(&self, request: &SiteRequest, headers: &mut HeaderMap) {
+        server_timing::add_hop(
+            self.services(),
+            request.site(),
+            request.validity.now_ms,
+            headers,
+        );
+    }
+
+    /// Adds `requester` to the swarm for `entry`, if the object is large and its length is known.
+    fn join_swarm(&self, entry: &Arc<Entry>, requester: NodeId) -> Option<SwarmRelay> {
+        let length = entry.length().filter(|_| entry.head.part.is_none())?;
+        let is_small = !pieces::is_swarm_sized(length);
+        if is_small || matches!(entry.body, Body::Whole(_) | Body::DiskBacked(_)) {
+            return None;
+        }
+        let view = self.services().upstream.peers.view();
+        let region = view.node(&requester).map_or("", |node| &node.region);
+        Some(SwarmRelay {
+            entry: entry.clone(),
+            length,
+            member: self
+                .swarms
+                .join(entry, &self.services().cache, requester, region)?,
+        })
+    }
+
+    fn relay_head(&self, entry: &Entry, delivery: &DeliveryInfo) -> RelayHead {
+        let age = entry.head.freshness.age(self.services().now());
+        RelayHead {
+            about: entry.head.manifest(0, Vec::new()),
+            length: entry.length(),
+            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            asked_for_you: delivery.went_upstream(),
+            from: 0,
+            author: None,
+            own_headers: None,
+        }
+    }
+
+    /// Converts another node's fill request into a `SiteRequest`. Returns `None` if it is invalid or this node computes
+    /// a different key for it.
+    fn site_request_from_node(
+        &self,
+        relay_request: RelayRequest,
+        out: &FrameSender,
+    ) -> Option<SiteRequest> {
+        let text =
+            |name: &str| std::str::from_utf8(relay_request.fields.get(name)?.as_bytes()).ok();
+        let (site, host) = (text(protocol::SITE_HEADER)?, text(protocol::HOST_HEADER)?);
+        let uri: Uri = text(protocol::TARGET_HEADER)?.parse().ok()?;
+        let sites = self.services().sites.load();
+        let selected = sites.select(host)?;
+        if selected.site.config.name != site {
+            return None;
+        }
+        let forwarder = relay_request.forwarded.is_some().then(|| out.on_interim());
+        let (version, mut headers) = match relay_request.forwarded {
+            Some(VisitorRequest { version, headers }) => (version, headers),
+            None => (
+                Version::HTTP_11,
+                protocol::anonymous_headers(&relay_request.fields),
+            ),
+        };
+        let takes_trailers = forward::accepts_trailers(&headers);
+        policy::strip_hop_by_hop(&mut headers);
+        let slice = protocol::parse_slice(&relay_request.fields);
+        let (scheme, port) = protocol::parse_scheme_and_port(&relay_request.fields);
+        let visited = port.map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
+        // Only the visitor's edge knows which ports are the site's own, so infer from the key that it sent whether the
+        // port is part of the cache key.
+        let whole = slice.map_or(relay_request.key, |slice| slice.whole);
+        let target = uri.path_and_query().map_or("/", |pq| pq.as_str());
+        let key = selected.key(scheme, None, target, &headers);
+        let address = protocol::parse_visitor(&relay_request.fields).unwrap_or(relay_request.from);
+        let caller = Caller {
+            visitor: Visitor::new(address, scheme, visited).into_owned(),
+            foreign_port: port.filter(|_| key != whole),
+            decision: SchemeDecision::Serve,
+            identity: None,
+            interim: None,
+            metrics: self.services().metrics.site(site),
+        };
+        let head = RequestHead {
+            // The request came from another node, so the case of its header names is not recorded here.
+            spelling: None,
+            version,
+            accepts_trailers: takes_trailers,
+            ..RequestHead::get(uri, headers)
+        };
+        let mut request = SiteRequest::new(self.services(), &sites, selected, head, caller);
+        request.requester = Requester {
+            level: relay_request.level,
+            node: Some(relay_request.requester),
+            may_be_referred: protocol::may_be_redirected(&relay_request.fields),
+            forwarder,
+        };
+        if let Some(Slice { piece, .. }) = slice {
+            request.select_slice(piece, &self.services().cache);
+        }
+        (request.object.key == relay_request.key).then_some(request)
+    }
+
+    /// Finds the response to a node's request. `resume_etag` is the ETag of the version that the requester has partly
+    /// received. Does not wait for a stalled disk, because another node may be faster.
+    async fn find_in_time(
+        &self,
+        out: &mut FrameSender,
+        request: &Arc<SiteRequest>,
+        resume_etag: Option<&HeaderValue>,
+    ) -> Result<RelayResponse, RequesterGone> {
+        if let Some(tag) = resume_etag
+            && let Some(entry) = out.wait(self.find_version(request, tag)).await?
+        {
+            let delivery = DeliveryInfo::hit(metrics::Outcome::Hit);
+            return Ok(RelayResponse::Entry(entry, delivery));
+        }
+        let cache = &self.services().cache;
+        let mut found = pin!(self.find_admitted(request));
+        if let Ok(found) = out
+            .wait(timeout(cache.read_timeout(), found.as_mut()))
+            .await?
+        {
+            return Ok(found);
+        }
+        // The lookup is waiting either for the origin or for a stalled disk.
+        match out.wait(cache.is_readable(request.object.key)).await? {
+            true => out.wait(found).await,
+            false => Ok(RelayResponse::Refused(Refusal::Unknown)),
+        }
+    }
+
+    /// Returns the completely stored version with this ETag, even if it is stale: a body that was started elsewhere can
+    /// only be resumed with the same version.
+    async fn find_version(&self, request: &SiteRequest, tag: &HeaderValue) -> Option<Arc<Entry>> {
+        let (cache, takedowns) = (&self.services().cache, &self.fetcher.takedowns);
+        let stored = cache.stored(request.object.key, &request.head.headers);
+        let stored = cache.read_with_timeout(stored).await.flatten()?;
+        let is_match = strong_etag(&stored.head.headers) == Some(tag) && stored.head.part.is_none();
+        let is_admitted = is_match
+            && takedowns.check_node_request(request).is_ok()
+            && takedowns.check_body(request, &stored).await.is_ok();
+        is_admitted.then_some(stored)
+    }
+
+    /// Finds the response to a node's request, or refuses it if the object is taken down. The requester usually knows
+    /// of the takedown too.
+    async fn find_admitted(&self, request: &Arc<SiteRequest>) -> RelayResponse {
+        let takedowns = &self.fetcher.takedowns;
+        if takedowns.check_node_request(request).is_err() {
+            return RelayResponse::Refused(Refusal::TakenDown);
+        }
+        let mut found = self.fetcher.find_for_relay(request).await;
+        if matches!(found, RelayResponse::Refused(Refusal::Pass)) {
+            found = Box::pin(self.fetcher.pass_for_relay(request)).await;
+        }
+        if let RelayResponse::Entry(entry, _) | RelayResponse::StaleOnError(entry, ..) = &found
+            && takedowns.check_body(request, entry).await.is_err()
+        {
+            return RelayResponse::Refused(Refusal::TakenDown);
+        }
+        found
+    }
+}
+
+/// Relays the initial `frames`, then `body`, which starts at byte `start`, switching to swarm distribution when
+/// possible. Available data is batched, so a small object takes one write. If the body completes, returns the unsent
+/// frames (without the end frame) and the number of body bytes.
+async fn relay_body(
+    out: &mut FrameSender,
+    mut frames: Vec<Frame>,
+    (mut body, is_stored): (BodyStream, bool),
+    start: u64,
+    swarm: Option<SwarmRelay>,
+) -> Result<Option<(Vec<Frame>, u64)>, RequesterGone> {
+    let (mut batched, mut total) = (0, 0);
+    loop {
+        if let Some(shared) = &swarm
+            && let Some((pieces, follower)) = shared.rest_from(start + total)
+        {
+            drop(body);
+            out.send(&frames).await?;
+            let sent = shared.member.relay_pieces(out, follower, pieces, total);
+            return Ok(sent.await?.map(|sent| (Vec::new(), sent)));
+        }
+        let mut next = body.next();
+        let bytes = match (&mut next).now_or_never() {
+            Some(bytes) => bytes,
+            None => {
+                out.send(&frames).await?;
+                frames.clear();
+                batched = 0;
+                let read_timeout = match is_stored {
+                    true => READ_TIMEOUT,
+                    false => Duration::MAX,
+                };
+                match out.wait(timeout(read_timeout, next)).await? {
+                    Ok(bytes) => bytes,
+                    // The disk is stalled. With no end frame, the requester resumes from another source.
+                    Err(_) => return Ok(None),
+                }
+            }
+        };
+        let mut bytes = match bytes {
+            Some(Ok(bytes)) => bytes,
+            Some(Err(error)) => {
+                // Failing to read a stored body is this node's fault, so do not report it to the requester as an
+                // upstream failure.
+                if !is_stored {
+                    frames.push(Frame::Failed(error.to_string()));
+                }
+                out.send(&frames).await?;
+                return Ok(None);
+            }
+            None => return Ok(Some((frames, total))),
+        };
+        total += bytes.len() as u64;
+        while !bytes.is_empty() {
+            let block = bytes.split_to(bytes.len().min(BLOCK_BYTES));
+            batched += block.len();
+            frames.push(Frame::Block(block));
+            if batched >= BLOCK_BYTES {
+                out.send(&frames).await?;
+                frames.clear();
+                batched = 0;
+            }
+        }
+    }
+}

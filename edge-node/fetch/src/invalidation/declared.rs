@@ -1,0 +1,269 @@
+//! Purges that an origin declares in its response to an unsafe request, with the `X-Cache-Invalidate` header that Ghost
+//! sends. The paths are invalidated here before the response is sent, and a control plane purges them on all edges.
+//!
+//! Any visitor can send such requests, so a site's purges are submitted one at a time, and those that arrive in the
+//! meantime are batched.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Mutex,
+    time::Duration,
+};
+
+use cluster::{
+    purge::{SCOPES_MAX, Scope},
+    wire::{PurgeRequest, PurgeWait},
+};
+use http::{HeaderMap, StatusCode, Uri, header};
+use runtime::sync::locked;
+use state::sites::rules::PAGE_TAG;
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout},
+};
+use tracing::warn;
+use upstream::control_plane::{retry_after, submit_purge::SubmitPurgeError};
+
+use super::Invalidation;
+use crate::request::SiteRequest;
+
+const HEADER: &str = "x-cache-invalidate";
+/// Maximum number of paths in one response. With more, the whole site is purged.
+const PATHS_MAX: usize = 100;
+/// Maximum path length in bytes. With a longer path, the whole site is purged.
+const PATH_BYTES_MAX: usize = 1_024;
+/// How long the response waits for the purge to reach the purge log.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+/// Pause between two purges of a site.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum attempts to submit a purge while no control plane responds, spanning half a minute.
+const TRIES_MAX: u32 = 6;
+
+/// The pending purge scopes, by site. While a site has an entry, a task is submitting its purges.
+#[derive(Debug, Default)]
+pub(super) struct PendingPurges(Mutex<HashMap<String, BTreeSet<Scope>>>);
+
+impl PendingPurges {
+    /// Adds purge scopes to the site's pending ones. Returns whether a task must be started to submit them.
+    fn add(&self, site: &str, scopes: impl Iterator<Item = Scope>) -> bool {
+        let mut all = locked(&self.0);
+        let is_first = !all.contains_key(site);
+        let pending = all.entry(site.to_owned()).or_default();
+        pending.extend(scopes);
+        if pending.len() > SCOPES_MAX {
+            *pending = [Scope::All].into();
+        }
+        is_first
+    }
+
+    /// Takes the site's next batch of purge scopes. Returns `None` if there are none; the submitting task then ends.
+    fn next(&self, site: &str) -> Option<BTreeSet<Scope>> {
+        let mut all = locked(&self.0);
+        let next = all.get_mut(site).map(std::mem::take);
+        let next = next.filter(|scopes| !scopes.is_empty());
+        if next.is_none() {
+            all.remove(site);
+        }
+        next
+    }
+}
+
+/// Returns the paths that the response headers declare changed, as scopes without a host.
+pub(super) fn paths_in(response_headers: &HeaderMap) -> Vec<Scope> {
+    let all = || vec![Scope::Prefix("/".to_owned())];
+    let mut paths: Vec<String> = Vec::new();
+    for value in response_headers.get_all(HEADER) {
+        let text = match value.to_str() {
+            Ok(text) => text,
+            // The path has characters that are not valid in a URL, so purge the whole site.
+            Err(_) if value.as_bytes().trim_ascii_start().starts_with(b"/") => return all(),
+            Err(_) => continue,
+        };
+        let before = paths.len();
+        for part in text.split(',') {
+            if part.trim_start().starts_with('/') {
+                paths.push(part.to_owned());
+            } else if let Some(path) = paths.get_mut(before..).and_then(<[_]>::last_mut) {
+                // A path may contain a comma. Text before the first path is ignored: other software uses this header
+                // for other values.
+                path.push(',');
+                path.push_str(part);
+            }
+        }
+    }
+    if paths.len() > PATHS_MAX {
+        return all();
+    }
+    let mut scopes = Vec::with_capacity(paths.len());
+    for path in &paths {
+        let path = path.trim();
+        if path.len() > PATH_BYTES_MAX {
+            return all();
+        }
+        // Purge too much rather than too little: ignore everything after a `*`.
+        let (prefix, has_star) = match path.split_once('*') {
+            Some((prefix, _)) => (prefix, true),
+            None => (path, false),
+        };
+        if prefix.starts_with("//") || prefix.parse::<Uri>().is_err() {
+            continue;
+        }
+        scopes.push(match has_star {
+            true => Scope::Prefix(prefix.to_owned()),
+            false => Scope::Url(prefix.to_owned()),
+        });
+    }
+    scopes
+}
+
+impl Invalidation {
+    /// Purges the site's pages if `purge_on_write` applies to a request and its response.
+    pub(crate) async fn purge_on_write(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        response: &HeaderMap,
+    ) {
+        if request.settings.first(|rule| rule.written.purge_on_write) != Some(true) {
+            return;
+        }
+        let has_session =
+            request.is_authorized() || request.site.session_cookie(&request.head.headers).is_some();
+        let is_write = match request.head.method.is_safe() {
+            // Applications also change things through links, and redirect afterwards.
+            true => has_session && matches!(status, StatusCode::FOUND | StatusCode::SEE_OTHER),
+            false => {
+                status.as_u16() < 400 && (has_session || response.contains_key(header::SET_COOKIE))
+            }
+        };
+        if is_write {
+            self.purge_declared(request, &[Scope::Tag(PAGE_TAG.to_owned())])
+                .await;
+        }
+    }
+
+    /// Invalidates the `paths` that the origin declared changed: here immediately, and on all edges soon after.
+    pub(super) async fn purge_declared(&self, request: &SiteRequest, paths: &[Scope]) {
+        if paths.is_empty() {
+            return;
+        }
+        let (site, purges) = (&request.site().name, &request.validity.purges);
+        purges.declare_changed(site, &request.site.key, paths);
+        if !self.services.upstream.control_planes.is_configured() {
+            purges.mark_declared().await;
+            return;
+        }
+        if !self.declared.add(site, paths.iter().cloned()) {
+            return;
+        }
+        let (submitter, site) = (self.clone(), site.clone());
+        let (first, is_done) = oneshot::channel();
+        tokio::spawn(async move { submitter.submit_declared(&site, first).await });
+        // On a timeout, the background task keeps submitting the purge.
+        let _ = timeout(WAIT_MAX, is_done).await;
+    }
+
+    /// Submits the pending purges of `site` until none are left. Drops `first` after the first purge.
+    async fn submit_declared(&self, site: &str, first: oneshot::Sender<()>) {
+        let (control_planes, mut first) = (&self.services.upstream.control_planes, Some(first));
+        let empty_purge = || PurgeRequest {
+            site: site.to_owned(),
+            wait: PurgeWait::None,
+            ..PurgeRequest::default()
+        };
+        while let Some(scopes) = self.declared.next(site) {
+            let mut purge = empty_purge();
+            for scope in scopes {
+                match scope {
+                    Scope::Url(url) => purge.urls.push(url),
+                    Scope::Prefix(prefix) => purge.prefixes.push(prefix),
+                    Scope::Tag(tag) => purge.tags.push(tag),
+                    Scope::All => purge.all = true,
+                }
+            }
+            for tries in 1.. {
+                let reason = match control_planes.submit_purge(&purge).await {
+                    Ok(_) => break,
+                    Err(SubmitPurgeError::Unavailable(_)) if tries < TRIES_MAX => {
+                        sleep(retry_after(tries)).await;
+                        continue;
+                    }
+                    // The control plane rejected a path, so purge the whole site. Omit the paths, which it would reject
+                    // even with `all`.
+                    Err(SubmitPurgeError::Refused { .. }) if !purge.all => {
+                        purge = empty_purge();
+                        purge.all = true;
+                        continue;
+                    }
+                    Err(
+                        SubmitPurgeError::Unavailable(reason)
+                        | SubmitPurgeError::Refused { reason, .. },
+                    ) => reason,
+                };
+                warn!(
+                    site,
+                    reason,
+                    "cannot purge the pages that the origin has changed on other edges; purge them manually"
+                );
+                break;
+            }
+            drop(first.take());
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn parses_paths_in_ghosts_format() {
+        let long = format!("/{}", "a".repeat(PATH_BYTES_MAX));
+        let many = vec!["/a"; PATHS_MAX + 1].join(",");
+        for (values, expected) in [
+            (&["/*"][..], "/*"),
+            (
+                &["/p/1f/, /p/1f/?member_status=free, /p/1f/?member_status=paid"],
+                "/p/1f/ /p/1f/?member_status=free /p/1f/?member_status=paid",
+            ),
+            (&["/tag/news/*,/rss/", " /a,b/"], "/tag/news/* /rss/ /a,b/"),
+            (&["/a/*/b"], "/a/*"),
+            (&["products,staff", "", "article:1"], ""),
+            (&["//other.test/a, /b c, /d"], "/d"),
+            (&[&*long], "/*"),
+            (&[&*many], "/*"),
+            (&["/größe/"], "/*"),
+            (&[], ""),
+        ] {
+            let mut response_headers = HeaderMap::new();
+            for value in values {
+                response_headers.append(HEADER, HeaderValue::from_bytes(value.as_bytes()).unwrap());
+            }
+            let parsed = paths_in(&response_headers)
+                .into_iter()
+                .map(|path| match path {
+                    Scope::Url(path) => path,
+                    Scope::Prefix(path) => format!("{path}*"),
+                    other => format!("{other:?}"),
+                });
+            assert_eq!(parsed.collect::<Vec<_>>().join(" "), expected, "{values:?}");
+        }
+    }
+
+    #[test]
+    fn one_task_per_site_batches_pending_purges() {
+        let pending = PendingPurges::default();
+        let url = |n: usize| Scope::Url(format!("//a.test/{n}"));
+        let add = |site, n| pending.add(site, [url(n)].into_iter());
+        assert!(add("a", 1) && !add("a", 2) && add("b", 3));
+        assert_eq!(pending.next("a"), Some([url(1), url(2)].into()));
+        assert!(!add("a", 4), "the task is still running");
+        assert_eq!(pending.next("a"), Some([url(4)].into()));
+        assert_eq!(pending.next("a"), None);
+        assert!(pending.add("a", (0..=SCOPES_MAX).map(url)));
+        assert_eq!(pending.next("a"), Some([Scope::All].into()));
+    }
+}

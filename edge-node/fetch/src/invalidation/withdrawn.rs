@@ -1,0 +1,75 @@
+//! Pages that the origin has removed or closed to the public. Such a response invalidates the cached copies, here and
+//! on the nodes that could supply them. They are then not even served stale, whether or not the response itself is
+//! cacheable.
+
+use cache::{
+    Filler, key,
+    policy::{Withdrawal, withdrawal},
+};
+use cluster::membership::node::NodeId;
+use http::{Method, StatusCode, header};
+use state::Moment;
+
+use super::Invalidation;
+use crate::request::SiteRequest;
+
+impl Invalidation {
+    /// Invalidates the cached copies of a page if `status`, the origin's response to `request` at `moment`, says that
+    /// it is removed or closed. `filler` belongs to the fill that got the response and may store it. `informed_node` is
+    /// another node that already has the response.
+    pub(crate) async fn withdraw(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        moment: Moment,
+        filler: Option<&mut Filler>,
+        informed_node: Option<&NodeId>,
+    ) {
+        let Some(withdrawn) = withdrawal(status) else {
+            return;
+        };
+        let is_read = matches!(request.head.method, Method::GET | Method::HEAD);
+        // A page that is forbidden for one visitor may be allowed for others.
+        let is_personal =
+            request.decisions.bypasses || request.head.headers.contains_key(header::AUTHORIZATION);
+        if !is_read || withdrawn == Withdrawal::Forbidden && is_personal {
+            return;
+        }
+        let (cache, whole) = (&self.services.cache, request.object_key());
+        if withdrawn == Withdrawal::Forbidden && cache.varies_by(whole, &header::COOKIE) {
+            if let Some(filler) = filler {
+                filler.forget_stored().await;
+            }
+            return;
+        }
+        if withdrawn == Withdrawal::Forbidden && request.may_be_personalized() {
+            return;
+        }
+        // Most missing pages never existed, so other nodes need not be notified.
+        let was_here = [whole, request.object.key, key::slice_key(whole, 0)]
+            .iter()
+            .any(|key| cache.has_page(*key));
+        let may_be_elsewhere = || !self.services.upstream.peers.holders(whole).is_empty();
+        if !was_here && request.object.slice.is_none() && !may_be_elsewhere() {
+            return;
+        }
+        let keys = match withdrawn {
+            Withdrawal::Removed => self.keys_of_url(request),
+            Withdrawal::Forbidden => vec![whole],
+        };
+        // Invalidate only copies fetched before this origin response, so that the response itself can be cached.
+        let before_ms = moment.ms.saturating_sub(1);
+        let own = filler.as_ref().map(|filler| filler.primary());
+        if let Some(filler) = filler {
+            filler.supersede(before_ms).await;
+        }
+        for key in keys.iter().filter(|key| Some(**key) != own) {
+            cache.outdate(*key, before_ms).await;
+        }
+        if was_here {
+            // Notify every edge: digests do not list stale copies, but a node would serve its own if the origin failed.
+            let keys = keys.into_iter().map(|key| (key, true)).collect();
+            self.broadcast_change(request, keys, informed_node).await;
+        }
+    }
+}

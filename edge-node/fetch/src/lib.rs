@@ -1,0 +1,52 @@
+//! Looks objects up in the cache, and fetches missing ones from peers, a shield or the origin. The cache and the
+//! upstream crate do not depend on each other; this crate connects them.
+//!
+//! A caller builds a [`SiteRequest`] and gives it to the [`Fetcher`]. The result is an entry, complete or growing, or a
+//! response for that request only. A fetch outlives the request that leads it ([`fill::running_fill`]), so a client
+//! that disconnects does not cancel the response for others.
+//!
+//! The modules form layers. Each uses only those that come later in this list:
+//!
+//! 1. [`ranges`], [`pass`]: fetch for a visitor a range of an uncached object, or a response that bypasses the cache.
+//! 2. [`audit`], [`prefetch`], [`for_peers`]: [`Auditor`] compares objects from other nodes with the origin,
+//!    [`Prefetcher`] fetches objects ahead of demand, and [`Relay`] serves other nodes.
+//! 3. [`lookup`], [`fill`]: [`Fetcher`] looks objects up and fetches them, for all of the above.
+//! 4. [`invalidation`]: removes changed objects, here and on other nodes.
+//! 5. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
+//!
+//! **Invariant:** all modules are private. Nothing here builds a visitor's response or enforces an access rule that
+//! needs state, such as a rate limit.
+
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
+mod audit;
+mod fill;
+mod for_peers;
+mod invalidation;
+mod lookup;
+mod pass;
+mod prefetch;
+mod ranges;
+mod request;
+mod server_timing;
+
+pub use self::{
+    audit::{Auditor, Forgeries},
+    fill::{
+        Fetcher, FetcherConfig, admission::FillSlot, detach_on_drop::DetachOnDrop,
+        origin::FetchingShield, origin_request::origin_error, running_fill::RunningFill,
+        slice::wanted_slices,
+    },
+    for_peers::{
+        shield::{Relay, RelayRequest},
+        swarm::SwarmBody,
+    },
+    lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX, StaleEntry},
+    pass::StoreResult,
+    prefetch::{PrefetchError, Prefetcher, RetryAdvice},
+    ranges::{
+        BytesBySource, SlicedBody, SlicedResponse, SlicedResult, from_holders::HolderResponse,
+    },
+    request::{Caller, Credentials, RequestHead, SiteRequest, validity::SiteUrl},
+    server_timing::add_server_timing,
+};

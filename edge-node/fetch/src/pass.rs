@@ -1,0 +1,123 @@
+//! Sends a visitor's request to the origin without a lookup, and applies the response to the cache.
+
+use std::sync::Arc;
+
+use cache::{Outcome, deliver::cache_status::Fwd, entry::Entry, policy};
+use http::{HeaderMap, Response, StatusCode, header};
+use state::Moment;
+use upstream::{
+    http_client,
+    origin::{OriginBody, OriginError, queue::OriginSlot},
+};
+
+use crate::{
+    fill::{Fetcher, origin::FetchingShield, running_fill::RunningFill},
+    invalidation::targets,
+    lookup::DeliveryInfo,
+    request::SiteRequest,
+};
+
+/// The result of [`Fetcher::store`].
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation")]
+pub enum StoreResult {
+    /// A fill has taken the response. It has made an entry of it, or else gives it back as its private response.
+    Started(RunningFill, Option<(Arc<Entry>, DeliveryInfo)>),
+    /// The response is not stored.
+    Declined(Response<OriginBody>),
+}
+
+impl Fetcher {
+    /// Sends `request` to the origin with these `headers` and this `body`. `fwd` is the reason for `Cache-Status`.
+    pub fn pass(
+        &self,
+        request: &SiteRequest,
+        headers: HeaderMap,
+        body: http_client::Body,
+        slot: OriginSlot,
+        fwd: Fwd,
+    ) -> impl Future<Output = Result<Response<OriginBody>, OriginError>> {
+        request.progress.forwarded.get_or_init(|| fwd);
+        request.open_interim();
+        let to_origin = request.to_origin(request.head.method.clone(), headers, body);
+        self.send_by_fastest_route(request, to_origin, slot)
+    }
+
+    /// Records that the origin has responded with `status`, which may end an outage.
+    pub fn record_response(&self, request: &SiteRequest, status: StatusCode) {
+        let is_error = policy::is_error(status);
+        self.outages.responded(&request.site().name, is_error);
+    }
+
+    /// Invalidates the cached objects that the response to a pass-through request shows to be outdated.
+    pub async fn invalidate(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        headers: &HeaderMap,
+        moment: Moment,
+    ) {
+        let invalidation = &self.invalidation;
+        if policy::invalidates(&request.head.method, status) {
+            invalidation.invalidate_changed(request, headers).await;
+        }
+        invalidation.purge_on_write(request, status, headers).await;
+        // A response on a visitor's authenticated origin connection says nothing about the shared cached copy.
+        if request.client.login.is_none() {
+            self.withdraw(request, status, moment).await;
+        }
+    }
+
+    /// Invalidates the cached copies of a page if `status` says that the origin has removed or closed it.
+    pub async fn withdraw(&self, request: &SiteRequest, status: StatusCode, moment: Moment) {
+        let invalidation = &self.invalidation;
+        (invalidation.withdraw(request, status, moment, None, None)).await;
+    }
+
+    /// Starts storing the response to a pass-through request that was sent at `moment`.
+    pub async fn store(
+        self: &Arc<Self>,
+        request: &Arc<SiteRequest>,
+        response: Response<OriginBody>,
+        moment: Moment,
+        fwd: Fwd,
+    ) -> StoreResult {
+        if response.extensions().get::<FetchingShield>().is_some() {
+            return StoreResult::Declined(response);
+        }
+        let Ok(slot) = self.admission.fill_slot() else {
+            return StoreResult::Declined(response);
+        };
+        let Some(filler) = self.claim(request).await else {
+            // The object is already cached, or another request has just started to fetch it.
+            return StoreResult::Declined(response);
+        };
+        let waiter = filler.follow();
+        let mut fill = self.begin_storing(filler, request, response, moment, slot);
+        let Outcome::Shared(entry) = fill.outcome(waiter).await else {
+            return StoreResult::Started(fill, None);
+        };
+        let delivery = DeliveryInfo {
+            own_headers: request.progress.take_own_headers(),
+            ..DeliveryInfo::filled(true, fwd, entry.head.status)
+        };
+        fill.detach();
+        StoreResult::Started(fill, Some((entry, delivery)))
+    }
+}
+
+impl SiteRequest {
+    /// Checks whether the response to a POST may serve later GETs (RFC 9110 §9.3.3): it has an explicit lifetime, and
+    /// its `Content-Location` is the request target.
+    pub fn is_reusable(&self, response: &Response<OriginBody>) -> bool {
+        let names = &self.site.edits.origin_names;
+        let own = names.replaced(response.headers(), self.visited_url());
+        let location = own.get(header::CONTENT_LOCATION);
+        let location = location.and_then(|location| {
+            let (uri, host) = (&self.head.uri, &self.client.visitor.host);
+            targets::resolve(location.to_str().ok()?, uri, host)
+        });
+        response.status().is_success()
+            && location.is_some_and(|location| location == self.target())
+            && (self.storable(response)).is_ok_and(|freshness| freshness.basis.is_explicit())
+    }
+}

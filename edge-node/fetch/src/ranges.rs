@@ -1,0 +1,638 @@
+//! Range requests for large objects that no peer holds. Each piece that the range touches is a *slice*: a separate
+//! object with its own key. A slice is the origin's 206 for that piece, and its `Content-Range` identifies the part. It
+//! is claimed, fetched from its shield, relayed, stored, listed in digests, revalidated and purged like any object, and
+//! all requests for the same piece, on any edge, share one fetch.
+//!
+//! Clients never get a slice as such. This module joins slices in order, as long as they are certainly of one version
+//! (RFC 9110 §13.1.5, RFC 9111 §3.4). Otherwise the rest of the range comes from the origin in one request.
+
+pub(super) mod from_holders;
+
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use cache::{
+    Source,
+    deliver::{self, Content, cache_status::Fwd, range},
+    entry::{self, Body, Entry, growing::BodyError},
+    key,
+    policy::{part::Part, validator},
+    tiers::body_reader::{BodyReader, BodyStream},
+};
+use cluster::object::key::Key;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::{HeaderMap, HeaderName, Method, Response, StatusCode, header};
+use http_body_util::BodyExt as _;
+use runtime::request_error::{Kind, ServeError};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+use tracing::{debug, info};
+use upstream::{origin::OriginBody, shield::protocol::Refusal};
+
+use super::{
+    fill::{
+        Fetcher, pieces, shield,
+        slice::{bytes_of, slices_of},
+        version::changed_error,
+    },
+    for_peers::relay_response::RelayResponse,
+    lookup::DeliveryInfo,
+    request::SiteRequest,
+};
+
+/// Maximum number of slices fetched ahead of the client, equal to the pieces in a peer's first response. A
+/// long-distance transfer thus moves 4 MiB per round trip, and a client that disconnects wastes no more than that.
+const AHEAD_MAX: usize = 4;
+/// Maximum attempts to get a slice that is outdated or temporarily unavailable.
+const TRIES: u32 = 3;
+/// Backoff step: the first retry waits this long, the second twice as long.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Maximum origin requests for the rest of a range. Servers behind a load balancer may have different ETags for the
+/// same file, and only the one that sent the first slice can continue it.
+const REST_REQUESTS_MAX: u32 = 16;
+/// The digest of one response's bytes (RFC 9530 §2), which no longer applies once slices are joined.
+const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
+
+/// Checks whether two slices, or a slice and the stored object, are certainly of the same version.
+fn is_same_version(one: &Entry, other: &Entry) -> bool {
+    let length = |entry: &Entry| match Part::of(&entry.head.headers) {
+        Some(part) => Some(part.of),
+        None => entry.length(),
+    };
+    validator::same_strong_validator(&one.head.headers, &other.head.headers)
+        && length(one) == length(other)
+}
+
+/// Checks whether a slice's bytes come from upstream, fetched for this request or for another.
+fn is_fetched(slice: &Entry, delivery: &DeliveryInfo) -> bool {
+    delivery.is_fetched() || matches!(slice.body, Body::Growing(_))
+}
+
+/// Builds a bodiless entry for the whole object, `length` bytes long, from the headers of one of its slices.
+fn object_of(slice: &Entry, key: Key, length: u64) -> Entry {
+    let mut head = slice.head.clone();
+    for name in [header::CONTENT_RANGE, header::TRAILER, CONTENT_DIGEST] {
+        head.headers.remove(name);
+    }
+    head.part = Some(Part {
+        range: 0..length,
+        of: length,
+    });
+    let empty = Body::Whole(Bytes::new());
+    Entry::new(key, 0, head, empty, slice.from.clone())
+}
+
+/// Derives the cache status of a range request from that of its first slice.
+fn range_delivery(slice: DeliveryInfo, fwd: Fwd) -> DeliveryInfo {
+    DeliveryInfo {
+        fwd: match slice.fwd {
+            Some(Fwd::Stale | Fwd::Request) | None => slice.fwd,
+            Some(_) => Some(fwd),
+        },
+        fwd_status: match slice.fwd_status {
+            // Slices are stored as 200, but the origin sent 206.
+            Some(StatusCode::OK) => Some(StatusCode::PARTIAL_CONTENT),
+            status => status,
+        },
+        ..slice
+    }
+}
+
+/// The result of [`Fetcher::fetch_slices`].
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation")]
+pub enum SlicedResult {
+    /// The first slice has arrived.
+    Response(SlicedResponse),
+    /// An error response from the origin.
+    Failed(Box<Response<OriginBody>>),
+    /// Slices cannot serve the request: the origin sends no ranges, uncacheable ones, or ones without a strong
+    /// validator.
+    Unavailable,
+}
+
+/// The response to a range request that is served from slices.
+pub struct SlicedResponse {
+    /// The status code.
+    pub status: StatusCode,
+    /// The headers, without `Cache-Status`.
+    pub headers: HeaderMap,
+    /// The length of the body.
+    pub length: Option<u64>,
+    /// The first slice.
+    pub first: Arc<Entry>,
+    /// The way the request obtained the first slice.
+    pub delivery: DeliveryInfo,
+    /// The source of the first slice's bytes.
+    pub source: Source,
+    /// The body, unless the response has none.
+    pub body: Option<SlicedBody>,
+}
+
+/// The body of a [`SlicedResponse`], before it is opened.
+pub struct SlicedBody {
+    object: Entry,
+    range: Range<u64>,
+    /// Whether the bytes of the first slice come from upstream.
+    is_fetched: bool,
+}
+
+/// Bytes of one body, by where they came from.
+#[derive(Debug, Default)]
+pub struct BytesBySource([AtomicU64; Source::ALL.len()]);
+
+impl BytesBySource {
+    /// Adds `bytes` to the count of `source`.
+    fn add(&self, source: Source, bytes: u64) {
+        self.0[source as usize].fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the count of `source`.
+    pub fn of(&self, source: Source) -> u64 {
+        self.0[source as usize].load(Ordering::Relaxed)
+    }
+}
+
+/// The result of fetching a slice.
+enum SliceResult {
+    /// The slice, complete or growing, its range in the object, and how this node obtained it.
+    Entry(Arc<Entry>, Part, DeliveryInfo),
+    /// An error response from the origin.
+    Failed(Box<Response<OriginBody>>),
+    /// No shareable slice is available.
+    Unavailable,
+}
+
+/// A range that is assembled from slices.
+#[derive(Clone)]
+struct SlicedRange {
+    fetcher: Arc<Fetcher>,
+    request: Arc<SiteRequest>,
+    /// A bodiless entry for the whole object, built from the first slice.
+    object: Arc<Entry>,
+    /// The index of the piece that the response starts with.
+    first: u32,
+    /// The byte range of the object that remains to be delivered.
+    range: Range<u64>,
+    /// The counter for bytes read from disk.
+    from_disk: Arc<AtomicU64>,
+    /// The counters for bytes fetched from upstream, by source.
+    fetched: Arc<BytesBySource>,
+}
+
+/// The ordered stream of slices that remain to be delivered.
+struct SliceStream {
+    wanted: SlicedRange,
+    /// The bytes of the slice that is being delivered; `piece` is the slice's index.
+    current: BodyStream,
+    piece: u32,
+    /// Whether `current` is the whole rest of the range instead of one slice.
+    is_rest: bool,
+    /// Number of retries left for a slice that ends early.
+    tries: u32,
+    ahead: VecDeque<JoinHandle<Result<Option<BodyStream>, BodyError>>>,
+    /// The pieces that have not been requested yet.
+    unrequested: Range<u32>,
+}
+
+impl Fetcher {
+    /// Checks whether a miss of this request is served from slices. That needs a URL that is known to be cacheable, or
+    /// a slice that is stored here or at a peer.
+    pub fn prefers_slices(&self, request: &SiteRequest) -> bool {
+        let (services, whole) = (&*self.services, request.object.key);
+        request.wanted_slices(services).is_some_and(|pieces| {
+            let first = key::slice_key(whole, pieces.start);
+            self.is_known_cacheable(request)
+                || services.cache.has_page(first)
+                || services.upstream.peers.is_listed(first)
+        })
+    }
+
+    /// Starts the response to a range request with the slice `at` ([`SiteRequest::first_slice`]). `stored` is the cached
+    /// entry that lacks the range, if any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the fetch fails.
+    pub async fn fetch_slices(
+        self: &Arc<Self>,
+        request: &SiteRequest,
+        at: u32,
+        stored: Option<&Entry>,
+        fwd: Fwd,
+    ) -> Result<SlicedResult, ServeError> {
+        request.progress.forwarded.get_or_init(|| fwd);
+        if let Some(stored) = stored {
+            self.record_cacheable(request, stored);
+        }
+        Ok(match self.newest_slice(request, at, stored).await? {
+            SliceResult::Entry(first, part, delivery) => {
+                let response = self.sliced_response(request, first, part.of, delivery, fwd);
+                response.map_or(SlicedResult::Unavailable, SlicedResult::Response)
+            }
+            SliceResult::Failed(response) => SlicedResult::Failed(response),
+            SliceResult::Unavailable => SlicedResult::Unavailable,
+        })
+    }
+
+    /// Builds the response that starts with the slice `first` of an object of `object_length` bytes. Returns `None` if
+    /// slices cannot serve the request after all.
+    fn sliced_response(
+        &self,
+        request: &SiteRequest,
+        first: Arc<Entry>,
+        object_length: u64,
+        delivery: DeliveryInfo,
+        fwd: Fwd,
+    ) -> Option<SlicedResponse> {
+        self.record_cacheable(request, &first);
+        let object = object_of(&first, request.object.key, object_length);
+        let now_ms = self.services.now();
+        let plan = deliver::plan(&request.head.method, &request.head.headers, &object, now_ms);
+        let (head, length) = (plan.head, plan.length);
+        let range = match plan.content {
+            Content::Range(range) if head.status == StatusCode::PARTIAL_CONTENT => Some(range),
+            Content::None => None,
+            Content::Range(_) | Content::Multipart(_) => return None,
+        };
+        let pieces = range.as_ref().map_or(0..0, pieces::touched);
+        if pieces.len() > 1 && !is_same_version(&first, &first) {
+            self.disable_slicing(request.object.key);
+            return None;
+        }
+        let is_fetched = is_fetched(&first, &delivery);
+        let source = match is_fetched {
+            true => first.from.source(),
+            false => first.source,
+        };
+        Some(SlicedResponse {
+            status: head.status,
+            headers: head.headers,
+            length,
+            first,
+            delivery: range_delivery(delivery, fwd),
+            source,
+            body: range.map(|range| SlicedBody {
+                object,
+                range,
+                is_fetched,
+            }),
+        })
+    }
+
+    /// Opens the `body` that starts with the slice `first`, and starts fetching the next slice. The counters get the
+    /// bytes as they are read. Returns `None` if the first slice has been evicted.
+    pub async fn open_slices(
+        self: &Arc<Self>,
+        request: &Arc<SiteRequest>,
+        first: &Entry,
+        body: SlicedBody,
+        from_disk: Arc<AtomicU64>,
+        fetched: Arc<BytesBySource>,
+    ) -> Option<BodyReader> {
+        let pieces = pieces::touched(&body.range);
+        let wanted = SlicedRange {
+            fetcher: self.clone(),
+            request: request.clone(),
+            object: Arc::new(body.object),
+            first: pieces.start,
+            range: body.range,
+            from_disk,
+            fetched,
+        };
+        let Ok(current) = wanted.open(first, pieces.start, body.is_fetched) else {
+            self.services.cache.forget(first.key).await;
+            return None;
+        };
+        Some(SliceStream::start(wanted, current, pieces))
+    }
+
+    /// Returns the first slice of the response, or `Unavailable` if it is of an older version than the `stored` entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the fetch fails or the object is taken down.
+    async fn newest_slice(
+        self: &Arc<Self>,
+        request: &SiteRequest,
+        at: u32,
+        stored: Option<&Entry>,
+    ) -> Result<SliceResult, ServeError> {
+        let found = self.first_slice(request, at).await?;
+        let SliceResult::Entry(first, part, _) = &found else {
+            return Ok(found);
+        };
+        let is_older = |stored: &Entry| {
+            !is_same_version(stored, first) && first.head.fetched_at <= stored.head.fetched_at
+        };
+        if stored.is_some_and(is_older) {
+            // Drop the older of the two versions, so that no other request gets it.
+            let piece = pieces::touched(&part.range).start;
+            self.forget_slice(request, piece).await;
+            return Ok(SliceResult::Unavailable);
+        }
+        Ok(found)
+    }
+
+    /// Returns the first slice of the response: that of piece `at`, unless the object's length shows that a suffix
+    /// range starts elsewhere.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the fetch fails or the object is taken down.
+    async fn first_slice(
+        self: &Arc<Self>,
+        request: &SiteRequest,
+        at: u32,
+    ) -> Result<SliceResult, ServeError> {
+        let found = self.slice(request, at).await?;
+        let SliceResult::Entry(first, part, delivery) = &found else {
+            return Ok(found);
+        };
+        let Some(pieces) = slices_of(request.slice_inputs(), Some(part.of)) else {
+            return Ok(found);
+        };
+        if pieces.start != at {
+            return self.slice(request, pieces.start).await;
+        }
+        if is_fetched(first, delivery) || pieces.len() <= 1 {
+            return Ok(found);
+        }
+        let next = timeout(PAUSE, self.slice(request, at + 1)).await;
+        let Ok(Ok(SliceResult::Entry(next, _, next_delivery))) = next else {
+            return Ok(found);
+        };
+        if is_fetched(&next, &next_delivery) {
+            request.progress.fetched_slice.get_or_init(|| at + 1);
+        }
+        if !is_same_version(&next, first) && next.head.fetched_at >= first.head.fetched_at {
+            // The next slice is of a newer version, so the first slice is outdated: fetch it again.
+            self.forget_slice(request, at).await;
+            return self.slice(request, at).await;
+        }
+        Ok(found)
+    }
+
+    /// Looks up or fetches one slice of the requested object.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the fetch fails or the object is taken down.
+    async fn slice(
+        self: &Arc<Self>,
+        request: &SiteRequest,
+        piece: u32,
+    ) -> Result<SliceResult, ServeError> {
+        let request = Arc::new(request.for_slice(piece, &self.services));
+        let (kind, detail) = match self.find_for_relay(&request).await {
+            RelayResponse::Entry(slice, delivery)
+            | RelayResponse::StaleOnError(slice, delivery, _) => {
+                self.takedowns.check_body(&request, &slice).await?;
+                let part = Part::of(&slice.head.headers);
+                let Some(part) = part.filter(|part| part.range == bytes_of(piece, part.of)) else {
+                    self.services.cache.forget(slice.key).await;
+                    return Ok(SliceResult::Unavailable);
+                };
+                return Ok(SliceResult::Entry(slice, part, delivery));
+            }
+            RelayResponse::Refused(Refusal::OriginError {
+                status,
+                fields: headers,
+                body,
+            }) => {
+                let response = shield::error_response(status, &headers, body).map(Box::new);
+                return Ok(response.map_or(SliceResult::Unavailable, SliceResult::Failed));
+            }
+            RelayResponse::Refused(Refusal::OriginFailed { fault, detail }) => {
+                (shield::kind_of(fault, &detail), detail)
+            }
+            RelayResponse::Refused(Refusal::OriginBusy) => (Kind::OriginBusy, String::new()),
+            RelayResponse::Refused(Refusal::Busy) => (Kind::Overloaded, String::new()),
+            RelayResponse::Refused(Refusal::TakenDown) => (Kind::Blocked, String::new()),
+            // If no slice is available, the client's range is requested from the origin, so the client sees any error
+            // from there.
+            RelayResponse::Refused(_) | RelayResponse::Private(_) => {
+                return Ok(SliceResult::Unavailable);
+            }
+        };
+        Err(ServeError::new(kind, detail))
+    }
+
+    /// Drops an outdated slice, and rejects the existing copies of it on other nodes.
+    async fn forget_slice(&self, request: &SiteRequest, piece: u32) {
+        let key = key::slice_key(request.object.key, piece);
+        self.services.cache.outdate(key, self.services.now()).await;
+    }
+}
+
+impl SlicedRange {
+    /// Returns the object's length.
+    fn length(&self) -> u64 {
+        self.object.length().unwrap_or(0)
+    }
+
+    /// Returns the part of the requested range that lies in `piece`, as byte offsets in the object.
+    fn of_piece(&self, piece: u32) -> Range<u64> {
+        let bytes = bytes_of(piece, self.length());
+        self.range.start.max(bytes.start)..self.range.end.min(bytes.end)
+    }
+
+    /// Opens the wanted bytes of a cached or fetched slice.
+    fn open(&self, slice: &Entry, piece: u32, is_fetched: bool) -> Result<BodyStream, BodyError> {
+        let offset = bytes_of(piece, self.length()).start;
+        let Range { start, end } = self.of_piece(piece);
+        let (cache, range) = (&self.fetcher.services.cache, start - offset..end - offset);
+        let bytes = self.request.open(slice, range, cache, &self.from_disk)?;
+        Ok(match is_fetched {
+            true => self.counted(slice.from.source(), bytes),
+            false => bytes.into_stream(),
+        })
+    }
+
+    /// Wraps `bytes` in a stream that counts them for `source` as they are read.
+    fn counted(&self, source: Source, bytes: BodyReader) -> BodyStream {
+        let fetched = self.fetched.clone();
+        let count = move |read: &Result<Bytes, BodyError>| {
+            let bytes = read.as_ref().map_or(0, Bytes::len);
+            fetched.add(source, bytes as u64);
+        };
+        Box::pin(bytes.into_stream().inspect(count))
+    }
+
+    /// Returns the slice of a later piece, or `None` if there is no cacheable one of the same version. Retries after a
+    /// failure, and if the slice is older than the first one.
+    async fn open_later_slice(self, piece: u32) -> Result<Option<BodyStream>, BodyError> {
+        let (fetcher, request, object) = (&self.fetcher, &self.request, &self.object);
+        let cache = &fetcher.services.cache;
+        let mut failed = None;
+        for attempt in 1..=TRIES {
+            match fetcher.slice(request, piece).await {
+                Ok(SliceResult::Entry(slice, _, delivery)) if is_same_version(&slice, object) => {
+                    let was_fetched = request.progress.fetched_slice.get() == Some(&piece);
+                    match self.open(&slice, piece, was_fetched || is_fetched(&slice, &delivery)) {
+                        Ok(bytes) => return Ok(Some(bytes)),
+                        // The slice has just been evicted.
+                        Err(_) => cache.forget(slice.key).await,
+                    }
+                    continue;
+                }
+                Ok(SliceResult::Entry(slice, ..))
+                    if slice.head.fetched_at < object.head.fetched_at =>
+                {
+                    debug!(uri = %request.head.uri, piece, "a slice is of an older version");
+                    fetcher.forget_slice(request, piece).await;
+                    continue;
+                }
+                Ok(SliceResult::Entry(..)) => {
+                    info!(uri = %request.head.uri, piece, "slices have different validators; requesting the rest from \
+                        the origin");
+                    fetcher.forget_slice(request, self.first).await;
+                    fetcher.disable_slicing(request.object.key);
+                    return Ok(None);
+                }
+                Ok(SliceResult::Unavailable) => return Ok(None),
+                Ok(SliceResult::Failed(response)) => {
+                    failed = Some(format!("origin responded with {}", response.status()));
+                }
+                Err(error) if error.kind == Kind::Blocked => {
+                    return Err(BodyError::Source(error.detail));
+                }
+                Err(error) => failed = Some(error.detail),
+            }
+            if attempt < TRIES {
+                sleep(PAUSE * attempt).await;
+            }
+        }
+        failed.map_or(Ok(None), |detail| Err(BodyError::Source(detail)))
+    }
+
+    /// Requests the rest of the range from the origin, for this client only. It must be of the same version.
+    async fn fetch_rest(&self) -> Result<BodyStream, BodyError> {
+        let (fetcher, stored) = (&self.fetcher, &self.object.head.headers);
+        let (range, of) = (self.range.clone(), self.length());
+        let condition = validator::range_condition(stored).ok_or_else(changed_error)?;
+        let request = self.request.for_slice(self.first, &fetcher.services);
+        let mut headers = fetcher.whole_object_headers(&request);
+        headers.insert(header::RANGE, range::header_value(&range, of));
+        headers.insert(header::IF_RANGE, condition);
+        let wanted = Part { range, of };
+        for _ in 0..REST_REQUESTS_MAX {
+            let sent = fetcher.request_origin(None, &request, Method::GET, headers.clone());
+            let (response, _) = sent.await.map_err(|e| BodyError::Source(e.detail))?;
+            let (status, received) = (response.status(), response.headers());
+            if status.is_success() && !validator::same_strong_validator(stored, received) {
+                // This server has another version. Dropping its response closes the connection, so a retry may reach
+                // another server behind the load balancer.
+                continue;
+            }
+            let is_wanted = status == StatusCode::PARTIAL_CONTENT
+                && Part::of(received).as_ref() == Some(&wanted)
+                && entry::content_length(received).is_none_or(|bytes| bytes == wanted.length());
+            if !is_wanted {
+                let detail =
+                    format!("origin responded with {status} instead of the rest of a range");
+                return Err(BodyError::Source(detail));
+            }
+            let body = response.into_body().into_data_stream();
+            let body = body.map_err(|error| BodyError::Source(error.to_string()));
+            return Ok(self.counted(Source::Origin, BodyReader::Stream(Box::pin(body))));
+        }
+        Err(changed_error())
+    }
+}
+
+impl SliceStream {
+    /// Returns the bytes of `pieces` as one stream. `current` is the stream of the first piece.
+    fn start(wanted: SlicedRange, current: BodyStream, pieces: Range<u32>) -> BodyReader {
+        let mut rest = Self {
+            wanted,
+            current,
+            piece: pieces.start,
+            is_rest: false,
+            tries: TRIES,
+            ahead: VecDeque::new(),
+            unrequested: pieces.start + 1..pieces.end,
+        };
+        rest.look_ahead();
+        let bytes = stream::unfold(Some(rest), async |rest| rest?.next().await);
+        BodyReader::Stream(Box::pin(bytes))
+    }
+
+    /// Starts fetching the next slices. The look-ahead grows the longer the client keeps reading.
+    fn look_ahead(&mut self) {
+        let delivered = (self.piece - self.wanted.first) as usize;
+        while self.ahead.len() < AHEAD_MAX.min(delivered + 1)
+            && let Some(piece) = self.unrequested.next()
+        {
+            self.ahead
+                .push_back(tokio::spawn(self.wanted.clone().open_later_slice(piece)));
+        }
+    }
+
+    /// Returns the next bytes and the state for the following call.
+    async fn next(mut self) -> Option<(Result<Bytes, BodyError>, Option<Self>)> {
+        loop {
+            let next = match self.current.next().await {
+                Some(Ok(bytes)) => {
+                    self.wanted.range.start += bytes.len() as u64;
+                    return Some((Ok(bytes), Some(self)));
+                }
+                Some(Err(_)) | None if self.wanted.range.is_empty() => return None,
+                None if self.is_rest => {
+                    let error = BodyError::Source("origin sent an incomplete range".to_owned());
+                    return Some((Err(error), None));
+                }
+                Some(Err(error))
+                    if self.is_rest || !self.wanted.of_piece(self.piece).is_empty() =>
+                {
+                    let Some(tries) = self.tries.checked_sub(1) else {
+                        return Some((Err(error), None));
+                    };
+                    self.tries = tries;
+                    info!(uri = %self.wanted.request.head.uri, piece = self.piece, %error, "slice ended early");
+                    match self.is_rest {
+                        true => Ok(None),
+                        false => self.wanted.clone().open_later_slice(self.piece).await,
+                    }
+                }
+                Some(Err(_)) | None => {
+                    self.piece += 1;
+                    self.look_ahead();
+                    let next = self.ahead.front_mut()?.await;
+                    self.ahead.pop_front();
+                    next.unwrap_or_else(|error| Err(BodyError::Source(error.to_string())))
+                }
+            };
+            let next = match next.transpose() {
+                Some(next) => next,
+                None => {
+                    self.is_rest = true;
+                    self.ahead.drain(..).for_each(|slice| slice.abort());
+                    // Drop the current slice's stream first, so that it releases its origin slot for the new request.
+                    self.current = Box::pin(stream::empty());
+                    Box::pin(self.wanted.fetch_rest()).await
+                }
+            };
+            match next {
+                Ok(bytes) => self.current = bytes,
+                Err(error) => return Some((Err(error), None)),
+            }
+        }
+    }
+}
+
+impl Drop for SliceStream {
+    /// Cancels the look-ahead. Fills that have already started continue for other requests.
+    fn drop(&mut self) {
+        self.ahead.iter().for_each(JoinHandle::abort);
+    }
+}

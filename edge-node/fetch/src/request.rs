@@ -1,0 +1,437 @@
+//! A request that has been matched to a site: the object it wants, the rules that apply, and its progress.
+
+mod audience;
+pub(super) mod audit_item;
+pub(super) mod progress;
+mod rules;
+pub(super) mod takedown;
+pub(super) mod validity;
+
+use std::{
+    borrow::Cow,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+};
+
+use cache::{
+    Cache,
+    deliver::{
+        self,
+        range::{self, Ranges},
+    },
+    entry::{Body, Entry, growing::BodyError},
+    key,
+    policy::{self, CacheControl, Freshness, RequestFacts, Rules, UnstorableReason},
+    tiers::body_reader::BodyReader,
+};
+use cluster::{
+    membership::node::NodeId,
+    object::key::Key,
+    site::{Site, signed::SignedLink},
+};
+use http::{Extensions, HeaderMap, HeaderValue, Method, Response, Uri, Version, header};
+use serve::{
+    connection::interim_responses::InterimSender,
+    visitor::{Visitor, identity::Identity},
+};
+use state::{
+    Services,
+    metrics::SiteMetrics,
+    purges::Purges,
+    sites::{
+        forward,
+        public_endpoints::SchemeDecision,
+        rules::{
+            CompiledSite,
+            access::{Checks, Verdict},
+            by_path::PathSettings,
+            own_names::VisitedUrl,
+        },
+    },
+};
+use upstream::{
+    http_client::{OnInterim, fast::HeaderCase, login::Login},
+    origin::OriginBody,
+    shield::{protocol::Slice, route::Level},
+};
+
+use self::progress::RequestProgress;
+
+/// Maximum gap between the received bytes and the start of a requested range. A range further ahead is fetched
+/// separately, so that the client does not wait for bytes it does not want.
+const RANGE_AHEAD_MAX: u64 = 8 << 20;
+
+/// A request that has been matched to a site.
+pub struct SiteRequest {
+    /// The site and its rules.
+    pub site: Arc<CompiledSite>,
+    /// The site's metrics.
+    pub metrics: Arc<SiteMetrics>,
+    /// The settings for the request path.
+    pub settings: Arc<PathSettings>,
+    /// The parts of the request that only access rules see.
+    pub credentials: Credentials,
+    /// The cache rules of `settings`.
+    pub rules: Arc<Rules>,
+    /// The decisions of the site's rules.
+    pub decisions: RuleDecisions,
+    /// The requested object.
+    pub object: ObjectName,
+    /// The request line and headers, after the site's rules have changed them.
+    pub head: RequestHead,
+    /// The request's `Cache-Control` directives that the site honours.
+    pub cache_control: CacheControl,
+    /// The client and its connection.
+    pub client: Client,
+    pub(crate) requester: Requester,
+    /// The time and the purge state at the request's arrival.
+    pub validity: ValidityFacts,
+    /// The state that the request has accumulated.
+    pub progress: RequestProgress,
+}
+
+/// The decisions of the site's rules for a request.
+#[derive(Clone, Copy)]
+pub struct RuleDecisions {
+    /// Whether the request is served, denied or taken down.
+    pub verdict: Verdict,
+    /// The access rules that the request must pass first.
+    pub checks: Checks,
+    /// The verdict and the access rules that apply in addition if the response is the URL's fallback.
+    pub fallback: (Verdict, Checks),
+    /// Whether the request bypasses the cache.
+    pub bypasses: bool,
+    /// Whether the request is served, redirected or refused because of its scheme.
+    pub scheme: SchemeDecision,
+}
+
+/// The parts of a request that only access rules see, and not the cache, other nodes or the origin.
+#[derive(Debug, Default)]
+pub struct Credentials {
+    /// The signed link, and the request target as it was sent.
+    pub link: Option<(SignedLink, String)>,
+    /// The `Authorization` header as it was sent.
+    pub authorization: Option<HeaderValue>,
+    /// The request headers before the site's rules changed them, if an access rule needs them.
+    pub sent_headers: Option<HeaderMap>,
+}
+
+/// The identity of the requested object.
+#[derive(Clone)]
+pub struct ObjectName {
+    /// The host without scheme and port.
+    pub host: String,
+    /// The host as written in cache keys, if it differs from `host` ([`key::host_in_key`]).
+    pub(crate) key_host: Option<String>,
+    pub key: Key,
+    /// The slice, if `key` is a slice key.
+    pub(crate) slice: Option<Slice>,
+    /// When the slice's whole object last changed, in Unix milliseconds.
+    pub(crate) changed_ms: Option<u64>,
+}
+
+impl ObjectName {
+    /// Computes the identity of the object that this request wants on `host`.
+    fn of(host: String, compiled_site: &CompiledSite, head: &RequestHead, caller: &Caller) -> Self {
+        let key_host = key::host_in_key(caller.visitor.scheme, &host, caller.foreign_port);
+        let in_key = key_host.as_deref().unwrap_or(&host);
+        let (site, rules) = (&compiled_site.config.name, &compiled_site.key);
+        Self {
+            key: key::key(site, in_key, head.target(), &head.headers, rules),
+            host,
+            key_host,
+            slice: None,
+            changed_ms: None,
+        }
+    }
+}
+
+/// The request line and headers.
+pub struct RequestHead {
+    /// The method.
+    pub method: Method,
+    /// The target.
+    pub uri: Uri,
+    /// The HTTP version.
+    pub version: Version,
+    /// The headers, without hop-by-hop ones.
+    pub headers: HeaderMap,
+    /// The request extensions from hyper, including the original case of header names.
+    pub extensions: Extensions,
+    /// The original case of header names, or `None` if only hyper knows it.
+    pub spelling: Option<HeaderCase>,
+    /// Whether the client accepts trailers.
+    pub accepts_trailers: bool,
+}
+
+impl RequestHead {
+    /// Returns the path and query.
+    pub(crate) fn target(&self) -> &str {
+        let target = self.uri.path_and_query();
+        target.map_or("/", |target| target.as_str())
+    }
+
+    /// Creates a GET request that does not come from a client.
+    pub fn get(uri: Uri, headers: HeaderMap) -> Self {
+        Self {
+            method: Method::GET,
+            uri,
+            version: Version::HTTP_11,
+            headers,
+            extensions: Extensions::new(),
+            spelling: Some(HeaderCase::default()),
+            accepts_trailers: false,
+        }
+    }
+}
+
+/// The client of a request, and the state of its connection.
+pub struct Client {
+    pub visitor: Visitor<'static>,
+    /// The visitor's country, if it is known and a rule may need it.
+    pub country: Option<String>,
+    /// The port used in redirects to HTTPS.
+    pub https_port: u16,
+    /// The client's connection-based login at the origin. Responses within it are private to this visitor.
+    pub login: Option<Login>,
+    /// The sender for interim responses, if the protocol supports them.
+    pub interim: Option<InterimSender>,
+    /// Whether the request came through a trusted proxy.
+    pub is_proxied: bool,
+    /// Whether the client's connection has so many requests that it may leave most responses unread.
+    pub has_many_requests: bool,
+    /// Whether the client sent the ETag of a response that an edge compressed.
+    pub has_weakened_etag: bool,
+}
+
+/// The sender of a request: a client or another node, with the shield level it addresses.
+#[derive(Clone)]
+pub(crate) struct Requester {
+    pub(crate) level: Level,
+    pub(crate) node: Option<NodeId>,
+    /// Whether the requesting node knows another shield that it may be referred to.
+    pub(crate) may_be_referred: bool,
+    /// The callback for interim responses, set if the node forwarded a visitor's request. Such a node also gets
+    /// responses that are not stored.
+    pub(crate) forwarder: Option<OnInterim>,
+}
+
+impl Requester {
+    const CLIENT: Self = Self {
+        level: Level::Client,
+        node: None,
+        may_be_referred: false,
+        forwarder: None,
+    };
+}
+
+/// The facts besides freshness that decide whether a stored object may serve a request.
+pub struct ValidityFacts {
+    pub(crate) purges: Purges,
+    /// Objects fetched up to this time, in Unix milliseconds, may have been invalidated without this node knowing.
+    pub(crate) unknown_ms: u64,
+    /// Whether this node's purge state is recent enough to serve from the cache.
+    pub(crate) is_up_to_date: AtomicBool,
+    pub now_ms: u64,
+}
+
+impl ValidityFacts {
+    fn now(services: &Services) -> Self {
+        let now_ms = services.now();
+        Self {
+            purges: services.purges.clone(),
+            unknown_ms: services.cache.unknown_ms(now_ms),
+            is_up_to_date: AtomicBool::new(true),
+            now_ms,
+        }
+    }
+}
+
+/// The source of a request, and the way it arrived.
+pub struct Caller {
+    /// The client behind any proxies.
+    pub visitor: Visitor<'static>,
+    /// The port that the visitor connected to, if it is part of the cache key.
+    pub foreign_port: Option<u16>,
+    /// Whether the request is served, redirected or refused because of its scheme.
+    pub decision: SchemeDecision,
+    /// The IDs of a visitor's request; `None` for a request that an edge has made or forwarded.
+    pub identity: Option<Identity>,
+    /// The sender for interim responses, if the protocol supports them.
+    pub interim: Option<InterimSender>,
+    /// The site's metrics.
+    pub metrics: Arc<SiteMetrics>,
+}
+
+impl SiteRequest {
+    /// Returns the site's configuration.
+    pub fn site(&self) -> &Site {
+        &self.site.config
+    }
+
+    /// Returns the path and query.
+    pub fn target(&self) -> &str {
+        self.head.target()
+    }
+
+    /// Returns the request ID and trace context. A request from another node carries the visitor's.
+    pub(crate) fn identity(&self) -> &Identity {
+        let is_trusted = self.client.is_proxied || self.requester.node.is_some();
+        let create = || Identity::of(&self.head.headers, is_trusted);
+        self.progress.identity.get_or_init(create)
+    }
+
+    /// Returns the key of the whole object, even if the request is for a slice.
+    pub(crate) fn object_key(&self) -> Key {
+        self.object
+            .slice
+            .map_or(self.object.key, |slice| slice.whole)
+    }
+
+    /// Checks whether a slice fetched at `fetched_ms` predates a change to its object.
+    pub(crate) fn predates_change(&self, fetched_ms: u64) -> bool {
+        self.object
+            .changed_ms
+            .is_some_and(|changed_ms| fetched_ms <= changed_ms)
+    }
+
+    /// Returns the host as written in cache keys.
+    pub(crate) fn host_in_key(&self) -> &str {
+        self.object.key_host.as_deref().unwrap_or(&self.object.host)
+    }
+
+    /// Returns the URL that the visitor requested, for rewriting the origin's URLs in response headers.
+    pub fn visited_url(&self) -> VisitedUrl<'_> {
+        VisitedUrl {
+            visitor: &self.client.visitor,
+            target: self.target(),
+            https_port: self.client.https_port,
+        }
+    }
+
+    /// Returns the `Host` value for the origin.
+    pub(crate) fn host_for_origin(&self) -> Cow<'_, str> {
+        self.client.visitor.host_for_origin(&self.object.host)
+    }
+
+    /// Opens `range` of an entry for the client. `from_disk` counts the bytes that are read from disk as they are
+    /// delivered.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Entry::open`].
+    pub fn open(
+        &self,
+        entry: &Entry,
+        range: Range<u64>,
+        cache: &Cache,
+        from_disk: &Arc<AtomicU64>,
+    ) -> Result<BodyReader, BodyError> {
+        match self.client.has_many_requests {
+            true => entry.open_on_demand(range, cache, from_disk),
+            false => entry.open_counted(range, cache, from_disk),
+        }
+    }
+
+    /// Checks whether the request has `Authorization`, which may be a signature over its other headers.
+    pub fn is_authorized(&self) -> bool {
+        self.head.headers.contains_key(header::AUTHORIZATION)
+    }
+
+    /// Returns an internal request for the whole object, with this request's other headers.
+    pub(crate) fn for_whole(&self, now_ms: u64) -> Self {
+        let mut headers = self.head.headers.clone();
+        forward::make_whole(&mut headers);
+        Self {
+            site: self.site.clone(),
+            metrics: self.metrics.clone(),
+            settings: self.settings.clone(),
+            credentials: Credentials::default(),
+            rules: self.rules.clone(),
+            decisions: self.decisions,
+            object: self.object.clone(),
+            head: RequestHead {
+                version: self.head.version,
+                ..RequestHead::get(self.head.uri.clone(), headers)
+            },
+            cache_control: self.cache_control.clone(),
+            client: Client {
+                visitor: self.client.visitor.clone(),
+                country: None,
+                login: None,
+                interim: None,
+                has_weakened_etag: false,
+                ..self.client
+            },
+            requester: Requester {
+                may_be_referred: false,
+                forwarder: None,
+                ..self.requester.clone()
+            },
+            validity: ValidityFacts {
+                purges: self.validity.purges.clone(),
+                unknown_ms: self.validity.unknown_ms,
+                is_up_to_date: AtomicBool::new(true),
+                now_ms,
+            },
+            progress: RequestProgress {
+                identity: self.identity().clone().into(),
+                ..RequestProgress::default()
+            },
+        }
+    }
+
+    /// Checks whether the request has `Range` or conditional headers that its `Authorization` may sign, so that they
+    /// must not be changed.
+    pub fn is_signed_selection(&self) -> bool {
+        self.is_authorized() && forward::is_selective(&self.head.headers)
+    }
+
+    /// Returns the freshness of a response to this request, or the reason why a shared cache may not store it.
+    pub fn storable(&self, response: &Response<OriginBody>) -> Result<Freshness, UnstorableReason> {
+        let (status, headers) = (response.status(), response.headers());
+        let now_ms = self.validity.now_ms;
+        policy::storable(&self.facts(), status, headers, &self.rules, now_ms)
+    }
+
+    /// Checks whether a stored response may serve this request, given its `Authorization` header (RFC 9111 §3.5).
+    pub fn may_share(&self, entry: &Entry) -> bool {
+        entry.head.freshness.for_everybody || !self.is_authorized()
+    }
+
+    /// Checks whether `entry`, complete or growing, covers the bytes that the request needs.
+    pub fn is_satisfied_by(&self, entry: &Entry) -> bool {
+        deliver::suffices(&self.head.method, &self.head.headers, entry)
+    }
+
+    /// Checks whether a growing entry will deliver the requested bytes only much later, or not at all.
+    pub fn is_range_out_of_reach(&self, entry: &Entry) -> bool {
+        matches!(entry.body, Body::Growing(_))
+            && (self.is_far_ahead(entry) || !self.is_satisfied_by(entry))
+    }
+
+    /// Checks whether the requested range starts far beyond the bytes received so far.
+    pub fn is_far_ahead(&self, entry: &Entry) -> bool {
+        let (Body::Growing(growing), Some(length)) = (&entry.body, entry.length()) else {
+            return false;
+        };
+        match range::requested(&self.head.headers, &entry.head.headers, length) {
+            Ranges::One(range) => range.start > entry.offset() + growing.length() + RANGE_AHEAD_MAX,
+            _ => false,
+        }
+    }
+
+    /// Returns the request facts for the cache policy. A fill always counts as a GET.
+    pub(crate) fn facts(&self) -> RequestFacts<'_> {
+        RequestFacts {
+            method: &Method::GET,
+            authorized: self.head.headers.contains_key(header::AUTHORIZATION),
+            credentials: self.site.credentials(&self.rules, &self.head.headers),
+            url: Some(self.spelled_url()),
+            cache_control: self.cache_control.clone(),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Requests that have the same cache key, but do not share every response: those with [`credentials`], and those with
+//! another [spelling](cache::key::spelling) of the URL.
+//!
+//! A response that is not stored for one of these reasons says nothing about other requests. So each of the two groups
+//! has its own hit-for-pass marker, and all other requests are still coalesced.
+
+use std::sync::atomic::Ordering;
+
+use cache::{
+    Cache,
+    entry::Head,
+    key::spelling::SpelledUrl,
+    policy::{UnstorableReason, credentials},
+};
+use cluster::object::key::Key;
+use http::Response;
+use upstream::origin::OriginBody;
+
+use super::SiteRequest;
+
+/// A group of requests with its own hit-for-pass marker.
+#[derive(Clone, Copy)]
+enum Group {
+    Credentials = 1,
+    OtherSpellings = 2,
+    /// Like [`Self::Credentials`], for a file: a guest's copy at another edge would serve these requests too.
+    CredentialsForFile = 3,
+}
+
+impl SiteRequest {
+    /// Returns the request URL as the client spelled it.
+    pub(crate) fn spelled_url(&self) -> SpelledUrl<'_> {
+        SpelledUrl {
+            scheme: self.client.visitor.scheme,
+            host: &self.client.visitor.host,
+            target: self.target(),
+            rules: &self.site.key,
+        }
+    }
+
+    /// Checks whether the request's credentials and URL spelling allow it to be served the `stored` response.
+    pub(crate) fn may_reuse(&self, stored: &Head) -> bool {
+        let (url, headers) = (self.spelled_url(), &self.head.headers);
+        let may_reuse = self.site.may_reuse(stored, &self.rules, url, headers);
+        (self.progress.is_other_audience).fetch_or(!may_reuse, Ordering::Relaxed);
+        may_reuse
+    }
+
+    /// Checks whether the request has credentials, and guests may get another response from the cache.
+    pub(crate) fn may_be_personalized(&self) -> bool {
+        let has_guest_copy = self.progress.is_other_audience.load(Ordering::Relaxed);
+        (has_guest_copy || self.rules.has_site_ttl()) && self.has_credentials()
+    }
+
+    /// Checks whether the `stored` response may be served only if the origin fails: a guest has fetched it, it is never
+    /// fresh, and the request has credentials.
+    pub fn may_differ_from(&self, stored: &Head) -> bool {
+        credentials::may_be_personal(&stored.freshness, &stored.headers, &self.rules)
+            && credentials::any_outside_vary(self.credential_names(), &stored.headers)
+    }
+
+    /// Returns the credentials that count when the origin has revalidated the `stored` response for this request. None
+    /// do if any visitor may already get it in place of an error. A guess is renewed only by a guest, because the
+    /// origin may have closed the URL to guests since.
+    pub(crate) fn renewing_credentials(&self, stored: &Head) -> Vec<String> {
+        let freshness = &stored.freshness;
+        match freshness.is_shareable_on_error() && !credentials::is_guess(freshness, &self.rules) {
+            true => Vec::new(),
+            false => self.facts().credentials,
+        }
+    }
+
+    pub(crate) fn has_credentials(&self) -> bool {
+        self.credential_names().next().is_some()
+    }
+
+    fn credential_names(&self) -> impl Iterator<Item = &str> {
+        credentials::in_request(&self.head.headers, &self.site.key, &self.rules)
+    }
+
+    /// Starts hit-for-pass for the request's group, if the `reason` for not storing a response concerns only that
+    /// group. Returns whether it did.
+    pub fn start_group_pass(
+        &self,
+        cache: &Cache,
+        reason: UnstorableReason,
+        response: &Response<OriginBody>,
+    ) -> bool {
+        let group = match reason {
+            // Keep coalescing requests while the origin returns errors, to limit its load.
+            _ if response.status().is_server_error() => return false,
+            UnstorableReason::Spelling => Group::OtherSpellings,
+            UnstorableReason::Credentials => Group::Credentials,
+            _ if reason.is_persistent() && self.may_be_personalized() => Group::Credentials,
+            _ => return false,
+        };
+        cache.start_hit_for_pass(self.marker(group));
+        if reason == UnstorableReason::Credentials && credentials::has_file_type(response.headers())
+        {
+            cache.start_hit_for_pass(self.marker(Group::CredentialsForFile));
+        }
+        true
+    }
+
+    /// Checks whether the request belongs to a group for which its key is hit-for-pass.
+    pub(crate) fn is_in_passing_group(&self, cache: &Cache) -> bool {
+        let passes = |group| cache.is_hit_for_pass(self.marker(group));
+        self.has_credentials() && passes(Group::Credentials)
+            || !self.spelled_url().is_normal() && passes(Group::OtherSpellings)
+    }
+
+    /// Checks whether a request in a passing group should still look for a guest's copy at other edges.
+    pub(crate) fn may_be_public_file(&self, cache: &Cache) -> bool {
+        cache.is_hit_for_pass(self.marker(Group::CredentialsForFile))
+    }
+
+    /// Checks whether the request's key is hit-for-pass for some group, but not for this request.
+    pub(crate) fn is_outside_passing_group(&self, cache: &Cache) -> bool {
+        let mut groups = [Group::Credentials, Group::OtherSpellings].into_iter();
+        groups.any(|group| cache.is_hit_for_pass(self.marker(group)))
+            && !self.is_in_passing_group(cache)
+    }
+
+    /// Returns the key of a group's hit-for-pass marker. Cache keys are hashes, so it does not collide with a URL's
+    /// key.
+    fn marker(&self, group: Group) -> Key {
+        Key(self.object.key.0 ^ group as u128)
+    }
+}

@@ -1,0 +1,72 @@
+//! The state that a request accumulates while it is processed.
+
+use std::sync::{
+    Mutex, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
+
+use cache::deliver::cache_status::Fwd;
+use cluster::purge::Position;
+use http::{HeaderMap, Response};
+use runtime::sync::locked;
+use serve::visitor::identity::Identity;
+use state::sites::rules::access::Refusal;
+use tokio::{sync::oneshot, time::Instant};
+use upstream::origin::{OriginBody, fast_path::StartedExchange};
+
+use super::{audit_item::AuditItem, validity::Validators};
+
+/// The state that a request accumulates while it is processed.
+#[derive(Default)]
+pub struct RequestProgress {
+    /// The slice that was fetched early to compare versions. Its bytes do not count as a cache hit.
+    pub fetched_slice: OnceLock<u32>,
+    /// The origin exchange that the fast path started before falling back, and the purge log position at that time.
+    pub fast_path_exchange: Mutex<Option<(StartedExchange, Position)>>,
+    /// The deadline for the fill's response, set when shields are first queried.
+    pub(crate) deadline: OnceLock<Instant>,
+    /// Whether a shield reported that the response is not shareable. The origin then gets its full timeout.
+    pub(crate) is_unshareable: AtomicBool,
+    /// Whether the response to the next origin request will probably not be stored, so that it may come over a link.
+    pub(crate) is_likely_private: AtomicBool,
+    /// Whether the lookup found a response that is only for guests, or for another spelling of the URL.
+    pub(crate) is_other_audience: AtomicBool,
+    /// Whether the origin has responded to this very request with a response that is stored.
+    pub(crate) has_reached_origin: AtomicBool,
+    /// The response headers that are not stored, such as `Set-Cookie` (RFC 9111 §3.1). Set if the origin responded to
+    /// this very request and the response is stored.
+    pub(super) own_headers: Mutex<Option<Box<HeaderMap>>>,
+    /// The origin's error response, kept while holders are tried, and the channel that delivers it if they fail too.
+    pub(crate) error_page: Mutex<Option<Box<ErrorPage>>>,
+    /// The reason why the request was sent upstream, for `fwd` in `Cache-Status`; unset until then.
+    pub forwarded: OnceLock<Fwd>,
+    /// Why an access rule has refused the request.
+    pub refusal: OnceLock<Refusal>,
+    /// Whether the request has been counted for the limits on misses.
+    pub is_counted_miss: AtomicBool,
+    /// The request ID and trace context, created on first use.
+    pub(crate) identity: OnceLock<Identity>,
+    /// The validators of the stored version that a recent purge invalidated. The inner `None` means that it had none.
+    pub(crate) purged: OnceLock<Option<Validators>>,
+    /// Peers' copies of the object that were rejected because too few nodes had fetched them.
+    pub(crate) rejected_copies: Mutex<Vec<AuditItem>>,
+}
+
+impl RequestProgress {
+    /// Records that the origin has responded to this very request, with the headers that only this request gets.
+    pub(crate) fn set_own_headers(&self, headers: HeaderMap) {
+        self.has_reached_origin.store(true, Ordering::Relaxed);
+        *locked(&self.own_headers) = Some(Box::new(headers));
+    }
+
+    /// Takes the headers that were [recorded](Self::set_own_headers).
+    pub(crate) fn take_own_headers(&self) -> Option<Box<HeaderMap>> {
+        locked(&self.own_headers).take()
+    }
+}
+
+/// The channel that delivers an unshareable response to the request that leads the fill.
+pub(crate) type LeaderSender = oneshot::Sender<Response<OriginBody>>;
+
+/// An origin's error response, and the channel to the request that it is for.
+pub(crate) type ErrorPage = (Response<OriginBody>, LeaderSender);

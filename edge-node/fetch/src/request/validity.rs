@@ -1,0 +1,125 @@
+//! Purge checks on the request path: whether a cached response is still valid, and whether this node may serve from
+//! its cache at all.
+
+use std::sync::atomic::Ordering;
+
+use cache::{Cache, PurgeCheck, Validity, entry::Entry, key};
+use cluster::object::key::Key;
+use http::{HeaderMap, HeaderValue, header};
+use state::{purges::PurgeSubject, sites::rules::CompiledSite};
+
+use super::SiteRequest;
+
+/// The URL that a request is for.
+#[derive(Clone, Copy)]
+pub struct SiteUrl<'a> {
+    /// The site and its rules.
+    pub site: &'a CompiledSite,
+    /// The host without scheme and port.
+    pub host: &'a str,
+    /// Path and query.
+    pub target: &'a str,
+}
+
+impl<'a> SiteUrl<'a> {
+    /// Returns the URL in the form that purges are matched against.
+    pub fn named(self) -> PurgeSubject<'a> {
+        PurgeSubject {
+            site: &self.site.config.name,
+            host: self.host,
+            target: self.target,
+            rules: &self.site.key,
+        }
+    }
+
+    /// Returns the key that represents all of the URL's objects, if its site can store several per URL.
+    pub(crate) fn whole_key(self) -> Option<Key> {
+        let rules = self.site.whole_key.as_ref()?;
+        let site = &self.site.config.name;
+        let headers = HeaderMap::new();
+        Some(key::key(site, self.host, self.target, &headers, rules))
+    }
+
+    /// Checks whether an entry whose cache key includes headers or cookies was fetched before its URL was invalidated,
+    /// possibly by a request with other header or cookie values.
+    pub fn is_outdated(self, cache: &Cache, entry: &Entry) -> bool {
+        let key = self.whole_key();
+        key.is_some_and(|key| cache.predates_invalidation(key, entry.head.fetched_at))
+    }
+}
+
+impl SiteRequest {
+    pub(crate) fn url(&self) -> SiteUrl<'_> {
+        self.url_of(self.target())
+    }
+
+    /// Returns the URL of another target on the same host.
+    pub(crate) fn url_of<'a>(&'a self, target: &'a str) -> SiteUrl<'a> {
+        SiteUrl {
+            site: &self.site,
+            host: &self.object.host,
+            target,
+        }
+    }
+
+    /// Determines whether this node's purge state is recent enough to serve the request from the cache. May wait
+    /// briefly for an update.
+    pub async fn check_purge_state(&self) {
+        let limit = self.site().purge_limit.map(|limit| limit.0);
+        let is_up_to_date = self.validity.purges.is_sure(limit).await;
+        self.validity
+            .is_up_to_date
+            .store(is_up_to_date, Ordering::Relaxed);
+    }
+
+    /// Checks whether the known purges allow serving `entry`, which was fetched while this request waited.
+    pub(crate) fn is_unpurged(&self, entry: &Entry) -> bool {
+        matches!(self.validity(entry), Validity::Good | Validity::Unsure)
+    }
+}
+
+impl PurgeCheck for SiteRequest {
+    fn validity(&self, entry: &Entry) -> Validity {
+        let (head, url) = (&entry.head, self.spelled_url());
+        if self.predates_change(head.fetched_at)
+            || head.is_unchecked(&self.rules)
+            || url.is_spelling_redirect(head.status, &head.headers)
+        {
+            return Validity::Gone;
+        }
+        let is_up_to_date = self.validity.is_up_to_date.load(Ordering::Relaxed);
+        let purges = &self.validity.purges;
+        let validity = purges.validity(self.url().named(), entry, is_up_to_date);
+        // If a URL has only one object, invalidation removes it, so no outdated copy can remain.
+        let has_many_objects = self.object.slice.is_some() || self.site.whole_key.is_some();
+        match validity {
+            Validity::Good
+                if has_many_objects && entry.head.fetched_at <= self.validity.unknown_ms =>
+            {
+                Validity::Unsure
+            }
+            Validity::Gone if purges.is_just_purged(self.url().named(), &entry.head.headers) => {
+                let purged = || Validators::of(&entry.head.headers);
+                self.progress.purged.get_or_init(purged);
+                Validity::Gone
+            }
+            validity => validity,
+        }
+    }
+}
+
+/// The `ETag` and `Last-Modified` values that identify a version of an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Validators {
+    tag: Option<HeaderValue>,
+    modified: Option<HeaderValue>,
+}
+
+impl Validators {
+    /// Returns the validators in `headers`, or `None` if there are none.
+    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
+        let [tag, modified] =
+            [header::ETAG, header::LAST_MODIFIED].map(|name| headers.get(name).cloned());
+        (tag.is_some() || modified.is_some()).then_some(Self { tag, modified })
+    }
+}

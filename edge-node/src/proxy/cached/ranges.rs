@@ -1,0 +1,83 @@
+//! Responses to range requests for objects that are not in the cache, or whose fill has not reached the range.
+
+use std::sync::Arc;
+
+use cache::{Source, deliver::cache_status::Fwd, entry::Entry, key};
+use fetch::{SiteRequest, SlicedResponse, SlicedResult};
+use http::Response;
+use runtime::request_error::ServeError;
+use state::metrics::Outcome;
+
+use crate::proxy::{
+    Proxy,
+    respond::{
+        body::{Payload, Trace},
+        build_response,
+    },
+};
+
+impl Proxy {
+    /// Serves a range request from the slices it touches. `stored` is the cached entry that lacks the range, if any.
+    /// Returns `None` if the request is not for a single range, or if slices cannot serve it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the fetch fails.
+    pub(super) async fn serve_from_slices(
+        &self,
+        request: &Arc<SiteRequest>,
+        stored: Option<&Entry>,
+        fwd: Fwd,
+    ) -> Result<Option<Response<Payload>>, ServeError> {
+        let Some(at) = request.first_slice(stored) else {
+            return Ok(None);
+        };
+        if !(self.services().cache).has_page(key::slice_key(request.object.key, at)) {
+            self.count_miss(request)?;
+        }
+        let fetching = self.fetcher().fetch_slices(request, at, stored, fwd);
+        Ok(match fetching.await? {
+            SlicedResult::Response(sliced) => self.respond_from_slices(request, sliced).await,
+            SlicedResult::Failed(error) => Some(self.pass_fill_response(request, *error, fwd)),
+            SlicedResult::Unavailable => None,
+        })
+    }
+
+    /// Builds the visitor's response from `sliced`. Returns `None` if its first slice has been evicted.
+    async fn respond_from_slices(
+        &self,
+        request: &Arc<SiteRequest>,
+        sliced: SlicedResponse,
+    ) -> Option<Response<Payload>> {
+        let (status, mut headers, first) = (sliced.status, sliced.headers, sliced.first);
+        self.add_cached_headers(request, &sliced.delivery, &first, &mut headers);
+        let mut trace = Trace::of(request, sliced.delivery.outcome, sliced.source, status);
+        let Some(body) = sliced.body else {
+            return Some(build_response(status, headers, Payload::empty(trace)));
+        };
+        let from_disk = trace.from_disk.clone();
+        let fetched = trace.fetched.insert(Arc::default()).clone();
+        let opening = (self.fetcher()).open_slices(request, &first, body, from_disk, fetched);
+        let payload = Payload::reading(opening.await?, sliced.length, trace);
+        Some(build_response(status, headers, payload))
+    }
+
+    /// Serves a range request with pieces from holders. Returns `None` if the holders cannot serve it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the object is taken down.
+    pub(super) async fn serve_from_holders(
+        &self,
+        request: &Arc<SiteRequest>,
+    ) -> Result<Option<Response<Payload>>, ServeError> {
+        let Some(range) = self.fetcher().fetch_from_holders(request).await? else {
+            return Ok(None);
+        };
+        let (status, mut headers, detail) = (range.status, range.headers, range.from.to_string());
+        self.add_unstored_status(request, Fwd::Partial, status, &detail, &mut headers);
+        let trace = Trace::of(request, Outcome::Miss, Source::Peer, status);
+        let payload = Payload::reading(range.body, range.length, trace);
+        Ok(Some(build_response(status, headers, payload)))
+    }
+}

@@ -1,0 +1,18 @@
+//! The state of an edge that its parts share: the proxy, the fetcher, the peer and admin listeners, and the workers.
+//! Each module uses only those listed after it:
+//!
+//! - [`Services`]: handles to the modules below, to the cache and to the upstream clients;
+//! - [`popularity`]: offers popular objects to other edges;
+//! - [`metrics`]: the Prometheus metrics;
+//! - [`purges`]: the purges that this node has applied;
+//! - [`sites`]: the compiled rules of each site.
+
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
+pub mod metrics;
+pub mod popularity;
+pub mod purges;
+mod services;
+pub mod sites;
+
+pub use self::services::{Moment, Services};

@@ -1,0 +1,121 @@
+//! The per-site counters that go into traffic summaries.
+
+use std::{
+    array,
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use cache::Source;
+use cluster::wire::{LatencyHistogram, Traffic};
+use http::StatusCode;
+
+use super::{Metrics, Outcome, SiteMetrics, as_i64};
+
+/// Request counts by status class and time to first byte. One counter covers both, because every additional counter
+/// slows down each hit.
+#[derive(Debug)]
+pub(super) struct FirstByteCounts([[AtomicU64; LatencyHistogram::BUCKETS]; 5]);
+
+impl Default for FirstByteCounts {
+    fn default() -> Self {
+        Self(array::from_fn(|_| array::from_fn(|_| AtomicU64::new(0))))
+    }
+}
+
+impl FirstByteCounts {
+    pub(super) fn count(&self, status: StatusCode, waited: Duration) {
+        let class = usize::from(status.as_u16() / 100).clamp(1, self.0.len()) - 1;
+        self.0[class][LatencyHistogram::bucket(waited)].fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Metrics {
+    /// Returns the traffic of each site since startup.
+    pub fn traffic(&self) -> BTreeMap<String, Traffic> {
+        let sites = self.sites.lock();
+        let sites = sites.expect("no code panics while it holds this lock");
+        let traffic = |(name, site): (&String, &Arc<SiteMetrics>)| (name.clone(), site.traffic());
+        sites.iter().map(traffic).collect()
+    }
+
+    /// Counts a traffic report by result, such as `taken` if a control plane accepted it.
+    pub fn count_summary(&self, result: &'static str) {
+        self.cluster.summaries.with_label_values(&[result]).inc();
+    }
+
+    /// Sets the number of reports waiting to be sent to control planes.
+    pub fn set_summaries_waiting(&self, waiting: usize) {
+        self.cluster.summaries_waiting.set(as_i64(waiting as u64));
+    }
+}
+
+impl SiteMetrics {
+    fn traffic(&self) -> Traffic {
+        let requests = |outcome: Outcome| self.requests[outcome as usize].get();
+        let bytes = |source: Source| self.bytes[source as usize].get();
+        let mut traffic = Traffic {
+            requests: Outcome::ALL.into_iter().map(requests).sum(),
+            hits: [
+                Outcome::Hit,
+                Outcome::Stale,
+                Outcome::Revalidated,
+                Outcome::Collapsed,
+            ]
+            .into_iter()
+            .map(requests)
+            .sum(),
+            memory: bytes(Source::Memory),
+            disk: bytes(Source::Disk),
+            peer: bytes(Source::Peer),
+            home: bytes(Source::Shield),
+            origin: bytes(Source::Origin),
+            origin_bytes: self.origin_bytes.get(),
+            ..Traffic::default()
+        };
+        for (class, waits) in traffic.statuses.iter_mut().zip(&self.first_byte.0) {
+            for (sum, count) in traffic.waits.0.iter_mut().zip(waits) {
+                let count = count.load(Ordering::Relaxed);
+                *class += count;
+                *sum += count;
+            }
+        }
+        traffic
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn traffic_matches_the_counters() {
+        let metrics = Metrics::new();
+        let site = metrics.site("a");
+        for (outcome, status, ms) in [
+            (Outcome::Hit, 200, 0),
+            (Outcome::Stale, 304, 1),
+            (Outcome::Miss, 206, 40),
+            (Outcome::Error, 503, 5_000),
+            (Outcome::Aborted, 499, 7),
+        ] {
+            let status = StatusCode::from_u16(status).unwrap();
+            site.request(outcome, status, Duration::from_millis(ms));
+        }
+        site.bytes(Source::Memory, 10);
+        site.bytes(Source::Origin, 5);
+        site.origin_bytes.inc_by(7);
+        let all = metrics.traffic();
+        let traffic = &all["a"];
+        assert_eq!((traffic.requests, traffic.hits), (5, 2));
+        assert_eq!(traffic.statuses, [0, 2, 1, 1, 1]);
+        assert_eq!((traffic.bytes(), traffic.origin_bytes), (15, 7));
+        assert_eq!(traffic.waits.total(), 5);
+        assert_eq!(traffic.waits.0[LatencyHistogram::BUCKETS - 1], 1);
+        assert!(traffic.since(traffic).is_empty());
+    }
+}

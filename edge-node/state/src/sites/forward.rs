@@ -1,0 +1,495 @@
+//! The headers of an origin request: the client's headers without the hop-by-hop ones, plus headers that describe the
+//! hops before the origin. No I/O.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use cache::{headers::number, policy};
+use cluster::{
+    membership::node::NodeId,
+    site::privacy::{ClientAddress, Privacy},
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header};
+use serve::visitor::Scheme;
+
+/// This CDN's name in `CDN-Loop` (RFC 8586).
+const CDN_ID: &str = "geo-cdn";
+const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
+const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// The header that carries the visitor's scheme.
+pub const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
+/// Headers that make a request conditional.
+const CONDITIONS: [HeaderName; 4] = [
+    header::IF_MATCH,
+    header::IF_NONE_MATCH,
+    header::IF_MODIFIED_SINCE,
+    header::IF_UNMODIFIED_SINCE,
+];
+/// Headers, besides the conditional ones, that request less than the whole object or announce a request body.
+const SELECTIVE: [HeaderName; 3] = [header::EXPECT, header::RANGE, header::IF_RANGE];
+
+/// Headers with which clients can override the request's host, scheme, target or method at the origin. A shared
+/// response must not depend on one client's values for them.
+const OVERRIDING: [&str; 9] = [
+    "forwarded",
+    "x-host",
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
+    "x-original-host",
+    "x-original-url",
+    "x-real-ip",
+    "x-rewrite-url",
+];
+
+/// Headers in which proxies forward the client's address.
+const CLIENT_ADDRESS_HEADERS: [&str; 9] = [
+    "cf-connecting-ip",
+    "fastly-client-ip",
+    "forwarded",
+    "true-client-ip",
+    "x-client-ip",
+    "x-cluster-client-ip",
+    "x-forwarded-for",
+    "x-original-forwarded-for",
+    "x-real-ip",
+];
+
+/// Number of headers added by [`add_hop`] and for the request ID and trace (`records/identity.rs`).
+const HEADERS_ADDED: usize = 8;
+
+/// How a request reached this node.
+#[derive(Clone, Copy, Debug)]
+pub struct Hop<'a> {
+    /// This node.
+    pub me: &'a NodeId,
+    /// The client's address; unspecified where there is none.
+    pub client: IpAddr,
+    /// The client's scheme.
+    pub scheme: Scheme,
+    /// The requested host, as the client sent it.
+    pub host: &'a str,
+    /// The protocol version of the client's request.
+    pub version: Version,
+}
+
+/// Checks whether the request has already passed through this node (RFC 8586 §3).
+pub fn is_loop(headers: &HeaderMap, me: &NodeId) -> bool {
+    let mine = loop_member(me);
+    members(headers, &CDN_LOOP).any(|member| member == mine)
+}
+
+/// Adds this node to `CDN-Loop`.
+pub fn join_loop(headers: &mut HeaderMap, me: &NodeId) {
+    append_to_list(headers, CDN_LOOP, loop_member(me));
+}
+
+fn loop_member(me: &NodeId) -> String {
+    [CDN_ID, "; node=", me.as_str()].concat()
+}
+
+/// Removes the headers that the site hides from its origin; see [`hop_client`] for the client's address.
+pub fn conceal(headers: &mut HeaderMap, privacy: &Privacy) {
+    if *privacy == Privacy::default() {
+        return;
+    }
+    policy::headers::remove(headers, |name| {
+        let name = name.as_str();
+        let reveals_agent = || name == "user-agent" || name.starts_with("sec-ch-ua");
+        !privacy.user_agent && reveals_agent()
+            || !privacy.referer && name == "referer"
+            || !privacy.cookies && name == "cookie"
+            || privacy.client_address != ClientAddress::Full
+                && CLIENT_ADDRESS_HEADERS.contains(&name)
+    });
+}
+
+/// Returns the client address to send to the origin, or the unspecified address if it is hidden.
+pub fn hop_client(client: IpAddr, privacy: &Privacy) -> IpAddr {
+    let visible = privacy.client_address.disclosed(client);
+    visible.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+}
+
+/// Adds this hop to `headers`, from which the hop-by-hop headers have been removed: `Via` (RFC 9110 §7.6.3),
+/// `Forwarded` (RFC 7239), `X-Forwarded-*` and `CDN-Loop`.
+pub fn add_hop(headers: &mut HeaderMap, hop: &Hop<'_>) {
+    let client = hop.client.to_canonical();
+    headers.reserve(HEADERS_ADDED);
+    let node = match client {
+        // RFC 7239 §6.2: a prefetch has no client, and privacy settings may hide the client.
+        address if address.is_unspecified() => "unknown".to_owned(),
+        IpAddr::V4(address) => address.to_string(),
+        // RFC 7239 §6: an IPv6 address is bracketed and so must be quoted.
+        IpAddr::V6(address) => format!("\"[{address}]\""),
+    };
+    let host = hop.host.replace(['"', '\\'], "");
+    append_to_list(
+        headers,
+        FORWARDED,
+        format!("for={node};host=\"{host}\";proto={}", hop.scheme),
+    );
+    if !client.is_unspecified() {
+        append_to_list(headers, X_FORWARDED_FOR, client.to_string());
+    }
+    // Replace rather than append: the client's own value cannot be trusted.
+    headers.insert(
+        X_FORWARDED_PROTO,
+        HeaderValue::from_static(hop.scheme.as_str()),
+    );
+    if let Ok(host) = HeaderValue::from_str(hop.host) {
+        headers.insert(X_FORWARDED_HOST, host);
+    }
+    append_to_list(headers, header::VIA, via(hop.version, hop.me));
+    join_loop(headers, hop.me);
+}
+
+/// Returns the `Via` member for a message received with `version`.
+pub fn via(version: Version, me: &NodeId) -> String {
+    let version = match version {
+        Version::HTTP_3 => "3",
+        Version::HTTP_2 => "2",
+        Version::HTTP_10 => "1.0",
+        _ => "1.1",
+    };
+    [version, " ", me.as_str()].concat()
+}
+
+/// The methods that this node accepts; the origin may refuse some.
+pub const ALLOW: HeaderValue =
+    HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS");
+
+/// Returns how many more times a request may be forwarded (RFC 9110 §7.6.2), or `None` if it has no valid limit.
+pub fn forwards_left(method: &Method, headers: &HeaderMap) -> Option<u64> {
+    if !matches!(*method, Method::OPTIONS | Method::TRACE) {
+        return None;
+    }
+    // A `Max-Forwards` that overflows is read as `u64::MAX`, which exceeds the length of any proxy chain.
+    number(policy::validator::single_value(headers, &header::MAX_FORWARDS)?.as_bytes())
+}
+
+/// Checks whether the sender of this request accepts trailers (RFC 9110 §10.1.4).
+pub fn accepts_trailers(headers: &HeaderMap) -> bool {
+    members(headers, &header::TE).any(|member| member.eq_ignore_ascii_case("trailers"))
+}
+
+/// Prepares the headers of a request whose response may be stored for everybody. Removes those that name another target
+/// than the one in the cache key, and `Expect`, because there is no body. Keeps those that the site has set itself.
+pub fn make_shareable(headers: &mut HeaderMap, is_own: impl Fn(&HeaderName) -> bool) {
+    policy::headers::remove(headers, |name| {
+        let overrides =
+            OVERRIDING.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-");
+        name == header::EXPECT || overrides && !is_own(name)
+    });
+}
+
+/// Removes `Range` and the conditions, so that the request is for the whole object.
+pub fn make_whole(headers: &mut HeaderMap) {
+    policy::headers::remove(headers, |name| selects(name.as_str()));
+}
+
+/// Removes the conditions, and keeps `Range` and `If-Range`.
+pub fn remove_conditions(headers: &mut HeaderMap) {
+    policy::headers::remove(headers, |name| CONDITIONS.contains(name));
+}
+
+/// Checks whether a request has conditions other than `If-Range`.
+pub fn is_conditional(headers: &HeaderMap) -> bool {
+    CONDITIONS.iter().any(|name| headers.contains_key(name))
+}
+
+/// Checks whether a request has a range, a condition or `Expect`.
+pub fn is_selective(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| selects(name.as_str()))
+}
+
+/// Checks whether a header with this name (case-insensitive) makes a request selective ([`is_selective`]).
+pub fn selects(name: &str) -> bool {
+    let is = |field: &HeaderName| name.eq_ignore_ascii_case(field.as_str());
+    SELECTIVE.iter().any(is) || CONDITIONS.iter().any(is)
+}
+
+/// Joins the `Cookie` headers into one; HTTP/2 may carry several (RFC 9113 §8.2.3).
+pub fn join_cookies(headers: &mut HeaderMap) {
+    let mut lines = headers.get_all(header::COOKIE).iter();
+    if let (Some(_), Some(_)) = (lines.next(), lines.next()) {
+        let lines: Vec<_> = headers
+            .get_all(header::COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
+        if let Ok(joined) = HeaderValue::from_bytes(&lines.join(&b"; "[..])) {
+            headers.insert(header::COOKIE, joined);
+        }
+    }
+}
+
+/// The action for a header of a [plain request](serve::fast_path::PlainRequest) that fetches a shared response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeaderAction {
+    /// Forward the header unchanged.
+    Keep,
+    /// Replace the value of `Host` with the host that the origin expects.
+    ReplaceHost,
+    /// Do not forward the header.
+    Drop,
+    /// The header's name alone does not determine whether or how it is forwarded.
+    Undecided,
+}
+
+/// Returns the action for a header name (case-insensitive), consistent with [`make_shareable`] and [`add_hop`].
+pub fn header_action(name: &str) -> HeaderAction {
+    let is = |other: &str| name.eq_ignore_ascii_case(other);
+    let begins = |with: &str| {
+        name.get(..with.len())
+            .is_some_and(|b| b.eq_ignore_ascii_case(with))
+    };
+    let is_other = match name.as_bytes().first().map(u8::to_ascii_lowercase) {
+        Some(b'h') if is("host") => return HeaderAction::ReplaceHost,
+        // Each forwarded request gets its own request ID and trace context.
+        Some(b'x') if is("x-request-id") => return HeaderAction::Drop,
+        Some(b't') if is("traceparent") => return HeaderAction::Drop,
+        Some(b'c') if is("connection") => return HeaderAction::Drop,
+        Some(b'c') => is("cdn-loop"),
+        Some(b'f') => is("forwarded"),
+        Some(b'h') => is("http2-settings"),
+        Some(b'p') => begins("proxy-"),
+        Some(b'v') => is("via"),
+        Some(b'x') => begins("x-forwarded-") || OVERRIDING.into_iter().any(is),
+        Some(b'e' | b'i' | b'r') => selects(name) || is("if"),
+        Some(b'k' | b't' | b'u') => {
+            let names = [
+                "keep-alive",
+                "te",
+                "tracestate",
+                "transfer-encoding",
+                "upgrade",
+            ];
+            names.into_iter().any(is)
+        }
+        Some(_) => false,
+        None => true,
+    };
+    if is_other {
+        HeaderAction::Undecided
+    } else {
+        HeaderAction::Keep
+    }
+}
+
+/// Appends `member` to the comma-separated list `name`, merged into one header.
+pub(crate) fn append_to_list(headers: &mut HeaderMap, name: HeaderName, member: String) {
+    let mut list: Vec<u8> = Vec::new();
+    for value in headers.get_all(&name) {
+        list.extend_from_slice(value.as_bytes());
+        list.extend_from_slice(b", ");
+    }
+    // Usually the header is not present yet.
+    let list = if list.is_empty() {
+        member.into_bytes()
+    } else {
+        list.extend_from_slice(member.as_bytes());
+        list
+    };
+    if let Ok(value) = HeaderValue::try_from(list) {
+        headers.insert(name, value);
+    }
+}
+
+/// Returns the members of all comma-separated list headers called `name`.
+fn members<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h str> {
+    let lists = headers.get_all(name).into_iter();
+    let lists = lists.filter_map(|list| list.to_str().ok());
+    lists.flat_map(|list| list.split(',').map(str::trim))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hop(me: &NodeId, client: &str) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(X_FORWARDED_FOR, HeaderValue::from_static("10.0.0.9"));
+        headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static("https"));
+        headers.append(header::VIA, HeaderValue::from_static("1.1 a"));
+        headers.append(header::VIA, HeaderValue::from_static("1.1 b"));
+        let client = client.parse().unwrap();
+        add_hop(
+            &mut headers,
+            &Hop {
+                me,
+                client,
+                scheme: Scheme::Https,
+                host: "www.test:8080",
+                version: Version::HTTP_2,
+            },
+        );
+        headers
+    }
+
+    #[test]
+    fn header_is_kept_only_if_the_full_path_would_not_change_it() {
+        let me: NodeId = "edge-1".parse().unwrap();
+        let ours = hop(&me, "192.0.2.7");
+        for (name, expected) in [
+            ("Accept", HeaderAction::Keep),
+            ("cookie", HeaderAction::Keep),
+            ("X-Requested-With", HeaderAction::Keep),
+            ("x-forward", HeaderAction::Keep),
+            ("Referer", HeaderAction::Keep),
+            ("trailer", HeaderAction::Keep),
+            ("HOST", HeaderAction::ReplaceHost),
+            ("Connection", HeaderAction::Drop),
+            ("", HeaderAction::Undecided),
+            ("Via", HeaderAction::Undecided),
+            ("CDN-Loop", HeaderAction::Undecided),
+            ("TE", HeaderAction::Undecided),
+            ("X-Request-ID", HeaderAction::Drop),
+            ("Traceparent", HeaderAction::Drop),
+            ("tracestate", HeaderAction::Undecided),
+            ("X-Forwarded-Port", HeaderAction::Undecided),
+            ("proxy-authenticate", HeaderAction::Undecided),
+            ("Proxy-Anything", HeaderAction::Undecided),
+        ] {
+            assert_eq!(header_action(name), expected, "{name}");
+        }
+        // `header_action` must not return `Keep` for any header that this node strips or sets.
+        let hop_by_hop = "connection http2-settings keep-alive proxy-authenticate te upgrade \
+                          proxy-authentication-info proxy-authorization proxy-connection \
+                          transfer-encoding";
+        let selective = SELECTIVE.iter().map(HeaderName::as_str);
+        let names = hop_by_hop.split(' ').chain(selective).chain(OVERRIDING);
+        for name in names.chain(ours.keys().map(HeaderName::as_str)) {
+            assert_ne!(header_action(name), HeaderAction::Keep, "{name}");
+            assert_ne!(
+                header_action(&name.to_uppercase()),
+                HeaderAction::Keep,
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_origin_learns_of_every_hop() {
+        let me: NodeId = "edge-1".parse().unwrap();
+        let headers = hop(&me, "192.0.2.7");
+        assert_eq!(headers["x-forwarded-for"], "10.0.0.9, 192.0.2.7");
+        assert_eq!(headers["x-forwarded-proto"], "https");
+        assert_eq!(headers["x-forwarded-host"], "www.test:8080");
+        assert_eq!(
+            headers["forwarded"],
+            "for=192.0.2.7;host=\"www.test:8080\";proto=https"
+        );
+        assert_eq!(headers["via"], "1.1 a, 1.1 b, 2 edge-1");
+        assert_eq!(headers["cdn-loop"], "geo-cdn; node=edge-1");
+        let headers = hop(&me, "2001:db8::1");
+        assert!(
+            headers["forwarded"]
+                .to_str()
+                .unwrap()
+                .starts_with("for=\"[2001:db8::1]\"")
+        );
+    }
+
+    #[test]
+    fn privacy_settings_hide_client_details_from_the_origin() {
+        let sent = [
+            ("user-agent", "browser"),
+            ("sec-ch-ua-platform", "x"),
+            ("referer", "http://a.test/secret"),
+            ("cookie", "session=1"),
+            ("x-forwarded-for", "192.0.2.7"),
+            ("forwarded", "for=192.0.2.7"),
+            ("x-real-ip", "192.0.2.7"),
+            ("accept", "*/*"),
+        ];
+        let left = |text: &str, client: &str| {
+            let privacy: Privacy = toml::from_str(text).unwrap();
+            let mut headers = HeaderMap::new();
+            for (name, value) in sent {
+                headers.insert(name, HeaderValue::from_static(value));
+            }
+            conceal(&mut headers, &privacy);
+            let mut names: Vec<_> = headers
+                .keys()
+                .map(|name| name.as_str().to_owned())
+                .collect();
+            names.sort_unstable();
+            (
+                names.join(" "),
+                hop_client(client.parse().unwrap(), &privacy).to_string(),
+            )
+        };
+        let all = "accept cookie forwarded referer sec-ch-ua-platform user-agent x-forwarded-for x-real-ip";
+        for (text, names, client) in [
+            ("", all, "198.51.100.9"),
+            (
+                "client_address = 'truncated'",
+                "accept cookie referer sec-ch-ua-platform user-agent",
+                "198.51.100.0",
+            ),
+            (
+                "client_address = 'none'\nuser_agent = false",
+                "accept cookie referer",
+                "0.0.0.0",
+            ),
+            (
+                "cookies = false\nreferer = false",
+                "accept forwarded sec-ch-ua-platform user-agent x-forwarded-for x-real-ip",
+                "198.51.100.9",
+            ),
+        ] {
+            assert_eq!(
+                left(text, "198.51.100.9"),
+                (names.to_owned(), client.to_owned()),
+                "{text}"
+            );
+        }
+        assert_eq!(
+            left("client_address = 'truncated'", "2001:db8:1:2::3").1,
+            "2001:db8:1::"
+        );
+    }
+
+    #[test]
+    fn max_forwards_counts_for_options_and_trace() {
+        // RFC 9110 §7.6.2
+        for (method, values, left) in [
+            (Method::OPTIONS, &["0"][..], Some(0)),
+            (Method::TRACE, &["0012"], Some(12)),
+            (
+                Method::OPTIONS,
+                &["99999999999999999999999"],
+                Some(u64::MAX),
+            ),
+            (Method::OPTIONS, &[], None),
+            (Method::OPTIONS, &["-1"], None),
+            (Method::OPTIONS, &["+1"], None),
+            (Method::OPTIONS, &["1, 2"], None),
+            (Method::OPTIONS, &["1", "1"], None),
+            (Method::OPTIONS, &["one"], None),
+            (Method::OPTIONS, &[""], None),
+            (Method::GET, &["0"], None),
+        ] {
+            let mut headers = HeaderMap::new();
+            for value in values {
+                headers.append(header::MAX_FORWARDS, HeaderValue::from_static(value));
+            }
+            assert_eq!(
+                forwards_left(&method, &headers),
+                left,
+                "{method} {values:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_request_that_was_here_before_is_a_loop() {
+        let me: NodeId = "edge-1".parse().unwrap();
+        let headers = hop(&me, "192.0.2.7");
+        assert!(is_loop(&headers, &me));
+        assert!(!is_loop(&headers, &"edge-2".parse().unwrap()));
+        assert!(!is_loop(&HeaderMap::new(), &me));
+    }
+}

@@ -1,0 +1,470 @@
+//! The access rules of a site: which of them match a request.
+
+pub mod address_file;
+
+use std::{net::IpAddr, time::Duration};
+
+use aho_corasick::AhoCorasick;
+use cluster::site::{
+    Site,
+    access::{Access, Action, Per, UNKNOWN_COUNTRY},
+    headers::HeaderSetting,
+    path_pattern::{DecodedPath, PathPattern},
+    redirects::RequestUrl,
+    rules::RULES_MAX,
+};
+use http::{HeaderMap, HeaderValue, Method, header};
+use runtime::request_error::Kind;
+use settings::host::matches_any;
+
+use self::address_file::AddressFile;
+use super::path::PathForms;
+
+/// The access rules of a site, compiled.
+#[derive(Debug)]
+pub struct AccessList(Vec<AccessRule>);
+
+/// An access rule, compiled.
+#[derive(Debug)]
+pub struct AccessRule {
+    /// The rule as it is written in the site.
+    pub written: Access,
+    /// A hash of the site's name and the rule, so that counters and logins outlast other changes of the site.
+    pub id: u128,
+    paths: Vec<PathPattern>,
+    agents: Option<AhoCorasick>,
+    file: Option<AddressFile>,
+    /// Whether this is an `allow` rule with an empty condition, which matches nobody.
+    is_blank: bool,
+}
+
+/// The properties of a request that access rules use.
+#[derive(Clone, Copy, Debug)]
+pub struct AccessRequest<'a> {
+    /// The path.
+    pub path: &'a PathForms<'a>,
+    /// The method.
+    pub method: &'a Method,
+    /// The visitor's URL.
+    pub url: RequestUrl<'a>,
+    /// The headers; at least those that [`AccessList::headers`] names.
+    pub headers: &'a HeaderMap,
+    /// The client's address. If it is unknown, no rule about addresses or countries matches.
+    pub client: Option<IpAddr>,
+}
+
+/// Why an access rule refuses a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The visitor must wait this long.
+    Limited(Duration),
+    /// The visitor must solve a challenge of this difficulty.
+    Challenge(u8),
+    /// Any other error.
+    Other(Kind),
+}
+
+impl Refusal {
+    /// Returns the kind of error that the visitor gets.
+    pub fn kind(self) -> Kind {
+        match self {
+            Self::Limited(_) => Kind::RateLimited,
+            Self::Challenge(_) => Kind::Challenge,
+            Self::Other(kind) => kind,
+        }
+    }
+}
+
+/// A path that the origin gets in place of the visitor's.
+#[derive(Debug)]
+pub(super) struct Substitute<'a> {
+    /// The path as the site's rules have it, with its placeholders.
+    pub template: DecodedPath<'a>,
+    /// Whether a request for this path gets the same file. If not, only the rules that name the path concern the file.
+    pub is_own_url: bool,
+}
+
+/// The decision of a site's rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Verdict {
+    /// The request is served, if it passes its [`Checks`].
+    #[default]
+    Serve,
+    /// The requested object is taken down.
+    TakenDown {
+        /// The index of the takedown.
+        index: usize,
+    },
+    /// The path is too long for the rules to be applied.
+    TooLong,
+    /// The site is in maintenance.
+    Maintenance,
+    /// The request is denied.
+    Deny {
+        /// The response status: 403 or 451.
+        status: u16,
+        /// The index of the rule.
+        rule: usize,
+    },
+}
+
+/// The conditions under which a request is served.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Checks {
+    /// The limits, logins, signed links and challenges that apply: one bit for each rule.
+    rules: u128,
+    /// Whether other visitors may be refused the response, so that shared caches downstream must not store it.
+    pub is_private: bool,
+}
+
+const _: () = assert!(RULES_MAX <= u128::BITS as usize);
+
+impl Checks {
+    /// Checks whether no rule applies.
+    pub fn is_empty(self) -> bool {
+        self.rules == 0
+    }
+
+    pub(super) fn and(self, other: Self) -> Self {
+        Self {
+            rules: self.rules | other.rules,
+            is_private: self.is_private || other.is_private,
+        }
+    }
+}
+
+impl AccessList {
+    /// Compiles the rules of `site`, which has been validated.
+    pub(super) fn new(site: &Site) -> Self {
+        Self(
+            site.access
+                .iter()
+                .map(|rule| AccessRule::new(&site.name, rule))
+                .collect(),
+        )
+    }
+
+    /// Applies the rules to the visitor's path, or to a `substitute` for it. `country` is called only if a rule that
+    /// otherwise matches needs it, and returns `None` for an unknown country.
+    pub(super) fn evaluate<'a>(
+        &self,
+        visit: AccessRequest<'_>,
+        substitute: Option<&Substitute<'_>>,
+        country: impl Fn(IpAddr) -> Option<&'a str>,
+    ) -> (Verdict, Checks) {
+        let (mut checks, mut is_allowed, mut allows_some) = (Checks::default(), false, false);
+        let rules = self.0.iter().enumerate();
+        for (index, rule) in rules.filter(|(_, rule)| rule.has_url(visit)) {
+            if substitute.is_some_and(|path| !rule.guards(visit, path, allows_some)) {
+                continue;
+            }
+            // The rules after this visitor's `allow` still decide whether others are refused.
+            checks.is_private |= rule.is_private();
+            let is_match = !is_allowed && rule.has_visitor(visit, &country);
+            match rule.written.action {
+                Action::Allow if rule.written.is_for_everybody() && !rule.is_blank => break,
+                Action::Allow => (is_allowed, allows_some) = (is_allowed || is_match, true),
+                _ if !is_match => {}
+                Action::Deny => {
+                    let (status, rule) = (rule.written.denied_with(), index);
+                    return (Verdict::Deny { status, rule }, checks);
+                }
+                Action::Limit | Action::Login | Action::Signed | Action::Challenge => {
+                    checks.rules |= 1 << index
+                }
+            }
+        }
+        (Verdict::Serve, checks)
+    }
+
+    /// Returns the rules in `checks`, each with its index.
+    pub fn selected(&self, checks: Checks) -> impl Iterator<Item = (usize, &AccessRule)> + Clone {
+        self.0
+            .iter()
+            .enumerate()
+            .filter(move |(index, _)| checks.rules >> index & 1 == 1)
+    }
+
+    /// Returns the rules that ask for signed links.
+    pub fn signed(&self) -> impl Iterator<Item = &AccessRule> {
+        self.0
+            .iter()
+            .filter(|rule| rule.written.action == Action::Signed)
+    }
+
+    /// Returns the address lists in files.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &AddressFile> {
+        self.0.iter().filter_map(|rule| rule.file.as_ref())
+    }
+
+    /// Returns the names of the request headers that the rules read.
+    pub(super) fn headers(&self) -> Vec<&str> {
+        let mut names = Vec::new();
+        for AccessRule { written: rule, .. } in &self.0 {
+            names.extend(rule.headers.keys().map(String::as_str));
+            if let Some(Per::Header(name)) = &rule.per {
+                names.push(name.as_str());
+            }
+            names.extend((!rule.agents.is_empty()).then_some("user-agent"));
+            if rule.action == Action::Challenge {
+                names.extend(["user-agent", "cookie"]);
+            }
+        }
+        names
+    }
+}
+
+impl AccessRule {
+    fn new(site: &str, rule: &Access) -> Self {
+        let text = serde_json::to_vec(&(site, rule)).expect("sites are plain data with text keys");
+        let id = *blake3::hash(&text)
+            .as_bytes()
+            .first_chunk()
+            .expect("a hash has 32 bytes");
+        let agents = || {
+            let built = AhoCorasick::builder()
+                .ascii_case_insensitive(true)
+                .build(rule.agent_names());
+            built.expect("the names are few and short")
+        };
+        Self {
+            id: u128::from_le_bytes(id),
+            paths: rule
+                .paths
+                .iter()
+                .map(|path| PathPattern::new(path))
+                .collect(),
+            agents: (!rule.agents.is_empty()).then(agents),
+            file: rule.addresses_file.as_deref().map(AddressFile::new),
+            is_blank: rule.blank_condition().is_some(),
+            written: rule.clone(),
+        }
+    }
+
+    /// Checks whether the rule's paths include `path`.
+    pub(super) fn has_path(&self, path: &PathForms<'_>) -> bool {
+        let matches = |pattern| match self.written.action {
+            Action::Allow => path.all_match(pattern),
+            _ => path.any_matches(pattern),
+        };
+        self.paths.is_empty() || self.paths.iter().any(matches)
+    }
+
+    /// Checks the conditions that are the same for all visitors of a URL.
+    fn has_url(&self, visit: AccessRequest<'_>) -> bool {
+        let rule = &self.written;
+        let is_method = |own: &String| {
+            own == visit.method.as_str() || own == "GET" && visit.method == Method::HEAD
+        };
+        let stops_robots = rule.action == Action::Challenge
+            || rule.action != Action::Allow && self.agents.is_some();
+        (rule.methods.is_empty() || rule.methods.iter().any(is_method))
+            && self.has_path(visit.path)
+            && (rule.hosts.is_empty() || matches_any(visit.url.host, &rule.hosts))
+            && !(stops_robots && visit.path.forms().all(is_for_robots))
+    }
+
+    /// Checks whether the rule, which matches a substitute path, also applies under the visitor's URL. `allows_some`
+    /// tells whether an earlier rule opens that path to some visitors.
+    fn guards(&self, visit: AccessRequest<'_>, path: &Substitute<'_>, allows_some: bool) -> bool {
+        // Denying everybody all paths that a rewrite can give makes them internal, as `internal` does in nginx.
+        let is_internal = || {
+            let mut matching = self.paths.iter().filter(|own| visit.path.any_matches(own));
+            self.written.is_for_everybody()
+                && self.written.methods.is_empty()
+                && !allows_some
+                && matching.all(|own| own.matches(&path.template))
+        };
+        match self.written.action {
+            Action::Allow => true,
+            Action::Limit | Action::Challenge => false,
+            // The visitor's own URL has passed this rule.
+            _ if self.paths.is_empty() && (!path.is_own_url || self.agents.is_some()) => false,
+            Action::Deny => !is_internal(),
+            Action::Login | Action::Signed => true,
+        }
+    }
+
+    /// Checks whether the rule keeps content from some visitors. Anyone can change `User-Agent` or solve a challenge.
+    fn is_private(&self) -> bool {
+        let rule = &self.written;
+        match rule.action {
+            Action::Login | Action::Signed => true,
+            Action::Deny => {
+                self.agents.is_none() || rule.selects_by_address() || !rule.headers.is_empty()
+            }
+            Action::Allow | Action::Limit | Action::Challenge => false,
+        }
+    }
+
+    /// Checks the conditions that differ between visitors.
+    fn has_visitor<'a>(
+        &self,
+        visit: AccessRequest<'_>,
+        country: &impl Fn(IpAddr) -> Option<&'a str>,
+    ) -> bool {
+        let rule = &self.written;
+        let restricts = rule.action != Action::Allow;
+        let inside = |address| {
+            // A list that could not be read fails closed.
+            let is_listed = |file: &AddressFile| file.contains(address).unwrap_or(restricts);
+            rule.addresses.iter().any(|own| own.contains(address))
+                || self.file.as_ref().is_some_and(is_listed)
+        };
+        let among = |address| {
+            let code = country(address).unwrap_or(UNKNOWN_COUNTRY);
+            rule.countries.iter().any(|own| own == code)
+        };
+        let is_agent = |names: &AhoCorasick| {
+            let mut agents = visit.headers.get_all(header::USER_AGENT).iter();
+            agents.any(|agent| names.is_match(agent.as_bytes()))
+        };
+        !self.is_blank
+            && (rule.addresses.is_empty() && self.file.is_none()
+                || visit.client.is_some_and(inside))
+            && self.agents.as_ref().is_none_or(is_agent)
+            && rule
+                .headers
+                .iter()
+                .all(|(name, wanted)| has_header(visit.headers, name, wanted))
+            && (rule.countries.is_empty() || visit.client.is_some_and(among))
+    }
+}
+
+/// Checks whether robots must reach a path: crawlers read `robots.txt`, and CAs validate the origin's certificate.
+fn is_for_robots(path: &DecodedPath<'_>) -> bool {
+    let path = path.as_bytes();
+    path == b"/robots.txt" || path.starts_with(b"/.well-known/acme-challenge/")
+}
+
+fn has_header(headers: &HeaderMap, name: &str, wanted: &HeaderSetting) -> bool {
+    let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
+    if let HeaderSetting::Flag(is_present) = wanted {
+        return values.next().is_some() == *is_present;
+    }
+    let wanted = wanted.to_string();
+    values.any(|value| match wanted.strip_suffix('*') {
+        Some(prefix) => value.starts_with(prefix.as_bytes()),
+        None => value == wanted.as_bytes(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(text: &str) -> AccessList {
+        let site = format!(
+            "name = 'a'
+hosts = ['*']
+origins = ['http://o']
+{text}"
+        );
+        AccessList::new(&toml::from_str(&site).unwrap())
+    }
+
+    fn url(path: &str) -> RequestUrl<'_> {
+        RequestUrl {
+            is_https: true,
+            host: "a.test",
+            path,
+        }
+    }
+
+    fn country(address: IpAddr) -> Option<&'static str> {
+        match address {
+            IpAddr::V4(v4) if v4.octets()[0] == 1 => Some("FR"),
+            IpAddr::V4(v4) if v4.octets()[0] == 2 => Some("US"),
+            _ => None,
+        }
+    }
+
+    /// Returns `None` if the request is served, otherwise the status and the rule's number, counted from 1.
+    fn denial(rules: &AccessList, method: &str, path: &str, client: &str) -> Option<(u16, usize)> {
+        let visit = AccessRequest {
+            path: &PathForms::of(path.as_bytes()),
+            method: &method.parse().unwrap(),
+            client: client.parse().ok(),
+            url: url(path),
+            headers: &HeaderMap::new(),
+        };
+        match rules.evaluate(visit, None, country).0 {
+            Verdict::Deny { status, rule } => Some((status, rule + 1)),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn first_matching_rule_decides() {
+        let rules = rules(
+            r"
+            [[access]]
+            action = 'allow'
+            paths = ['/admin/']
+            addresses = ['10.0.0.0/8', '::1']
+            [[access]]
+            action = 'deny'
+            paths = ['/admin/', '/.git']
+            [[access]]
+            action = 'deny'
+            methods = ['PUT', 'DELETE', 'PURGE']
+            [[access]]
+            action = 'deny'
+            countries = ['FR', '??']
+            paths = ['/film/']
+            status = 451
+            ",
+        );
+        for (method, path, client, expected) in [
+            ("GET", "/", "2.0.0.1", None),
+            ("GET", "/admin/x", "10.1.2.3", None),
+            ("GET", "/admin/x", "::ffff:10.1.2.3", None),
+            ("GET", "/admin/x", "::1", None),
+            ("GET", "/admin/x", "11.1.2.3", Some((403, 2))),
+            ("GET", "/admin/x", "", Some((403, 2))),
+            ("GET", "/x/../admin/x", "11.1.2.3", Some((403, 2))),
+            // A path that is allowed in only one of its forms is denied.
+            ("GET", "/admin/../.git/config", "10.1.2.3", Some((403, 2))),
+            ("GET", "/.git/config", "10.1.2.3", Some((403, 2))),
+            ("DELETE", "/", "2.0.0.1", Some((403, 3))),
+            ("DELETE", "/admin/", "10.0.0.1", None),
+            ("delete", "/", "2.0.0.1", None),
+            ("PURGE", "/", "2.0.0.1", Some((403, 3))),
+            ("GET", "/film/1", "2.0.0.1", None),
+            ("GET", "/film/1", "1.0.0.1", Some((451, 4))),
+            ("HEAD", "/%66ilm/1", "1.0.0.1", Some((451, 4))),
+            ("GET", "/film/1", "192.168.0.1", Some((451, 4))),
+            ("GET", "/film/1", "", None),
+            ("GET", "/films", "1.0.0.1", None),
+        ] {
+            assert_eq!(
+                denial(&rules, method, path, client),
+                expected,
+                "{method} {path} {client}"
+            );
+        }
+    }
+
+    #[test]
+    fn rule_without_conditions_matches_every_request() {
+        let rules = rules(
+            "[[access]]\naction = 'allow'\naddresses = ['10.0.0.0/8']\n[[access]]\naction = 'deny'",
+        );
+        assert_eq!(denial(&rules, "GET", "/", "10.0.0.1"), None);
+        assert_eq!(denial(&rules, "GET", "/", "9.0.0.1"), Some((403, 2)));
+    }
+
+    #[test]
+    fn a_country_is_looked_up_only_if_a_rule_needs_it() {
+        let rules = rules("[[access]]\naction = 'deny'\npaths = ['/a']\ncountries = ['FR']");
+        let visit = AccessRequest {
+            path: &PathForms::of(b"/b"),
+            method: &Method::GET,
+            client: Some([1, 1, 1, 1].into()),
+            url: url("/b"),
+            headers: &HeaderMap::new(),
+        };
+        let never = |_| panic!("the country must not be looked up");
+        assert_eq!(rules.evaluate(visit, None, never).0, Verdict::Serve);
+    }
+}

@@ -1,0 +1,278 @@
+//! The settings for a path: each comes from the first matching rule, in order of precedence, that sets it. No I/O.
+
+use std::{
+    borrow::Cow,
+    sync::{Arc, OnceLock},
+};
+
+use bytes::Bytes;
+use cache::policy::rules::{Rules, Ttl};
+use cluster::site::{
+    RuleSource, Site,
+    path_pattern::PathPattern,
+    preset::Preset,
+    rules::{PathRule, RangeMiss, Statuses},
+};
+use http::{StatusCode, header};
+use settings::quantity::Span;
+
+use super::{headers::HeaderRules, path::PathForms};
+
+/// How many combinations of matching rules are kept, per rule. Others are compiled for each request.
+const KEPT_PER_RULE: usize = 4;
+
+/// A site's rules in order of precedence, and the settings for the combinations that requests have matched so far.
+#[derive(Debug)]
+pub(super) struct RuleList {
+    site: Arc<Site>,
+    honour_client: bool,
+    rules: Vec<Arc<CompiledRule>>,
+    /// The index of the site's own keys, which apply to every path.
+    own: usize,
+    /// The settings for a path that matches no other rule.
+    pub general: Arc<PathSettings>,
+    kept: Box<[OnceLock<Combination>]>,
+}
+
+/// A set of matching rules, and its settings.
+type Combination = (Matches, Arc<PathSettings>);
+
+/// A rule, compiled.
+#[derive(Debug)]
+pub struct CompiledRule {
+    /// Where the rule comes from.
+    pub source: RuleSource,
+    /// The rule as it is written there.
+    pub written: PathRule,
+    /// The paths that the rule matches.
+    pub pattern: PathPattern,
+    /// The site with this rule's origins, if it has any.
+    pub origins: Option<Arc<Site>>,
+    /// The error pages, the narrowest range of statuses first.
+    pages: Vec<(Statuses, Bytes)>,
+}
+
+/// The rules that match a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Matches {
+    /// One bit for each of the site's rules, its bypass paths and its preset's rules.
+    bits: [u64; 6],
+    /// Whether some rule matches only some forms of the path.
+    is_ambiguous: bool,
+}
+
+/// The settings for a path.
+#[derive(Debug)]
+pub struct PathSettings {
+    /// The cache rules.
+    pub rules: Arc<Rules>,
+    /// The changes to request and response headers.
+    pub headers: HeaderRules,
+    /// The rules that match every form of the path, in order of precedence.
+    pub matching: Vec<Arc<CompiledRule>>,
+}
+
+impl RuleList {
+    /// Compiles the rules of `site`. `honour_client` is the node's default for `honour_client_reload`.
+    pub(super) fn new(site: &Arc<Site>, honour_client: bool) -> Self {
+        let rules = site.rules_by_precedence(cookie_exceptions(site));
+        let own = rules
+            .iter()
+            .rposition(|(source, _)| *source == RuleSource::Site);
+        let own = own.expect("the site's own keys are a rule");
+        let compile = |(source, rule)| Arc::new(CompiledRule::new(site, source, rule));
+        let rules: Vec<_> = rules.into_iter().map(compile).collect();
+        let general = vec![rules[own].clone()];
+        Self {
+            general: PathSettings::new(site, general.clone(), &general, honour_client),
+            kept: (0..KEPT_PER_RULE * (rules.len() - 1))
+                .map(|_| OnceLock::new())
+                .collect(),
+            site: site.clone(),
+            honour_client,
+            rules,
+            own,
+        }
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &CompiledRule> {
+        self.rules.iter().map(|rule| &**rule)
+    }
+
+    /// Returns the settings for a path. If an origin may interpret it as a path with other rules, only the site's own
+    /// cache rules apply. Otherwise the origin's response for `/account` could be stored as `/static/..%2Faccount`,
+    /// with the TTL of `/static/`.
+    pub(super) fn settings(&self, path: &PathForms<'_>) -> Cow<'_, Arc<PathSettings>> {
+        let mut matches = Matches::default();
+        for (index, rule) in self
+            .rules
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| *index != self.own)
+        {
+            let is_match = rule.pattern.matches(path.canonical());
+            let agrees = path
+                .others()
+                .all(|form| rule.pattern.matches(form) == is_match);
+            matches.bits[index / 64] |= u64::from(is_match && agrees) << (index % 64);
+            matches.is_ambiguous |= !agrees;
+        }
+        if matches == Matches::default() {
+            return Cow::Borrowed(&self.general);
+        }
+        for slot in &self.kept {
+            let (known, settings) = slot.get_or_init(|| (matches, self.combine(matches)));
+            if *known == matches {
+                return Cow::Borrowed(settings);
+            }
+        }
+        Cow::Owned(self.combine(matches))
+    }
+
+    fn combine(&self, matches: Matches) -> Arc<PathSettings> {
+        let applies =
+            |index: &usize| *index == self.own || matches.bits[index / 64] >> (index % 64) & 1 == 1;
+        let matching = (0..self.rules.len()).filter(applies);
+        let matching: Vec<_> = matching.map(|index| self.rules[index].clone()).collect();
+        let for_cache = if matches.is_ambiguous {
+            &self.general.matching
+        } else {
+            &matching
+        };
+        PathSettings::new(&self.site, matching.clone(), for_cache, self.honour_client)
+    }
+}
+
+impl CompiledRule {
+    fn new(site: &Site, source: RuleSource, written: PathRule) -> Self {
+        let pages = written.errors.iter().filter_map(|(statuses, page)| {
+            Some((statuses.parse().ok()?, Bytes::from(page.text()?.to_owned())))
+        });
+        let mut pages: Vec<(Statuses, _)> = pages.collect();
+        pages.sort_by_key(|(statuses, _)| statuses.last - statuses.first);
+        let with_origins = || Site {
+            origins: written.origins.clone(),
+            // Origin requests need none of these lists, which may be long.
+            rule: Vec::new(),
+            takedown: Vec::new(),
+            redirects: None,
+            ..site.clone()
+        };
+        Self {
+            source,
+            pattern: PathPattern::new(&written.path),
+            origins: (!written.origins.is_empty()).then(|| Arc::new(with_origins())),
+            pages,
+            written,
+        }
+    }
+}
+
+impl PathSettings {
+    fn new(
+        site: &Site,
+        matching: Vec<Arc<CompiledRule>>,
+        for_cache: &[Arc<CompiledRule>],
+        honour_client: bool,
+    ) -> Arc<Self> {
+        let written: Vec<_> = for_cache.iter().map(|rule| &rule.written).collect();
+        let mut rules = cache_rules(site, &written, honour_client);
+        let headers = HeaderRules::new(matching.iter().map(|rule| &rule.written));
+
+        let with_origins = matching.iter().find_map(|rule| rule.origins.as_deref());
+        let origins = &with_origins.unwrap_or(site).origins;
+        rules.forwards_credentials = origins.iter().any(|origin| origin.s3.is_none());
+        rules.replaced_headers = headers.request_names().cloned().collect();
+        if rules.strip_cookies || rules.withhold_cookies || !site.privacy.cookies {
+            rules.replaced_headers.push(header::COOKIE);
+        }
+        // A preset is not the owner's permission, and a rule for a 200 is none for the redirect behind it.
+        let mut overrides = for_cache
+            .iter()
+            .filter(|rule| rule.written.ttl_override.is_some());
+        rules.override_is_guess = !site.follow_redirects.is_empty()
+            || overrides.any(|rule| rule.source == RuleSource::Preset);
+        // Next.js sends `s-maxage` with every static page, including those that its middleware protects.
+        rules.s_maxage_is_guess = site.preset == Some(Preset::Nextjs);
+        Arc::new(Self {
+            rules: Arc::new(rules),
+            headers,
+            matching,
+        })
+    }
+
+    /// Returns the value from the first rule that sets it.
+    pub fn first<'a, T>(&'a self, value_of: impl Fn(&'a CompiledRule) -> Option<T>) -> Option<T> {
+        self.matching.iter().find_map(|rule| value_of(rule))
+    }
+
+    /// Returns the site's own page for a status. Failed conditions and ranges have none.
+    pub fn error_page(&self, status: StatusCode) -> Option<&Bytes> {
+        let status = status.as_u16();
+        if matches!(status, ..400 | 412 | 416) {
+            return None;
+        }
+        let has_status =
+            |(statuses, _): &&(Statuses, Bytes)| (statuses.first..=statuses.last).contains(&status);
+        self.first(|rule| Some(&rule.pages.iter().find(has_status)?.1))
+    }
+}
+
+/// Returns rules that keep cookies on the site's bypass paths, which `strip_cookies` for a shorter path would break.
+fn cookie_exceptions(site: &Site) -> Vec<PathRule> {
+    let strips = site.rule.iter().any(PathRule::strips_cookies);
+    let exception = |path: &String| PathRule {
+        path: path.clone(),
+        strip_cookies: Some(false),
+        ..PathRule::default()
+    };
+    let paths = site.bypass.paths.iter().filter(|_| strips);
+    paths.map(exception).collect()
+}
+
+/// Combines the cache settings of `rules`, which include the site's own keys.
+fn cache_rules(site: &Site, rules: &[&PathRule], honour_client: bool) -> Rules {
+    let defaults = Rules::default();
+    let targets = site.targets.as_ref().map(|names| {
+        let names = names.iter().filter_map(|name| name.parse().ok());
+        names.collect()
+    });
+    let flag = |of: fn(&PathRule) -> Option<bool>| rules.iter().find_map(|rule| of(rule));
+    let span = |of: fn(&PathRule) -> Option<Span>| rules.iter().find_map(|rule| Some(of(rule)?.0));
+    let object_max = rules.iter().find_map(|rule| rule.object_max);
+    Rules {
+        honour_client: flag(|r| r.honour_client_reload).unwrap_or(honour_client),
+        ttls: rules.iter().flat_map(|rule| ttls(rule)).collect(),
+        default_ttl: site.default_ttl.0,
+        ttl_max: span(|r| r.ttl_max).unwrap_or(defaults.ttl_max),
+        heuristic: site.heuristic.unwrap_or(defaults.heuristic),
+        stale_while_revalidate: span(|r| r.stale_while_revalidate)
+            .unwrap_or(defaults.stale_while_revalidate),
+        stale_if_error: span(|r| r.stale_if_error),
+        strict_purges: site.purge_limit.is_some(),
+        targets: targets.unwrap_or(defaults.targets),
+        object_bytes_max: object_max.map_or(defaults.object_bytes_max, |max| max.0),
+        fill_whole: flag(|r| Some(r.range_miss? == RangeMiss::Whole))
+            .unwrap_or(defaults.fill_whole),
+        strip_cookies: flag(|r| r.strip_cookies).unwrap_or(defaults.strip_cookies),
+        withhold_cookies: flag(|r| r.withhold_cookies).unwrap_or(defaults.withhold_cookies),
+        compression: site.compression.clone(),
+        ..Rules::default()
+    }
+}
+
+fn ttls(rule: &PathRule) -> Vec<Ttl> {
+    let Some(lifetime) = rule.ttl_override.or(rule.ttl) else {
+        return Vec::new();
+    };
+    let statuses = match &rule.status[..] {
+        [] => &[Statuses::SUCCESS][..],
+        some => some,
+    };
+    let ttl = |statuses: &Statuses| Ttl {
+        statuses: statuses.first..=statuses.last,
+        lifetime: lifetime.0,
+        overrides: rule.ttl_override.is_some(),
+    };
+    statuses.iter().map(ttl).collect()
+}
