@@ -15,7 +15,8 @@
 //! - [`membership`]: gossip, the member list and the nearest nodes;
 //! - [`crypto`]: the cluster secret and node keys;
 //! - [`geo`]: locations and distances;
-//! - [`purge`]: what a purge invalidates.
+//! - [`purge`]: what a purge invalidates;
+//! - [`timeouts`]: how long nodes wait for each other.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
@@ -30,5 +31,6 @@ pub mod placement;
 pub mod purge;
 pub mod purge_dialects;
 pub mod site;
+pub mod timeouts;
 pub mod tls;
 pub mod wire;

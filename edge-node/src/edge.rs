@@ -14,7 +14,7 @@ use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, time::Durati
 
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals, store::OpenError};
-use cluster::{crypto::identity::NodeKey, membership::MembershipError};
+use cluster::{crypto::identity::NodeKey, membership::MembershipError, timeouts::Timeouts};
 use fetch::{Auditor, Forgeries};
 use runtime::{
     clock::Clock,
@@ -33,6 +33,7 @@ use tokio::{
     task::JoinError,
 };
 use tracing::{info, warn};
+use upstream::distances::Distances;
 
 use self::{
     listeners::{Listeners, PublicListeners, Sockets, acceptor},
@@ -57,21 +58,27 @@ use crate::{
 /// How long the admin listener outlives the others at shutdown: just enough for a last scrape.
 const ADMIN_DRAIN: Duration = Duration::from_secs(1);
 
-/// The network and the clock of a node; a simulation has its own.
+/// The network, the clock, the timeouts and the distances of a node; tests pass their own.
 #[derive(Clone)]
 pub struct Environment {
     /// The network.
     pub net: Arc<dyn Net>,
     /// The wall clock.
     pub clock: Clock,
+    /// The timeouts between nodes.
+    pub timeouts: Arc<Timeouts>,
+    /// The source of round-trip times to peers and origins.
+    pub distances: Distances,
 }
 
 impl Environment {
-    /// Returns the system's network and clock.
+    /// Returns the environment of this process.
     pub fn real() -> Self {
         Self {
             net: Arc::new(SystemNet),
             clock: Clock::system(),
+            timeouts: Arc::new(Timeouts::system()),
+            distances: Distances::system(),
         }
     }
 }
@@ -197,7 +204,7 @@ impl Edge {
         if config.traffic.has_limit() {
             environment.net = meter.wrap(environment.net);
         }
-        let Environment { net, clock } = &environment;
+        let Environment { net, clock, .. } = &environment;
         let (metrics, boot_ms) = (Metrics::new(), clock.unix_ms());
         let sockets = Sockets::bind(&**net, &config).await?;
         let name_server = listeners::name_server(&**net, &config).await?;
@@ -363,7 +370,7 @@ impl LocalState {
             let released = predecessor.release().await;
             released.map_err(StartError::Predecessor)?;
         }
-        let cache = startup::cache(config, boot_ms).await?;
+        let cache = startup::cache(config, &environment.timeouts, boot_ms).await?;
         let sites = startup::sites(config).await?;
         let records = startup::records(config, &sites, clock, &metrics).await?;
         let held = cache.store().directory_lock();

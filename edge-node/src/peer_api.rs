@@ -47,6 +47,7 @@ use cluster::{
         node::{DigestVersion, NodeId},
     },
     object::key::Key,
+    timeouts::Timeouts,
     wire::{self, WarmBatch},
 };
 use fetch::{Auditor, Fetcher, Prefetcher, Relay, RelayRequest};
@@ -94,6 +95,7 @@ pub(crate) struct PeerApi {
     verifier: Verifier,
     metrics: Arc<Metrics>,
     clock: Clock,
+    timeouts: Arc<Timeouts>,
     warmer: Warmer,
     announcer: Announcer,
     batches: Arc<Semaphore>,
@@ -132,6 +134,7 @@ impl PeerApi {
         membership: Weak<Membership>,
     ) -> Self {
         Self {
+            timeouts: fetcher.services().upstream.timeouts.clone(),
             announcer: fetcher.services().announcer.clone(),
             relay: Relay::new(fetcher.clone()),
             auditor: Auditor::new(fetcher.clone()),
@@ -372,6 +375,7 @@ impl PeerApi {
         self.metrics.count_peer_response("fill");
         let transfer = Transfer::new(
             self.metrics.clone(),
+            &self.timeouts,
             upload,
             padding::first_packet(version, &self.uploads),
         );
@@ -390,6 +394,7 @@ impl PeerApi {
         self.metrics.count_peer_response("pass");
         let transfer = Transfer::new(
             self.metrics.clone(),
+            &self.timeouts,
             upload,
             padding::first_packet(Version::HTTP_2, &self.uploads),
         );

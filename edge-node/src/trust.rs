@@ -385,7 +385,13 @@ mod tests {
         };
         let store = Store::open(&store, Arc::new(|_| {})).unwrap();
         let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-        let cache = Cache::new(Memory::new(1 << 20), store, holdings, 1 << 20);
+        let cache = Cache::new(
+            Memory::new(1 << 20),
+            store,
+            holdings,
+            1 << 20,
+            &Default::default(),
+        );
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
         let links = Links::new(LinksParts {
             me: "edge".parse().unwrap(),

@@ -216,7 +216,9 @@ async fn small(builds: &[&Binaries], one_way: Duration) -> Result<Vec<[f64; 3]>>
 
 /// Starts two edges. The first holds all small objects, and the second knows that.
 async fn pair(programs: &Binaries, origin: &Origin, one_way: Duration) -> Result<Cluster> {
-    let mut plan = Plan::new(2, &origin.url()).site(|site| site.shield = Some(Shield::None));
+    let mut plan = Plan::new(2, &origin.url())
+        .production_timing()
+        .site(|site| site.shield = Some(Shield::None));
     plan.regions = vec![REGIONS[0]; 2];
     if !one_way.is_zero() {
         plan = plan.links(EdgeLinks::Perfect);
@@ -251,7 +253,9 @@ async fn shared_out(programs: &Binaries, bytes: u64) -> Result<Figures> {
     let body = Pattern::new(1, bytes);
     origin.route("/large", MockResponse::pattern(&body).max_age(86_400));
     let disk = format!("{}MiB", (bytes >> 20) * 2 + 256);
-    let mut plan = Plan::new(EDGES_LARGE, &origin.url()).edge_setting("cache", "disk", disk);
+    let mut plan = Plan::new(EDGES_LARGE, &origin.url())
+        .production_timing()
+        .edge_setting("cache", "disk", disk);
     // Use one region, because each region's shield would fetch from the origin.
     plan.regions = vec![REGIONS[0]; EDGES_LARGE];
     let mut cluster = started(plan, programs).await?;
@@ -280,7 +284,9 @@ async fn shared_out(programs: &Binaries, bytes: u64) -> Result<Figures> {
 /// The time until twenty edges have acknowledged a purge, beyond its one round trip.
 async fn purged(programs: &Binaries) -> Result<Figures> {
     let origin = Origin::start().await?;
-    let mut plan = Plan::new(1, &origin.url()).links(EdgeLinks::Uplinks);
+    let mut plan = Plan::new(1, &origin.url())
+        .production_timing()
+        .links(EdgeLinks::Uplinks);
     let regions = REGIONS.iter().copied().cycle();
     plan.regions = regions.take(EDGES_PURGED).collect();
     let cluster = started(plan, programs).await?;

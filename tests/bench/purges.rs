@@ -92,7 +92,10 @@ async fn measure(objects: u64, tags: u64) -> Result<String> {
             .header("surrogate-key", format!("all {tag}"))
             .into()
     });
-    let cluster = Plan::new(1, &origin.url()).start().await?;
+    let cluster = Plan::new(1, &origin.url())
+        .production_timing()
+        .start()
+        .await?;
     cluster.settled().await?;
     let (edge, control) = (
         &cluster.edges[0],

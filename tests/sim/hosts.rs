@@ -25,7 +25,12 @@ use tokio::time::sleep;
 /// Runs an edge with this configuration on `net`, until its host crashes.
 pub(crate) async fn run_edge(config: &str, net: Arc<dyn Net>) -> Result<()> {
     let clock = sim_clock();
-    let environment = Environment { net, clock };
+    let environment = Environment {
+        net,
+        clock,
+        timeouts: Arc::default(),
+        distances: Default::default(),
+    };
     let config = toml::from_str::<ConfigFile>(config)?.check("edge")?;
     let edge = loop {
         match Edge::build(config.clone(), environment.clone()).await {

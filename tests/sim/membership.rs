@@ -56,6 +56,7 @@ impl Gossip {
                     seeds: vec!["a:7946".into(), "b:7946".into()],
                     secret: ClusterSecret::from_bytes(secret)?,
                     interval: Duration::from_millis(300),
+                    margin: Duration::ZERO,
                 };
                 let membership = Membership::join(config, Arc::new(SimNet), clock).await?;
                 let view = membership.view();

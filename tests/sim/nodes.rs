@@ -131,6 +131,7 @@ async fn run_control(config: &str) -> Result<()> {
     let environment = Environment {
         net: Arc::new(SimNet),
         clock: sim_clock(),
+        timeouts: Default::default(),
     };
     let config = toml::from_str::<ConfigFile>(config)?.check("control")?;
     Control::build(config, environment)

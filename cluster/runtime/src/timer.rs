@@ -1,14 +1,33 @@
-//! A timer for deadlines that move with every read, write or request. It registers a new time with the runtime only
-//! when the old one expires, so moving the deadline is free.
+//! Timers: one for deadlines that move, and a timeout that a stall of this process cannot use up.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-/// A timer for a moving deadline.
+/// Number of slices that a timeout is split into. A stall of this process, however long, uses up only one slice.
+const SLICES: u32 = 16;
+
+/// Waits up to `longest` for `future`, not counting stalls of this process.
+pub async fn timeout_excluding_stalls<F: Future>(
+    longest: Duration,
+    future: F,
+) -> Option<F::Output> {
+    let mut future = pin!(future);
+    // One extra slice: after a stall, this process must first read what has arrived in the meantime.
+    for _ in 0..=SLICES {
+        if let Ok(result) = timeout(longest / SLICES, future.as_mut()).await {
+            return Some(result);
+        }
+    }
+    None
+}
+
+/// A timer for a deadline that moves with every read, write or request. It registers a new time with the runtime only
+/// when the old one expires, so moving the deadline is free.
 #[derive(Default)]
 pub struct Alarm(Option<Pin<Box<Sleep>>>);
 
@@ -31,7 +50,7 @@ impl Alarm {
 
 #[cfg(test)]
 mod tests {
-    use std::{future::poll_fn, time::Duration};
+    use std::future::poll_fn;
 
     use futures_util::FutureExt as _;
 

@@ -40,6 +40,8 @@ pub struct MembershipConfig {
     pub secret: ClusterSecret,
     /// Time between two gossip rounds.
     pub interval: Duration,
+    /// The [margin](crate::timeouts::Timeouts::gossip_margin) before a silent node is declared dead.
+    pub margin: Duration,
 }
 
 impl MembershipConfig {

@@ -38,7 +38,7 @@ impl Gossip {
             gossip_interval: config.interval,
             listen_addr: config.listen,
             seed_nodes: Vec::new(),
-            failure_detector_config: detector(config.interval),
+            failure_detector_config: detector(config.interval, config.margin),
             marked_for_deletion_grace_period: DELETED_KEY_TIME,
             catchup_callback: None,
             extra_liveness_predicate: Some(Box::new(describes_itself)),
@@ -77,7 +77,7 @@ impl Gossip {
 debug_by_name!(Gossip);
 
 /// Configures the failure detector to declare a node dead about ten to twelve intervals after its last heartbeat,
-/// regardless of its uptime.
+/// plus `margin`, regardless of its uptime.
 ///
 /// chitchat divides the time since the last heartbeat by the mean of recent heartbeat intervals, smoothed with five
 /// assumed intervals. Heartbeats arrive through several nodes, so the measured mean is far below the gossip interval.
@@ -86,12 +86,13 @@ debug_by_name!(Gossip);
 /// small as the number of assumed intervals avoids both: at 200 ms, a node is declared dead after 1.6 s (long-running)
 /// to 4 s (killed in its first second). Intervals longer than `max_interval` are not sampled, which bounds the wait at
 /// 77 intervals on the worst links.
-fn detector(gossip_interval: Duration) -> FailureDetectorConfig {
+fn detector(gossip_interval: Duration, margin: Duration) -> FailureDetectorConfig {
     FailureDetectorConfig {
         phi_threshold: 8.0,
         sampling_window_size: 5,
         max_interval: gossip_interval * 10,
-        initial_interval: gossip_interval * 2,
+        // The assumed intervals are half of the mean, which the threshold multiplies by eight.
+        initial_interval: gossip_interval * 2 + margin / 4,
         dead_node_grace_period: DEPARTED_TIME,
     }
 }

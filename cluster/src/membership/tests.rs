@@ -128,6 +128,7 @@ impl Setup {
             seeds: self.seeds.clone(),
             secret: ClusterSecret::from_bytes(self.secret.as_bytes()).unwrap(),
             interval: INTERVAL,
+            margin: Duration::ZERO,
         }
     }
 

@@ -59,7 +59,7 @@ impl Control {
     ///
     /// Returns the problem in the configuration or on this machine, with the configuration key that it concerns.
     pub async fn build(mut config: Config, environment: Environment) -> Result<Self, StartError> {
-        let Environment { net, clock } = environment;
+        let Environment { net, clock, .. } = environment.clone();
         let files = Files::open(&config, &clock).await?;
         info!(database = files.places.describe(), "geolocation configured");
         let store = open_store(&config.store, &files.data_dir, net.clone()).await?;
@@ -69,7 +69,7 @@ impl Control {
         let me = registries.node_info(&config, &files.key);
         let gossip_ahead_s = Arc::default();
         let gossip_clock = clock.clone().shifted(Arc::clone(&gossip_ahead_s));
-        let membership = join_gossip(&config, me, &listeners, net.clone(), gossip_clock).await?;
+        let membership = join_gossip(&config, me, &listeners, environment, gossip_clock).await?;
         let links = links(&config, files.key, &membership);
         // Apply the trust lists before the first request.
         trust::apply(&registries.trust.snapshot(), &links, &membership);
@@ -379,7 +379,7 @@ async fn join_gossip(
     config: &Config,
     me: NodeInfo,
     listeners: &Listeners,
-    net: Arc<dyn Net>,
+    environment: Environment,
     clock: Clock,
 ) -> Result<Membership, StartError> {
     let joining = MembershipConfig {
@@ -391,8 +391,9 @@ async fn join_gossip(
         seeds: config.seeds.clone(),
         secret: config.secret.clone(),
         interval: config.gossip_interval,
+        margin: environment.timeouts.gossip_margin,
     };
-    let membership = Membership::join(joining, net, clock).await?;
+    let membership = Membership::join(joining, environment.net, clock).await?;
     let outward = |listener: &dyn Listener| {
         let mut at = listener.local_addr();
         if at.ip().is_unspecified() {

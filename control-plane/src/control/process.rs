@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use cluster::timeouts::Timeouts;
 use runtime::{
     clock::Clock,
     process::{
@@ -232,5 +233,6 @@ fn environment(sockets: &Sockets) -> Environment {
     Environment {
         net: Arc::new(sockets.clone()),
         clock: Clock::system(),
+        timeouts: Timeouts::system(),
     }
 }

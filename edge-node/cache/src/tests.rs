@@ -38,7 +38,13 @@ fn open_with(dir: &Path, memory_bytes_max: u64, object_max: u64) -> Cache {
     };
     let store = Store::open(&config, Arc::new(|_| {})).unwrap();
     let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-    Cache::new(Memory::new(memory_bytes_max), store, holdings, object_max)
+    Cache::new(
+        Memory::new(memory_bytes_max),
+        store,
+        holdings,
+        object_max,
+        &Default::default(),
+    )
 }
 
 /// A purge check that finds every entry valid.

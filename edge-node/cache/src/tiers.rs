@@ -31,10 +31,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::{
-    digest::Holdings,
-    key::{Key, KeyMap},
-    manifest::{PieceHash, author::Author},
+use cluster::{
+    object::{
+        digest::Holdings,
+        key::{Key, KeyMap},
+        manifest::{PieceHash, author::Author},
+    },
+    timeouts::Timeouts,
 };
 use tokio::{
     sync::Semaphore,
@@ -106,6 +109,7 @@ impl Cache {
         store: Store,
         holdings: Arc<Mutex<Holdings>>,
         object_bytes_max: u64,
+        timeouts: &Timeouts,
     ) -> Self {
         Self {
             shared: Arc::new(CacheState {
@@ -122,7 +126,7 @@ impl Cache {
                 held_back: AtomicU64::new(0),
                 admission_slots: Arc::new(Semaphore::new(ADMISSIONS_MAX)),
                 removal_slots: Arc::new(Semaphore::new(BACKGROUND_REMOVALS_MAX)),
-                stalls: Mutex::default(),
+                stalls: Mutex::new(StallDetector::new(timeouts)),
             }),
         }
     }

@@ -17,6 +17,7 @@ use cluster::{
         view::ClusterView,
     },
     object::digest::Holdings,
+    timeouts::Timeouts,
 };
 use runtime::{clock::Clock, process::directory::LockedDir};
 use state::{
@@ -40,7 +41,11 @@ use crate::{
 };
 
 /// Opens the disk and memory cache. `boot_ms` distinguishes this run of the node from earlier ones.
-pub(super) async fn cache(config: &Config, boot_ms: u64) -> Result<Cache, StartError> {
+pub(super) async fn cache(
+    config: &Config,
+    timeouts: &Timeouts,
+    boot_ms: u64,
+) -> Result<Cache, StartError> {
     let holdings = Arc::new(Mutex::new(Holdings::new(boot_ms)));
     let held = holdings.clone();
     let on_evicted: OnEvicted = Arc::new(move |keys| {
@@ -60,7 +65,13 @@ pub(super) async fn cache(config: &Config, boot_ms: u64) -> Result<Cache, StartE
     let memory = Memory::new(config.cache.memory.0);
     // A body near the size of the disk would evict itself and everything else while it is written.
     let object_bytes_max = config.cache.object_max.0.min(config.cache.disk.0 / 4 * 3);
-    Ok(Cache::new(memory, store, holdings, object_bytes_max))
+    Ok(Cache::new(
+        memory,
+        store,
+        holdings,
+        object_bytes_max,
+        timeouts,
+    ))
 }
 
 /// Loads the sites from the configuration file, or those last received from a control plane.
@@ -256,6 +267,7 @@ pub(super) async fn join(
         seeds: workers::seeds::with_remembered(&cluster.seeds, &config.data_dir),
         secret: cluster.secret.clone(),
         interval: cluster.gossip_interval,
+        margin: environment.timeouts.gossip_margin,
     };
     let (net, clock) = (environment.net.clone(), environment.clock.clone());
     let membership = Membership::join(joining, net, clock).await?;
@@ -279,6 +291,8 @@ pub(super) fn connect(
         net: environment.net.clone(),
         links,
         clock: environment.clock.clone(),
+        timeouts: environment.timeouts.clone(),
+        distances: environment.distances.clone(),
         view,
         control_planes: cluster
             .map(|c| c.control_planes.clone())

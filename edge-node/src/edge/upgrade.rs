@@ -66,7 +66,7 @@ async fn serve_until_done(
     }
     let environment = || Environment {
         net: Arc::new(sockets.clone()),
-        clock: Clock::system(),
+        ..Environment::real()
     };
     let mut edge = Edge::build_successor(config.clone(), environment(), predecessor).await?;
 

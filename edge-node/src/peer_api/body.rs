@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use cache::{entry::growing::BodyError, tiers::body_reader::BodyReader};
+use cluster::timeouts::Timeouts;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use http_body::{Body, Frame};
 use runtime::timer::Alarm;
@@ -21,10 +22,6 @@ use upstream::shield::protocol;
 
 use super::upload_limits::Upload;
 
-/// Timeout for reading the next bytes of an object from disk. Beyond it, the disk is stalled, and the peer is better
-/// served elsewhere.
-const DISK_READ_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// An object transfer to a peer. Until dropped, it holds an upload slot and counts towards this node's load.
 pub(crate) struct Transfer {
     metrics: Arc<Metrics>,
@@ -33,16 +30,24 @@ pub(crate) struct Transfer {
     rest: Bytes,
     /// When the pending read of the object's body started.
     read_started_at: Option<Instant>,
+    /// Timeout of that read. Beyond it, the disk is stalled, and the peer is better served elsewhere.
+    read_timeout: Duration,
     stall: Alarm,
     is_in_flight: bool,
 }
 
 impl Transfer {
     /// Starts a transfer that first sends the bytes in `rest`.
-    pub(super) fn new(metrics: Arc<Metrics>, upload: Upload, rest: Bytes) -> Self {
+    pub(super) fn new(
+        metrics: Arc<Metrics>,
+        timeouts: &Timeouts,
+        upload: Upload,
+        rest: Bytes,
+    ) -> Self {
         metrics.in_flight().inc();
         Self {
             metrics,
+            read_timeout: timeouts.piece_read,
             upload,
             rest,
             read_started_at: None,
@@ -69,7 +74,7 @@ impl Transfer {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let since = *self.read_started_at.get_or_insert_with(Instant::now);
-        ready!(self.stall.poll_at(since + DISK_READ_TIMEOUT, context));
+        ready!(self.stall.poll_at(since + self.read_timeout, context));
         let error = BodyError::Source("the cache disk is stalled".to_owned());
         Poll::Ready(Some(Err(error)))
     }

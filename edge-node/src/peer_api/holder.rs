@@ -22,10 +22,6 @@ use upstream::{
 
 use super::{PeerApi, PeerBody, Transfer, pieces, response_with, upload_limits::Upload};
 
-/// Maximum wait for a piece that is still arriving or being read from disk. The peer waits longer for the response
-/// headers ([`peers::HEAD_TIMEOUT`]), which leaves time for a slow connection.
-const PIECE_WAIT_MAX: Duration = Duration::from_secs(1);
-
 impl PeerApi {
     pub(super) async fn serve_object(
         &self,
@@ -163,7 +159,7 @@ impl PeerApi {
             return self.refuse("miss", StatusCode::NOT_FOUND);
         };
         metrics.count_peer_response("object");
-        let transfer = Transfer::new(metrics.clone(), upload, head);
+        let transfer = Transfer::new(metrics.clone(), &self.timeouts, upload, head);
         let mut response = response_with_length(length, PeerBody::Object(Some(reading), transfer));
         let age = entry.head.freshness.age(self.clock.unix_ms());
         peers::set_age(response.headers_mut(), age);
@@ -199,7 +195,8 @@ impl PeerApi {
         index: u32,
         run: PieceHash,
     ) -> Response<PeerBody> {
-        match timeout(PIECE_WAIT_MAX, body.piece_hash(index)).await {
+        let wait_max = self.timeouts.piece_read;
+        match timeout(wait_max, body.piece_hash(index)).await {
             Ok(Ok(hash)) if run_hash([&hash]) == run => {}
             Ok(Ok(_)) => return self.refuse("other", StatusCode::NOT_FOUND),
             Ok(Err(_)) => return self.refuse("miss", StatusCode::NOT_FOUND),
@@ -208,13 +205,13 @@ impl PeerApi {
         let Some(mut upload) = self.uploads.begin() else {
             return self.refuse("busy", StatusCode::SERVICE_UNAVAILABLE);
         };
-        let Ok(Ok(bytes)) = timeout(PIECE_WAIT_MAX, body.read_piece(index)).await else {
+        let Ok(Ok(bytes)) = timeout(wait_max, body.read_piece(index)).await else {
             return self.refuse("miss", StatusCode::NOT_FOUND);
         };
         let length = bytes.len() as u64;
         upload.add_backlog(length);
         self.metrics.count_peer_response("piece");
-        let transfer = Transfer::new(self.metrics.clone(), upload, bytes);
+        let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, bytes);
         response_with_length(length, PeerBody::Object(None, transfer))
     }
 }

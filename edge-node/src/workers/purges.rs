@@ -48,8 +48,6 @@ use upstream::{Upstream, control_plane::purge_log::PageTimeouts, http_client::Re
 
 use crate::trust::{TrustState, is_control_plane};
 
-/// Timeout for a control plane or a peer to start responding.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout for all pages of one pull: enough for the largest page (4 MiB) at 2 Mbit/s. The next pull resumes after the
 /// last complete page, so a page that takes longer would never arrive.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -292,7 +290,7 @@ impl Checker {
     /// Runs a background check, for which no request is waiting.
     async fn check_in_background(&self) -> Option<CheckResult> {
         let pace = || PageTimeouts {
-            head: RESPONSE_TIMEOUT,
+            head: self.upstream.timeouts.purge_page,
             by: Instant::now() + PULL_TIMEOUT,
         };
         self.check(Reuse::Allowed, pace(), pace).await

@@ -4,7 +4,8 @@
 //! - [`shield`]: the edge that fetches from the origin for a region or for the cluster;
 //! - [`peers`]: which edges hold an object, which of them to use, and the requests to them;
 //! - [`control_plane`]: sites, rankings, certificates and purges; and [`origin`]: the origins of sites;
-//! - [`http_client`]: the connections under all of them.
+//! - [`http_client`]: the connections under all of them;
+//! - [`distances`]: the source of round-trip times.
 //!
 //! [`Upstream`] connects the parts, and callers use them directly. [`Events`] are for metrics.
 //!
@@ -14,6 +15,7 @@
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod control_plane;
+pub mod distances;
 mod events;
 pub mod http_client;
 pub mod origin;
@@ -35,6 +37,7 @@ use cluster::{
         view::ClusterView,
     },
     site::Site,
+    timeouts::Timeouts,
 };
 use runtime::{clock::Clock, net::Net, sync::locked as lock};
 use tokio::{sync::watch, task::JoinHandle};
@@ -42,12 +45,13 @@ use tokio::{sync::watch, task::JoinHandle};
 pub use self::events::Events;
 use self::{
     control_plane::{ControlPlanes, SiteRegistry},
+    distances::Distances,
     http_client::{KeepAliveLimits, Pool, dial::Dialer},
     origin::{
         Origins,
         credentials::{Certificates, Credentials},
     },
-    peers::{PeerClient, Peers},
+    peers::{PeerClient, Peers, health::Health},
     shield::Shields,
     transfer::Transfers,
 };
@@ -64,6 +68,10 @@ pub struct UpstreamConfig {
     pub links: Option<Links>,
     /// The clock for signature timestamps.
     pub clock: Clock,
+    /// The timeouts between nodes.
+    pub timeouts: Arc<Timeouts>,
+    /// The source of round-trip times to peers and origins.
+    pub distances: Distances,
     /// The current cluster view.
     pub view: watch::Receiver<Arc<ClusterView>>,
     /// Base URLs of the control planes, in order of preference.
@@ -102,6 +110,8 @@ pub struct Upstream {
     pub control_planes: ControlPlanes,
     /// The sites that control planes publish.
     pub sites: SiteRegistry,
+    /// The timeouts between nodes.
+    pub timeouts: Arc<Timeouts>,
     /// Whether objects are taken from peers only if two nodes have fetched them from the origin. Shields are then not
     /// used, because only one node has fetched what a shield relays.
     pub two_witnesses: bool,
@@ -116,6 +126,8 @@ impl Upstream {
             net,
             links,
             clock,
+            timeouts,
+            distances,
             view,
             control_planes,
             sites_version,
@@ -129,8 +141,9 @@ impl Upstream {
         } = config;
         let own = links.as_ref().map(|links| links.key().clone());
         // Origins get a separate pool, so that their connection count is independent of peers.
-        let pool =
-            Pool::new(Arc::new(Dialer::new(net.clone())), KeepAliveLimits::NODES).with_links(links);
+        let mut limits = KeepAliveLimits::NODES;
+        limits.stall_timeout = timeouts.stalled_link;
+        let pool = Pool::new(Arc::new(Dialer::new(net.clone())), limits).with_links(links);
         let credentials = Credentials::new(secret.clone(), certificates, clock.clone());
         let signer = secret.clone().map(|secret| Signer::new(secret, me.clone()));
         let mut planes = ControlPlanes::new(pool.clone(), &control_planes, secret);
@@ -140,18 +153,19 @@ impl Upstream {
             pool,
             signer,
             clock,
-            health: Arc::default(),
+            health: Arc::new(Health::new(timeouts.clone(), distances.clone())),
             shares_headers,
         });
         let me = (me, own);
         let peers = Peers::new(me, view, reach, client, data_dir, hedge, events.clone());
         Self {
-            origins: Arc::new(Origins::new(net, events, credentials)),
+            origins: Arc::new(Origins::new(net, events, credentials, distances)),
             shields: Shields::new(peers.clone(), !two_witnesses, shares_headers),
             transfers: Transfers::new(peers.clone()),
             peers,
             control_planes: planes,
             sites: SiteRegistry::new(sites_version),
+            timeouts,
             two_witnesses,
         }
     }

@@ -61,6 +61,7 @@ pub use self::{
     response::OriginBody,
 };
 use crate::{
+    distances::Distances,
     events::Events,
     http_client::{
         Body, Fault, IncomingBody, KeepAliveLimits, Pool, RequestTimeouts, Reuse, SendError,
@@ -138,6 +139,7 @@ impl Origins {
         net: Arc<dyn Net>,
         events: Arc<dyn Events>,
         credentials: Credentials,
+        distances: Distances,
     ) -> Self {
         let dialer = Dialer::new(net);
         Self {
@@ -150,7 +152,7 @@ impl Origins {
             failures: Arc::default(),
             misconfigurations: Arc::default(),
             digest_mismatches: Arc::default(),
-            latencies: Latencies::default(),
+            latencies: Latencies::new(distances),
             queues: Mutex::default(),
         }
     }

@@ -10,7 +10,7 @@
 //! - [`client`] signs and sends requests;
 //! - [`health`] is the state of each peer, and [`digest_accuracy`] decides whether its digest is trusted;
 //! - [`hedging`] decides when a second peer gets a request;
-//! - [`timeouts`], [`headers`] and [`error`].
+//! - [`headers`] and [`error`].
 
 mod allowance;
 mod authors;
@@ -32,7 +32,6 @@ pub mod ranking;
 mod report;
 mod request;
 pub mod selection;
-mod timeouts;
 pub mod warm_links;
 
 use std::{
@@ -55,6 +54,7 @@ use cluster::{
     },
     object::{digest::Digest, key::Key},
     placement::routes::TOLERANCE_MS,
+    timeouts::Timeouts,
     wire::PeersResponse,
 };
 use tokio::{sync::watch, task::JoinHandle};
@@ -72,9 +72,8 @@ pub(crate) use self::{
     hang_detection::CHECK_INTERVAL,
     headers::{is_impersonal, may_reach_peers},
     hedging::{probe_after, unresponsive_after},
-    pieces::{BodyReader, PieceRun, read_timeout},
+    pieces::{BodyReader, PieceRun},
     request::PeerRequest,
-    timeouts::{CONNECT_TIMEOUT, timeout_excluding_stalls},
 };
 pub use self::{
     error::PeerError,
@@ -87,7 +86,6 @@ pub use self::{
     hold::PeerObject,
     pieces::PieceStream,
     report::AvoidedPeer,
-    timeouts::{HEAD_TIMEOUT, connect_timeout},
 };
 use crate::{control_plane::ControlPlanes, events::Events, lock};
 
@@ -274,6 +272,11 @@ impl Peers {
     /// Returns the health of all peers.
     pub(crate) fn health(&self) -> &Health {
         &self.0.health
+    }
+
+    /// Returns the timeouts between nodes.
+    pub(crate) fn timeouts(&self) -> &Timeouts {
+        &self.0.health.timeouts
     }
 
     /// Returns the `host:port` at which this node reaches the peer listener of `node`.

@@ -56,6 +56,8 @@ pub(super) fn config(
         net: Arc::new(SystemNet),
         links: None,
         clock: Clock::system(),
+        timeouts: Arc::default(),
+        distances: Default::default(),
         view,
         control_planes: vec![],
         sites_version: 0,

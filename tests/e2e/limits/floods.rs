@@ -533,7 +533,7 @@ async fn a_flood_of_rejected_uploads_gets_responses_and_stays_connected() {
     for upload in &mut uploads {
         upload.write_all(request.as_bytes()).await.unwrap();
     }
-    let refused = uploads.into_iter().map(async |mut upload| {
+    let refused = uploads.into_iter().map(|mut upload| async move {
         let mut response = Vec::new();
         upload.read_buf(&mut response).await.unwrap();
         assert!(raw_status(&response).is_some_and(|status| status >= 400));

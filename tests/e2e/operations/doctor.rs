@@ -328,6 +328,7 @@ async fn a_host_name_that_does_not_point_to_an_edge_is_reported() {
     let environment = Environment {
         net: Arc::new(FixedResolver),
         clock: Clock::system(),
+        timeouts: Default::default(),
     };
     let control = Control::build(file.check("control").unwrap(), environment);
     let control = control.await.unwrap();

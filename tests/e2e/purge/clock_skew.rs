@@ -36,6 +36,7 @@ pub(crate) async fn an_hour_ahead(edge: &mut Node) -> AbortHandle {
     let environment = Environment {
         net: Arc::new(SystemNet),
         clock: Clock::tokio(Clock::system().now() + HOUR),
+        ..Environment::real()
     };
     let edge = Edge::build(config.check("edge").unwrap(), environment);
     tokio::spawn(edge.await.unwrap().run(std::future::pending())).abort_handle()

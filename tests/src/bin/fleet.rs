@@ -111,7 +111,9 @@ async fn main() -> Result<()> {
     }
     let origin = Origin::start().await?;
     let private = vec!["127.0.0.0/8"];
-    let plan = Plan::new(1, &origin.url()).control_setting("origins", "allow_private", private);
+    let plan = Plan::new(1, &origin.url())
+        .production_timing()
+        .control_setting("origins", "allow_private", private);
     let mut cluster = plan.start().await?;
     let secret = ClusterSecret::load(&cluster.secret)?;
     let control = cluster.control();
@@ -219,6 +221,7 @@ async fn member(
         seeds: vec![seed.to_owned()],
         secret: secret.clone(),
         interval: GOSSIP_INTERVAL,
+        margin: Duration::ZERO,
     };
     Ok(Membership::join(config, Arc::new(SystemNet), Clock::system()).await?)
 }

@@ -157,7 +157,7 @@ fn build_plan(arguments: &Arguments, site: Site, origin_region: Region) -> Resul
             .as_ref()
             .map(std::path::absolute)
             .transpose()?,
-        ..Plan::new(arguments.edges, "http://replaced.invalid")
+        ..Plan::new(arguments.edges, "http://replaced.invalid").production_timing()
     };
     // So that requests from this machine can pose as any client.
     let trusted = toml::Value::Array(vec!["127.0.0.0/8".into()]);

@@ -73,6 +73,7 @@ impl Stage {
     pub(super) async fn new(logs: &Path) -> Result<Self> {
         let origin_at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
         let mut plan = Plan::new(EDGES, &format!("http://{origin_at}"))
+            .production_timing()
             .links(EdgeLinks::Perfect)
             .site(|site| site.shield = None)
             .edge_setting("cache", "memory", format!("{MEMORY_MIB}MiB"));

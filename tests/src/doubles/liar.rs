@@ -212,6 +212,7 @@ impl Liar {
             seeds: seeds.map(|at| at.to_string()).collect(),
             secret: secret.clone(),
             interval: GOSSIP_INTERVAL,
+            margin: Duration::ZERO,
         };
         let membership = Membership::join(config, Arc::new(SystemNet), clock).await?;
         let links = Links::new(LinksParts {

@@ -15,9 +15,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::site::{Site, origin::Origin, rules::Shield};
+use cluster::{
+    site::{Site, origin::Origin, rules::Shield},
+    timeouts::TEST_SLACK,
+};
 use tempfile::TempDir;
 use toml::{Table, Value};
+use upstream::distances::{Distances, TEST_DISTANCES};
 
 use self::config::{merge, path_text};
 pub use self::{
@@ -41,6 +45,13 @@ pub const EDGES_MAX: usize = REGIONS.len();
 /// Largest single jump of the clock. Nodes reject requests that were signed more than 30 s ago, so a larger jump would
 /// fail the requests between them that are in flight.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(10);
+
+/// The default [slack](Plan::timeout_slack): longer than any pause of a busy machine.
+const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
+/// The slack of a test that [waits for timeouts](Plan::short_timeouts): still longer than the pausing mode's pauses.
+const TIMEOUT_SLACK_SHORT: Duration = Duration::from_secs(1);
+/// The fixed round trip over a link without delay, in milliseconds.
+const LOOPBACK_MS: f64 = 0.2;
 
 /// The description of a cluster.
 #[derive(Clone, Debug)]
@@ -67,6 +78,10 @@ pub struct Plan {
     pub env: Vec<(String, String)>,
     /// The clock of every process; the system clock when absent.
     pub clock: Option<TestClock>,
+    /// The time that is added to every timeout between nodes.
+    pub timeout_slack: Duration,
+    /// Whether edges measure distances. Otherwise they are given those of the plan's links.
+    pub measures_distances: bool,
 }
 
 /// The kind of link between the edges.
@@ -104,6 +119,8 @@ impl Plan {
             control_settings: Table::new(),
             env: vec![("RUST_LOG".into(), "info".into())],
             clock: None,
+            timeout_slack: TIMEOUT_SLACK,
+            measures_distances: false,
         }
     }
 
@@ -149,6 +166,20 @@ impl Plan {
         self
     }
 
+    /// Shortens the timeouts between nodes, for a test that waits until a node gives up on another.
+    #[must_use]
+    pub fn short_timeouts(mut self) -> Self {
+        self.timeout_slack = TIMEOUT_SLACK_SHORT;
+        self
+    }
+
+    /// Uses the timeouts and the measured distances of production. What the nodes decide then depends on the machine.
+    #[must_use]
+    pub fn production_timing(mut self) -> Self {
+        (self.timeout_slack, self.measures_distances) = (Duration::ZERO, true);
+        self
+    }
+
     /// Applies `change` to the site's configuration.
     #[must_use]
     pub fn site(mut self, change: impl FnOnce(&mut Site)) -> Self {
@@ -175,6 +206,8 @@ impl Plan {
     pub async fn prepare(mut self) -> Result<Cluster> {
         let binaries = Binaries::find().await?;
         self.env.extend(self.clock.iter().map(TestClock::variable));
+        let slack_ms = self.timeout_slack.as_millis().to_string();
+        self.env.push((TEST_SLACK.into(), slack_ms));
         let (root, temporary) = match &self.data {
             Some(path) => (path.clone(), None),
             None => {
@@ -215,7 +248,10 @@ impl Plan {
     fn planned_edges(&self, root: &Path, binary: &Path) -> Vec<Node> {
         let ports = Ports(self.base_port);
         let edge = |(i, region): (usize, &Region)| {
-            let mut node = Node::new(&format!("edge-{}", i + 1), root, binary, &self.env);
+            let mut env = self.env.clone();
+            let distances = serde_json::to_string(&self.distances_from(*region));
+            env.push((TEST_DISTANCES.into(), distances.expect("plain data")));
+            let mut node = Node::new(&edge_name(i), root, binary, &env);
             node.region = Some(*region);
             node.http = ports.edge_http(i);
             node.admin = ports.edge(9091, i);
@@ -224,6 +260,27 @@ impl Plan {
             node
         };
         self.regions.iter().enumerate().map(edge).collect()
+    }
+
+    /// Returns the distances that an edge in the region `from` uses.
+    fn distances_from(&self, from: Region) -> Distances {
+        if self.measures_distances {
+            return Distances::Measured;
+        }
+        let round_trip_ms = |to: Option<Region>| match (self.links, to) {
+            (EdgeLinks::Delayed { origin }, to) => {
+                LOOPBACK_MS + 2e3 * from.one_way(to.unwrap_or(origin)).as_secs_f64()
+            }
+            _ => LOOPBACK_MS,
+        };
+        let peer = |(i, to): (usize, &Region)| {
+            let id = edge_name(i).parse().expect("a valid node ID");
+            (id, round_trip_ms(Some(*to)))
+        };
+        Distances::Fixed {
+            peers_ms: self.regions.iter().enumerate().map(peer).collect(),
+            origin_ms: round_trip_ms(None),
+        }
     }
 
     fn planned_controls(&self, root: &Path, binary: &Path) -> [Option<Node>; 2] {
@@ -385,6 +442,10 @@ impl Plan {
         }
         Ok(links)
     }
+}
+
+fn edge_name(index: usize) -> String {
+    format!("edge-{}", index + 1)
 }
 
 /// Link proxies by pair of edge indices. The entry from an edge to itself is its uplink.

@@ -62,7 +62,11 @@ impl Pausable {
     pub(super) fn set_frozen(&self, is_frozen: bool) {
         let mut state = locked(&self.is_frozen);
         *state = is_frozen;
-        self.signal(if is_frozen { Signal::STOP } else { Signal::CONT });
+        self.signal(if is_frozen {
+            Signal::STOP
+        } else {
+            Signal::CONT
+        });
     }
 
     /// Checks whether the process is one of our programs. It may have been started through a shell or `unshare`.

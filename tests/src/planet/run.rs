@@ -15,14 +15,12 @@ use cluster::{
     membership::node::{NodeId, NodeInfo},
     object::{digest::Digest, key::Key},
     placement,
+    timeouts::Timeouts,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::Instant;
 use upstream::{
-    peers::{
-        connect_timeout,
-        health::{PeerHealth, Severity},
-    },
+    peers::health::{PeerHealth, Severity},
     shield::route::{Level, may_join},
 };
 
@@ -564,7 +562,7 @@ impl Run {
             Strategy::Measured => self.edges[node].health.get(&peer),
             _ => None,
         };
-        let within = connect_timeout(measured.and_then(PeerHealth::round_trip_ms));
+        let within = Timeouts::default().connect(measured.and_then(PeerHealth::round_trip_ms));
         within.as_secs_f64() * 1e3
     }
 

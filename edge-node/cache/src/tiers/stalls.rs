@@ -3,39 +3,50 @@
 
 use std::{pin::pin, time::Duration};
 
-use cluster::object::key::Key;
+use cluster::{object::key::Key, timeouts::Timeouts};
 use futures_util::FutureExt as _;
-use tokio::time::{Instant, timeout};
+use runtime::timer::timeout_excluding_stalls;
+use tokio::time::Instant;
 
 use super::{Cache, CacheState};
 use crate::{entry::Body, lock, memory::Item};
 
-/// Timeout of a disk read. A slower read means that the disk is stalled.
-const READ_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout of a disk read while the disk is known to be stalled.
 const STALLED_READ_TIMEOUT: Duration = Duration::from_millis(10);
 /// Interval at which one read gets the full timeout, to probe whether the disk is still stalled.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time at which the disk was last found stalled or probed; `None` if it is not stalled. Pure.
-#[derive(Debug, Default)]
-pub(crate) struct StallDetector(Option<Instant>);
+/// Decides whether the disk is stalled. Pure.
+#[derive(Debug)]
+pub(crate) struct StallDetector {
+    /// Timeout of a disk read. A slower read means that the disk is stalled.
+    read_timeout: Duration,
+    /// The time at which the disk was last found stalled or probed; `None` if it is not stalled.
+    stalled_at: Option<Instant>,
+}
 
 impl StallDetector {
+    pub(super) fn new(timeouts: &Timeouts) -> Self {
+        Self {
+            read_timeout: timeouts.disk_lookup,
+            stalled_at: None,
+        }
+    }
+
     /// Returns the timeout of the next read, unless that read is a probe.
     fn timeout(&self) -> Duration {
-        match self.0 {
-            None => READ_TIMEOUT,
+        match self.stalled_at {
+            None => self.read_timeout,
             Some(_) => STALLED_READ_TIMEOUT,
         }
     }
 
     /// Returns the timeout of a read that begins `now`.
     fn begin(&mut self, now: Instant) -> Duration {
-        match self.0 {
+        match self.stalled_at {
             Some(at) if now >= at + PROBE_INTERVAL => {
-                self.0 = Some(now);
-                READ_TIMEOUT
+                self.stalled_at = Some(now);
+                self.read_timeout
             }
             _ => self.timeout(),
         }
@@ -43,8 +54,8 @@ impl StallDetector {
 
     /// Records whether a read with the timeout `limit` finished in time.
     fn end(&mut self, limit: Duration, in_time: bool, now: Instant) {
-        if limit == READ_TIMEOUT {
-            self.0 = (!in_time).then_some(now);
+        if limit == self.read_timeout {
+            self.stalled_at = (!in_time).then_some(now);
         }
     }
 }
@@ -64,7 +75,7 @@ impl Cache {
         }
         let stalls = &self.shared.stalls;
         let limit = lock(stalls).begin(Instant::now());
-        let found = timeout(limit, read).await.ok();
+        let found = timeout_excluding_stalls(limit, read).await;
         lock(stalls).end(limit, found.is_some(), Instant::now());
         found
     }
@@ -91,9 +102,11 @@ impl Cache {
 mod tests {
     use super::*;
 
+    const READ_TIMEOUT: Duration = Duration::from_millis(250);
+
     #[test]
     fn stalled_disk_is_probed_once_a_second() {
-        let (now, mut stalls) = (Instant::now(), StallDetector::default());
+        let (now, mut stalls) = (Instant::now(), StallDetector::new(&Timeouts::default()));
         // Every read that began before the stall was detected gets the full timeout.
         let timeouts = [0; 3].map(|_| stalls.begin(now));
         assert_eq!(timeouts, [READ_TIMEOUT; 3]);

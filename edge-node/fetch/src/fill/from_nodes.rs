@@ -17,12 +17,15 @@ use tokio::time::Instant;
 use tracing::debug;
 use upstream::{
     http_client::OnInterim,
-    peers::{self, selection::Candidate},
+    peers::selection::Candidate,
     shield::protocol::{Forwarded, ShieldRequest},
 };
 
 use super::Fetcher;
 use crate::request::SiteRequest;
+
+/// The time that a fill through shields may take beyond the timeouts of its origin.
+const SHIELD_ALLOWANCE: Duration = Duration::from_secs(2);
 
 impl SiteRequest {
     /// Returns an anonymous request to another node, with those of `headers` that do not identify the visitor.
@@ -75,7 +78,7 @@ impl SiteRequest {
         queue.0
             + self.site().connect_timeout.0
             + self.site().first_byte_timeout.0
-            + peers::HEAD_TIMEOUT
+            + SHIELD_ALLOWANCE
     }
 }
 

@@ -36,10 +36,6 @@ use super::{
 };
 use crate::request::SiteRequest;
 
-/// How long to wait for the first piece of a large object before waiters get the entry. One piece takes this long at 34
-/// Mbit/s.
-const FIRST_PIECE_WAIT_MAX: Duration = Duration::from_millis(250);
-
 impl Fetcher {
     /// Fills from the holders, best first. Returns the filler as the error if none could help. For a range request,
     /// only the pieces of that range are stored, as a partial object.
@@ -205,7 +201,8 @@ impl Fetcher {
             true => pieces::pieces(&request.head.headers, &head.headers, length),
             false => pieces::all(length),
         };
-        if let Err(error) = verify_first_piece(&mut object.pieces, &pieces).await {
+        let wait_max = self.services.upstream.timeouts.first_piece;
+        if let Err(error) = verify_first_piece(&mut object.pieces, &pieces, wait_max).await {
             debug!(peer = %holder.id, %error, "cannot verify peer's object against its manifest");
             return Ok(None);
         }
@@ -339,16 +336,20 @@ impl Fetcher {
 }
 
 /// Waits for the first of the `wanted` pieces and verifies it, because the manifest may be forged. Another source can
-/// then be tried before any waiter sees a response. For a large object the wait is short, because the first piece may
-/// be slow and other holders can help.
-async fn verify_first_piece(sent: &mut PieceStream, wanted: &Range<u32>) -> Result<(), PeerError> {
+/// then be tried before any waiter sees a response. For a large object the wait ends at `wait_max`, because the first piece
+/// may be slow and other holders can help.
+async fn verify_first_piece(
+    sent: &mut PieceStream,
+    wanted: &Range<u32>,
+    wait_max: Duration,
+) -> Result<(), PeerError> {
     if sent.position() != wanted.start {
         return Ok(());
     }
     match wanted.len() {
         1 => sent.verify_next().await,
         _ => {
-            let proof = timeout(FIRST_PIECE_WAIT_MAX, sent.verify_next()).await;
+            let proof = timeout(wait_max, sent.verify_next()).await;
             proof.unwrap_or(Ok(()))
         }
     }

@@ -45,7 +45,7 @@ use super::{
     frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
     pass, private,
     relay_response::RelayResponse,
-    swarm::{Member, READ_TIMEOUT, SwarmBody, Swarms},
+    swarm::{Member, SwarmBody, Swarms},
 };
 use crate::{
     fill::{Fetcher, pieces, version::strong_etag},
@@ -53,10 +53,6 @@ use crate::{
     request::{Caller, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
     server_timing,
 };
-
-/// How long a request waits for this node to catch up with the purges that the requester knows: two round trips to a
-/// control plane.
-const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
 /// A fill request from another node to this node as the shield of a key.
 #[derive(Debug)]
@@ -241,10 +237,9 @@ impl Relay {
         let (frames, receiver) = mpsc::channel(FRAME_QUEUE_MAX);
         let relay = self.clone();
         tokio::spawn(async move {
+            let out = FrameSender::new(frames, &relay.services().upstream.timeouts);
             // A requester that disconnects early is not an error.
-            let _ = relay
-                .relay_to(FrameSender::new(frames), relay_request)
-                .await;
+            let _ = relay.relay_to(out, relay_request).await;
         });
         receiver
     }
@@ -266,7 +261,7 @@ impl Relay {
         let purged = protocol::parse_purge_position(&relay_request.fields);
         let purges = &self.services().purges;
         let wait_max = match purges.doubt() {
-            None => CATCH_UP_MAX,
+            None => self.services().upstream.timeouts.purge_catch_up,
             // This node may be out of sync with the purge log, so do not wait for it to catch up: only a control plane
             // can fix that.
             Some(_) => Duration::ZERO,
@@ -556,7 +551,7 @@ async fn relay_body(
                 frames.clear();
                 batched = 0;
                 let read_timeout = match is_stored {
-                    true => READ_TIMEOUT,
+                    true => out.read_timeout,
                     false => Duration::MAX,
                 };
                 match out.wait(timeout(read_timeout, next)).await? {

@@ -41,9 +41,6 @@ const PARTICIPANTS_MAX: usize = 64;
 const LAG_PIECES_MAX: u32 = WINDOW_MAX;
 /// The factor that reduces a node's share of a swarm's pieces after it was late with one.
 const LATE_SHARE: f64 = 0.25;
-/// Timeout for reading a piece from disk. After it, the disk counts as stalled and the requester should use another
-/// source.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum weight of a node in the assignment of pieces (the maximum is 1), so that a node that was once slow still
 /// gets one occasionally.
 const SHARE_MIN: f64 = 1.0 / 64.0;
@@ -425,7 +422,7 @@ impl Member {
             };
             out.send(&[Frame::Piece(at)]).await?;
             if is_own {
-                let read = timeout(READ_TIMEOUT, self.body.read_piece(index));
+                let read = timeout(out.read_timeout, self.body.read_piece(index));
                 let Ok(Ok(mut bytes)) = out.wait(read).await? else {
                     // Reading the piece failed on this node, so report no upstream failure. With no end frame, the
                     // requester resumes from another source.

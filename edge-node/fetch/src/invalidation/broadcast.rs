@@ -17,9 +17,6 @@ use crate::request::SiteRequest;
 
 /// Maximum number of nodes notified concurrently of one change.
 const CONCURRENT_NOTIFICATIONS_MAX: usize = 8;
-/// How long the response waits for other nodes to be notified, so that a client that next uses another node usually
-/// sees its own change.
-const WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Maximum number of URLs declared changed by one response that are broadcast to other nodes.
 const DECLARED_BROADCAST_MAX: usize = 16;
@@ -97,7 +94,8 @@ impl Invalidation {
         if !unresponsive.is_empty() {
             drop(self.notify(unresponsive, slot.clone()));
         }
-        let _ = timeout(WAIT_MAX, self.notify(others, slot)).await;
+        let wait_max = self.services.upstream.timeouts.notify;
+        let _ = timeout(wait_max, self.notify(others, slot)).await;
     }
 
     /// Notifies these nodes in a background task, which holds the broadcast `slot`.

@@ -32,8 +32,6 @@ const HEADER: &str = "x-cache-invalidate";
 const PATHS_MAX: usize = 100;
 /// Maximum path length in bytes. With a longer path, the whole site is purged.
 const PATH_BYTES_MAX: usize = 1_024;
-/// How long the response waits for the purge to reach the purge log.
-const WAIT_MAX: Duration = Duration::from_millis(250);
 /// Pause between two purges of a site.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum attempts to submit a purge while no control plane responds, spanning half a minute.
@@ -160,7 +158,7 @@ impl Invalidation {
         let (first, is_done) = oneshot::channel();
         tokio::spawn(async move { submitter.submit_declared(&site, first).await });
         // On a timeout, the background task keeps submitting the purge.
-        let _ = timeout(WAIT_MAX, is_done).await;
+        let _ = timeout(self.services.upstream.timeouts.notify, is_done).await;
     }
 
     /// Submits the pending purges of `site` until none are left. Drops `first` after the first purge.

@@ -29,6 +29,8 @@ pub(crate) struct KeepAliveLimits {
     pub(super) address_ttl: Duration,
     /// Whether spare connections to distant servers are opened.
     pub(super) has_spares: bool,
+    /// The [time without a byte](cluster::timeouts::Timeouts::stalled_link) after which a shared connection is retired.
+    pub(crate) stall_timeout: Duration,
 }
 
 impl KeepAliveLimits {
@@ -38,6 +40,7 @@ impl KeepAliveLimits {
         surplus_idle_max: Duration::from_secs(10),
         address_ttl: Duration::from_secs(30),
         has_spares: true,
+        stall_timeout: Duration::MAX,
     };
 
     /// Limits for cluster nodes, whose keep-alive timeout is two minutes. Gossip reports address changes.
@@ -46,6 +49,7 @@ impl KeepAliveLimits {
         surplus_idle_max: Duration::from_secs(30),
         address_ttl: AGE_MAX,
         has_spares: false,
+        stall_timeout: Duration::MAX,
     };
 
     /// Closes the surplus connections in `idle`, which is sorted by last use, most recent last.

@@ -59,9 +59,6 @@ const HEADER_LIST_BYTES_MAX: u32 = (HEAD_READ_MAX + 32 * HEADER_COUNT_MAX) as u3
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// The connection is closed when a ping gets no reply for this long.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// If a request is abandoned after this long without a byte on its connection, the connection takes no more requests:
-/// it may be hung although new connections work.
-const STALL_TIMEOUT: Duration = Duration::from_millis(750);
 /// Maximum age at which a connection still counts as new, so that a burst of requests that need a new connection does
 /// not open one each.
 const NEW_AGE_MAX: Duration = Duration::from_secs(1);
@@ -118,8 +115,9 @@ impl OpenConnection {
 struct ReceiveState {
     counter: Arc<ReadCounter>,
     has_responded: AtomicBool,
-    /// Whether a request on this connection received nothing for [`STALL_TIMEOUT`].
+    /// Whether a request on this connection received nothing for `stall_timeout`.
     is_stalled: AtomicBool,
+    stall_timeout: Duration,
     /// The number of large responses in progress.
     large_responses: Arc<AtomicUsize>,
 }
@@ -161,7 +159,7 @@ impl MultiplexedPool {
                 // Remove the oldest connection to make room. Its requests in flight continue.
                 node.shared.remove(0);
             }
-            let connection = Connection::open(connect(), STREAM_WINDOW, now);
+            let connection = Connection::open(connect(), STREAM_WINDOW, self.limits, now);
             let pending = connection.join();
             node.shared.push(connection);
             pending.expect("a new connection has a free slot")
@@ -264,12 +262,13 @@ impl Connection {
     pub(super) fn open(
         connect: impl Future<Output = Result<BoxStream, SendError>> + Send + 'static,
         stream_window: u32,
+        limits: KeepAliveLimits,
         now: Instant,
     ) -> Self {
         let (opened, state) = watch::channel(State::Opening);
         // Open in a task: other requests wait for the connection even if the first one is cancelled.
         tokio::spawn(async move {
-            opened.send_replace(match open(connect, stream_window).await {
+            opened.send_replace(match open(connect, stream_window, limits).await {
                 Ok(open) => State::Open(open),
                 Err(error) => State::Failed(error.fault, error.detail),
             });
@@ -367,7 +366,7 @@ struct StallGuard {
 impl Drop for StallGuard {
     fn drop(&mut self) {
         let is_stalled = self.receive_state.counter.bytes_read() == self.bytes_read;
-        if is_stalled && self.since.elapsed() >= STALL_TIMEOUT {
+        if is_stalled && self.since.elapsed() >= self.receive_state.stall_timeout {
             self.receive_state.is_stalled.store(true, Relaxed);
         }
     }
@@ -432,6 +431,7 @@ impl Stream {
 async fn open(
     connect: impl Future<Output = Result<BoxStream, SendError>>,
     stream_window: u32,
+    limits: KeepAliveLimits,
 ) -> Result<OpenConnection, SendError> {
     let (stream, counter) = CountingStream::new(connect.await?);
     let handshake = http2_builder(stream_window)
@@ -444,6 +444,7 @@ async fn open(
         counter,
         has_responded: AtomicBool::new(false),
         is_stalled: AtomicBool::new(false),
+        stall_timeout: limits.stall_timeout,
         large_responses: Arc::default(),
     });
     Ok(OpenConnection {

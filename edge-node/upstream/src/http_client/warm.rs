@@ -40,12 +40,12 @@ impl Pool {
             connect: WARM_UP_TIMEOUT,
             head: WARM_UP_TIMEOUT,
         };
-        let (opener, key) = (self.opener.clone(), to.key.clone());
+        let (opener, limits, key) = (self.opener.clone(), self.opener.limits, to.key.clone());
         let connect = async move {
             let connected = tokio::time::timeout(timeouts.connect, opener.connect(&to)).await;
             Ok(connected.map_err(|_| timeouts.connect_timeout_error())??.0)
         };
-        let connection = Connection::open(connect, WARM_STREAM_WINDOW, Instant::now());
+        let connection = Connection::open(connect, WARM_STREAM_WINDOW, limits, Instant::now());
         let exchanges = padding.map(|request| async {
             let stream = connection.join().ok_or_else(no_stream)?.stream().await?;
             let mut body = WarmStream(stream)

@@ -23,7 +23,7 @@ use tokio::{
 use tracing::debug;
 
 use super::Origins;
-use crate::lock;
+use crate::{distances::Distances, lock};
 
 /// Time between two latency measurements of a site's origins. With a thousand nodes, an origin sees three connections a
 /// second.
@@ -34,8 +34,9 @@ const INITIAL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Successes in a row after which a site is measured every [`INTERVAL`].
 const INITIAL_SAMPLES: u32 = 3;
-/// Failures in a row after which an origin no longer counts as near.
-const FAILURES_MAX: u32 = 3;
+/// The latency is the shortest of this many recent measurements; anything above it may be queueing, or a pause of a
+/// machine. An origin is unreachable if all of them failed.
+const RECENT_SAMPLES: usize = 3;
 /// An origin that takes longer to connect to is not near.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The times to close a connection that indicate a tunnel, if that many samples in a row are in this range. A shorter
@@ -46,49 +47,49 @@ const TUNNEL_SAMPLES: usize = 3;
 const ORIGINS_MEASURED_MAX: usize = 4;
 /// Maximum number of sites whose origin latency is measured concurrently.
 const CONCURRENCY_MAX: usize = 8;
-/// When a measured connect time is higher than the latency estimate, the estimate rises by this fraction of the
-/// difference. The shortest recent time is the network latency; anything above it may be queueing.
-const DRIFT: f64 = 0.25;
 /// The advertised origin latency is updated only when the estimate differs from it by more than this factor, so that
 /// noise does not move keys to other shields.
 const CHANGE_FACTOR: f64 = 1.25;
+/// A measurement that exceeds the advertised latency by this much more is repeated soon, in milliseconds.
+const NOISE_MS: f64 = 1.0;
 
 /// The latency of one site's origins.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct Latency {
-    /// The connect time to the origin, in milliseconds: as measured, and as advertised to other nodes.
-    times: Option<(f64, f64)>,
+    /// The recent connect times in milliseconds, newest first; [`UNREACHABLE_MS`] for a failure.
+    recent_ms: [f64; RECENT_SAMPLES],
+    /// The connect time that other nodes are told.
+    advertised_ms: f64,
     successes: u32,
     failures: u32,
     due: Option<Instant>,
 }
 
 impl Latency {
+    const UNKNOWN: Self = Self {
+        recent_ms: [UNREACHABLE_MS; RECENT_SAMPLES],
+        advertised_ms: UNREACHABLE_MS,
+        successes: 0,
+        failures: 0,
+        due: None,
+    };
+
     /// Records a measurement; `None` if no origin could be reached.
     fn record(&mut self, ms: Option<f64>, now: Instant) {
-        match ms {
-            Some(ms) => {
-                self.failures = 0;
-                self.successes = self.successes.saturating_add(1);
-                self.times = Some(match self.times {
-                    None => (ms, ms),
-                    Some((existing, advertised)) => {
-                        let ms = ms.min(existing + DRIFT * (ms - existing).max(0.0));
-                        let same =
-                            (advertised / CHANGE_FACTOR..advertised * CHANGE_FACTOR).contains(&ms);
-                        (ms, if same { advertised } else { ms })
-                    }
-                });
-            }
-            None => {
-                self.failures = self.failures.saturating_add(1);
-                self.successes = 0;
-                if self.failures >= FAILURES_MAX {
-                    self.times = None;
-                }
-            }
+        (self.successes, self.failures) = match ms {
+            Some(_) => (self.successes.saturating_add(1), 0),
+            None => (0, self.failures.saturating_add(1)),
+        };
+        let ms = ms.unwrap_or(UNREACHABLE_MS);
+        self.recent_ms.rotate_right(1);
+        self.recent_ms[0] = ms;
+        let shortest = self.recent_ms.into_iter().fold(ms, f64::min);
+        let similar = self.advertised_ms / CHANGE_FACTOR..self.advertised_ms * CHANGE_FACTOR;
+        if !similar.contains(&shortest) {
+            self.advertised_ms = shortest;
         }
-        let pause = match self.successes < INITIAL_SAMPLES {
+        let is_doubtful = ms > self.advertised_ms * CHANGE_FACTOR + NOISE_MS;
+        let pause = match self.successes < INITIAL_SAMPLES || is_doubtful {
             // The longer an origin is unreachable, the more rarely it is tried.
             true => {
                 RETRY_INTERVAL_MAX.min(INITIAL_INTERVAL.saturating_mul(1 << self.failures.min(16)))
@@ -118,28 +119,33 @@ impl Origins {
 }
 
 /// Latency to the origins of all sites whose shields depend on it, by [label](origin_label).
-#[derive(Debug, Default)]
-pub(super) struct Latencies(Mutex<HashMap<String, Latency>>);
+#[derive(Debug)]
+pub(super) struct Latencies {
+    by_label: Mutex<HashMap<String, Latency>>,
+    distances: Distances,
+}
 
 impl Latencies {
+    pub(super) fn new(distances: Distances) -> Self {
+        Self {
+            by_label: Mutex::default(),
+            distances,
+        }
+    }
+
     /// Returns the latencies to advertise, by label, in milliseconds; [`UNREACHABLE_MS`] if no origin is reachable.
     pub(super) fn advertised(&self) -> BTreeMap<String, f64> {
-        let existing = lock(&self.0);
-        let advertised = |latency: &Latency| {
-            latency
-                .times
-                .map_or(UNREACHABLE_MS, |(_, advertised)| advertised)
-        };
+        let existing = lock(&self.by_label);
         let advertised = existing
             .iter()
-            .map(|(site, latency)| (site.clone(), advertised(latency)));
+            .map(|(label, latency)| (label.clone(), latency.advertised_ms));
         advertised.collect()
     }
 
     /// Schedules a measurement now, because a request could not connect to an origin of `site`. Routes must not lead
     /// to a node that has lost its connection to the origin.
     pub(super) fn expedite(&self, site: &Site) {
-        let mut existing = lock(&self.0);
+        let mut existing = lock(&self.by_label);
         let latency = origin_label(site).and_then(|label| existing.get_mut(&*label));
         if let Some(latency) = latency.filter(|latency| latency.successes >= INITIAL_SAMPLES) {
             latency.due = None;
@@ -158,7 +164,7 @@ impl Latencies {
         let labelled: BTreeMap<String, &Site> = labelled.collect();
         let mut sites: Vec<_> = labelled.into_iter().take(ORIGINS_MAX).collect();
         {
-            let mut existing = lock(&self.0);
+            let mut existing = lock(&self.by_label);
             existing.retain(|known, _| sites.iter().any(|(label, _)| label == known));
             sites.retain(|(label, _)| {
                 existing
@@ -169,28 +175,30 @@ impl Latencies {
         let net = &net;
         stream::iter(sites)
             .for_each_concurrent(CONCURRENCY_MAX, |(label, site)| async move {
-                let ms = connect_ms(&net(site), site).await;
+                let mut took = connect_time(&net(site), site).await;
+                if !lock(&self.by_label).contains_key(&label) {
+                    // The first result moves shields at once, so it must not rest on one sample.
+                    let again = connect_time(&net(site), site).await;
+                    took = took.into_iter().chain(again).min();
+                }
+                let ms = took.map(|took| self.distances.origin_ms(took));
                 debug!(site = site.name, ms, "origin measured");
-                let mut existing = lock(&self.0);
-                let latency = existing.entry(label).or_default();
+                let mut existing = lock(&self.by_label);
+                let latency = existing.entry(label).or_insert(Latency::UNKNOWN);
                 latency.record(ms, Instant::now());
             })
             .await;
     }
 }
 
-/// Measures the time to connect to the site's nearest origin, in milliseconds.
-async fn connect_ms(net: &dyn Net, site: &Site) -> Option<f64> {
+/// Measures the time to connect to the site's nearest origin.
+async fn connect_time(net: &dyn Net, site: &Site) -> Option<Duration> {
     let addresses = site.origins.iter().filter_map(Origin::address);
-    stream::iter(addresses.take(ORIGINS_MEASURED_MAX))
-        .filter_map(|(host, port)| async move {
-            let took = round_trip(net, &format!("{host}:{port}")).await?;
-            Some(took.as_secs_f64() * 1e3)
-        })
-        .collect::<Vec<f64>>()
-        .await
-        .into_iter()
-        .min_by(f64::total_cmp)
+    let mut times = Vec::new();
+    for (host, port) in addresses.take(ORIGINS_MEASURED_MAX) {
+        times.extend(round_trip(net, &format!("{host}:{port}")).await);
+    }
+    times.into_iter().min()
 }
 
 /// Measures the round trip to `address` as the time to connect. A loopback address may be the near end of a tunnel, such
@@ -225,48 +233,47 @@ mod tests {
 
     use super::*;
 
-    fn times(latency: &Latency) -> (f64, f64) {
-        latency.times.unwrap()
+    /// Records `samples`, and returns the latency that is advertised after each.
+    fn advertised(latency: &mut Latency, samples: &[Option<f64>]) -> Vec<f64> {
+        let record = |ms: &Option<f64>| {
+            latency.record(*ms, Instant::now());
+            latency.advertised_ms
+        };
+        samples.iter().map(record).collect()
     }
 
-    #[test]
-    fn advertised_latency_ignores_small_changes() {
-        let (mut latency, now) = (Latency::default(), Instant::now());
+    #[tokio::test(start_paused = true)]
+    async fn advertised_latency_ignores_small_changes() {
+        let (mut latency, now) = (Latency::UNKNOWN, Instant::now());
         assert!(latency.is_due(now));
-        latency.record(Some(90.0), now);
-        assert_eq!(times(&latency), (90.0, 90.0));
+        assert_eq!(advertised(&mut latency, &[Some(90.0)]), [90.0]);
         assert!(!latency.is_due(now) && latency.is_due(now + INITIAL_INTERVAL));
-        // Later measurements exclude the DNS lookup. A lower time applies at once; a higher one may be due to queueing,
-        // so it counts only in part.
-        latency.record(Some(20.0), now);
-        latency.record(Some(24.0), now);
-        assert_eq!(times(&latency), (21.0, 20.0));
+        // Later measurements exclude the DNS lookup. A lower time applies at once.
+        let samples = [20.0, 24.0, 24.0, 24.0, 17.0].map(Some);
+        assert_eq!(advertised(&mut latency, &samples), [20.0; 5]);
         assert!(!latency.is_due(now + INITIAL_INTERVAL) && latency.is_due(now + INTERVAL));
-        for _ in 0..30 {
-            latency.record(Some(60.0), now);
-        }
-        let (ms, advertised) = times(&latency);
-        assert!(
-            ms > 59.0 && (48.0..=60.0).contains(&advertised),
-            "{ms} {advertised}"
-        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_higher_latency_is_advertised_only_when_further_samples_confirm_it() {
+        let (mut latency, now) = (Latency::UNKNOWN, Instant::now());
+        let samples = [2.0, 2.0, 2.0, 300.0, 2.0, 300.0, 300.0].map(Some);
+        assert_eq!(advertised(&mut latency, &samples), [2.0; 7]);
+        assert!(latency.is_due(now + INITIAL_INTERVAL));
+        assert_eq!(advertised(&mut latency, &[Some(60.0)]), [60.0]);
+        assert!(!latency.is_due(now + INITIAL_INTERVAL));
     }
 
     #[test]
     fn repeated_failures_clear_the_measured_origin_latency() {
-        let (mut latency, now) = (Latency::default(), Instant::now());
-        latency.record(Some(5.0), now);
-        latency.record(None, now);
-        latency.record(None, now);
-        assert_eq!(times(&latency), (5.0, 5.0));
-        latency.record(None, now);
-        assert_eq!(latency.times, None);
+        let mut latency = Latency::UNKNOWN;
+        let outage = advertised(&mut latency, &[Some(5.0), None, None, None]);
+        assert_eq!(outage, [5.0, 5.0, 5.0, UNREACHABLE_MS]);
         for _ in 0..100 {
-            latency.record(None, now);
-            assert!(latency.is_due(now + INTERVAL));
+            latency.record(None, Instant::now());
+            assert!(latency.is_due(Instant::now() + RETRY_INTERVAL_MAX));
         }
-        latency.record(Some(7.0), now);
-        assert_eq!(times(&latency), (7.0, 7.0));
+        assert_eq!(advertised(&mut latency, &[Some(7.0)]), [7.0]);
     }
 
     #[tokio::test]
@@ -286,7 +293,7 @@ mod tests {
             site("gone", &[&gone], Shield::Cluster),
             site("own", &[&here], Shield::Region),
         ];
-        let existing = Latencies::default();
+        let existing = Latencies::new(Distances::Measured);
         existing.measure(|_| SystemNet, sites.iter()).await;
         let advertised = existing.advertised();
         assert_eq!(advertised.keys().collect::<Vec<_>>(), ["both", "gone"]);

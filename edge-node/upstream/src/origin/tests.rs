@@ -43,7 +43,7 @@ impl Fixture {
         site.first_byte_timeout = Span(Duration::from_secs(20));
         site.between_bytes_timeout = Span(Duration::from_secs(20));
         Self {
-            origins: Origins::new(net, events.clone(), credentials),
+            origins: Origins::new(net, events.clone(), credentials, Distances::Measured),
             events,
             site,
         }

@@ -13,12 +13,7 @@ use runtime::clock::Clock;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::{
-    PeerError, Peers,
-    headers::is_impersonal,
-    health::Health,
-    timeouts::{CONNECT_TIMEOUT, HEAD_TIMEOUT, connect_timeout},
-};
+use super::{PeerError, Peers, headers::is_impersonal, health::Health};
 use crate::http_client::{self, Pool, RequestTimeouts, TimedResponse};
 
 /// Timeout for a whole document.
@@ -41,8 +36,8 @@ impl PeerClient {
     /// Returns the timeouts for requests to `to`.
     pub(crate) fn timeouts(&self, to: &NodeId) -> RequestTimeouts {
         RequestTimeouts {
-            connect: connect_timeout(self.health.round_trip_ms(to)),
-            head: HEAD_TIMEOUT,
+            connect: self.health.timeouts.connect(self.health.round_trip_ms(to)),
+            head: self.health.timeouts.head,
         }
     }
 
@@ -98,8 +93,8 @@ impl PeerClient {
         headers: &HeaderMap,
     ) -> Result<TimedResponse, PeerError> {
         let timeouts = RequestTimeouts {
-            connect: CONNECT_TIMEOUT,
-            head: HEAD_TIMEOUT,
+            connect: self.health.timeouts.connect_max,
+            head: self.health.timeouts.head,
         };
         let request = || self.request(to, addr, path, headers.clone());
         self.pool.send_with_retry(request, timeouts).await

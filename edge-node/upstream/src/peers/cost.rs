@@ -373,7 +373,7 @@ impl Peers {
 
     /// Records the timing of a fetch for `path`.
     pub fn record_fetch(&self, site: &Site, path: &str, from: FetchSource, sample: Sample) {
-        if self.is_enabled() {
+        if self.is_enabled() && self.health().distances.are_measured() {
             self.0.costs.add(site, path, from, sample, Instant::now());
         }
     }

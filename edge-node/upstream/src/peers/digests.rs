@@ -30,7 +30,6 @@ use super::{
     allowance::DigestRateLimit,
     digest_accuracy::{Distrust, DistrustReason, can_hold},
     health::{PeerHealth, Severity},
-    timeouts::CONNECT_TIMEOUT,
 };
 use crate::{control_plane::retry_after, events::Events, http_client::RequestTimeouts};
 
@@ -47,8 +46,6 @@ const PULLS_MAX: usize = 4;
 /// Shortest time between two pulls from a peer. If a peer changes all the time, each delta is then worth its request.
 /// Digests are seconds old at most.
 const PULL_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Timeout for the response headers. The peer encodes a large snapshot before it sends them.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time for a pull: a snapshot of the largest size takes this long at ten megabits per second.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes charged for a truncated response, whose real size is unknown.
@@ -273,8 +270,7 @@ impl DigestPuller {
                 subscription.failures = 0;
                 subscription.not_before = now + wait.max(PULL_INTERVAL_MIN);
                 if let Some(round_trip) = pulled.round_trip {
-                    let ms = round_trip.as_secs_f64() * 1e3;
-                    self.client.health.with(peer, |h| h.measured(ms, now));
+                    self.client.health.record_round_trip(peer, round_trip);
                 }
                 self.digests
                     .change(|all| drop(all.insert(peer.clone(), pulled.digest.clone())));
@@ -376,8 +372,8 @@ async fn pull_once(
     };
     let request = || client.request(peer, addr, &path, HeaderMap::new());
     let timeouts = RequestTimeouts {
-        connect: CONNECT_TIMEOUT,
-        head: HEAD_TIMEOUT,
+        connect: client.health.timeouts.connect_max,
+        head: client.health.timeouts.digest_head,
     };
     let deadline = Instant::now() + PULL_TIMEOUT;
     let response = client

@@ -110,14 +110,13 @@ impl Peers {
             }
             hedged = Some(second).filter(|_| self.may_hedge());
         }
-        let is_hedged = hedged.is_some();
-        let mut response = pin!(self.await_unless_hung(&first.id, late_after, is_hedged, response));
+        let mut response = pin!(self.await_unless_hung(&first.id, late_after, response));
         let Some(second) = hedged else {
             return outcome(0, 1, response.await);
         };
         let hedge = pin!(self.fetch_from(second, key, headers, &wanted));
         let late_after = self.0.health.late_after(&second.id);
-        let mut hedge = pin!(self.await_unless_hung(&second.id, late_after, true, hedge));
+        let mut hedge = pin!(self.await_unless_hung(&second.id, late_after, hedge));
         let result = tokio::select! {
             biased;
             first = response.as_mut() => match first {
@@ -127,8 +126,8 @@ impl Peers {
             second = hedge.as_mut() => match second {
                 Ok(object) => {
                     // Record only how long the first peer has taken so far, not a failure.
-                    let ms = started.elapsed().as_secs_f64() * 1e3;
-                    self.0.health.record_response_time(&first.id, ms);
+                    let took = started.elapsed();
+                    self.0.health.record_response_time(&first.id, took);
                     self.start_probe(&first.id, CHECK_INTERVAL);
                     outcome(1, 2, Ok(object))
                 }
@@ -194,9 +193,8 @@ impl Peers {
             Err(_) => {}
         }
         let ((mut object, round_trip), request) = request.on_response(result)?;
-        if let Some(round_trip) = round_trip {
-            let ms = round_trip.as_secs_f64() * 1e3;
-            self.0.health.record_response_time(&candidate.id, ms);
+        if let Some(took) = round_trip {
+            self.0.health.record_response_time(&candidate.id, took);
         }
         self.record_size(object.manifest.length);
         object.pieces.report_to(request);

@@ -6,6 +6,7 @@ use std::{pin::pin, time::Duration};
 
 use cluster::{membership::node::NodeId, wire};
 use http::HeaderMap;
+use runtime::timer::timeout_excluding_stalls;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
@@ -13,7 +14,6 @@ use super::{
     PeerClient, PeerError, Peers,
     health::{PeerHealth, PeerState, Severity, Suspicion},
     hedging,
-    timeouts::timeout_excluding_stalls,
 };
 
 /// How often a request to a suspect peer checks the probe's result. A peer that has sent anything since the last check
@@ -22,9 +22,6 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before the first check on a response that has begun, and the time between two probes: the shield of a slow
 /// origin may send nothing for long, while many requests wait for it.
 const QUIET_PERIOD: Duration = Duration::from_millis(250);
-/// A probe is late when this many consecutive checks find it slower than a usual response. A single check may come
-/// right after a stall of this process.
-const LATE_CHECKS: u32 = 2;
 /// Minimum and maximum backoff between unanswered probes.
 const PROBE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The wait for a probe's response is split into sleeps of this length, to detect when this machine is busy.
@@ -97,23 +94,8 @@ impl Peers {
         }
     }
 
-    /// Checks whether a waiting request should move on before `peer` is known to hang: the probe is late too, and the
-    /// budget allows a hedge. `late_after` is the hedge delay, and `late_checks` counts consecutive checks with a late
-    /// probe.
-    fn should_hedge(
-        &self,
-        peer: &NodeId,
-        late_after: Option<Duration>,
-        late_checks: &mut u32,
-    ) -> bool {
-        let silence = self.0.health.silent_for(peer);
-        let is_late = late_after.is_some_and(|late_after| silence > late_after);
-        *late_checks = if is_late { *late_checks + 1 } else { 0 };
-        *late_checks == LATE_CHECKS && self.may_hedge()
-    }
-
-    /// Waits for the `response` of `peer`, or for its start. Gives up if the peer hangs, or in order to hedge, unless
-    /// another request already runs in parallel (`is_hedged`). `late_after` is the hedge delay, if known.
+    /// Waits for the `response` of `peer`, or for its start. Gives up if the peer hangs. `late_after` is the hedge
+    /// delay, if known.
     ///
     /// # Errors
     ///
@@ -122,22 +104,18 @@ impl Peers {
         &self,
         peer: &NodeId,
         late_after: Option<Duration>,
-        is_hedged: bool,
         response: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
         let health = &self.0.health;
         let round_trip_ms = health.round_trip_ms(peer);
         let mut response = pin!(response);
-        let probe_after = hedging::probe_after(round_trip_ms, late_after);
+        let probe_after = hedging::probe_after(self.timeouts(), round_trip_ms, late_after);
         if let Ok(response) = timeout(probe_after, response.as_mut()).await {
             return response;
         }
-        let silence = hedging::unresponsive_after(round_trip_ms, late_after);
-        let mut late_checks = 0;
+        let silence = hedging::unresponsive_after(self.timeouts(), round_trip_ms, late_after);
         for _ in 0..silence.as_millis() / CHECK_INTERVAL.as_millis() {
-            if health.is_suspected(peer)
-                || !is_hedged && self.should_hedge(peer, late_after, &mut late_checks)
-            {
+            if health.is_suspected(peer) {
                 return Err(PeerError::Timeout);
             }
             self.start_probe(peer, CHECK_INTERVAL);
@@ -200,8 +178,8 @@ async fn probe_until_responsive(peers: Peers, client: PeerClient, peer: NodeId, 
             health.with(&peer, |health| health.escalate_suspicion(long, silent, now))
         };
         let round_trip_ms = health.round_trip_ms(&peer);
-        let usual = hedging::probe_late_after(round_trip_ms);
-        let longest = hedging::unresponsive_after(round_trip_ms, None);
+        let usual = peers.timeouts().probe(round_trip_ms);
+        let longest = hedging::unresponsive_after(peers.timeouts(), round_trip_ms, None);
         let begun = Instant::now();
         let mut response = pin!(client.send(&peer, &addr, wire::PING, &headers));
         let mut result = adaptive_timeout(usual, longest, response.as_mut()).await;
@@ -400,7 +378,11 @@ mod tests {
         let id = &fixture.peer.id;
         for _ in 0..40 {
             // Establish a hedge delay, and fill the hedge budget.
-            fixture.peers.0.health.record_response_time(id, 100.0);
+            fixture
+                .peers
+                .0
+                .health
+                .record_response_time(id, Duration::from_millis(100));
             let _ = fixture.peers.hedge_after(id);
         }
         let (_, mut request) = fixture.peers.begin_request(id).unwrap();

@@ -5,11 +5,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-use cluster::membership::node::NodeId;
+use cluster::{membership::node::NodeId, timeouts::Timeouts};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use super::{
     digest_accuracy::DigestAccuracy,
     hedging::{self, RecentSamples},
 };
-use crate::lock;
+use crate::{distances::Distances, lock};
 
 /// Length of the first ejection: long enough to protect current requests, short enough for a brief failure.
 const EJECTION_MIN: Duration = Duration::from_secs(1);
@@ -27,9 +27,6 @@ pub(crate) const EJECTION_MAX: Duration = Duration::from_secs(60);
 const PROBE_MAX: Duration = Duration::from_secs(30);
 /// How long a peer that reported being busy ranks below others.
 const BUSY_FOR: Duration = Duration::from_secs(2);
-/// How long a body may stall while a probe of its peer is unanswered and this machine is busy: twice the probe timeout.
-/// The probe alone cannot bound the wait, because it takes longer on a busier machine.
-const BUSY_BODY_TIMEOUT: Duration = Duration::from_millis(1_600);
 /// Weight of the newest outcome in the error average.
 const ERRORS_ALPHA: f64 = 0.3;
 /// Errors lose half their weight in this time. Otherwise a peer that gets no requests would stay bad for ever.
@@ -90,10 +87,15 @@ pub(super) enum Suspicion {
 impl Suspicion {
     /// Checks whether to abandon a body that has sent nothing for `quiet`, if gaps of up to `gap_max` are normal for
     /// it.
-    pub(super) fn aborts_body(self, quiet: Duration, gap_max: Duration) -> bool {
+    pub(super) fn aborts_body(
+        self,
+        timeouts: &Timeouts,
+        quiet: Duration,
+        gap_max: Duration,
+    ) -> bool {
         match self {
             Self::None | Self::Probing => false,
-            Self::Suspected => quiet >= gap_max.max(BUSY_BODY_TIMEOUT),
+            Self::Suspected => quiet >= gap_max.max(timeouts.stalled_body_when_busy),
             Self::Hanging => quiet >= gap_max,
             Self::Unresponsive => true,
         }
@@ -111,8 +113,6 @@ pub struct PeerHealth {
     probing_until: Option<Instant>,
     busy_until: Option<Instant>,
     suspicion: Suspicion,
-    /// When the last probe began.
-    probed_at: Option<Instant>,
     /// When anything was last received from the peer.
     last_received_at: Option<Instant>,
     /// When response data was last received from the peer, not counting probes.
@@ -232,7 +232,6 @@ impl PeerHealth {
         let begins = self.suspicion == Suspicion::None && !was_active;
         if begins {
             self.suspicion = Suspicion::Probing;
-            self.probed_at = Some(now);
         }
         begins
     }
@@ -278,13 +277,6 @@ impl PeerHealth {
         self.suspicion = Suspicion::None;
     }
 
-    /// Returns how long the peer has sent nothing during the current probe; zero without a probe.
-    pub(super) fn silent_for(&self, now: Instant) -> Duration {
-        let since = self.probed_at.max(self.last_received_at);
-        let since = since.filter(|_| self.suspicion != Suspicion::None);
-        since.map_or(Duration::ZERO, |at| now.saturating_duration_since(at))
-    }
-
     /// Returns how strongly the peer is suspected of hanging.
     pub(super) fn suspicion(&self) -> Suspicion {
         self.suspicion
@@ -298,9 +290,12 @@ impl PeerHealth {
     /// Records a round trip of `ms` milliseconds.
     pub fn measured(&mut self, ms: f64, now: Instant) {
         self.response_times.push(ms);
-        let average = self.round_trip.map_or(ms, |(old, _)| {
-            old + ROUND_TRIP_ALPHA * (ms.min(ROUND_TRIP_JUMP_MAX * old) - old)
-        });
+        let average = match self.round_trip {
+            None => ms,
+            // A slow first sample would otherwise weigh on the average for dozens more.
+            Some((old, _)) if self.distance_ms().is_none() && ms * ROUND_TRIP_JUMP_MAX < old => ms,
+            Some((old, _)) => old + ROUND_TRIP_ALPHA * (ms.min(ROUND_TRIP_JUMP_MAX * old) - old),
+        };
         self.round_trip = Some((average, now));
         let distance = self.distance.get_or_insert(Distance {
             shortest_ms: [ms; 2],
@@ -384,12 +379,24 @@ fn ejection(nth: u32) -> Duration {
 /// The health of all peers. [`Health::retain`] limits the number of entries.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
+    /// The timeouts by which peers are judged.
+    pub(crate) timeouts: Arc<Timeouts>,
+    /// The source of their round-trip times.
+    pub(crate) distances: Distances,
     peers: Mutex<HashMap<NodeId, PeerHealth>>,
     /// Recent response times of all peers, each divided by the median of its peer.
     response_times: Mutex<RecentSamples>,
 }
 
 impl Health {
+    pub(crate) fn new(timeouts: Arc<Timeouts>, distances: Distances) -> Self {
+        Self {
+            timeouts,
+            distances,
+            ..Self::default()
+        }
+    }
+
     /// Returns the current health of `peer`.
     pub(crate) fn of(&self, peer: &NodeId) -> PeerHealth {
         lock(&self.peers).get(peer).cloned().unwrap_or_default()
@@ -404,8 +411,15 @@ impl Health {
         }
     }
 
-    /// Records that `peer` responded after `ms` milliseconds, or that the request was abandoned after that long.
-    pub(crate) fn record_response_time(&self, peer: &NodeId, ms: f64) {
+    /// Records a round trip to `peer` that `took` this long.
+    pub(crate) fn record_round_trip(&self, peer: &NodeId, took: Duration) {
+        let ms = self.distances.peer_ms(peer, took);
+        self.with(peer, |health| health.measured(ms, Instant::now()));
+    }
+
+    /// Records that a holder's response `took` this long, or that the request was abandoned after that long.
+    pub(crate) fn record_response_time(&self, peer: &NodeId, took: Duration) {
+        let ms = self.distances.peer_ms(peer, took);
         let median = self.with(peer, |health| {
             health.measured(ms, Instant::now());
             health.response_times.percentile(0.5)
@@ -418,7 +432,7 @@ impl Health {
     /// Returns the time after which a response of `peer` is late; `None` while there are too few samples.
     pub(crate) fn late_after(&self, peer: &NodeId) -> Option<Duration> {
         let own = lock(&self.peers).get(peer)?.response_times.clone();
-        hedging::delay(&own, &lock(&self.response_times))
+        hedging::delay(&self.timeouts, &own, &lock(&self.response_times))
     }
 
     /// Returns the average round-trip time of `peer` in milliseconds, once measured.
@@ -433,14 +447,6 @@ impl Health {
     ) -> T {
         let peers = lock(&self.peers);
         read(&|peer| peers.get(peer)?.distance_ms())
-    }
-
-    /// Returns how long `peer` has sent nothing during the current probe; zero without a probe.
-    pub(super) fn silent_for(&self, peer: &NodeId) -> Duration {
-        let now = Instant::now();
-        let peers = lock(&self.peers);
-        let health = peers.get(peer);
-        health.map_or(Duration::ZERO, |health| health.silent_for(now))
     }
 
     /// Returns how strongly `peer` is suspected of hanging.
@@ -590,10 +596,8 @@ mod tests {
         let mut health = PeerHealth::default();
         assert!(health.start_probe(recent_window, now) && !health.start_probe(recent_window, now));
         assert_eq!(health.state(now), PeerState::Good);
-        assert_eq!(health.silent_for(now + SECOND), SECOND);
         // Data of another response arrives from the peer, so it does not count as hung.
         health.record_activity(now + SECOND);
-        assert_eq!(health.silent_for(now + SECOND), Duration::ZERO);
         assert!(!health.escalate_suspicion(SECOND * 2, Suspicion::Unresponsive, now + SECOND * 2));
         assert!(!health.is_suspected());
 
@@ -613,7 +617,6 @@ mod tests {
         assert_eq!(health.state(then), PeerState::Ejected);
         health.clear_suspicion();
         assert_eq!(health.state(then), PeerState::Good);
-        assert_eq!(health.silent_for(then + SECOND), Duration::ZERO);
         // The peer has just responded, so it is alive.
         assert!(!health.start_probe(recent_window, then));
         assert!(health.start_probe(recent_window, then + recent_window));
@@ -630,10 +633,12 @@ mod tests {
             (Suspicion::Unresponsive, [true, true, true]),
         ] {
             let quiet = [SECOND / 2, SECOND, SECOND * 2];
-            let ends = quiet.map(|quiet| suspicion.aborts_body(quiet, SECOND));
+            let ends =
+                quiet.map(|quiet| suspicion.aborts_body(&Timeouts::default(), quiet, SECOND));
             assert_eq!(ends, expected, "{suspicion:?}");
         }
-        let has_long_gaps = Suspicion::Suspected.aborts_body(SECOND * 2, SECOND * 3);
+        let has_long_gaps =
+            Suspicion::Suspected.aborts_body(&Timeouts::default(), SECOND * 2, SECOND * 3);
         assert!(!has_long_gaps);
     }
 

@@ -8,30 +8,20 @@
 
 use std::time::Duration;
 
-use super::timeouts::{CONNECT_TIMEOUT, connect_timeout, round_trips_plus};
+use cluster::timeouts::Timeouts;
 
 /// Number of response times kept per peer, and overall: enough for a percentile, few enough to sort.
 const SAMPLES_MAX: usize = 64;
 /// Minimum number of samples for a percentile.
 const SAMPLES_MIN: usize = 8;
-/// Minimum hedge delay. Shorter delays are noise of the machine, not of the peer.
-const DELAY_MIN: Duration = Duration::from_millis(2);
 /// Minimum hedge delay as a multiple of the median. An earlier hedge gains too little.
 const MEDIANS_MIN: f64 = 1.5;
 /// The hedge budget: the maximum fraction of requests that may be hedged.
 pub(super) const SHARE_MAX: f64 = 0.05;
 /// Maximum number of hedges that the budget can save up for a burst.
 const SAVED_MAX: f64 = 10.0;
-/// Margin added to 1.5 times the hedge delay before a peer is suspected of hanging. The next shield may send a second
-/// request to the origin, so machine noise must not trigger that.
-const SUSPICION_MARGIN: Duration = Duration::from_millis(50);
 /// Round trips until a response arrives on a new connection: for TCP, for TLS and for the request.
 const NEW_CONNECTION_ROUND_TRIPS: u32 = 3;
-/// Margin added to several round trips before a probe is overdue. A hung peer is detected in about 250 ms.
-const PROBE_MARGIN: Duration = Duration::from_millis(150);
-/// Minimum timeout for a peer that sends nothing. An overloaded node (eight nodes and 400 clients on two cores) can
-/// take this long to respond, and skipping it may cost a second origin request.
-const UNRESPONSIVE_MIN: Duration = Duration::from_millis(800);
 /// Timeout for a peer with variable response times, as a multiple of its hedge delay.
 const LATE_FACTOR: u32 = 2;
 
@@ -71,42 +61,45 @@ impl RecentSamples {
 
 /// Returns how long to wait for a peer before hedging. `own` has its response times in milliseconds. `all` has the
 /// response times of all peers, each divided by the median of its peer. `None`: too few samples, do not hedge.
-pub(super) fn delay(own: &RecentSamples, all: &RecentSamples) -> Option<Duration> {
+pub(super) fn delay(
+    timeouts: &Timeouts,
+    own: &RecentSamples,
+    all: &RecentSamples,
+) -> Option<Duration> {
     let late = own.percentile(0.95)?;
     let median = own.percentile(0.5)?;
     let usual = all.percentile(0.95).map_or(late, |times| median * times);
     let delay = late.min(usual).max(median * MEDIANS_MIN);
     let delay = Duration::from_secs_f64(delay.max(0.0) / 1e3);
-    Some(delay.max(DELAY_MIN))
+    Some(delay.max(timeouts.hedge_min))
 }
 
-/// Returns how long a request may be unanswered before its peer is probed, and before the next shield is tried too.
-/// `late_after` is the hedge delay, which is measured on open connections. Without it, the connect timeout applies.
-pub(crate) fn probe_after(round_trip_ms: Option<f64>, late_after: Option<Duration>) -> Duration {
+/// Returns how long a request may be unanswered before its peer is probed. `late_after` is the hedge delay,
+/// which is measured on open connections. Without it, the connect timeout applies.
+pub(crate) fn probe_after(
+    timeouts: &Timeouts,
+    round_trip_ms: Option<f64>,
+    late_after: Option<Duration>,
+) -> Duration {
     let Some(late) = late_after else {
-        return connect_timeout(round_trip_ms);
+        return timeouts.connect(round_trip_ms);
     };
     let round_trip = Duration::from_secs_f64(round_trip_ms.unwrap_or_default().max(0.0) / 1e3);
     let on_new_connection = round_trip.saturating_mul(NEW_CONNECTION_ROUND_TRIPS);
     let usual = (late + late / 2).max(on_new_connection);
-    usual.saturating_add(SUSPICION_MARGIN).min(CONNECT_TIMEOUT)
-}
-
-/// Returns how long a probe may be unanswered, on a machine that is not busy.
-pub(super) fn probe_late_after(round_trip_ms: Option<f64>) -> Duration {
-    round_trips_plus(round_trip_ms, PROBE_MARGIN)
+    (usual + timeouts.late_margin).min(timeouts.connect_max)
 }
 
 /// Returns how long a peer may send nothing at all after a request: its connect timeout (several round trips plus the
 /// noise of a busy machine), or more if it is often late. `late_after` is the 95th percentile of its response times.
 pub(crate) fn unresponsive_after(
+    timeouts: &Timeouts,
     round_trip_ms: Option<f64>,
     late_after: Option<Duration>,
 ) -> Duration {
     let late = late_after.unwrap_or_default().saturating_mul(LATE_FACTOR);
-    connect_timeout(round_trip_ms)
-        .max(late)
-        .clamp(UNRESPONSIVE_MIN, CONNECT_TIMEOUT)
+    let usual = timeouts.connect(round_trip_ms).max(late);
+    usual.clamp(timeouts.unresponsive_min, timeouts.connect_max)
 }
 
 /// The budget of hedged requests.
@@ -155,6 +148,8 @@ mod tests {
 
     #[test]
     fn frequent_stalls_do_not_raise_the_hedge_delay() {
+        let timeouts = Timeouts::default();
+        let delay = |own: &_, all: &_| delay(&timeouts, own, all);
         let steady = recent((0..64).map(|i| 10.0 + f64::from(i % 4) * 4.0));
         let stalling = recent((0..64).map(|i| if i % 10 == 0 { 1_000.0 } else { 10.0 }));
         let usual = recent((0..64).map(|i| if i % 40 == 0 { 80.0 } else { 1.7 }));
@@ -168,12 +163,12 @@ mod tests {
         let alone = delay(&stalling, &RecentSamples::default());
         assert_eq!(alone, Some(Duration::from_secs(1)));
         assert_eq!(delay(&RecentSamples::default(), &usual), None);
-        assert_eq!(delay(&recent([0.1; 20]), &usual), Some(DELAY_MIN));
+        assert_eq!(delay(&recent([0.1; 20]), &usual), Some(timeouts.hedge_min));
     }
 
     #[test]
     fn timeouts_grow_with_response_times() {
-        let ms = Duration::from_millis;
+        let (ms, timeouts) = (Duration::from_millis, &Timeouts::default());
         for (round_trip_ms, late_after_ms, expected_ms) in [
             (None, None, 1_000),
             (Some(0.2), None, 800),
@@ -184,7 +179,7 @@ mod tests {
             (Some(1.0), Some(3_000), 1_000),
             (Some(400.0), Some(10), 1_000),
         ] {
-            let silence = unresponsive_after(round_trip_ms, late_after_ms.map(ms));
+            let silence = unresponsive_after(timeouts, round_trip_ms, late_after_ms.map(ms));
             let off = silence.abs_diff(ms(expected_ms));
             assert!(
                 off < ms(1),
@@ -198,18 +193,14 @@ mod tests {
             (Some(3_000), 1_000),
             (None, 504),
         ] {
-            let probe_delay = probe_after(Some(1.0), late_after_ms.map(ms));
+            let probe_delay = probe_after(timeouts, Some(1.0), late_after_ms.map(ms));
             assert_eq!(probe_delay, ms(expected_ms), "{late_after_ms:?}");
         }
         // The first response of a distant peer over a new connection must not trigger a probe.
         for (round_trip_ms, expected_ms) in [(20.0, 110), (100.0, 350), (300.0, 950)] {
             let late = Duration::from_secs_f64(round_trip_ms * 1.5 / 1e3);
-            let probe_delay = probe_after(Some(round_trip_ms), Some(late));
+            let probe_delay = probe_after(timeouts, Some(round_trip_ms), Some(late));
             assert_eq!(probe_delay.as_millis(), expected_ms, "{round_trip_ms}");
-        }
-        // A probe is late after four round trips plus a fixed margin, or after a second if the round trip is unknown.
-        for (round_trip_ms, expected_ms) in [(Some(1.0), 154), (Some(100.0), 550), (None, 1_000)] {
-            assert_eq!(probe_late_after(round_trip_ms), ms(expected_ms));
         }
     }
 

@@ -33,6 +33,7 @@ use cluster::{
     wire,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
+use runtime::timer::timeout_excluding_stalls;
 use tokio::time::Instant;
 
 use super::{
@@ -42,16 +43,8 @@ use super::{
         parse_header, piece_request_headers,
     },
     pieces::{BodyReader, PieceRun, PieceStream},
-    timeouts::{HEAD_TIMEOUT, timeout_excluding_stalls},
 };
 use crate::http_client::RequestTimeouts;
-
-/// Timeouts for piece requests. On a link saturated with other pieces, each step of a handshake queues behind them. A
-/// probe detects a dead peer sooner.
-const PIECE_TIMEOUTS: RequestTimeouts = RequestTimeouts {
-    connect: HEAD_TIMEOUT,
-    head: HEAD_TIMEOUT,
-};
 
 /// An object from a peer.
 #[derive(Debug)]
@@ -90,7 +83,8 @@ impl PeerClient {
         let (head, mut bytes, round_trip) = exchange.await?;
         let age =
             age_of(&head).ok_or_else(|| PeerError::InvalidResponse("missing Age header".into()))?;
-        let manifest = timeout_excluding_stalls(HEAD_TIMEOUT, read_manifest(&mut bytes)).await;
+        let reading = read_manifest(&mut bytes);
+        let manifest = timeout_excluding_stalls(self.health.timeouts.head, reading).await;
         let (manifest, author) = manifest.unwrap_or(Err(PeerError::Timeout))?;
         let pieces = PieceRun::of(&manifest, wanted).into_stream(bytes);
         let object = PeerObject {
@@ -127,7 +121,11 @@ impl PeerClient {
         if let Some(Ok(late)) = late.map(HeaderValue::from_str) {
             headers.insert(LATE_HEADER, late);
         }
-        let exchange = self.exchange(to, addr, key, headers, PIECE_TIMEOUTS);
+        // On a link saturated with other pieces, each step of a handshake queues behind them. A probe detects a dead
+        // peer sooner.
+        let mut timeouts = self.timeouts(to);
+        timeouts.connect = timeouts.head;
+        let exchange = self.exchange(to, addr, key, headers, timeouts);
         let (_, bytes, _) = exchange.await?;
         Ok(run.into_stream(bytes))
     }
@@ -161,7 +159,8 @@ impl PeerClient {
             (StatusCode::NOT_FOUND, _) => return Err(PeerError::Miss),
             (other, _) => return Err(PeerError::from_status(other)),
         }
-        Ok((head.headers, BodyReader::new(incoming), response.round_trip))
+        let body = BodyReader::new(incoming, &self.health.timeouts);
+        Ok((head.headers, body, response.round_trip))
     }
 }
 

@@ -6,22 +6,20 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use cluster::{
     membership::node::NodeId,
     object::manifest::{Manifest, PIECE_BYTES, PieceHash, run_hash},
+    timeouts::Timeouts,
 };
 use http_body_util::BodyExt as _;
+use runtime::timer::timeout_excluding_stalls;
 
-use super::{PeerError, PeerRequest, timeouts::timeout_excluding_stalls};
+use super::{PeerError, PeerRequest};
 use crate::http_client::{self, Fault, IncomingBody};
 
-/// Timeout between two reads of a body.
-const BETWEEN_BYTES_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time allowed per full piece, so that a peer cannot trickle bytes forever. Less than 35 kB/s is of no use.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Base time allowed for a piece or frame of any length.
-const READ_TIMEOUT_BASE: Duration = Duration::from_secs(2);
 
 /// Returns how long a peer may take to send this many bytes, once it has started.
-pub(crate) fn read_timeout(bytes: usize) -> Duration {
-    READ_TIMEOUT_BASE + PIECE_TIMEOUT.mul_f64(bytes as f64 / PIECE_BYTES as f64)
+pub(super) fn read_timeout(base: Duration, bytes: usize) -> Duration {
+    base + PIECE_TIMEOUT.mul_f64(bytes as f64 / PIECE_BYTES as f64)
 }
 
 /// A run of consecutive pieces to request from a peer, with their expected hashes.
@@ -98,8 +96,7 @@ impl PieceStream {
         }
         let (hash, length) = *self.expected.last()?;
         let piece = self.next;
-        let taken = timeout_excluding_stalls(read_timeout(length), self.bytes.take(length)).await;
-        let taken = taken.unwrap_or(Err(PeerError::Stalled));
+        let taken = self.bytes.take_in_time(length).await;
         let checked = taken.and_then(|bytes| {
             if blake3::hash(&bytes) == blake3::Hash::from_bytes(hash) {
                 Ok(bytes)
@@ -177,15 +174,18 @@ pub(crate) struct BodyReader {
     pub(crate) request: Option<PeerRequest>,
     /// The timeout between two reads.
     pub(crate) idle_timeout: Duration,
+    /// The time allowed for a part, besides the time for its length.
+    piece_base: Duration,
 }
 
 impl BodyReader {
-    pub(crate) fn new(incoming: IncomingBody) -> Self {
+    pub(crate) fn new(incoming: IncomingBody, timeouts: &Timeouts) -> Self {
         Self {
             incoming,
             frame: Bytes::new(),
             partial: BytesMut::new(),
-            idle_timeout: BETWEEN_BYTES_TIMEOUT,
+            idle_timeout: timeouts.between_bytes,
+            piece_base: timeouts.piece_base,
             request: None,
         }
     }
@@ -198,6 +198,13 @@ impl BodyReader {
     /// Returns the bytes that were received but not taken, and the rest of the body.
     pub(crate) fn into_rest(self) -> (Bytes, IncomingBody) {
         (self.frame, self.incoming)
+    }
+
+    /// Reads a piece or a frame of `length` bytes, which the peer must not trickle.
+    pub(crate) async fn take_in_time(&mut self, length: usize) -> Result<Bytes, PeerError> {
+        let longest = read_timeout(self.piece_base, length);
+        let taken = timeout_excluding_stalls(longest, self.take(length)).await;
+        taken.unwrap_or(Err(PeerError::Stalled))
     }
 
     /// Reads the next `length` bytes, without copying if one frame holds them.

@@ -86,10 +86,8 @@ pub(super) async fn ping(
     match client.send(id, addr, wire::PING, &HeaderMap::new()).await {
         Ok(response) if response.response.status() == StatusCode::NO_CONTENT => {
             let took = response.round_trip.filter(|took| !took.is_zero())?;
-            peers.health().with(id, |health| {
-                health.measured(took.as_secs_f64() * 1e3, Instant::now());
-                health.round_trip_ms()
-            })
+            peers.health().record_round_trip(id, took);
+            peers.health().round_trip_ms(id)
         }
         // The peer's version does not support pings. Its other responses provide the round-trip time.
         Ok(_) => None,

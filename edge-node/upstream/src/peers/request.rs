@@ -13,8 +13,6 @@ use super::{
 
 /// Minimum interval for recording response data as a sign of life. A probe's timeout is longer.
 const ACTIVITY_INTERVAL: Duration = Duration::from_millis(25);
-/// Minimum time without data before a body from a hung peer counts as stalled.
-const STALL_MIN: Duration = Duration::from_millis(500);
 /// Time without data before a body counts as stalled, as a multiple of its longest gap so far.
 const STALL_GAP_FACTOR: u32 = 4;
 
@@ -133,8 +131,9 @@ impl PeerRequest {
         part: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
         let waiting_since = Instant::now();
-        let gap_max = self.gap.saturating_mul(STALL_GAP_FACTOR).max(STALL_MIN);
-        let should_abort = |suspicion: Suspicion, quiet| suspicion.aborts_body(quiet, gap_max);
+        let timeouts = self.peers.timeouts();
+        let gap_max = (self.gap * STALL_GAP_FACTOR).max(timeouts.stalled_body);
+        let should_abort = |level: Suspicion, quiet| level.aborts_body(timeouts, quiet, gap_max);
         let part = self.peers.await_part(&self.peer, should_abort, part).await;
         if part.is_ok() {
             self.gap = self.gap.max(waiting_since.elapsed());

@@ -1,7 +1,7 @@
-//! Requests to the shields of one key. When a shield refuses or fails, the next one gets the request. When it is late,
-//! the next one gets it in parallel if the request may be hedged and the budget allows it, and in any case when the
-//! late one does not respond to a probe. The first result counts. A shield that has begun to respond is waited for,
-//! however long its origin takes, because it keeps sending heartbeats.
+//! Requests to the shields of one key. When a shield refuses or fails, the next one gets the request. When it is later
+//! than a pause of its machine would explain, the next one gets it in parallel if the request may be hedged and the
+//! budget allows it, and in any case when the late one does not respond to a probe. The first result counts. A shield
+//! that has begun to respond is waited for, however long its origin takes, because it keeps sending heartbeats.
 
 use std::{pin::Pin, time::Duration};
 
@@ -17,8 +17,7 @@ use super::{
 use crate::{
     http_client::OnInterim,
     peers::{
-        BodyReader, CHECK_INTERVAL, CONNECT_TIMEOUT, HEAD_TIMEOUT, PeerError, PeerRequest, Peers,
-        probe_after, unresponsive_after,
+        BodyReader, CHECK_INTERVAL, PeerError, PeerRequest, Peers, probe_after, unresponsive_after,
     },
 };
 
@@ -35,7 +34,10 @@ struct PendingShield {
     index: usize,
     sent_at: Instant,
     wait: Wait,
+    /// When the shield is probed.
     late_at: Instant,
+    /// When the request is hedged, if the budget allows it; `None` once that has been decided.
+    hedge_at: Option<Instant>,
     /// The deadline for the shield, even if it responds to probes.
     deadline: Instant,
 }
@@ -45,7 +47,7 @@ struct PendingShield {
 enum Wait {
     /// No: the shield is not late.
     Usual,
-    /// Not yet: the shield is late, but the budget allows no hedge.
+    /// Not yet: the shield is late, but the request has not been hedged.
     Late,
     /// The next shield may be tried: this one is unresponsive, or is late and the budget allowed a hedge.
     Over,
@@ -99,7 +101,7 @@ impl Shields {
         // Boxed, so that the futures of fills that use no shield stay small.
         let starting = Box::pin(RespondingShield::start(&self.peers, home, wanted));
         let late_after = self.peers.health().late_after(&home.id);
-        let starting = (self.peers).await_unless_hung(&home.id, late_after, false, starting);
+        let starting = (self.peers).await_unless_hung(&home.id, late_after, starting);
         let shield = starting.await?;
         Box::pin(shield.result()).await
     }
@@ -122,7 +124,7 @@ impl ShieldRequests<'_> {
             };
             let due = self.pending.iter().filter_map(due).min();
             let wake = match due {
-                _ if self.responding > 0 => now + HEAD_TIMEOUT,
+                _ if self.responding > 0 => now + self.peers.timeouts().head,
                 Some(due) => due,
                 None if self.tried < self.route.len() => {
                     self.send_next(now);
@@ -157,6 +159,7 @@ impl ShieldRequests<'_> {
                     let stalled_for = wake.elapsed();
                     for pending in &mut self.pending {
                         pending.late_at += stalled_for;
+                        pending.hedge_at = pending.hedge_at.map(|at| at + stalled_for);
                         pending.deadline += stalled_for;
                     }
                 }
@@ -196,9 +199,10 @@ impl ShieldRequests<'_> {
                 continue;
             }
             self.peers.start_probe(peer, CHECK_INTERVAL);
-            let is_first_check = std::mem::replace(&mut pending.wait, Wait::Late) == Wait::Usual;
+            pending.wait = Wait::Late;
+            let is_hedge_due = pending.hedge_at.take_if(|at| *at <= now).is_some();
             let hangs = self.peers.is_hung(peer);
-            if !hangs && is_first_check && self.request.may_hedge && self.peers.may_hedge() {
+            if !hangs && is_hedge_due && self.peers.may_hedge() {
                 self.is_hedged = true;
             } else if !hangs && now < pending.deadline {
                 continue;
@@ -214,21 +218,22 @@ impl ShieldRequests<'_> {
     /// Sends the request to the next shield.
     fn send_next(&mut self, now: Instant) {
         let number = self.tried;
-        let home = &self.route[number];
+        let (home, timeouts) = (&self.route[number], self.peers.timeouts());
         let late_after = self.peers.hedge_after(&home.id);
         let round_trip_ms = self.peers.health().round_trip_ms(&home.id);
         let silent_after = match self.request.may_hedge {
-            true => unresponsive_after(round_trip_ms, late_after),
+            true => unresponsive_after(timeouts, round_trip_ms, late_after),
             // The request must not be hedged, because the shield may have sent it to the origin already. Only a failed
             // probe or the request's own timeout ends the wait.
-            false => CONNECT_TIMEOUT + HEAD_TIMEOUT,
+            false => timeouts.connect_max + timeouts.head,
         };
         self.tried += 1;
         self.pending.push(PendingShield {
             index: number,
             sent_at: now,
             wait: Wait::Usual,
-            late_at: now + probe_after(round_trip_ms, late_after),
+            late_at: now + probe_after(timeouts, round_trip_ms, late_after),
+            hedge_at: self.request.may_hedge.then(|| now + timeouts.pause),
             deadline: now + silent_after,
         });
         let (peers, wanted) = (self.peers.clone(), self.request);
@@ -262,9 +267,7 @@ impl RespondingShield {
         let result = protocol::send_request(client, shield, wanted).await;
         let ((frames, round_trip), request) = request.on_response(result)?;
         if let Some(round_trip) = round_trip {
-            let ms = round_trip.as_secs_f64() * 1e3;
-            let health = peers.health();
-            health.with(&shield.id, |h| h.measured(ms, Instant::now()));
+            peers.health().record_round_trip(&shield.id, round_trip);
         }
         Ok(Self {
             request,

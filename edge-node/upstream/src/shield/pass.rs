@@ -195,7 +195,7 @@ impl Shields {
             Err(error) if error.fault.is_connect() => return Err(unsent(&error)),
             Err(error) => return Err(Failure::Relay(error.into())),
         };
-        let mut frames = BodyReader::new(response.into_body());
+        let mut frames = BodyReader::new(response.into_body(), self.peers.timeouts());
         // Heartbeats may be late, and giving up would lose a request that cannot be repeated.
         frames.idle_timeout = frames.idle_timeout.max(site.first_byte_timeout.0);
         loop {

@@ -114,7 +114,8 @@ impl Transfers {
         let Range { start: from, end } = pieces;
         let end = end.min(count);
         let (window, budget_permit) = self.read_ahead.window(end.saturating_sub(from));
-        let mut schedule = Schedule::new(from, end, window, now);
+        let late_margin = self.peers.timeouts().late_margin;
+        let mut schedule = Schedule::new(from..end, window, late_margin, now);
         for holder in &holders {
             let health = self.peers.health().of(&holder.id);
             let piece_time = health
@@ -256,9 +257,10 @@ async fn forward_pieces(
 
 impl Drop for MultiSourceFetch {
     fn drop(&mut self) {
+        let health = self.peers.health();
         for (number, holder) in self.holders.iter().enumerate() {
-            if let Some(rate) = self.schedule.bytes_per_s(number, PIECE_BYTES) {
-                let health = self.peers.health();
+            let rate = self.schedule.bytes_per_s(number, PIECE_BYTES);
+            if let Some(rate) = rate.filter(|_| health.distances.are_measured()) {
                 health.with(&holder.id, |h| h.transferred(rate));
             }
         }
@@ -541,7 +543,9 @@ mod tests {
         let (holders, headers) = (fixture.candidates(), HeaderMap::new());
         let peers = &fixture.transfers.peers;
         for _ in 0..20 {
-            peers.health().record_response_time(&holders[0].id, 5.0);
+            peers
+                .health()
+                .record_response_time(&holders[0].id, Duration::from_millis(5));
             peers.hedge_after(&holders[0].id);
         }
         let begun = Instant::now();

@@ -33,8 +33,6 @@ const PIECE_TIME_UNKNOWN: f64 = (1 << 20) as f64 / 12.5e6;
 const PIECE_TIME_ALPHA: f64 = 0.25;
 /// A piece that the reader waits for is late after this multiple of the time that another holder would need.
 const LATE_FACTOR: f64 = 2.0;
-/// Extra time before a piece is late, because a busy machine may be slow to notice its arrival.
-const LATE_GRACE: Duration = Duration::from_millis(50);
 /// Half of the first backoff after a holder's temporary refusal; the backoff doubles with each consecutive refusal.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Consecutive refusals after which a holder is abandoned; the last backoff was over a second.
@@ -81,6 +79,8 @@ pub(super) struct Schedule {
     count: u32,
     next: u32,
     window_max: u32,
+    /// Extra time before a piece is late, because a busy machine may be slow to notice its arrival.
+    late_margin: Duration,
     /// The state of each piece, from the next one that the reader needs to the last one requested.
     slots: VecDeque<Slot>,
     holders: Vec<Holder>,
@@ -120,12 +120,18 @@ struct PieceRequest {
 }
 
 impl Schedule {
-    /// Creates a schedule for the pieces `first..count`, with at most `window_max` of them ahead of the reader.
-    pub(super) fn new(first: u32, count: u32, window_max: u32, now: Instant) -> Self {
+    /// Creates a schedule for `pieces`, with at most `window_max` of them ahead of the reader.
+    pub(super) fn new(
+        pieces: Range<u32>,
+        window_max: u32,
+        late_margin: Duration,
+        now: Instant,
+    ) -> Self {
         Self {
-            count,
-            next: first,
+            count: pieces.end,
+            next: pieces.start,
             window_max: window_max.max(1),
+            late_margin,
             slots: VecDeque::new(),
             holders: Vec::new(),
             requests: BTreeMap::new(),
@@ -343,7 +349,7 @@ impl Schedule {
         let end = most.min(waited_for.pieces.end);
         let end = (self.next..end).find(|p| !is_late(p)).unwrap_or(end);
         Some(DuplicatePlan {
-            due: waited_for.progress_at + delay + LATE_GRACE,
+            due: waited_for.progress_at + delay + self.late_margin,
             holder: number,
             pieces: self.next..end,
         })
@@ -432,6 +438,7 @@ mod tests {
     use crate::peers::FIRST_PIECES;
 
     const MS: Duration = Duration::from_millis(1);
+    const LATE_MARGIN: Duration = Duration::from_millis(50);
 
     /// A simulated holder with its own link, which sends one piece at a time.
     #[derive(Clone, Debug)]
@@ -479,7 +486,7 @@ mod tests {
         }
         let begun = Instant::now();
         let mut now = begun;
-        let mut schedule = Schedule::new(0, count, window, now);
+        let mut schedule = Schedule::new(0..count, window, LATE_MARGIN, now);
         let mut events: BTreeMap<(Instant, u64), (u64, SimulatedEvent)> = BTreeMap::new();
         let mut serial = 0;
         let mut link_free: Vec<Instant> = vec![now; holders.len()];
@@ -682,7 +689,7 @@ mod tests {
     #[test]
     fn a_slow_reader_makes_the_window_small() {
         let now = Instant::now();
-        let mut schedule = Schedule::new(0, 100, WINDOW_MAX, now);
+        let mut schedule = Schedule::new(0..100, WINDOW_MAX, LATE_MARGIN, now);
         assert_eq!(schedule.window(), WINDOW_MAX);
         schedule.reader_time = Some(0.2);
         assert_eq!(schedule.window(), 10);

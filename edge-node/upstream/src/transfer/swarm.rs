@@ -131,13 +131,14 @@ impl Transfers {
         });
         // Capacity for every piece that can be announced, with two requests each.
         let (report, results) = mpsc::channel(WINDOW_MAX as usize * 2);
+        let late_margin = self.peers.timeouts().swarm_margin;
         let mut swarm = Swarm {
             peers: self.peers.clone(),
             key: object.key,
             headers: object.headers.clone(),
             shield: object.shield.clone(),
             length: object.length,
-            schedule: SwarmSchedule::new(first.index, count, window, now),
+            schedule: SwarmSchedule::new(first.index..count, window, late_margin, now),
             hashes: BTreeMap::new(),
             pushed: None,
             shield_parts: part,

@@ -9,18 +9,17 @@
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
 use cluster::membership::node::NodeId;
 use tokio::time::Instant;
 
-/// Timeout for a peer before any piece has been timed.
-const INITIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that a piece is assumed to take before any has been timed, in seconds.
+const PIECE_TIME_UNKNOWN: f64 = 0.375;
 /// A peer is late when a piece has taken this multiple of the average time.
 const LATE_FACTOR: f64 = 2.0;
-/// Extra time before a peer is late, because a busy machine may be slow to notice a piece.
-const LATE_GRACE: Duration = Duration::from_millis(250);
 /// Maximum timeout for the piece that the reader waits for. Beyond it, the shield is the better choice, however slow
 /// all other pieces are.
 const TIMEOUT_MAX: Duration = Duration::from_secs(5);
@@ -82,6 +81,8 @@ pub(super) enum RequestOutcome {
 pub(super) struct SwarmSchedule {
     count: u32,
     window: u32,
+    /// Extra time before a peer is late.
+    late_margin: Duration,
     /// The first missing piece.
     next: u32,
     /// The time since which the reader has been waiting for `next`.
@@ -134,12 +135,18 @@ struct SwarmRequest {
 }
 
 impl SwarmSchedule {
-    /// Creates the state for the pieces `first..count`, with at most `window` of them announced ahead of the reader.
-    pub(super) fn new(first: u32, count: u32, window: u32, now: Instant) -> Self {
+    /// Creates the state for `pieces`, with at most `window` of them announced ahead of the reader.
+    pub(super) fn new(
+        pieces: Range<u32>,
+        window: u32,
+        late_margin: Duration,
+        now: Instant,
+    ) -> Self {
         Self {
-            count,
+            count: pieces.end,
             window: window.max(1),
-            next: first,
+            late_margin,
+            next: pieces.start,
             next_since: now,
             slots: VecDeque::new(),
             requests: BTreeMap::new(),
@@ -320,9 +327,8 @@ impl SwarmSchedule {
 
     /// Returns the usual time for a piece; a peer that takes longer is slow.
     fn expected_time(&self) -> Duration {
-        let usual = self.piece_time.map_or(INITIAL_TIMEOUT, |took| {
-            Duration::from_secs_f64((LATE_FACTOR * took).min(1e6)) + LATE_GRACE
-        });
+        let took = self.piece_time.unwrap_or(PIECE_TIME_UNKNOWN);
+        let usual = Duration::from_secs_f64((LATE_FACTOR * took).min(1e6)) + self.late_margin;
         usual.min(READ_AHEAD_TIMEOUT_MAX)
     }
 
@@ -349,6 +355,9 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+    const LATE_MARGIN: Duration = Duration::from_millis(250);
+    /// The timeout for a peer before any piece has been timed.
+    const INITIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
     fn id(number: usize) -> NodeId {
         format!("edge-{number}").parse().unwrap()
@@ -375,7 +384,7 @@ mod tests {
     #[test]
     fn pieces_are_requested_from_their_holders_and_late_holders_are_named() {
         let begun = Instant::now();
-        let mut schedule = SwarmSchedule::new(3, 9, 4, begun);
+        let mut schedule = SwarmSchedule::new(3..9, 4, LATE_MARGIN, begun);
         assert_eq!(schedule.next_announced(), Some(3));
         for holder in [Some(id(1)), None, Some(id(1)), Some(id(2))] {
             schedule.announced(holder, begun);
@@ -416,7 +425,7 @@ mod tests {
     #[test]
     fn failed_holder_is_reported_and_unready_holder_is_retried() {
         let now = Instant::now();
-        let mut schedule = SwarmSchedule::new(0, 2, 8, now);
+        let mut schedule = SwarmSchedule::new(0..2, 8, LATE_MARGIN, now);
         schedule.announced(Some(id(1)), now);
         schedule.announced(Some(id(2)), now);
         let first = due_requests(&mut schedule, now);
@@ -433,7 +442,7 @@ mod tests {
     #[test]
     fn failed_shield_request_is_retried() {
         let mut now = Instant::now();
-        let mut schedule = SwarmSchedule::new(0, 1, 8, now);
+        let mut schedule = SwarmSchedule::new(0..1, 8, LATE_MARGIN, now);
         schedule.announced(Some(id(1)), now);
         let first = due_requests(&mut schedule, now);
         schedule.ended(first[0].0, RequestOutcome::Failed, now);
@@ -451,7 +460,7 @@ mod tests {
     #[test]
     fn concurrent_shield_requests_are_limited() {
         let now = Instant::now();
-        let mut schedule = SwarmSchedule::new(0, 9, 8, now);
+        let mut schedule = SwarmSchedule::new(0..9, 8, LATE_MARGIN, now);
         (0..8).for_each(|_| schedule.announced(Some(id(1)), now));
         let first = due_requests(&mut schedule, now);
         assert_eq!(first.len(), 8);
@@ -470,7 +479,7 @@ mod tests {
     #[test]
     fn a_late_holder_gets_the_normal_timeout_again_after_a_timely_piece() {
         let now = Instant::now();
-        let mut schedule = SwarmSchedule::new(0, 9, 8, now);
+        let mut schedule = SwarmSchedule::new(0..9, 8, LATE_MARGIN, now);
         (0..3).for_each(|_| schedule.announced(Some(id(1)), now));
         let first = due_requests(&mut schedule, now);
         let late = now + INITIAL_TIMEOUT;
@@ -501,7 +510,7 @@ mod tests {
     #[test]
     fn shield_that_keeps_redirecting_is_abandoned() {
         let now = Instant::now();
-        let mut schedule = SwarmSchedule::new(0, 1, 8, now);
+        let mut schedule = SwarmSchedule::new(0..1, 8, LATE_MARGIN, now);
         schedule.announced(Some(id(0)), now);
         let mut shields = 0;
         for round in 1.. {
@@ -542,7 +551,7 @@ mod tests {
             behaviours in prop::collection::vec(behaviour(), 1..50),
         ) {
             let mut now = Instant::now();
-            let mut schedule = SwarmSchedule::new(0, count, window, now);
+            let mut schedule = SwarmSchedule::new(0..count, window, LATE_MARGIN, now);
             let mut events: BTreeMap<(Instant, u64), (u64, u32, Option<RequestOutcome>)> = BTreeMap::new();
             let mut received = HashSet::new();
             let mut pending = 0_u64;

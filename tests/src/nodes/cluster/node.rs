@@ -159,13 +159,14 @@ impl Node {
             .into_iter()
             .chain(["--config", &config])
             .collect();
-        let env: Vec<_> = self
-            .env
-            .iter()
-            .map(|(k, v)| (k.as_str(), v.as_str()))
-            .collect();
-        self.process = Some(Process::start(&self.id, &self.binary, &args, &env)?);
+        self.process = Some(self.spawn(&self.binary, &args)?);
         Ok(())
+    }
+
+    /// Starts `program` with this node's environment.
+    fn spawn(&self, program: &Path, args: &[&str]) -> Result<Process> {
+        let env = self.env.iter().map(|(k, v)| (k.as_str(), v.as_str()));
+        Process::start(&self.id, program, args, &env.collect::<Vec<_>>())
     }
 
     /// Starts the node with its data directory on a private 24 MiB tmpfs, and waits until it is ready.
@@ -191,7 +192,7 @@ impl Node {
             self.config.display()
         );
         let args = [&args[..], &[script.as_str()]].concat();
-        let process = Process::start(&self.id, unshare, &args, &[])?;
+        let process = self.spawn(unshare, &args)?;
         eventually("the node is ready", async || {
             let status = self.get_admin("/readyz").await?.status;
             ensure!(status == 200, "{status}");
@@ -215,11 +216,7 @@ impl Node {
             .chain(["--config", &config])
             .collect();
         args.push("--take-over");
-        let env = self.env.iter().map(|(k, v)| (k.as_str(), v.as_str()));
-        let env: Vec<_> = env.collect();
-        let new = self
-            .process
-            .insert(Process::start(&self.id, &self.binary, &args, &env)?);
+        let new = self.process.insert(self.spawn(&self.binary, &args)?);
         let serves = eventually("the new process serves", async || match new.try_wait()? {
             Some(status) => Ok(Err(status)),
             None if new.log().matching("serving").is_empty() => anyhow::bail!("not yet"),

@@ -347,8 +347,9 @@ async fn the_first_piece_is_verified_against_the_manifest() {
 /// A peer that trickles bytes avoids the idle timeout, but never delivers the object.
 #[test]
 fn transfer_timeout_scales_with_size() {
+    let base = Duration::from_secs(2);
     for (bytes, seconds) in [(0, 2), (10_000, 2), (PIECE_BYTES, 32)] {
-        assert_eq!(read_timeout(bytes).as_secs(), seconds, "{bytes}");
+        assert_eq!(read_timeout(base, bytes).as_secs(), seconds, "{bytes}");
     }
 }
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     origin::OriginError,
-    peers::{BodyReader, PeerError, read_timeout, timeout_excluding_stalls},
+    peers::{BodyReader, PeerError},
 };
 
 /// Size of the body blocks that are verified and forwarded: less than a piece, so that the first byte does not wait for
@@ -297,10 +297,7 @@ pub(in crate::shield) async fn next_frame(
     }
     let payload = match length {
         0 => Bytes::new(),
-        length => {
-            let taken = timeout_excluding_stalls(read_timeout(length), frames.take(length)).await;
-            taken.unwrap_or(Err(PeerError::Stalled))?
-        }
+        length => frames.take_in_time(length).await?,
     };
     Frame::read(kind, payload, block)
 }
