@@ -56,8 +56,12 @@ pub struct Timeouts {
     /// How long a shield waits to catch up with the purges that the requester knows: two round trips to a control
     /// plane.
     pub purge_catch_up: Duration,
+    /// Longest time for which a request waits for a check for missed purges: a round trip around the globe.
+    pub purge_check: Duration,
     /// Timeout for a control plane or a peer to start sending a page of the purge log.
     pub purge_page: Duration,
+    /// How long a visitor's purge waits for a control plane that responded recently and may be restarting.
+    pub restart: Duration,
     /// Time added to the silence after which gossip declares a node dead, which depends on the gossip interval.
     pub gossip_margin: Duration,
 }
@@ -65,7 +69,7 @@ pub struct Timeouts {
 impl Timeouts {
     /// Returns the timeouts of this process: the defaults, made longer if [`TEST_SLACK`] is set.
     pub fn system() -> Self {
-        let slack_ms = env::var(TEST_SLACK).ok().and_then(|ms| ms.parse().ok());
+        let slack_ms = env::var_os(TEST_SLACK).and_then(|ms| ms.to_str()?.parse().ok());
         Self::with_slack(Duration::from_millis(slack_ms.unwrap_or(0)))
     }
 
@@ -92,7 +96,9 @@ impl Timeouts {
             piece_read: ms(1_000),
             notify: ms(250),
             purge_catch_up: ms(500),
+            purge_check: ms(300),
             purge_page: ms(1_500),
+            restart: ms(5_000),
             gossip_margin: ms(0),
         }
     }

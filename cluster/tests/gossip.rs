@@ -85,6 +85,7 @@ async fn join(id: &str) -> Membership {
         seeds: vec![format!("a:{PORT}")],
         secret: ClusterSecret::from_bytes(b"0123456789abcdef").unwrap(),
         interval: INTERVAL,
+        margin: Duration::ZERO,
     };
     let clock = Clock::tokio(UNIX_EPOCH + Duration::from_secs(1_700_000_000) + boot);
     Membership::join(config, Arc::new(SimulatedNet), clock)

@@ -41,6 +41,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use axum::{
@@ -109,6 +110,20 @@ use crate::{
     usage::Usage,
     warm::Warming,
 };
+
+/// Timeout for producing a response. Nearly all are served from snapshots; a purge waits for edges for up to
+/// [`crate::purge_log::receipts::WAIT_MAX`].
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a change of sites, which may validate and write all of them.
+const SITE_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns the time within which a control plane responds to a request. `path` may have a proxy's prefix.
+pub(crate) fn response_timeout(method: &Method, path: &str) -> Duration {
+    match !method.is_safe() && path.contains(SITES) {
+        true => SITE_CHANGE_TIMEOUT,
+        false => RESPONSE_TIMEOUT,
+    }
+}
 
 /// Handles to everything that the API shows or changes.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ mod error;
 pub(crate) mod process;
 mod serve;
 
-use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use cluster::{
     geo,
@@ -35,7 +35,7 @@ pub use self::error::StartError;
 use crate::{
     api::{self, App},
     certificates::issuer::Issuer,
-    control::serve::{Guard, Server},
+    control::serve::{ClientLimiter, Server},
     doctor::webhook,
     nodes::{
         edge_client::EdgeClient,
@@ -156,11 +156,7 @@ impl Control {
     }
 }
 
-impl fmt::Debug for Control {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Control({})", self.app.config.id)
-    }
-}
+runtime::debug_by_name!(Control);
 
 impl Listeners {
     /// Starts a server on each listener.
@@ -178,7 +174,7 @@ impl Listeners {
         ];
         let max = config.limits.connections_per_address;
         let proxies = config.trust_forwarded.clone();
-        let guard = Guard::new(max, proxies, app.metrics.clone());
+        let limiter = ClientLimiter::new(max, proxies, app.metrics.clone());
         let mut servers = JoinSet::new();
         for (name, listener, router, tls) in listeners.into_iter().flatten() {
             let server = Server {
@@ -188,7 +184,7 @@ impl Listeners {
                 links: (name == "http").then(|| links.clone()),
                 router,
                 connections_max: config.limits.connections,
-                guard: guard.clone(),
+                limiter: limiter.clone(),
                 drain_time: config.limits.drain.0,
             };
             servers.spawn(server.run(stopping.clone()));

@@ -17,7 +17,6 @@ pub(crate) mod receipts;
 mod retained;
 
 use std::{
-    fmt,
     hash::{BuildHasher as _, RandomState},
     sync::{Arc, Mutex, MutexGuard},
 };
@@ -276,11 +275,7 @@ impl PurgeLog {
     }
 }
 
-impl fmt::Debug for PurgeLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PurgeLog").finish_non_exhaustive()
-    }
-}
+runtime::debug_by_name!(PurgeLog);
 
 /// Returns the sequence number of the record in `item` if it matches `purge`. The record may have been rewritten.
 fn seq_of(item: &Item, purge: &StoredPurge) -> Option<u64> {

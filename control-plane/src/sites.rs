@@ -43,7 +43,7 @@ use tracing::{error, info, warn};
 
 pub(crate) use self::change::{Members, Precondition, SiteEdit, SiteRejection};
 use self::{
-    change::{ChangeContext, GuardedEdit, PlannedChange, plan},
+    change::{ChangeContext, ConditionalEdit, PlannedChange, plan},
     snapshot::{Record, Snapshot},
     stored::{
         CONCURRENT_HISTORIES_MAX, KEY_PREFIX, StoredSites, has_history, history_key, load_history,
@@ -214,7 +214,7 @@ impl Sites {
     /// Applies several changes atomically, and returns their results in the same order.
     pub(crate) async fn change_all(
         &self,
-        edits: Vec<GuardedEdit>,
+        edits: Vec<ConditionalEdit>,
         members: Members,
     ) -> Result<Vec<SiteChangeResponse>, ChangeError> {
         let edits = self.prepare_edits(edits).await?;
@@ -295,7 +295,7 @@ impl Sites {
     /// Returns the results that several changes together would have, without applying them.
     pub(crate) async fn check_all(
         &self,
-        edits: Vec<GuardedEdit>,
+        edits: Vec<ConditionalEdit>,
         members: Members,
     ) -> Result<Vec<SiteChangeResponse>, ChangeError> {
         let before = self.snapshot();
@@ -313,10 +313,10 @@ impl Sites {
     /// Prepares edits for storage: encrypts secrets and clears what only a control plane may set.
     async fn prepare_edits(
         &self,
-        edits: Vec<GuardedEdit>,
-    ) -> Result<Arc<[GuardedEdit]>, ChangeError> {
+        edits: Vec<ConditionalEdit>,
+    ) -> Result<Arc<[ConditionalEdit]>, ChangeError> {
         let (now, secret) = (self.snapshot(), self.secret.clone());
-        let prepare = move |(mut edit, expected): GuardedEdit| {
+        let prepare = move |(mut edit, expected): ConditionalEdit| {
             if let Some(mut site) = edit.site.take() {
                 site.private_origins = None;
                 // The list of all sites includes their switches, and can be applied again.
@@ -340,7 +340,7 @@ impl Sites {
     async fn plan_changes(
         &self,
         before: &Arc<Snapshot>,
-        edits: &Arc<[GuardedEdit]>,
+        edits: &Arc<[ConditionalEdit]>,
         members: &Members,
     ) -> Result<(PlannedChange, Vec<SiteChangeResponse>), ChangeError> {
         let context = ChangeContext {
@@ -352,7 +352,7 @@ impl Sites {
         // With thousands of sites, this would block a runtime thread for too long.
         let planning = spawn_blocking(move || {
             let planned = plan(&before, &edits, &context, now_ms)?;
-            let result = |(edit, _): &GuardedEdit| SiteChangeResponse {
+            let result = |(edit, _): &ConditionalEdit| SiteChangeResponse {
                 version: planned.after.record(&edit.name).map_or_else(
                     // A site that is deleted or never existed has no version, so report that of the site set.
                     || planned.after.version(),

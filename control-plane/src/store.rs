@@ -15,7 +15,7 @@ mod etcd;
 pub(crate) mod mirror;
 
 use std::{
-    fmt, io,
+    io,
     path::Path,
     sync::{
         Arc,
@@ -423,14 +423,7 @@ impl Store {
     }
 }
 
-impl fmt::Debug for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match &self.kind {
-            Kind::Embedded(_) => "Store(embedded)",
-            Kind::Etcd(_) => "Store(etcd)",
-        })
-    }
-}
+runtime::debug_by_name!(Store);
 
 /// Returns a key's family, including the slash. The store indexes recent changes by family.
 fn family(key: &str) -> &str {

@@ -13,7 +13,7 @@ mod push;
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -272,11 +272,7 @@ impl Warming {
     }
 }
 
-impl fmt::Debug for Warming {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Warming").finish_non_exhaustive()
-    }
-}
+runtime::debug_by_name!(Warming);
 
 impl Record {
     fn new(job: Job, saved: Option<SavedProgress>) -> Self {

@@ -125,6 +125,7 @@ impl Cluster {
             seeds: vec![self.gossip.to_string()],
             secret: self.secret.clone(),
             interval: Duration::from_millis(100),
+            margin: Duration::from_secs(10),
         };
         Membership::join(config, Arc::new(SystemNet), Clock::system())
             .await

@@ -22,7 +22,7 @@ use arc_swap::ArcSwap;
 use cluster::{
     certificate::{
         Certificate,
-        acme::{AccountKey, Acme, challenge_response},
+        acme::{AccountKey, Acme, acme_challenge_response},
         authority::Authority,
         names::{AUTO, INTERNAL, orderable},
         orders::Record,
@@ -380,7 +380,12 @@ impl Certificates {
 
     /// Returns the response to an ACME challenge for a host of `site`, if it belongs to an order of this node or its
     /// cluster.
-    pub(crate) fn challenge_response(&self, site: &Site, host: &str, path: &str) -> Option<String> {
+    pub(crate) fn acme_challenge_response(
+        &self,
+        site: &Site,
+        host: &str,
+        path: &str,
+    ) -> Option<String> {
         if site.tls.as_deref() != Some(AUTO) {
             return None;
         }
@@ -388,14 +393,14 @@ impl Certificates {
         let distribution = &sources.distribution;
         if self.0.parts.is_standalone {
             let is_ours = |token: &str| sources.tokens.values().any(|own| own == token);
-            return challenge_response(path, sources.key.as_ref()?.thumbprint(), is_ours);
+            return acme_challenge_response(path, sources.key.as_ref()?.thumbprint(), is_ours);
         }
         let is_ours = |token: &str| match &distribution.tokens {
             Some(tokens) => tokens.iter().any(|own| own == token),
             // An older control plane sends no tokens, and orders certificates only for hosts that the site lists.
             None => orderable(site).0.contains(host),
         };
-        challenge_response(path, distribution.thumbprint.as_deref()?, is_ours)
+        acme_challenge_response(path, distribution.thumbprint.as_deref()?, is_ours)
     }
 }
 

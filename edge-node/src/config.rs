@@ -25,7 +25,7 @@ use cluster::{
 };
 use runtime::process::directory::to_absolute;
 use serde::{Deserialize, Serialize};
-use serve::{GuardConfig, config::LimitsSection, visitor::is_private};
+use serve::{FloodProtectionConfig, config::LimitsSection, visitor::is_private};
 use settings::{
     BadConfig, bad, check_gossip, check_size_unit, directory, host_and_port, listen,
     network::Network,
@@ -474,8 +474,8 @@ impl Config {
     }
 
     /// Returns the settings for flood protection.
-    pub(crate) fn guard(&self) -> GuardConfig {
-        GuardConfig {
+    pub(crate) fn protection(&self) -> FloodProtectionConfig {
+        FloodProtectionConfig {
             limits: self.limits.clone(),
             trusted_proxies: self.listen.trusted_proxies.clone(),
         }

@@ -21,7 +21,7 @@ use runtime::{
     net::{Listener, Net, SystemNet},
     process::handover::{Predecessor, Step},
 };
-use serve::{ConnectionLimits, Guard, floods::Floods, handover::Handover};
+use serve::{ConnectionLimits, FloodProtection, floods::Floods, handover::Handover};
 use state::{
     metrics::{Metrics, Shed},
     purges::{Checks, Purges},
@@ -244,15 +244,15 @@ impl Edge {
             public_endpoints: self.parts.public_endpoints.clone(),
             certificates: self.parts.certificates.clone(),
             proxy: self.proxy.clone(),
-            guard: self.parts.guard.clone(),
+            protection: self.parts.protection.clone(),
             records: self.parts.records.clone(),
             membership: membership.map(Arc::downgrade).unwrap_or_default(),
         }
     }
 
-    /// Also serves the connections that older processes relay to this one.
-    pub fn serve_relayed(&mut self, connections: impl Listener) {
-        self.public.relayed = Some(Box::new(connections));
+    /// Also serves the connections that older processes hand over to this one.
+    pub fn serve_handed_over(&mut self, connections: impl Listener) {
+        self.public.handed_over = Some(Box::new(connections));
     }
 
     /// Returns the addresses of the listeners.
@@ -290,7 +290,7 @@ impl Edge {
         let metrics = parts.metrics.clone();
         let limits = ConnectionLimits {
             on_idle_closed: Some(Arc::new(move || metrics.shed(Shed::IdleConnection))),
-            guard: Some(parts.guard.clone()),
+            protection: Some(parts.protection.clone()),
             unserved: Some(Arc::new(self.proxy.clone())),
             observer: Some(Arc::new(parts.dns.clone())),
             handover: Some(handover.clone()),
@@ -428,14 +428,20 @@ impl LocalState {
         let (linked, gossip) = (links.as_ref(), membership.as_ref());
         let trust = startup::trust(&config, environment, linked, gossip, &cache).await;
         addresses.gossip = membership.as_ref().map(|membership| membership.address());
-        let nodes = (view, links.clone());
-        let upstream =
-            startup::connect(&config, environment, nodes, &sites, &certificates, &metrics);
+        let upstream = startup::connect(
+            &config,
+            environment,
+            view,
+            links.clone(),
+            &sites,
+            &certificates,
+            &metrics,
+        );
         let front = startup::public_endpoints(&config, addresses, &certificates);
         sites::warn_of_http_conflicts(&sites.load(), &front);
         let counters = metrics.clone();
         let floods = Floods::new(move |limit| counters.count_flood(limit));
-        let guard = Guard::new(config.guard(), floods.clone(), scarce_memory);
+        let protection = FloodProtection::new(config.protection(), floods.clone(), scarce_memory);
         let config = Arc::new(ArcSwap::from_pointee(config));
         let dns = Dns::open(DnsParts {
             config: config.clone(),
@@ -449,7 +455,7 @@ impl LocalState {
             clock: environment.clock.clone(),
         });
         let mut parts = Parts {
-            guard,
+            protection,
             config,
             dns: dns.await,
             clock: environment.clock.clone(),

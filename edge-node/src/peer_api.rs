@@ -3,7 +3,7 @@
 //! - `hold` and digests are served from storage only, without a request to another node. A request for a piece that is
 //!   still arriving waits briefly for it.
 //! - `fill` goes to the shield of a key. The shield may contact shields of a lower level, the origin
-//!   ([`Relay::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
+//!   ([`PeerService::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
 //!   requests between nodes cannot loop.
 //! - `pass` goes straight to the origin, and [padding] contacts no other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
@@ -50,7 +50,7 @@ use cluster::{
     timeouts::Timeouts,
     wire::{self, WarmBatch},
 };
-use fetch::{Auditor, Fetcher, Prefetcher, Relay, RelayRequest};
+use fetch::{Auditor, Fetcher, FillRequest, PeerService, Prefetcher};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
@@ -91,7 +91,7 @@ const UNCONFIRMED_PUSHES_MAX: usize = 8;
 /// The request handler of the peer listener.
 pub(crate) struct PeerApi {
     cache: Cache,
-    relay: Relay,
+    service: PeerService,
     verifier: Verifier,
     metrics: Arc<Metrics>,
     clock: Clock,
@@ -136,7 +136,7 @@ impl PeerApi {
         Self {
             timeouts: fetcher.services().upstream.timeouts.clone(),
             announcer: fetcher.services().announcer.clone(),
-            relay: Relay::new(fetcher.clone()),
+            service: PeerService::new(fetcher.clone()),
             auditor: Auditor::new(fetcher.clone()),
             warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),
             cache,
@@ -263,7 +263,7 @@ impl PeerApi {
             let level = Level::from_query(query, protocol::is_for_second_shield(&headers));
             self.fill(
                 request.version(),
-                level.map(|level| RelayRequest {
+                level.map(|level| FillRequest {
                     key,
                     level,
                     requester: from,
@@ -325,7 +325,7 @@ impl PeerApi {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
         };
         self.metrics.count_peer_response("sites");
-        self.relay.sites_announced(version);
+        self.service.sites_announced(version);
         response_with(StatusCode::NO_CONTENT, PeerBody::Empty)
     }
 
@@ -364,11 +364,11 @@ impl PeerApi {
         response
     }
 
-    fn fill(&self, version: Version, request: Option<RelayRequest>) -> Response<PeerBody> {
+    fn fill(&self, version: Version, request: Option<FillRequest>) -> Response<PeerBody> {
         let Some(request) = request else {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
         };
-        let Some(upload) = self.uploads.relay() else {
+        let Some(upload) = self.uploads.fill() else {
             self.metrics.count_peer_response("busy");
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
         };
@@ -379,8 +379,8 @@ impl PeerApi {
             upload,
             padding::first_packet(version, &self.uploads),
         );
-        let relayed = self.relay.serve(request);
-        response_with(StatusCode::OK, PeerBody::Fill(relayed, transfer))
+        let frames = self.service.serve(request);
+        response_with(StatusCode::OK, PeerBody::Fill(frames, transfer))
     }
 
     fn pass(&self, request: Request<Incoming>) -> Response<PeerBody> {
@@ -400,7 +400,7 @@ impl PeerApi {
         );
         response_with(
             StatusCode::OK,
-            PeerBody::Pass(self.relay.pass(request), transfer.uncounted()),
+            PeerBody::Pass(self.service.pass(request), transfer.uncounted()),
         )
     }
 

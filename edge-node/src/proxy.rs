@@ -7,11 +7,11 @@
 //!
 //! 1. [`fast`]: [`FastProxy`] serves plain client requests, and leaves the rest to `Proxy`.
 //! 2. [`receive`], [`cached`], [`pass`], [`respond`]: the steps by which [`Proxy`] serves a client.
-//! 3. [`guard`]: rate limits, logins, signed links and the browser challenge.
+//! 3. [`access`]: rate limits, logins, signed links and the browser challenge.
 
+mod access;
 mod cached;
 mod fast;
-mod guard;
 mod pass;
 mod receive;
 pub(crate) mod respond;
@@ -36,19 +36,19 @@ use state::{
 use tokio::sync::watch;
 use upstream::origin::wants_event_stream;
 
-pub(crate) use self::{
-    fast::{FastProxy, multiplexed::LastSite},
-    pass::upload::UploadLimits,
-    receive::purge_methods::is_purge,
-};
 use self::{
-    guard::AccessGuard,
+    access::AccessControl,
     respond::{
         alt_svc,
         body::{InFlightRequest, Payload, Trace},
         build_response,
         compressor::Compressor,
     },
+};
+pub(crate) use self::{
+    fast::{FastProxy, multiplexed::LastSite},
+    pass::upload::UploadLimits,
+    receive::purge_methods::is_purge,
 };
 use crate::{certificates::Certificates, config::Config, telemetry::records::Records};
 
@@ -62,7 +62,7 @@ pub(crate) struct Proxy {
 struct ProxyState {
     fetcher: Arc<Fetcher>,
     /// The counters and keys of access rules.
-    guard: AccessGuard,
+    access: AccessControl,
     compressor: Compressor,
     /// The certificates, which supply responses to ACME challenges.
     certificates: Certificates,
@@ -100,7 +100,7 @@ impl Proxy {
         let trusted_proxies = TrustedProxies::new(&config.listen.trusted_proxies);
         let state = Arc::new(ProxyState {
             compressor: Compressor::new(fetcher.services().clone()),
-            guard: AccessGuard::new(secret),
+            access: AccessControl::new(secret),
             fetcher: Arc::new(fetcher),
             certificates,
             floods,
@@ -187,7 +187,7 @@ impl Proxy {
         in_flight: &mut InFlightRequest,
     ) -> Response<Payload> {
         let flaw = connection.next_flaw();
-        if let Some(origin_response) = self.challenge(&request) {
+        if let Some(origin_response) = self.acme_challenge(&request) {
             return origin_response;
         }
         if is_purge(&request) {
@@ -248,10 +248,11 @@ impl Proxy {
         }
         let result = match result {
             Ok(response)
-                if request.site.guards_substitutes && response.headers().contains_key(FALLBACK) =>
+                if request.site.protects_substitutes
+                    && response.headers().contains_key(FALLBACK) =>
             {
-                let checking =
-                    Box::pin(self.check_access(request, request.decisions.fallback, false));
+                let (verdict, checks) = request.decisions.fallback;
+                let checking = Box::pin(self.check_access(request, verdict, checks, false));
                 checking.await.map(|()| response)
             }
             result => result,

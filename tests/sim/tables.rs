@@ -137,22 +137,22 @@ impl Node {
         }
     }
 
-    fn take(&mut self, records: Vec<Record>, passage: Option<LogRange>, is_synced: bool) {
+    fn take(&mut self, records: Vec<Record>, range: Option<LogRange>, is_synced: bool) {
         for record in &records {
             let step = step(record);
             self.table.apply(&step);
             self.frames.push(Frame::Step(step));
         }
-        if let Some(passage) = passage {
-            self.table.mark_complete(passage);
-            self.frames.push(Frame::Passage(passage));
+        if let Some(range) = range {
+            self.table.mark_complete(range);
+            self.frames.push(Frame::Complete(range));
         }
         if is_synced {
             self.synced = self.frames.len();
             self.acknowledged
                 .extend(records.iter().map(|record| record.at));
         }
-        self.recent.add(records, passage);
+        self.recent.add(records, range);
     }
 
     fn compact(&mut self) {
@@ -173,7 +173,7 @@ impl Node {
                 Frame::Step(step) => {
                     self.table.apply(step);
                 }
-                Frame::Passage(passage) => self.table.mark_complete(*passage),
+                Frame::Complete(range) => self.table.mark_complete(*range),
             }
         }
         self.recent = RecentRecords::default();
@@ -321,8 +321,8 @@ fn run(seed: u64) {
             60..70 => {
                 let after = nodes[n].table.applied();
                 if after.log <= log.log {
-                    let (records, passage) = log.page(after, random.random_range(1..4));
-                    nodes[n].take(records, Some(passage), is_synced);
+                    let (records, range) = log.page(after, random.random_range(1..4));
+                    nodes[n].take(records, Some(range), is_synced);
                 }
             }
             70..80 => {
@@ -339,12 +339,12 @@ fn run(seed: u64) {
                 } else {
                     position(0)
                 };
-                let passage = LogRange {
+                let range = LogRange {
                     from,
                     to: position(page.through),
                 };
-                if !page.records.is_empty() || passage.to > after {
-                    nodes[n].take(page.records, Some(passage), is_synced);
+                if !page.records.is_empty() || range.to > after {
+                    nodes[n].take(page.records, Some(range), is_synced);
                 }
             }
             80..86 => nodes[n].crash(&mut random),
@@ -372,8 +372,8 @@ fn run(seed: u64) {
     for node in &mut nodes {
         let mut pages = 0;
         while node.table.applied() != log.position() {
-            let (records, passage) = log.page(node.table.applied(), 5);
-            node.take(records, Some(passage), true);
+            let (records, range) = log.page(node.table.applied(), 5);
+            node.take(records, Some(range), true);
             pages += 1;
             assert!(pages < PAGES_MAX, "stuck at {:?}", node.table.applied());
         }

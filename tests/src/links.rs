@@ -1,7 +1,7 @@
 //! Network links under a test's control: a TCP [`proxy`] with delay, rate limits, stalls and cuts; the delays between
-//! places ([`region`]); and relays that record ([`recorder`]) or modify ([`relay`]) the traffic between nodes.
+//! places ([`region`]); and proxies that record ([`recorder`]) or modify ([`interceptor`]) the traffic between nodes.
 
+pub mod interceptor;
 pub mod proxy;
 pub mod recorder;
 pub mod region;
-pub mod relay;

@@ -57,6 +57,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    async fn a_stall_of_this_process_does_not_use_up_a_timeout() {
+        let (longest, begun) = (Duration::from_millis(160), Instant::now());
+        let mut waiting = pin!(timeout_excluding_stalls(
+            longest,
+            std::future::pending::<()>()
+        ));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        tokio::time::advance(10 * longest).await;
+        assert_eq!(waiting.await, None);
+        assert_eq!(begun.elapsed(), 11 * longest);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_deadline_moves_in_both_directions() {
         let begun = Instant::now();
         let mut alarm = Alarm::default();

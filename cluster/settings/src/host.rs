@@ -75,6 +75,12 @@ pub fn matches_any(host: &str, patterns: &[String]) -> bool {
     })
 }
 
+/// Returns the host and port of an address, which is a URL or `host:port`.
+pub fn authority(address: &str) -> &str {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    rest.split('/').next().unwrap_or_default()
+}
+
 /// Returns the host of an authority, without its port.
 pub fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {

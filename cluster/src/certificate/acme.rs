@@ -8,7 +8,6 @@ mod transport;
 
 use std::{
     collections::HashMap,
-    fmt,
     pin::Pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -29,7 +28,8 @@ use tokio::{sync::OnceCell, time::timeout};
 pub use self::{
     account::{AccountKey, BadKey},
     challenge::{
-        CHALLENGE_PATH, ChallengeKind, Challenges, challenge_response, challenge_token, self_check,
+        ACME_CHALLENGE_PATH, AcmeChallenges, ChallengeKind, acme_challenge_response,
+        acme_challenge_token, self_check,
     },
     failure::{Failure, Fault},
     section::{Acme, AcmeSection, BadAcme, Directory, DirectorySection, LETS_ENCRYPT},
@@ -117,7 +117,7 @@ impl Client {
         name: &str,
         replaces: Option<&Certificate>,
         kind: ChallengeKind,
-        challenges: &dyn Challenges,
+        challenges: &dyn AcmeChallenges,
     ) -> Result<Certificate, Failure> {
         let order_once = || async {
             let transport = self.transport_for(directory).await?;
@@ -302,11 +302,7 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Client").field(&self.0.acme).finish()
-    }
-}
+runtime::debug_by_name!(Client);
 
 const USER_AGENT: &str = concat!("geo-cdn/", env!("CARGO_PKG_VERSION"));
 
@@ -336,7 +332,7 @@ async fn complete(
     mut order: Order,
     name: &str,
     kind: ChallengeKind,
-    challenges: &dyn Challenges,
+    challenges: &dyn AcmeChallenges,
     transport: &Transport,
 ) -> Result<Certificate, Failure> {
     let failed = |error| failure(Step::Order, error, transport);
@@ -368,7 +364,7 @@ async fn start_challenges(
     order: &mut Order,
     name: &str,
     kind: ChallengeKind,
-    challenges: &dyn Challenges,
+    challenges: &dyn AcmeChallenges,
     transport: &Transport,
 ) -> Result<(), Failure> {
     let failed = |error| failure(Step::Order, error, transport);

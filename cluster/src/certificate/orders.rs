@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    fmt, io,
+    io,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::{
     Certificate,
-    acme::{ChallengeKind, Challenges, Client, Directory, Failure, Fault},
+    acme::{AcmeChallenges, ChallengeKind, Client, Directory, Failure, Fault},
     renewal::{OrderBudget, Validity, Window, rechecks_at, retries_at},
 };
 
@@ -244,7 +244,7 @@ pub struct Orders(Arc<Inner>);
 struct Inner {
     client: Client,
     storage: Arc<dyn Storage>,
-    challenges: Arc<dyn Challenges>,
+    challenges: Arc<dyn AcmeChallenges>,
     clock: Clock,
     /// ACME directories that are failing for all names.
     backoffs: Mutex<HashMap<String, Backoff>>,
@@ -269,7 +269,7 @@ impl Orders {
     pub fn new(
         client: Client,
         storage: Arc<dyn Storage>,
-        challenges: Arc<dyn Challenges>,
+        challenges: Arc<dyn AcmeChallenges>,
         clock: Clock,
     ) -> Self {
         Self(Arc::new(Inner {
@@ -617,11 +617,7 @@ impl Orders {
     }
 }
 
-impl fmt::Debug for Orders {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Orders").field(&self.0.client).finish()
-    }
-}
+runtime::debug_by_name!(Orders);
 
 /// The result of checking whether a name's certificate needs to be ordered or renewed.
 struct CheckResult {

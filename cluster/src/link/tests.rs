@@ -154,8 +154,8 @@ async fn a_plaintext_response_is_rejected() {
     assert!(error.contains("uses plaintext"), "{error}");
 }
 
-/// Relays both directions and returns what `client` sent. While `changes` is set, corrupts what `server` sends.
-async fn relay(
+/// Forwards both directions and returns what `client` sent. While `changes` is set, corrupts what `server` sends.
+async fn intercept(
     mut client: DuplexStream,
     mut server: DuplexStream,
     changes: Arc<AtomicBool>,
@@ -194,13 +194,13 @@ async fn a_replayed_handshake_is_rejected() {
         b.links.accept(Box::new(stream), from, first_byte).await
     };
     let ((near, client), (server, far)) = (duplex(64 << 10), duplex(64 << 10));
-    let relaying = tokio::spawn(relay(client, server, Arc::default()));
+    let intercepting = tokio::spawn(intercept(client, server, Arc::default()));
     let (near, far) = tokio::join!(a.links.secure(Box::new(near), "edge-2:7947"), accepted(far));
     let (mut near, _far) = (near.unwrap(), far.unwrap());
     near.write_all(&[0; 4096]).await.unwrap();
     near.flush().await.unwrap();
     drop(near);
-    let recording = relaying.await.unwrap();
+    let recording = intercepting.await.unwrap();
 
     let (mut near, far) = duplex(64 << 10);
     near.write_all(&recording).await.unwrap();
@@ -211,14 +211,14 @@ async fn a_replayed_handshake_is_rejected() {
 }
 
 #[tokio::test]
-async fn tampering_by_a_relay_is_reported() {
+async fn tampering_in_transit_is_reported() {
     let (one, two) = (NodeKey::generate(), NodeKey::generate());
     let secret = secret(OURS);
     let a = Node::new("edge-1", &one, &secret, PlainLinks::Older);
     let b = Node::new("edge-2", &two, &secret, PlainLinks::Older);
     let changes = Arc::<AtomicBool>::default();
     let ((near, client), (server, far)) = (duplex(64 << 10), duplex(64 << 10));
-    tokio::spawn(relay(client, server, changes.clone()));
+    tokio::spawn(intercept(client, server, changes.clone()));
     let (near, far) = tokio::join!(
         a.links.secure(Box::new(near), "edge-2:7947"),
         b.links

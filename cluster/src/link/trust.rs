@@ -26,7 +26,7 @@ pub struct LinkPeer {
 pub enum TrustError {
     /// The node does not know the cluster secret.
     #[error(
-        "it does not know the cluster secret: an intercepting relay, a node of another cluster, or one of the two \
+        "it does not know the cluster secret: an intercepting proxy, a node of another cluster, or one of the two \
          nodes was offline during a secret rotation (fix that with `edge-node join TOKEN`, using a token from \
          `control-plane nodes invite`)"
     )]
@@ -49,19 +49,19 @@ pub enum TrustError {
     Revoked(NodeId),
     /// The node uses plaintext where that is not allowed.
     #[error(
-        "it uses plaintext: an intercepting relay, a node that must be upgraded, or a proxy that does not pass TLS \
+        "it uses plaintext: an intercepting proxy, a node that must be upgraded, or a proxy that does not pass TLS \
          through (if the proxy is in front of a control plane, requests still go through it, encrypted, unless \
          cluster.plain_links is \"never\")"
     )]
     Plain,
     /// The handshake was altered, or replayed from another connection.
     #[error(
-        "it altered or replayed the handshake of another node: an intercepting relay, or a replay attack"
+        "it altered or replayed the handshake of another node: an intercepting proxy, or a replay attack"
     )]
     Forged,
     /// Data on the link was altered in transit.
     #[error(
-        "its data was altered in transit and was discarded: an intercepting relay, or a machine with faulty memory"
+        "its data was altered in transit and was discarded: an intercepting proxy, or a machine with faulty memory"
     )]
     Tampered,
 }

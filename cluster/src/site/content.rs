@@ -1,7 +1,7 @@
 //! Text that a site takes from a file: redirects, error pages, users and keys. The file is read where the site is
 //! applied, and its text travels with the site. Secrets travel encrypted.
 
-use std::{fmt, path::Path};
+use std::path::Path;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -39,12 +39,8 @@ pub enum Content {
     },
 }
 
-/// Leaves out the text, which may be a secret.
-impl fmt::Debug for Content {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Content")
-    }
-}
+// Leaves out the text, which may be a secret.
+runtime::debug_by_name!(Content);
 
 impl Content {
     /// Returns the text, unless it is encrypted or still in a file.

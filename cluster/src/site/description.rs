@@ -144,16 +144,19 @@ impl Site {
                 header.name
             )
         });
-        let guarded = "no connection is opened to an origin at a private address";
-        let guard = match &self.private_origins {
+        let restricted = "no connection is opened to an origin at a private address";
+        let restriction = match &self.private_origins {
             None | Some(PrivateOrigins::All(true)) => None,
-            Some(PrivateOrigins::All(false)) => Some(guarded.to_owned()),
+            Some(PrivateOrigins::All(false)) => Some(restricted.to_owned()),
             Some(PrivateOrigins::In(networks)) => {
                 let networks: Vec<_> = networks.iter().map(ToString::to_string).collect();
-                Some(format!("{guarded} outside {}", networks.join(", ")))
+                Some(format!("{restricted} outside {}", networks.join(", ")))
             }
         };
-        [ca, shown, header, guard].into_iter().flatten().collect()
+        [ca, shown, header, restriction]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     fn describe_origins(&self) -> Vec<String> {

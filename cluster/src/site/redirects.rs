@@ -145,7 +145,7 @@ impl Redirects {
     pub fn find(&self, url: RequestUrl<'_>) -> Option<Redirect> {
         let (exact, other) = self.find_both(url);
         other
-            .filter(|other| !self.leads_to(url, (url, other), HOPS_MAX))
+            .filter(|other| !self.leads_to(url, url, other, HOPS_MAX))
             .or(exact)
     }
 
@@ -187,7 +187,8 @@ impl Redirects {
     fn leads_to(
         &self,
         goal: RequestUrl<'_>,
-        (from, redirect): (RequestUrl<'_>, &Redirect),
+        from: RequestUrl<'_>,
+        redirect: &Redirect,
         hops: usize,
     ) -> bool {
         let Some(next) = redirect
@@ -198,8 +199,7 @@ impl Redirects {
         };
         let (exact, other) = self.find_both(next);
         let further = other.or(exact);
-        next == goal
-            || further.is_some_and(|further| self.leads_to(goal, (next, &further), hops - 1))
+        next == goal || further.is_some_and(|further| self.leads_to(goal, next, &further, hops - 1))
     }
 
     /// Follows the redirects from an example of each line. `hosts` are the site's, for lines without one.

@@ -177,7 +177,7 @@ fn ticketer() -> Arc<dyn ProducesTickets> {
     ring::Ticketer::new().expect("the system random number generator is available")
 }
 
-/// Checks whether a handshake failed because the other end lacks the necessary keys, as with a relay or a replay.
+/// Checks whether a handshake failed because the other end lacks the necessary keys, as with an intercepting proxy or a replay.
 /// Programs that do not support links fail in other ways.
 pub(crate) fn is_forged(error: &io::Error) -> bool {
     use rustls::Error::{DecryptError, InvalidCertificate, PeerMisbehaved};

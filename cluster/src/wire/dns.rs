@@ -101,26 +101,26 @@ impl Zone {
     }
 
     /// Returns the name below which the challenges of hosts in other zones are served.
-    pub fn challenge_parent(&self) -> String {
+    pub fn acme_challenge_parent(&self) -> String {
         format!("acme.{}", self.name)
     }
 
     /// Returns the name in this zone that has the challenges of a host or wildcard. For a host in another zone, its
-    /// [`challenge_name`] must be a CNAME to this name.
-    pub fn challenge_target(&self, host: &str) -> String {
+    /// [`acme_challenge_name`] must be a CNAME to this name.
+    pub fn acme_challenge_target(&self, host: &str) -> String {
         match self.contains(host) {
-            true => challenge_name(host),
+            true => acme_challenge_name(host),
             false => format!(
                 "{}.{}",
                 host.trim_start_matches("*."),
-                self.challenge_parent()
+                self.acme_challenge_parent()
             ),
         }
     }
 }
 
 /// Returns the name at which a CA looks up the challenge of a host or wildcard (RFC 8555 §8.4).
-pub fn challenge_name(host: &str) -> String {
+pub fn acme_challenge_name(host: &str) -> String {
     format!("_acme-challenge.{}", host.trim_start_matches("*."))
 }
 
@@ -161,7 +161,7 @@ mod tests {
             ("a.cdn.example.com", "_acme-challenge.a.cdn.example.com"),
             ("*.cdn.example.com", "_acme-challenge.cdn.example.com"),
         ] {
-            assert_eq!(zone.challenge_target(host), target);
+            assert_eq!(zone.acme_challenge_target(host), target);
         }
     }
 

@@ -309,7 +309,7 @@ pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
 
 /// Builds the error response for a refused request.
 pub(super) fn error_response(error: &AccessError) -> Response {
-    let (status, header, challenge) = match error {
+    let (status, header, parameters) = match error {
         AccessError::NoToken => (StatusCode::UNAUTHORIZED, "authorization", r#""#),
         AccessError::BadToken(_) => (
             StatusCode::UNAUTHORIZED,
@@ -329,8 +329,8 @@ pub(super) fn error_response(error: &AccessError) -> Response {
         }
     };
     let mut response = ApiError::field(status, header, error).into_response();
-    let bearer = format!(r#"Bearer realm="control-plane"{challenge}"#);
-    let bearer = HeaderValue::try_from(bearer).expect("the challenge is printable ASCII");
+    let bearer = format!(r#"Bearer realm="control-plane"{parameters}"#);
+    let bearer = HeaderValue::try_from(bearer).expect("the header is printable ASCII");
     response.headers_mut().append(WWW_AUTHENTICATE, bearer);
     response
 }

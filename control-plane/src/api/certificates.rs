@@ -146,9 +146,16 @@ async fn replace(
     let before = app.certificates.snapshot().get(&id).cloned();
     let mut certificate = read(&body).await?;
     if caller.role() == Some(Role::Certificates) {
-        let (before, scope) = (before.as_deref(), caller.scope());
-        certificate = confine(&id, certificate, before, scope, sites.map())
-            .map_err(|reason| ApiError::field(StatusCode::FORBIDDEN, "certificate", reason))?;
+        let (own_sites, own_ids) = caller.scope();
+        certificate = confine(
+            &id,
+            certificate,
+            before.as_deref(),
+            own_sites,
+            own_ids,
+            sites.map(),
+        )
+        .map_err(|reason| ApiError::field(StatusCode::FORBIDDEN, "certificate", reason))?;
     }
     let sites = sites.map().sites();
     let now_s = app.clock.unix_ms() / 1000;

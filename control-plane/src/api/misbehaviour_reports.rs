@@ -101,7 +101,10 @@ pub(super) async fn receive(
             "the accused node or too many others are already under investigation: try again";
         return refused(StatusCode::TOO_MANY_REQUESTS, reason);
     };
-    tokio::spawn(investigate(app, accuser, accusation, signed, guard));
+    let (manifest, author) = signed;
+    tokio::spawn(investigate(
+        app, accuser, accusation, manifest, author, guard,
+    ));
     Ok(StatusCode::ACCEPTED)
 }
 
@@ -110,7 +113,8 @@ async fn investigate(
     app: Arc<App>,
     accuser: NodeId,
     accusation: MisbehaviourReport,
-    (manifest, author): (Manifest, Option<Author>),
+    manifest: Manifest,
+    author: Option<Author>,
     _guard: InvestigationGuard,
 ) {
     let (accused, seen) = (&accusation.accused, &accusation.origin);

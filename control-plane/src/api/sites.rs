@@ -9,7 +9,7 @@ pub(crate) mod body;
 pub(super) mod brief;
 pub(crate) mod switches;
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc};
 
 use axum::{
     Json, Router,
@@ -52,8 +52,6 @@ use crate::{
 
 /// Maximum size of a request for one site, in bytes. TOML with comments is longer than the stored site.
 pub(crate) const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Timeout for `POST /v1/sites`, which may validate and write all sites.
-pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The header in which the command line sends the author of a change.
 pub(crate) const AUTHOR_HEADER: HeaderName = HeaderName::from_static("cdn-by");
 /// Maximum length of an author's name, in characters.

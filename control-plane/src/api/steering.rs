@@ -18,7 +18,7 @@ use axum::{
 };
 use cluster::{
     certificate::{
-        acme::{CHALLENGE_PATH, challenge_response},
+        acme::{ACME_CHALLENGE_PATH, acme_challenge_response},
         names::AUTO,
     },
     site::normal_host,
@@ -51,7 +51,7 @@ async fn handle(
     ConnectInfo(socket): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Response {
-    if let Some(response) = challenge(&app, &request) {
+    if let Some(response) = acme_challenge(&app, &request) {
         return response.into_response();
     }
     let mut response = redirect(&app, is_https, socket, &request).unwrap_or_else(|error| {
@@ -64,9 +64,9 @@ async fn handle(
 }
 
 /// Returns the response to one of the cluster's own ACME challenges. Others are redirected to an edge.
-fn challenge(app: &App, request: &Request) -> Option<String> {
+fn acme_challenge(app: &App, request: &Request) -> Option<String> {
     let path = request.uri().path();
-    if !path.starts_with(CHALLENGE_PATH) {
+    if !path.starts_with(ACME_CHALLENGE_PATH) {
         return None;
     }
     let host = host_of(request.uri(), request.headers())?;
@@ -78,7 +78,7 @@ fn challenge(app: &App, request: &Request) -> Option<String> {
     let certificates = app.certificates.snapshot();
     let tokens = certificates.tokens();
     let is_ours = |token: &str| tokens.is_none_or(|tokens| tokens.iter().any(|own| own == token));
-    challenge_response(path, &certificates.account()?.thumbprint, is_ours)
+    acme_challenge_response(path, &certificates.account()?.thumbprint, is_ours)
 }
 
 fn redirect(
@@ -143,8 +143,7 @@ fn redirect(
 
 /// Returns the host name of a URL.
 fn url_host(url: &str) -> String {
-    let authority = url.split_once("://").map_or(url, |(_, rest)| rest);
-    normal_host(authority.split('/').next().unwrap_or_default())
+    normal_host(settings::host::authority(url))
 }
 
 /// Returns a request's host: from an absolute target, or else from its single `Host` header (RFC 9112 §3.2, §3.2.2).

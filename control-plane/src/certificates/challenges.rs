@@ -9,9 +9,9 @@ use std::{
 
 use async_trait::async_trait;
 use cluster::{
-    certificate::acme::{ChallengeKind, Challenges, self_check},
+    certificate::acme::{AcmeChallenges, ChallengeKind, self_check},
     membership::node::NodeInfo,
-    wire::{Zone, challenge_name},
+    wire::{Zone, acme_challenge_name},
 };
 use runtime::{net::Net, sync::locked};
 use tokio::{
@@ -134,10 +134,10 @@ impl ClusterChallenges {
             .as_ref()
             .filter(|_| zone.is_none_or(|zone| !zone.contains(name)))
         {
-            let record = challenge_name(name);
+            let record = acme_challenge_name(name);
             let values = current
                 .iter()
-                .filter(|(other, _)| challenge_name(other) == record);
+                .filter(|(other, _)| acme_challenge_name(other) == record);
             let arguments: Vec<_> = [&record]
                 .into_iter()
                 .chain(values.map(|(_, value)| value))
@@ -160,7 +160,7 @@ impl ClusterChallenges {
             .borrow()
             .name_servers()
             .any(|server| server.steering.zone_version > 0);
-        let (record, target) = (challenge_name(name), zone.challenge_target(name));
+        let (record, target) = (acme_challenge_name(name), zone.acme_challenge_target(name));
         is_served
             && (zone.contains(name)
                 || is_alias(&self.dns.resolver, &record, &target).await == Some(true))
@@ -168,7 +168,7 @@ impl ClusterChallenges {
 }
 
 #[async_trait]
-impl Challenges for ClusterChallenges {
+impl AcmeChallenges for ClusterChallenges {
     async fn is_reachable(&self, kind: ChallengeKind, name: &str) -> bool {
         let account = self.certificates.snapshot().account().cloned();
         match (kind, account) {

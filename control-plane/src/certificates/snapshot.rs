@@ -1,6 +1,6 @@
 //! The stored form of a certificate, and a snapshot of all certificates. Pure.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use cluster::{
     certificate::{Certificate, orders::Record},
@@ -93,16 +93,7 @@ impl StoredCertificate {
     }
 }
 
-impl fmt::Debug for StoredCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "StoredCertificate({}, version {})",
-            self.names.join(", "),
-            self.version
-        )
-    }
-}
+runtime::debug_by_name!(StoredCertificate);
 
 /// An operator's request to renew a certificate immediately. The lease holder picks it up from the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,7 +50,8 @@ pub(crate) fn confine(
     id: &str,
     certificate: Certificate,
     before: Option<&StoredCertificate>,
-    (own_sites, own_ids): (&[String], &[String]),
+    own_sites: &[String],
+    own_ids: &[String],
     sites: &SiteMap,
 ) -> Result<Certificate, String> {
     let mut affected = certificate.names().to_vec();

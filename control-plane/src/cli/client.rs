@@ -22,8 +22,8 @@ use crate::{
     config::{API_CA_VARIABLE, API_VARIABLE, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE},
 };
 
-/// Timeout for a control plane's response to a command.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer a command waits than the control plane does, so that it never gives up on a change that succeeds.
+const CONNECT_MARGIN: Duration = Duration::from_secs(5);
 /// Maximum response size that a command reads: enough for a backup with ten thousand sites and certificates.
 pub(super) const RESPONSE_BYTES_MAX: usize = 512 << 20;
 /// Maximum size of a token file. A token is much shorter.
@@ -186,11 +186,8 @@ impl Api {
             request = request.header(header::AUTHORIZATION, bearer);
         }
         let request = request.body(body)?;
-        let limit = match request.method() == Method::POST && request.uri().path().ends_with(SITES)
-        {
-            true => crate::api::sites::APPLY_TIMEOUT,
-            false => RESPONSE_TIMEOUT,
-        };
+        let limit =
+            crate::api::response_timeout(request.method(), request.uri().path()) + CONNECT_MARGIN;
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?

@@ -4,7 +4,7 @@
 //! A connection carries one request at a time, or up to [`STREAMS_MAX`] from a node, so the connection limit also
 //! bounds the number of requests.
 
-mod guard;
+mod limiter;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ use tokio::{
 use tower::ServiceExt;
 use tracing::{debug, info, warn};
 
-pub(crate) use self::guard::Guard;
+pub(crate) use self::limiter::ClientLimiter;
 use crate::api::{
     ApiError,
     connection::{LongLivedFlag, OverLink},
@@ -47,9 +47,6 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 128 << 10;
 /// Maximum concurrent requests on a link from another node. Nodes stay below this limit.
 const STREAMS_MAX: u32 = 128;
-/// Timeout for producing a response. Nearly all are served from snapshots; a purge waits for edges for up to
-/// [`crate::purge_log::receipts::WAIT_MAX`].
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum lifetime of a connection, so that a client that never reads responses cannot hold its slot forever.
 /// Connections with a [streaming](LongLivedFlag) response are exempt.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(300);
@@ -71,7 +68,7 @@ pub(crate) struct Server {
     /// Maximum concurrent connections. Further connections wait in the listen backlog.
     pub connections_max: usize,
     /// The per-client connection limit.
-    pub guard: Guard,
+    pub limiter: ClientLimiter,
     pub drain_time: Duration,
 }
 
@@ -92,7 +89,7 @@ impl Server {
             };
             match accepted {
                 (Ok(accepted), slot) => {
-                    let Some(connected) = self.guard.admit(accepted.from.ip()) else {
+                    let Some(connected) = self.limiter.admit(accepted.from.ip()) else {
                         continue;
                     };
                     let connection = connection(
@@ -101,7 +98,8 @@ impl Server {
                         self.router.clone(),
                         stop.clone(),
                         self.drain_time,
-                        (self.tls.clone(), self.links.clone()),
+                        self.tls.clone(),
+                        self.links.clone(),
                     );
                     connections.spawn(async move {
                         connection.await;
@@ -205,7 +203,8 @@ fn http_builder(is_link: bool) -> auto::Builder<TokioExecutor> {
 async fn handshake(
     stream: BoxStream,
     from: SocketAddr,
-    (tls, links): (Option<Acceptor>, Option<Links>),
+    tls: Option<Acceptor>,
+    links: Option<Links>,
     stop: &mut watch::Receiver<bool>,
 ) -> Option<(BoxStream, bool)> {
     match (tls, links) {
@@ -228,9 +227,10 @@ async fn connection(
     router: Router,
     mut stop: watch::Receiver<bool>,
     drain_time: Duration,
-    acceptors: (Option<Acceptor>, Option<Links>),
+    tls: Option<Acceptor>,
+    links: Option<Links>,
 ) {
-    let opened = handshake(stream, from, acceptors, &mut stop).await;
+    let opened = handshake(stream, from, tls, links, &mut stop).await;
     let Some((stream, is_link)) = opened else {
         return;
     };
@@ -277,12 +277,9 @@ async fn connection(
     }
 }
 
-/// Routes a request. Responds with 503 if the handler takes longer than [`RESPONSE_TIMEOUT`].
+/// Routes a request. Responds with 503 if the handler takes too long.
 async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
-    let limit = match request.method() == "POST" && request.uri().path() == cluster::wire::SITES {
-        true => crate::api::sites::APPLY_TIMEOUT,
-        false => RESPONSE_TIMEOUT,
-    };
+    let limit = crate::api::response_timeout(request.method(), request.uri().path());
     let response = timeout(limit, router.oneshot(request.map(Body::new))).await;
     response.unwrap_or_else(|_| {
         Ok(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "timed out").into_response())

@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
-    fmt,
     net::IpAddr,
     sync::Arc,
     time::Duration,
@@ -85,11 +84,7 @@ impl NameCache {
     }
 }
 
-impl fmt::Debug for NameCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Names({})", self.cached.len())
-    }
-}
+runtime::debug_by_name!(NameCache);
 
 async fn look_up(net: Arc<dyn Net>, name: String) -> (String, Addresses) {
     // The resolver needs a port, but it does not matter which.

@@ -158,12 +158,12 @@ pub(crate) struct PlannedChange {
 }
 
 /// A requested change with its precondition.
-pub(crate) type GuardedEdit = (SiteEdit, Precondition);
+pub(crate) type ConditionalEdit = (SiteEdit, Precondition);
 
 /// Applies several changes to `before` atomically.
 pub(crate) fn plan(
     before: &Snapshot,
-    edits: &[GuardedEdit],
+    edits: &[ConditionalEdit],
     context: &ChangeContext,
     now_ms: u64,
 ) -> Result<PlannedChange, SiteRejection> {
@@ -476,8 +476,8 @@ mod tests {
         edit: &SiteEdit,
         expected: &Precondition,
     ) -> Result<PlannedChange, SiteRejection> {
-        let guarded = (edit.clone(), expected.clone());
-        plan(before, &[guarded], &context(&[]), NOW_MS)
+        let conditional = (edit.clone(), expected.clone());
+        plan(before, &[conditional], &context(&[]), NOW_MS)
     }
 
     fn with(sites: &[Site]) -> Snapshot {
@@ -581,11 +581,11 @@ mod tests {
     fn several_sites_change_together_or_not_at_all() {
         let on = |name: &str, host: &str| Site::new(name, &[host], &["http://o.example.com"]);
         let together = |before: &Snapshot, sites: &[Site]| {
-            let guarded: Vec<_> = sites
+            let conditional: Vec<_> = sites
                 .iter()
                 .map(|site| (put(site.clone()), Precondition::Anything))
                 .collect();
-            plan(before, &guarded, &context(&[]), NOW_MS)
+            plan(before, &conditional, &context(&[]), NOW_MS)
         };
         let before = together(
             &Snapshot::default(),
@@ -677,8 +677,8 @@ mod tests {
             private: PrivateOrigins::In(vec!["10.0.0.0/8".parse().unwrap()]),
             members: Members::default(),
         };
-        let guarded = (inside, Precondition::Anything);
-        let planned = plan(&Snapshot::default(), &[guarded], &allowed, NOW_MS);
+        let conditional = (inside, Precondition::Anything);
+        let planned = plan(&Snapshot::default(), &[conditional], &allowed, NOW_MS);
         assert!(planned.is_ok());
     }
 
@@ -695,8 +695,8 @@ mod tests {
                 &["*.w.test", "w.test"],
                 &["http://o.example.com"],
             )]);
-            let guarded = (put(site), Precondition::Anything);
-            let planned = plan(&before, &[guarded], &context(&nodes), NOW_MS);
+            let conditional = (put(site), Precondition::Anything);
+            let planned = plan(&before, &[conditional], &context(&nodes), NOW_MS);
             planned.err().map(|refusal| refusal.to_string())
         };
         for (origin, message) in [

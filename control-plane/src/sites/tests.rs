@@ -469,10 +469,12 @@ async fn api_sites_have_encrypted_secrets_and_no_private_origins() {
     );
     let json: serde_json::Value = serde_json::from_slice(&sites.snapshot().json()).unwrap();
     assert!(!json.to_string().contains("s3cret"), "{json}");
-    let guards = json["sites"].as_array().unwrap().iter();
-    let guards: Vec<_> = guards.map(|site| site.get("private_origins")).collect();
+    let restrictions = json["sites"].as_array().unwrap().iter();
+    let restrictions: Vec<_> = restrictions
+        .map(|site| site.get("private_origins"))
+        .collect();
     assert_eq!(
-        guards,
+        restrictions,
         [Some(&serde_json::json!(false)), None],
         "the API site, then the file site"
     );

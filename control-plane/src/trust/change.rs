@@ -283,7 +283,7 @@ impl RotationStatus {
 
     /// Removes live nodes from `left_behind`: they have rejoined.
     pub(crate) fn remove_rejoined(&mut self, now_ms: u64, is_alive: impl Fn(&NodeId) -> bool) {
-        // A node that still accepts the old secret relays gossip from nodes that have only that secret.
+        // A node that still accepts the old secret forwards gossip from nodes that have only that secret.
         let ended_at = self.ended_at.filter(|_| self.remembering.is_empty());
         if ended_at.is_some_and(|at| now_ms > at.saturating_add(SETTLED_MS)) {
             self.left_behind.retain(|node, _| !is_alive(node));

@@ -78,7 +78,8 @@ pub struct Head {
 pub fn credited_fetcher(
     fetched_by: &NodeId,
     author: Option<&Author>,
-    (from, me): (&NodeId, &NodeId),
+    from: &NodeId,
+    me: &NodeId,
 ) -> NodeId {
     match author.is_none() && fetched_by == me {
         true => from.clone(),
@@ -127,16 +128,17 @@ impl Head {
         }
     }
 
-    /// Sets the `author` that another node sent with the manifest `manifest`. `nodes` are the sender and this node, as
-    /// for [`credited_fetcher`].
+    /// Sets the `author` that another node sent with the manifest `manifest`. `from` is the sender, as for
+    /// [`credited_fetcher`].
     #[must_use]
     pub fn with_author(
         mut self,
-        nodes: (&NodeId, &NodeId),
+        from: &NodeId,
+        me: &NodeId,
         manifest: &Manifest,
         author: Option<Author>,
     ) -> Self {
-        self.fetched_by = credited_fetcher(&self.fetched_by, author.as_ref(), nodes);
+        self.fetched_by = credited_fetcher(&self.fetched_by, author.as_ref(), from, me);
         let author = author.map(|author| self.author_to_store(manifest, author));
         Self { author, ..self }
     }
@@ -361,12 +363,12 @@ impl Entry {
         }
     }
 
-    /// Checks whether a shield has relayed a stale response because the origin failed. Tolerates one second, because
+    /// Checks whether a shield has forwarded a stale response because the origin failed. Tolerates one second, because
     /// ages are rounded to seconds.
-    pub fn is_relayed_stale(&self, now_ms: u64) -> bool {
+    pub fn is_stale_from_shield(&self, now_ms: u64) -> bool {
         let freshness = &self.head.freshness;
-        let is_relayed = matches!(self.from, Provenance::Shield(_));
-        is_relayed && !freshness.no_cache && freshness.ttl_s(now_ms) < -1
+        let is_from_shield = matches!(self.from, Provenance::Shield(_));
+        is_from_shield && !freshness.no_cache && freshness.ttl_s(now_ms) < -1
     }
 
     /// Returns a copy of this entry with the body in another location.

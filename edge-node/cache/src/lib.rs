@@ -45,7 +45,7 @@ use std::sync::Arc;
 
 use cluster::object::key::{Key, KeyMap};
 use http::HeaderMap;
-use runtime::sync::locked as lock;
+use runtime::sync::locked;
 use tokio::time::Instant;
 
 use self::{

@@ -56,7 +56,7 @@ use self::{
 };
 use super::{
     entry::{Body, Entry},
-    lock,
+    locked,
     memory::{Item, Memory, RecentKeys},
     store::{DISK_BYTES_MIN, Store, StoreStats},
 };
@@ -325,11 +325,11 @@ impl Cache {
     }
 
     pub(super) fn fills(&self) -> MutexGuard<'_, KeyMap<Arc<Fill>>> {
-        lock(&self.shared.fills)
+        locked(&self.shared.fills)
     }
 
     pub(super) fn hit_for_pass(&self) -> MutexGuard<'_, HitForPass> {
-        lock(&self.shared.hit_for_pass)
+        locked(&self.shared.hit_for_pass)
     }
 
     pub(super) async fn hash(&self, bytes: Bytes) -> PieceHash {

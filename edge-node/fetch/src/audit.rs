@@ -140,14 +140,15 @@ impl Auditor {
             let pieces = u32::try_from(manifest.pieces.len()).unwrap_or(u32::MAX);
             target.piece = Some(rand::random_range(0..pieces));
         }
-        Box::pin(self.compare_with_origin(target, (from, signed), !is_rejected, forgeries)).await
+        Box::pin(self.compare_with_origin(target, from, signed, !is_rejected, forgeries)).await
     }
 
     /// Compares the object that `from` sent with the origin's, acts on the verdict, and returns it as a metric label.
     async fn compare_with_origin(
         &self,
         target: AuditTarget,
-        (from, signed): (NodeId, SignedManifest),
+        from: NodeId,
+        signed: SignedManifest,
         is_stored: bool,
         forgeries: &Forgeries,
     ) -> &'static str {
@@ -236,7 +237,7 @@ impl Auditor {
         let peers = &services.upstream.peers;
         let is_as_signed = signed.sole_signer(peers).is_some();
         // Avoid the node before dropping the object, so that it is not fetched again. Objects fetched by an avoided
-        // node are rejected from every source, so a node that only relayed this one need not be avoided.
+        // node are rejected from every source, so a node that only forwarded this one need not be avoided.
         match is_as_signed {
             true => avoid(&signed.manifest.fetched_by, AVOID_FORGER_MS),
             false => avoid(&from, AVOID_SENDER_MS),
@@ -293,7 +294,7 @@ impl Auditor {
         tokio::spawn(report(control_planes.clone(), misbehaviour_report));
     }
 
-    /// Requests the signed manifest from `from`. A shield relays an object before it can sign it.
+    /// Requests the signed manifest from `from`. A shield forwards an object before it can sign it.
     async fn fetch_signature(
         &self,
         from: &NodeId,

@@ -1,7 +1,7 @@
 //! Cache fills: the sources of a missing object, and the order in which they are tried.
 //!
 //! A fill starts in [`running_fill`], and [`source_order`] chooses among [`peers`], [`shield`] and [`origin`]. A body
-//! whose source fails continues in [`relayed_body`] or [`piece_fetch`].
+//! whose source fails continues in [`resumable_fill`] or [`piece_fetch`].
 
 pub(super) mod admission;
 pub(super) mod audit_queue;
@@ -18,7 +18,7 @@ pub(super) mod piece_fetch;
 mod piece_verifier;
 pub(super) mod pieces;
 pub(super) mod purged;
-pub(super) mod relayed_body;
+pub(super) mod resumable_fill;
 pub(super) mod running_fill;
 pub(super) mod shield;
 pub(super) mod slice;

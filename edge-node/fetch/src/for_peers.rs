@@ -3,6 +3,6 @@
 mod frame_sender;
 mod pass;
 mod private;
-pub(super) mod relay_response;
 pub(crate) mod shield;
+pub(super) mod shield_result;
 pub(crate) mod swarm;

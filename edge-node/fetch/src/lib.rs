@@ -9,7 +9,7 @@
 //!
 //! 1. [`ranges`], [`pass`]: fetch for a visitor a range of an uncached object, or a response that bypasses the cache.
 //! 2. [`audit`], [`prefetch`], [`for_peers`]: [`Auditor`] compares objects from other nodes with the origin,
-//!    [`Prefetcher`] fetches objects ahead of demand, and [`Relay`] serves other nodes.
+//!    [`Prefetcher`] fetches objects ahead of demand, and [`PeerService`] serves other nodes.
 //! 3. [`lookup`], [`fill`]: [`Fetcher`] looks objects up and fetches them, for all of the above.
 //! 4. [`invalidation`]: removes changed objects, here and on other nodes.
 //! 5. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
@@ -33,12 +33,16 @@ mod server_timing;
 pub use self::{
     audit::{Auditor, Forgeries},
     fill::{
-        Fetcher, FetcherConfig, admission::FillSlot, detach_on_drop::DetachOnDrop,
-        origin::FetchingShield, origin_request::origin_error, running_fill::RunningFill,
-        slice::wanted_slices,
+        Fetcher, FetcherConfig,
+        admission::FillSlot,
+        detach_on_drop::DetachOnDrop,
+        origin::FetchingShield,
+        origin_request::origin_error,
+        running_fill::RunningFill,
+        slice::{SliceInputs, wanted_slices},
     },
     for_peers::{
-        shield::{Relay, RelayRequest},
+        shield::{FillRequest, PeerService},
         swarm::SwarmBody,
     },
     lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX, StaleEntry},

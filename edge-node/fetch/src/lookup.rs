@@ -372,7 +372,7 @@ impl Fetcher {
         }
         if delivery.is_fetched()
             && delivery.own_headers.is_none()
-            && entry.is_relayed_stale(self.services.now())
+            && entry.is_stale_from_shield(self.services.now())
         {
             let error = ServeError::new(Kind::Unreachable, "a shield has only a stale copy");
             return FetchResult::StaleOnError(entry, error);

@@ -1,6 +1,6 @@
 //! Range requests for large objects that no peer holds. Each piece that the range touches is a *slice*: a separate
 //! object with its own key. A slice is the origin's 206 for that piece, and its `Content-Range` identifies the part. It
-//! is claimed, fetched from its shield, relayed, stored, listed in digests, revalidated and purged like any object, and
+//! is claimed, fetched from its shield, forwarded, stored, listed in digests, revalidated and purged like any object, and
 //! all requests for the same piece, on any edge, share one fetch.
 //!
 //! Clients never get a slice as such. This module joins slices in order, as long as they are certainly of one version
@@ -45,7 +45,7 @@ use super::{
         slice::{bytes_of, slices_of},
         version::changed_error,
     },
-    for_peers::relay_response::RelayResponse,
+    for_peers::shield_result::ShieldResult,
     lookup::DeliveryInfo,
     request::SiteRequest,
 };
@@ -393,9 +393,9 @@ impl Fetcher {
         piece: u32,
     ) -> Result<SliceResult, ServeError> {
         let request = Arc::new(request.for_slice(piece, &self.services));
-        let (kind, detail) = match self.find_for_relay(&request).await {
-            RelayResponse::Entry(slice, delivery)
-            | RelayResponse::StaleOnError(slice, delivery, _) => {
+        let (kind, detail) = match self.find_as_shield(&request).await {
+            ShieldResult::Entry(slice, delivery)
+            | ShieldResult::StaleOnError(slice, delivery, _) => {
                 self.takedowns.check_body(&request, &slice).await?;
                 let part = Part::of(&slice.head.headers);
                 let Some(part) = part.filter(|part| part.range == bytes_of(piece, part.of)) else {
@@ -404,7 +404,7 @@ impl Fetcher {
                 };
                 return Ok(SliceResult::Entry(slice, part, delivery));
             }
-            RelayResponse::Refused(Refusal::OriginError {
+            ShieldResult::Refused(Refusal::OriginError {
                 status,
                 fields: headers,
                 body,
@@ -412,15 +412,15 @@ impl Fetcher {
                 let response = shield::error_response(status, &headers, body).map(Box::new);
                 return Ok(response.map_or(SliceResult::Unavailable, SliceResult::Failed));
             }
-            RelayResponse::Refused(Refusal::OriginFailed { fault, detail }) => {
+            ShieldResult::Refused(Refusal::OriginFailed { fault, detail }) => {
                 (shield::kind_of(fault, &detail), detail)
             }
-            RelayResponse::Refused(Refusal::OriginBusy) => (Kind::OriginBusy, String::new()),
-            RelayResponse::Refused(Refusal::Busy) => (Kind::Overloaded, String::new()),
-            RelayResponse::Refused(Refusal::TakenDown) => (Kind::Blocked, String::new()),
+            ShieldResult::Refused(Refusal::OriginBusy) => (Kind::OriginBusy, String::new()),
+            ShieldResult::Refused(Refusal::Busy) => (Kind::Overloaded, String::new()),
+            ShieldResult::Refused(Refusal::TakenDown) => (Kind::Blocked, String::new()),
             // If no slice is available, the client's range is requested from the origin, so the client sees any error
             // from there.
-            RelayResponse::Refused(_) | RelayResponse::Private(_) => {
+            ShieldResult::Refused(_) | ShieldResult::Private(_) => {
                 return Ok(SliceResult::Unavailable);
             }
         };

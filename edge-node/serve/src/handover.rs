@@ -1,4 +1,4 @@
-//! Keep-alive connections after an upgrade: the next request on each is relayed to the new process, byte for byte, over
+//! Keep-alive connections after an upgrade: the next request on each is handed over to the new process, byte for byte, over
 //! a Unix socket.
 //!
 //! The old process no longer receives purges or site changes, so it must not respond. It cannot close the connection
@@ -89,9 +89,9 @@ impl Handover {
         let _ = timeout(self.0.time_max, is_over.wait_for(|is_over| *is_over)).await;
     }
 
-    /// Relays a connection until it ends. `buffered` holds the bytes of the next request that were already read.
+    /// Forwards a connection until it ends. `buffered` holds the bytes of the next request that were already read.
     /// Returns the connection if no process accepts it.
-    pub(super) async fn relay(
+    pub(super) async fn forward(
         self,
         mut client: BoxStream,
         buffered: BytesMut,
@@ -100,12 +100,12 @@ impl Handover {
         let Some(mut next) = self.connect(arrival).await else {
             return Some((client, buffered));
         };
-        let relayed = async {
+        let handed_over = async {
             next.write_all(&buffered).await?;
             copy_bidirectional(&mut client, &mut next).await
         };
-        if let Err(error) = relayed.await {
-            debug!(from = %arrival.from, %error, "connection relayed to the new process failed");
+        if let Err(error) = handed_over.await {
+            debug!(from = %arrival.from, %error, "connection handed over to the new process failed");
         }
         None
     }
@@ -114,8 +114,10 @@ impl Handover {
         for _ in 0..TRIES_MAX {
             match timeout(HANDSHAKE_TIMEOUT, self.try_connect(arrival)).await {
                 Ok(Ok(next)) => return Some(next),
-                Ok(Err(error)) => debug!(%error, "cannot relay a connection to the new process"),
-                Err(_) => debug!("timed out relaying a connection to the new process"),
+                Ok(Err(error)) => {
+                    debug!(%error, "cannot hand a connection over to the new process")
+                }
+                Err(_) => debug!("timed out handing a connection over to the new process"),
             }
             if *self.0.is_over.borrow() {
                 break;
@@ -156,10 +158,10 @@ pub(super) async fn read_connection_info(stream: &mut BoxStream) -> io::Result<C
     arrival.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// The listener for connections relayed by older processes.
+/// The listener for connections handed over by older processes.
 pub struct HandoverListener(UnixListener);
 
-/// A placeholder address for both ends of a Unix socket until the relayed connection's addresses are known.
+/// A placeholder address for both ends of a Unix socket until the handed over connection's addresses are known.
 const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 impl HandoverListener {

@@ -131,9 +131,9 @@ impl<F> Server<F> {
             // Whether the client's address is not yet validated, and a Retry is possible (RFC 9000 §8.1.2).
             let is_unvalidated = !handshake.remote_address_validated() && handshake.may_retry();
             let from = handshake.remote_address().ip();
-            let guard = self.limits.guard.as_ref();
-            let is_admitted =
-                guard.is_none_or(|guard| guard.allows_handshake(from, !is_unvalidated));
+            let protection = self.limits.protection.as_ref();
+            let is_admitted = protection
+                .is_none_or(|protection| protection.allows_handshake(from, !is_unvalidated));
             if is_unvalidated && (Arc::strong_count(&unvalidated) > UNVALIDATED_MAX || !is_admitted)
             {
                 // Send a Retry to validate the address; the client then starts again. This fails only where no Retry is
@@ -261,8 +261,8 @@ impl<F> Server<F> {
 
     /// Returns how many requests a client may reset per second; 0: no limit.
     fn resets_max(&self, arrival: &ConnectionInfo) -> u32 {
-        let guard = self.limits.guard.as_ref();
-        guard.map_or(0, |guard| guard.frame_limits(arrival).resets)
+        let protection = self.limits.protection.as_ref();
+        protection.map_or(0, |protection| protection.frame_limits(arrival).resets)
     }
 
     fn exchange(&self, peer: &Peer, arrival: ConnectionInfo, monitor: StreamMonitor) -> Exchange {

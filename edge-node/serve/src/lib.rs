@@ -2,7 +2,7 @@
 //!
 //! A connection goes through these layers, from the socket to the service:
 //!
-//! 1. [`listener`] accepts it as soon as a slot is free; [`open_connections`] closes others to make room. The [`guard`]
+//! 1. [`listener`] accepts it as soon as a slot is free; [`open_connections`] closes others to make room. The [`protection`]
 //!    of a public listener refuses it if there are too many from its address.
 //! 2. [`preamble`] reads what precedes HTTP: a PROXY header, then the TLS handshake.
 //! 3. [`stream`] lies beneath hyper. It enforces timeouts, checks request headers for flaws ([`connection::framing`]),
@@ -14,7 +14,7 @@
 //! Each module imports only from those listed after it:
 //!
 //! - [`http3`], [`listener`], [`server`], [`stream`], [`preamble`], [`open_connections`];
-//! - [`limits`]: the settings of one listener, which include its [`guard`], [`handover`] and [`unserved`] recorder;
+//! - [`limits`]: the settings of one listener, which include its [`protection`], [`handover`] and [`unserved`] recorder;
 //! - [`fast_path`]; [`visitor`]: the client behind any proxies, and its request's ID;
 //! - [`connection`]; the request [`body`];
 //! - [`floods`]; [`config`].
@@ -26,13 +26,13 @@ pub mod config;
 pub mod connection;
 pub mod fast_path;
 pub mod floods;
-mod guard;
 pub mod handover;
 pub mod http3;
 mod limits;
 mod listener;
 mod open_connections;
 pub mod preamble;
+mod protection;
 mod server;
 mod stream;
 mod unserved;
@@ -43,8 +43,8 @@ pub use self::{
         Connection, ConnectionInfo, NotAdmitted, TlsVersion, observer::ConnectionObserver,
         responses::ResponseGuard,
     },
-    guard::{Guard, GuardConfig},
     limits::ConnectionLimits,
     listener::{ListenerParts, listen},
+    protection::{FloodProtection, FloodProtectionConfig},
     unserved::UnservedRecorder,
 };

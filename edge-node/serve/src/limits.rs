@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use runtime::clients::ConnectionGuard;
 use upstream::http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
-use super::{guard::Guard, handover::Handover, unserved::UnservedRecorder};
+use super::{handover::Handover, protection::FloodProtection, unserved::UnservedRecorder};
 use crate::{ConnectionObserver, config::LimitsSection, floods::Flood};
 
 /// Receive window of a stream over HTTP/2 and HTTP/3: more than Linux lets a TCP connection have in flight by default,
@@ -56,12 +56,12 @@ pub struct ConnectionLimits {
     /// open.
     pub on_idle_closed: Option<OnIdleClosed>,
     /// Flood protection, on a public listener.
-    pub guard: Option<Guard>,
+    pub protection: Option<FloodProtection>,
     /// The recorder of requests that end before they reach the service.
     pub unserved: Option<Arc<dyn UnservedRecorder>>,
     /// The observer of visitors' connections.
     pub observer: Option<Arc<dyn ConnectionObserver>>,
-    /// The relay of connections to a process that takes over.
+    /// The handover of connections to a process that takes over.
     pub handover: Option<Handover>,
 }
 
@@ -111,17 +111,17 @@ impl ConnectionLimits {
     /// Counts a connection from `from`, and its handshake if `begins_tls`. Returns `None` if it must be closed
     /// immediately.
     pub(super) fn admit(&self, from: IpAddr, begins_tls: bool) -> Option<ConnectionGuard> {
-        let Some(guard) = &self.guard else {
+        let Some(protection) = &self.protection else {
             return Some(ConnectionGuard::default());
         };
-        let connected = guard.connect(from)?;
-        (!begins_tls || guard.allows_handshake(from, true)).then_some(connected)
+        let connected = protection.connect(from)?;
+        (!begins_tls || protection.allows_handshake(from, true)).then_some(connected)
     }
 
     /// Records that the client at `from` has hit a flood protection limit.
     pub(super) fn count(&self, limit: Flood, from: IpAddr) {
-        if let Some(guard) = &self.guard {
-            guard.count(limit, from);
+        if let Some(protection) = &self.protection {
+            protection.count(limit, from);
         }
     }
 

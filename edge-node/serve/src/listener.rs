@@ -61,7 +61,7 @@ pub async fn listen<F, S>(
         () = evict_on_low_memory(&server.open, &server.limits) => {}
     }
     if let Some(handover) = handover.filter(|handover| handover.has_begun()) {
-        // HTTP/1 connections can be relayed to the new process only with a fast path, which knows where a request
+        // HTTP/1 connections can be handed over to the new process only with a fast path, which knows where a request
         // begins. Otherwise close them too.
         match has_fast_path {
             true => server.open.close_http2(),

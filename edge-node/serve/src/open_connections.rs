@@ -11,16 +11,17 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
     future::pending,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use runtime::sync::locked;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     connection::{Connection, NotHttp, WaitingFor},
-    guard::Guard,
     limits::ConnectionLimits,
+    protection::FloodProtection,
 };
 use crate::floods::Flood;
 
@@ -107,7 +108,7 @@ pub(super) struct Registration {
 
 impl OpenConnections {
     pub(super) fn register(&self, connection: Arc<Connection>, now: Instant) -> Registration {
-        let mut registry = self.lock();
+        let mut registry = locked(&self.0);
         if registry.is_closed {
             connection.close();
         }
@@ -127,7 +128,7 @@ impl OpenConnections {
 
     /// Closes all connections, each after its pending responses.
     pub(super) fn close(&self) {
-        let mut registry = self.lock();
+        let mut registry = locked(&self.0);
         registry.is_closed = true;
         for tracked in registry.connections.values() {
             tracked.connection.close();
@@ -136,7 +137,7 @@ impl OpenConnections {
 
     /// Aborts all [closing](Self::close) connections without finishing their responses.
     pub(super) fn abort(&self) {
-        for tracked in self.lock().connections.values() {
+        for tracked in locked(&self.0).connections.values() {
             tracked.connection.abort();
         }
     }
@@ -144,7 +145,7 @@ impl OpenConnections {
     /// Closes HTTP/2 connections when their streams have ended. The others stay open: their next requests go to the
     /// process that has taken over.
     pub(super) fn close_http2(&self) {
-        for tracked in self.lock().connections.values() {
+        for tracked in locked(&self.0).connections.values() {
             if tracked.connection.is_http2() {
                 tracked.connection.close();
             }
@@ -154,7 +155,7 @@ impl OpenConnections {
     /// Returns the connections that may be evicted now, in accept order. A client is slow if it reads less than
     /// `rate_min` bytes per second.
     fn candidates(&self, now: Instant, rate_min: u64) -> Vec<Candidate> {
-        let mut registry = self.lock();
+        let mut registry = locked(&self.0);
         let before = registry.scanned_at.replace(now);
         let follows =
             before.is_some_and(|scanned_at| now.duration_since(scanned_at) <= SCAN_GAP_MAX);
@@ -166,13 +167,7 @@ impl OpenConnections {
     }
 
     fn count(&self) -> usize {
-        self.lock().connections.len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0
-            .lock()
-            .expect("no code panics while it holds this lock")
+        locked(&self.0).connections.len()
     }
 }
 
@@ -248,7 +243,7 @@ impl Candidate {
 impl Registration {
     /// Checks whether this is the listener's first connection to start with this unexpected protocol.
     pub(super) fn is_first(&self, not_http: NotHttp) -> bool {
-        let logged = &mut self.open.lock().logged;
+        let logged = &mut locked(&self.open.0).logged;
         let is_first = !logged.contains(&not_http);
         if is_first {
             logged.push(not_http);
@@ -259,7 +254,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.open.lock().connections.remove(&self.number);
+        locked(&self.open.0).connections.remove(&self.number);
     }
 }
 
@@ -306,11 +301,13 @@ impl Evictor {
     }
 
     fn scan(&mut self, now: Instant) {
-        let (guard, slots) = (self.limits.guard.as_ref(), self.limits.connections);
-        let candidates = self.open.candidates(now, guard.map_or(0, Guard::rate_min));
+        let (protection, slots) = (self.limits.protection.as_ref(), self.limits.connections);
+        let candidates = self
+            .open
+            .candidates(now, protection.map_or(0, FloodProtection::rate_min));
         let excess = |candidate: &Candidate| {
             let from = candidate.connection.arrival.from.ip();
-            guard.map_or(0, |guard| guard.excess(from, slots))
+            protection.map_or(0, |protection| protection.excess(from, slots))
         };
         let ranked = candidates.into_iter().map(|candidate| {
             let rank = (
@@ -328,7 +325,7 @@ impl Evictor {
 
 /// Aborts the connections of slow clients that could use up the remaining memory, as long as it is polled.
 pub(super) async fn evict_on_low_memory(open: &OpenConnections, limits: &ConnectionLimits) {
-    let Some(guard) = &limits.guard else {
+    let Some(protection) = &limits.protection else {
         return pending().await;
     };
     loop {
@@ -336,10 +333,13 @@ pub(super) async fn evict_on_low_memory(open: &OpenConnections, limits: &Connect
         if open.count() == 0 {
             continue;
         }
-        let Some(left) = guard.scarce_memory().await else {
+        let Some(left) = protection.scarce_memory().await else {
             continue;
         };
-        let mut slow = open.candidates(Instant::now(), guard.rate_min().max(LOW_MEMORY_RATE_MIN));
+        let mut slow = open.candidates(
+            Instant::now(),
+            protection.rate_min().max(LOW_MEMORY_RATE_MIN),
+        );
         // Idle connections hold next to nothing.
         slow.retain(|candidate| candidate.reason != Reason::Idle);
         for candidate in select_for_abort(slow, left) {

@@ -32,8 +32,8 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The protocols that precede HTTP on a listener's connections; none by default.
 #[derive(Default)]
 pub struct Preamble {
-    /// Whether an older process relays the connections, having already read everything before HTTP.
-    is_relayed: bool,
+    /// Whether an older process hands the connections over, having already read everything before HTTP.
+    is_handed_over: bool,
     proxy_protocol: ProxyProtocol,
     tls: Option<Tls>,
     /// The link acceptor, for connections from other nodes.
@@ -57,10 +57,10 @@ impl Preamble {
         }
     }
 
-    /// Creates a preamble for connections relayed by an older process.
-    pub fn relayed() -> Self {
+    /// Creates a preamble for connections handed over by an older process.
+    pub fn handed_over() -> Self {
         Self {
-            is_relayed: true,
+            is_handed_over: true,
             ..Self::default()
         }
     }
@@ -82,7 +82,7 @@ impl Preamble {
 
     /// Checks whether anything precedes HTTP on this connection. If not, [`Preamble::read`] need not be called.
     pub(super) fn is_expected(&self, arrival: &ConnectionInfo) -> bool {
-        self.is_relayed
+        self.is_handed_over
             || self.tls.is_some()
             || self.links.is_some()
             || self.proxy_protocol.is_expected(arrival)
@@ -95,7 +95,7 @@ impl Preamble {
         arrival: ConnectionInfo,
         limits: &ConnectionLimits,
     ) -> Option<OpenedConnection> {
-        if self.is_relayed {
+        if self.is_handed_over {
             return match handover::read_connection_info(&mut stream).await {
                 Ok(arrival) => Some(OpenedConnection::new(stream, arrival)),
                 Err(error) => {

@@ -37,10 +37,10 @@ use super::{
         },
     },
     fast_path::FastPath,
-    guard::Guard,
     limits::{ConnectionLimits, STREAM_WINDOW},
     open_connections::OpenConnections,
     preamble::UNEXPECTED_PROXY_HEADER,
+    protection::FloodProtection,
     stream::ConnectionStream,
 };
 use crate::floods::Flood;
@@ -126,7 +126,7 @@ impl<F> Server<F> {
     {
         let (name, from) = (self.name, opened.arrival.from);
         let connection = Arc::new(opened.connection());
-        let guard = self.limits.guard.clone();
+        let protection = self.limits.protection.clone();
         let registration = self.open.register(connection.clone(), Instant::now());
         let fast_path = self.fast_path.as_ref();
         let session = fast_path.map(|fast_path| fast_path.session(&connection));
@@ -166,9 +166,9 @@ impl<F> Server<F> {
             {
                 warn_not_http(not_http, name, from);
             }
-            if let (Some(limit), Some(guard)) = (connection.flood(), guard) {
+            if let (Some(limit), Some(protection)) = (connection.flood(), protection) {
                 // Boxed, because this future is large and rarely needed.
-                Box::pin(report_flood(&guard, limit, &connection.arrival)).await;
+                Box::pin(report_flood(&protection, limit, &connection.arrival)).await;
             }
             // Drop hyper's connection before releasing the slot, so that its responses are counted before the listener
             // ends.
@@ -191,10 +191,10 @@ fn prioritized<S: HttpService>(service: S, connection: Arc<Connection>) -> impl 
 }
 
 /// Counts the limit for which a connection was closed, and delays the close after a flood of frames.
-async fn report_flood(guard: &Guard, limit: Flood, arrival: &ConnectionInfo) {
-    let has_vanished = limit == Flood::SlowReader && guard.has_vanished(arrival).await;
+async fn report_flood(protection: &FloodProtection, limit: Flood, arrival: &ConnectionInfo) {
+    let has_vanished = limit == Flood::SlowReader && protection.has_vanished(arrival).await;
     if !has_vanished {
-        guard.count(limit, arrival.from.ip());
+        protection.count(limit, arrival.from.ip());
     }
     if limit.is_frame_limit() {
         sleep(FLOOD_CLOSE_DELAY).await;

@@ -2,17 +2,17 @@
 //!
 //! The stream does what hyper does not: it times out clients that stop reading or sending, finds flaws in request
 //! headers, writes nothing to clients that are not admitted, sends interim responses, and serves plain requests on the
-//! [fast path](super::fast_path). After an upgrade, it relays the connection to the new process.
+//! [fast path](super::fast_path). After an upgrade, it hands the connection over to the new process.
 
 mod fast_requests;
 mod frame_batch;
 mod frames;
+mod handover;
 mod http2;
 mod linger;
 mod outgoing;
 mod refusal;
 mod rejected_requests;
-mod relay;
 mod response_writer;
 mod socket;
 mod timeout;
@@ -43,10 +43,10 @@ use self::{
 use super::{
     connection::{Connection, NotHttp, OpenedConnection},
     fast_path::{LINE_BYTES_MAX, PendingResponse, Session},
-    guard::{FrameLimits, Guard},
     handover::Handover,
     limits::ConnectionLimits,
     preamble::has_proxy_header,
+    protection::{FloodProtection, FrameLimits},
     unserved::UnservedRecorder,
 };
 use crate::{connection::framing::Scanner, floods::Flood};
@@ -101,15 +101,15 @@ pub(super) struct ConnectionStream {
     rejected_requests: RejectedRequests,
     frame_limits: Option<FrameLimits>,
     /// Flood protection; `None` on non-public listeners.
-    guard: Option<Guard>,
+    protection: Option<FloodProtection>,
     linger: Option<Linger>,
-    /// The relay for the next request once another process has taken over.
+    /// The handover for the next request once another process has taken over.
     handover: Option<Handover>,
-    relayed: Option<RelayFuture>,
+    handed_over: Option<HandoverFuture>,
 }
 
-/// A future that relays the connection to another process, and returns it if no process accepts it.
-type RelayFuture = Pin<Box<dyn Future<Output = Option<(BoxStream, BytesMut)>> + Send>>;
+/// A future that hands the connection over to another process, and returns it if no process accepts it.
+type HandoverFuture = Pin<Box<dyn Future<Output = Option<(BoxStream, BytesMut)>> + Send>>;
 
 impl ConnectionStream {
     pub(super) fn new(
@@ -119,8 +119,9 @@ impl ConnectionStream {
         session: Option<Box<dyn Session>>,
     ) -> Self {
         let head_timeout = session.is_some().then(|| Timeout::new(limits.head_timeout));
-        let guard = limits.guard.as_ref();
-        let frame_limits = guard.map(|guard| guard.frame_limits(&connection.arrival));
+        let protection = limits.protection.as_ref();
+        let frame_limits =
+            protection.map(|protection| protection.frame_limits(&connection.arrival));
         Self {
             socket: Socket::new(opened.stream, connection.clone(), limits.write_timeout),
             connection,
@@ -144,10 +145,10 @@ impl ConnectionStream {
             client_frames: None,
             rejected_requests: RejectedRequests::default(),
             frame_limits,
-            guard: guard.cloned(),
+            protection: protection.cloned(),
             linger: None,
             handover: limits.handover.clone(),
-            relayed: None,
+            handed_over: None,
         }
     }
 }
@@ -193,13 +194,13 @@ impl ConnectionStream {
         let read = read.filled();
         if read.is_empty() {
             // The client has closed its side. Give hyper the buffered bytes before the EOF.
-            self.pass_buffered(buffer);
+            self.read_buffered(buffer);
             self.session = None;
             return Poll::Ready(Ok(true));
         }
-        if self.must_relay() {
+        if self.must_hand_over() {
             self.buffered.extend_from_slice(read);
-            self.relay();
+            self.hand_over();
         } else if self.buffered.is_empty() {
             let (rest, is_for_hyper) = self.serve_fast_path(context, read)?;
             if is_for_hyper && rest.len() <= buffer.remaining() {
@@ -220,7 +221,7 @@ impl ConnectionStream {
     }
 
     /// Gives hyper the bytes that were read ahead, as far as there is room.
-    fn pass_buffered(&mut self, buffer: &mut ReadBuf<'_>) {
+    fn read_buffered(&mut self, buffer: &mut ReadBuf<'_>) {
         let length = self.buffered.len().min(buffer.remaining());
         let bytes = self.buffered.split_to(length);
         self.inspect(&bytes);
@@ -303,7 +304,7 @@ impl AsyncRead for ConnectionStream {
             written?;
         }
         loop {
-            if ready!(this.poll_relayed(context)) {
+            if ready!(this.poll_handed_over(context)) {
                 return Poll::Ready(Ok(()));
             }
             ready!(this.poll_response(context))?;
@@ -313,8 +314,8 @@ impl AsyncRead for ConnectionStream {
             }
             let mut is_for_hyper = !this.buffered.is_empty();
             if is_for_hyper && !was_pending && this.is_between_requests() {
-                if this.must_relay() {
-                    this.relay();
+                if this.must_hand_over() {
+                    this.hand_over();
                     continue;
                 }
                 is_for_hyper = false;
@@ -332,7 +333,7 @@ impl AsyncRead for ConnectionStream {
                 }
             }
             if is_for_hyper {
-                this.pass_buffered(buffer);
+                this.read_buffered(buffer);
                 return Poll::Ready(this.check_frames(context));
             }
             if !this.is_between_requests() {

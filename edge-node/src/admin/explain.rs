@@ -312,7 +312,7 @@ async fn explain_keyed(
             let (verdict, checks) = request.check_access(sites);
             let reasons = request.reasons(&sources, verdict, now_ms);
             let reasons = reasons.with_trust(admin, key, stored, now_ms);
-            request.with_rules(reasons, (verdict, checks), now_ms)
+            request.with_rules(reasons, verdict, checks, now_ms)
         }
         SchemeDecision::Redirect | SchemeDecision::Refuse => without_tls(decision),
     };
@@ -462,17 +462,17 @@ impl KeyedRequest<'_> {
     /// Returns the slices from which the response would be assembled.
     async fn slices(&self) -> Vec<SliceReport> {
         let (admin, site, rules, key) = (self.admin, self.site, self.rules, self.key);
-        let request = (
-            &self.request.method,
-            &self.request.headers,
-            &self.cache_control,
-        );
+        let request = fetch::SliceInputs {
+            method: &self.request.method,
+            headers: &self.request.headers,
+            cache_control: &self.cache_control,
+        };
         let wanted = |length| {
-            wanted_slices(request, (rules, &admin.upstream), key, length).unwrap_or_default()
+            wanted_slices(request, rules, &admin.upstream, key, length).unwrap_or_default()
         };
         let stored = async |piece| {
             let key = key::slice_key(key, piece);
-            admin.cache.stored(key, request.1).await
+            admin.cache.stored(key, request.headers).await
         };
         let first = stored(wanted(None).start).await;
         let part = first.and_then(|first| Part::of(&first.head.headers));

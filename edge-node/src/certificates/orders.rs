@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use async_trait::async_trait;
 use cluster::{
     certificate::{
-        acme::{AccountKey, ChallengeKind, Challenges, Client, self_check},
+        acme::{AccountKey, AcmeChallenges, ChallengeKind, Client, self_check},
         names::{AUTO, orderable},
         orders::{Orders, Record, Storage},
     },
@@ -201,7 +201,7 @@ fn account_key(dir: &std::path::Path) -> io::Result<AccountKey> {
 struct OrderingNode(std::sync::Weak<Shared>);
 
 #[async_trait]
-impl Challenges for OrderingNode {
+impl AcmeChallenges for OrderingNode {
     async fn is_reachable(&self, kind: ChallengeKind, name: &str) -> bool {
         let Some(shared) = self.0.upgrade().filter(|_| kind == ChallengeKind::Http) else {
             return false;

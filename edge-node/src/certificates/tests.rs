@@ -96,11 +96,14 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
     assert!(again.find(Some("b.test")).is_none());
     let challenge = "/.well-known/acme-challenge/token";
     for (host, response) in [("a.test", Some("token.thumb")), ("x.a.test", None)] {
-        let actual = again.challenge_response(&auto, host, challenge);
+        let actual = again.acme_challenge_response(&auto, host, challenge);
         assert_eq!(actual.as_deref(), response, "{host}");
     }
     let other = site("b", &["b.test"], None);
-    assert_eq!(again.challenge_response(&other, "b.test", challenge), None);
+    assert_eq!(
+        again.acme_challenge_response(&other, "b.test", challenge),
+        None
+    );
 
     // Once a control plane lists its tokens, all others are left to the origin.
     for (token, response) in [("token", Some("token.thumb")), ("another", None)] {
@@ -108,7 +111,7 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
             tokens: Some(vec![token.to_owned()]),
             ..page(5, &[], &["a.test"])
         });
-        let actual = again.challenge_response(&auto, "a.test", challenge);
+        let actual = again.acme_challenge_response(&auto, "a.test", challenge);
         assert_eq!(actual.as_deref(), response);
     }
 }

@@ -8,7 +8,8 @@ use std::{
 
 use cluster::membership::{node::NodeInfo, outward_address};
 use serve::visitor::{Scheme, is_private};
-use state::sites::{public_endpoints::authority, rules::own_names::with_port};
+use settings::host::authority;
+use state::sites::rules::own_names::with_port;
 
 use super::{Addresses, StartError};
 use crate::config::AdvertiseSection;

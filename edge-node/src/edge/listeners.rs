@@ -168,8 +168,8 @@ pub(super) struct PublicListeners {
     pub http: Box<dyn Listener>,
     pub https: Option<(Box<dyn Listener>, Acceptor)>,
     pub http3: Option<http3::Endpoint>,
-    /// Connections relayed by older processes.
-    pub relayed: Option<Box<dyn Listener>>,
+    /// Connections handed over by older processes.
+    pub handed_over: Option<Box<dyn Listener>>,
 }
 
 impl PublicListeners {
@@ -186,7 +186,7 @@ impl PublicListeners {
             http,
             https: https.map(|listener| (listener, tls)),
             http3: http3.transpose()?,
-            relayed: None,
+            handed_over: None,
         })
     }
 }
@@ -267,13 +267,13 @@ impl Listeners {
                 move |connection| request_service(proxy.clone(), connection),
             ));
         }
-        if let Some(listener) = public.relayed {
-            self.serve_relayed(listener, proxy.clone(), limits);
+        if let Some(listener) = public.handed_over {
+            self.serve_handed_over(listener, proxy.clone(), limits);
         }
     }
 
-    /// Serves the connections relayed by older processes.
-    fn serve_relayed(
+    /// Serves the connections handed over by older processes.
+    fn serve_handed_over(
         &mut self,
         listener: Box<dyn Listener>,
         proxy: Proxy,
@@ -283,7 +283,7 @@ impl Listeners {
             ListenerParts {
                 name: "carried on",
                 listener,
-                preamble: Preamble::relayed(),
+                preamble: Preamble::handed_over(),
             },
             limits,
             self.stop.subscribe(),
@@ -404,7 +404,7 @@ async fn outcome<T>(task: JoinHandle<T>) -> T {
     }
 }
 
-/// Marks the response as the last on a connection relayed by an older process, so that the client reconnects.
+/// Marks the response as the last on a connection handed over by an older process, so that the client reconnects.
 fn close_after<B>(mut response: Response<B>, version: Version) -> Response<B> {
     let is_plain =
         version != Version::HTTP_2 && response.status() != StatusCode::SWITCHING_PROTOCOLS;

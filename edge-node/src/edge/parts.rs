@@ -11,7 +11,7 @@ use cluster::{
 };
 use fetch::{Fetcher, FetcherConfig, Forgeries};
 use runtime::clock::Clock;
-use serve::{Guard, floods::Floods};
+use serve::{FloodProtection, floods::Floods};
 use state::{
     Services,
     metrics::Metrics,
@@ -52,7 +52,7 @@ pub(super) struct Parts {
     pub public_endpoints: PublicEndpoints,
     pub refusals: Refusals,
     pub floods: Floods,
-    pub guard: Guard,
+    pub protection: FloodProtection,
     /// Objects that differed from the origin's copy in an audit.
     pub mismatches: Forgeries,
     pub records: Records,
@@ -189,7 +189,8 @@ impl Parts {
             tasks.spawn(workers::purges::follow(
                 self.purges.clone(),
                 upstream.clone(),
-                (membership.clone(), self.trust.clone()),
+                membership.clone(),
+                self.trust.clone(),
                 checks,
                 settled,
             ));

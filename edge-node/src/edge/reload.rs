@@ -8,7 +8,7 @@ use std::{
 use arc_swap::ArcSwap;
 use cluster::{crypto::secret::ClusterSecret, membership::Membership};
 use runtime::process::reload::Changes;
-use serve::{Guard, visitor::TrustedProxies};
+use serve::{FloodProtection, visitor::TrustedProxies};
 use state::sites::{Sites, public_endpoints::PublicEndpoints};
 use tokio::task::spawn_blocking;
 use tracing::warn;
@@ -98,7 +98,7 @@ pub struct ReloadHandle {
     pub(crate) public_endpoints: PublicEndpoints,
     pub(crate) certificates: Certificates,
     pub(crate) proxy: Proxy,
-    pub(crate) guard: Guard,
+    pub(crate) protection: FloodProtection,
     pub(crate) records: Records,
     pub(crate) membership: Weak<Membership>,
 }
@@ -146,7 +146,7 @@ impl ReloadHandle {
         self.proxy.set_trusted_proxies(trusted);
         self.proxy
             .set_upload_limits(UploadLimits::of(&config.limits));
-        self.guard.configure(config.guard());
+        self.protection.configure(config.protection());
         self.config.store(Arc::new(config));
         Ok(())
     }

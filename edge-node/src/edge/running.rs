@@ -21,7 +21,7 @@ pub(super) struct RunningEdge {
     /// The listeners for visitors and peers.
     pub listeners: Listeners,
     pub admin: Listeners,
-    /// The relay of connections to a successor process.
+    /// The handover of connections to a successor process.
     pub handover: Handover,
     pub upstream: Vec<(&'static str, JoinHandle<()>)>,
     pub workers: JoinSet<()>,

@@ -49,9 +49,7 @@ pub(super) async fn cache(
     let holdings = Arc::new(Mutex::new(Holdings::new(boot_ms)));
     let held = holdings.clone();
     let on_evicted: OnEvicted = Arc::new(move |keys| {
-        let mut held = held
-            .lock()
-            .expect("no code panics while it holds this lock");
+        let mut held = runtime::sync::locked(&held);
         keys.iter().for_each(|key| {
             held.remove(*key);
         });
@@ -279,7 +277,8 @@ pub(super) async fn join(
 pub(super) fn connect(
     config: &Config,
     environment: &Environment,
-    (view, links): (View, Option<Links>),
+    view: View,
+    links: Option<Links>,
     sites: &ArcSwap<Sites>,
     certificates: &Certificates,
     metrics: &Arc<Metrics>,

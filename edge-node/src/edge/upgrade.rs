@@ -4,15 +4,12 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use runtime::{
-    clock::Clock,
-    process::{
-        Shutdown, SignalStream, error_chain,
-        handover::Step,
-        lifecycle::{self, RESUME_TRIES},
-        notify,
-        sockets::{self, ActivatedSocket, Sockets},
-    },
+use runtime::process::{
+    Shutdown, SignalStream, error_chain,
+    handover::Step,
+    lifecycle::{self, RESUME_TRIES},
+    notify,
+    sockets::{self, ActivatedSocket, Sockets},
 };
 use serve::handover::HandoverListener;
 use tokio::{
@@ -77,7 +74,9 @@ async fn serve_until_done(
     tokio::spawn(reload(reloads, loaded, load, live.subscribe()));
     let mut retired = JoinSet::new();
     loop {
-        edge.serve_relayed(HandoverListener::new(&sockets, &config.data_dir).with_context(in_dir)?);
+        edge.serve_handed_over(
+            HandoverListener::new(&sockets, &config.data_dir).with_context(in_dir)?,
+        );
         close_unused(&sockets);
         notify::ready();
         let stopped = close_at_shutdown(shutdown.clone(), sockets.clone());

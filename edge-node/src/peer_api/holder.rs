@@ -1,6 +1,6 @@
 //! Serving this node's objects to its peers: whole objects, and single pieces of objects that are still arriving.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use cache::{entry::Entry, tiers::body_reader::BodyReader};
@@ -29,7 +29,7 @@ impl PeerApi {
         from: &NodeId,
         request: &Request<Incoming>,
     ) -> Response<PeerBody> {
-        let (cache, relay, headers) = (&self.cache, &self.relay, request.headers());
+        let (cache, service, headers) = (&self.cache, &self.service, request.headers());
         let refuse = |reason, status| self.refuse(reason, status);
         let Some(wanted) = peers::wanted_pieces(headers) else {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
@@ -37,10 +37,10 @@ impl PeerApi {
         let late = peers::parse_header::<NodeId>(headers, peers::LATE_HEADER);
         let elsewhere = |object: u64| {
             let late = late.as_ref()?;
-            let holder = relay.report_late_holder(object, wanted.pieces.start, late, from)?;
+            let holder = service.report_late_holder(object, wanted.pieces.start, late, from)?;
             Some(self.elsewhere(&holder))
         };
-        if relay.takedowns().is_taken_down(headers, None) {
+        if service.takedowns().is_taken_down(headers, None) {
             return refuse("taken-down", StatusCode::NOT_FOUND);
         }
         if let (Some(hash), 1) = (wanted.hash, wanted.pieces.len()) {
@@ -66,7 +66,7 @@ impl PeerApi {
             let reason = if has_others { "other" } else { "miss" };
             return refuse(reason, StatusCode::NOT_FOUND);
         };
-        if relay.takedowns().is_taken_down(headers, Some(&entry)) {
+        if service.takedowns().is_taken_down(headers, Some(&entry)) {
             return refuse("taken-down", StatusCode::NOT_FOUND);
         }
         if let Some(elsewhere) = elsewhere(entry.object) {
@@ -87,7 +87,7 @@ impl PeerApi {
         index: u32,
         hash: PieceHash,
     ) -> Option<(u64, Arc<SwarmBody>)> {
-        self.relay.swarm_with_piece(key, index, hash).or_else(|| {
+        self.service.swarm_with_piece(key, index, hash).or_else(|| {
             let (entry, growing) = self.cache.growing_entry(key)?;
             let body = SwarmBody::Growing(growing, self.cache.clone());
             Some((entry.object, Arc::new(body)))
@@ -103,7 +103,7 @@ impl PeerApi {
         manifest: &Manifest,
         headers: &HeaderMap,
     ) -> Result<Option<Arc<Author>>, &'static str> {
-        let (peers, stored_author) = (self.relay.peers(), entry.head.author.as_ref());
+        let (peers, stored_author) = (self.service.peers(), entry.head.author.as_ref());
         if !(peers.can_sign() && headers.contains_key(peers::AUTHORS_HEADER)) {
             return Ok(None);
         }

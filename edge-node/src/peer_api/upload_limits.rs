@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::sync::locked;
+use runtime::{sync::locked, token_bucket::TokenBucket};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, Sleep, sleep_until},
@@ -24,7 +24,7 @@ const PART_BYTES: usize = 64 << 10;
 /// Burst allowance: after an idle period, uploads may send this much time's worth of bytes at once.
 const BURST: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent `fill` requests: each may wait for the origin, and holds at most two 64 KiB blocks.
-const RELAYS_MAX: usize = 1024;
+const FILLS_MAX: usize = 1024;
 /// Maximum number of concurrent `pass` requests. They have their own limit, because tunnels keep their slots for long.
 const PASSES_MAX: usize = 2048;
 
@@ -32,7 +32,7 @@ const PASSES_MAX: usize = 2048;
 #[derive(Clone, Debug)]
 pub(crate) struct Uploads {
     slots: Arc<Semaphore>,
-    relays: Arc<Semaphore>,
+    fills: Arc<Semaphore>,
     passes: Arc<Semaphore>,
     rate_limit: Option<Arc<RateLimit>>,
 }
@@ -45,20 +45,11 @@ struct RateLimit {
     bucket: Mutex<TokenBucket>,
 }
 
-/// A token bucket for the upload rate, stored as the time at which the next bytes may be sent. No I/O.
-#[derive(Debug)]
-struct TokenBucket {
-    free_at: Instant,
-}
-
-impl TokenBucket {
-    /// Returns when to send a part of `bytes` that is ready at `now`.
-    fn turn(&mut self, bytes: usize, bytes_per_s: u64, now: Instant) -> Instant {
-        let earliest = now.checked_sub(BURST).unwrap_or(now);
-        let turn = self.free_at.max(earliest);
-        self.free_at = turn + Duration::from_secs_f64(bytes as f64 / bytes_per_s.max(1) as f64);
-        turn
-    }
+/// Takes `bytes` from the `bucket` of a rate limit, and returns when to send them, if they are ready at `now`.
+fn turn(bucket: &mut TokenBucket, bytes: usize, bytes_per_s: u64, now: Instant) -> Instant {
+    let debt = -bucket.refill(now).min(0.0);
+    bucket.tokens -= bytes as f64;
+    now + Duration::from_secs_f64(debt / bytes_per_s as f64)
 }
 
 /// Checks whether a backlog of `backlog` bytes is too large to accept a new request.
@@ -69,16 +60,15 @@ fn is_behind(backlog: u64, bytes_per_s: u64) -> bool {
 impl Uploads {
     /// Allows at most `slots` concurrent uploads at a total rate of `bytes_per_s`; a rate of 0 means no limit.
     pub(crate) fn new(slots: usize, bytes_per_s: u64) -> Self {
+        let rate = bytes_per_s as f64;
         let rate_limit = RateLimit {
             bytes_per_s,
             backlog: AtomicU64::new(0),
-            bucket: Mutex::new(TokenBucket {
-                free_at: Instant::now(),
-            }),
+            bucket: Mutex::new(TokenBucket::new(rate, rate * BURST.as_secs_f64())),
         };
         Self {
             slots: Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS))),
-            relays: Arc::new(Semaphore::new(RELAYS_MAX)),
+            fills: Arc::new(Semaphore::new(FILLS_MAX)),
             passes: Arc::new(Semaphore::new(PASSES_MAX)),
             rate_limit: (bytes_per_s > 0).then(|| Arc::new(rate_limit)),
         }
@@ -102,11 +92,11 @@ impl Uploads {
 
     /// Acquires a slot for a `fill` request, or returns `None` if there are too many. The request shares the rate
     /// limit, but is not refused because of the backlog: another node would then have to contact the origin.
-    pub(super) fn relay(&self) -> Option<Upload> {
-        self.upload(&self.relays)
+    pub(super) fn fill(&self) -> Option<Upload> {
+        self.upload(&self.fills)
     }
 
-    /// Acquires a slot for a `pass` request, like [`Self::relay`].
+    /// Acquires a slot for a `pass` request, like [`Self::fill`].
     pub(super) fn pass(&self) -> Option<Upload> {
         self.upload(&self.passes)
     }
@@ -145,13 +135,13 @@ impl Upload {
         let Some(rate_limit) = &self.rate_limit else {
             return Poll::Ready(available);
         };
-        let (turn, bytes) = self.turn.get_or_insert_with(|| {
+        let (wait, bytes) = self.turn.get_or_insert_with(|| {
             let bytes = available.min(PART_BYTES);
             let mut bucket = locked(&rate_limit.bucket);
-            let turn = bucket.turn(bytes, rate_limit.bytes_per_s, Instant::now());
+            let turn = turn(&mut bucket, bytes, rate_limit.bytes_per_s, Instant::now());
             (Box::pin(sleep_until(turn)), bytes)
         });
-        ready!(turn.as_mut().poll(context));
+        ready!(wait.as_mut().poll(context));
         let bytes = *bytes;
         self.turn = None;
         let sent = self.backlog.min(bytes as u64);
@@ -232,11 +222,11 @@ mod tests {
             parts in prop::collection::vec((0..400_u64, 1..PART_BYTES), 1..200),
         ) {
             let begun = Instant::now();
-            let mut bucket = TokenBucket { free_at: begun };
+            let mut bucket = TokenBucket::new(RATE as f64, RATE as f64 * BURST.as_secs_f64());
             let (mut now, mut sent) = (begun, Vec::new());
             for (pause_ms, bytes) in parts {
                 now += Duration::from_millis(pause_ms);
-                let turn = bucket.turn(bytes, RATE, now).max(now);
+                let turn = turn(&mut bucket, bytes, RATE, now);
                 sent.push((turn, bytes));
             }
             for (i, (from, _)) in sent.iter().enumerate() {

@@ -19,7 +19,9 @@ impl Proxy {
         request: &Arc<SiteRequest>,
         mut filler: Option<Filler>,
     ) -> Result<Response<Payload>, ServeError> {
-        request.check_purge_state().await;
+        request
+            .check_purge_state(&self.services().upstream.timeouts)
+            .await;
         let mut may_slice = filler.is_none();
         let mut has_failed = false;
         for _ in 0..ROUNDS_MAX {

@@ -2,7 +2,7 @@
 //! responds to without the cache or the origin.
 
 mod accounting;
-pub(super) mod challenge;
+pub(super) mod acme;
 mod login;
 pub(super) mod parse;
 mod plain_http;
@@ -11,7 +11,7 @@ mod rules;
 mod untrusted;
 
 use cache::policy;
-use cluster::{certificate::acme::challenge_token, site::https::PlainHttp};
+use cluster::{certificate::acme::acme_challenge_token, site::https::PlainHttp};
 use fetch::{Caller, RequestHead, SiteRequest};
 use http::{Method, Request, Version};
 use runtime::request_error::{Kind, ServeError};
@@ -60,9 +60,9 @@ impl Proxy {
         }
         let (endpoints, site) = (&self.services().endpoints, &selected.site.config);
         // A CA sends its challenge over plain HTTP, and the origin's own ACME client must receive it.
-        let is_challenge =
-            parts.method == Method::GET && challenge_token(parts.uri.path()).is_some();
-        let http_policy = is_challenge.then_some(PlainHttp::Allow).or(site.http);
+        let is_acme_challenge =
+            parts.method == Method::GET && acme_challenge_token(parts.uri.path()).is_some();
+        let http_policy = is_acme_challenge.then_some(PlainHttp::Allow).or(site.http);
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),
             decision: endpoints.decide(visitor.scheme, &visitor.host, http_policy),

@@ -36,7 +36,7 @@ use runtime::sync::locked;
 use state::purges::{
     Checks, Purges,
     pull::{Batch, Pull},
-    watch::{CHECK_INTERVAL, CHECK_WAIT_MAX, CUT_OFF},
+    watch::{CHECK_INTERVAL, CUT_OFF},
 };
 use tokio::{
     sync::{oneshot, watch},
@@ -73,7 +73,7 @@ const JOIN_SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOCK_SKEW_MIN_MS: u64 = 5_000;
 /// Minimum change in clock skew that is reported again.
 const CLOCK_SKEW_CHANGE_S: u64 = 1;
-/// Maximum number of concurrent checks triggered by requests; each takes [`CHECK_WAIT_MAX`] at most.
+/// Maximum number of concurrent checks triggered by requests.
 const ON_DEMAND_MAX: usize = 8;
 /// Minimum interval between checks triggered by requests. A check covers all requests that are waiting when it starts.
 const ON_DEMAND_EVERY: Duration = Duration::from_millis(40);
@@ -82,7 +82,8 @@ const ON_DEMAND_EVERY: Duration = Duration::from_millis(40);
 pub(crate) async fn follow(
     purges: Purges,
     upstream: Upstream,
-    (membership, trust): (Arc<Membership>, Option<TrustState>),
+    membership: Arc<Membership>,
+    trust: Option<TrustState>,
     mut checks: Checks,
     settled: watch::Sender<bool>,
 ) {
@@ -299,12 +300,10 @@ impl Checker {
     /// Runs a check for waiting requests, which resume when their senders in `waiting` are dropped.
     async fn check_for(self, waiting: Vec<oneshot::Sender<()>>) {
         // No connection is reused, because an old one may hang although the network works again.
-        let begun = Instant::now();
-        let head = CHECK_WAIT_MAX / 2;
+        let (begun, wait_max) = (Instant::now(), self.upstream.timeouts.purge_check);
+        let head = wait_max / 2;
         let pace = |deadline| PageTimeouts { head, by: deadline };
-        let result = self.check(Reuse::Never, pace(begun + head), || {
-            pace(begun + CHECK_WAIT_MAX)
-        });
+        let result = self.check(Reuse::Never, pace(begun + head), || pace(begun + wait_max));
         self.record_check(result.await);
         drop(waiting);
     }
@@ -557,13 +556,13 @@ impl Checker {
             (pull.after(), page.records.len(), page.log, page.through);
         let applied = match pull.advance(page) {
             Batch::Nothing => None,
-            Batch::Whole(records, passage) => {
-                Some(self.purges.apply_pulled(records, Some(passage)).await)
+            Batch::Whole(records, range) => {
+                Some(self.purges.apply_pulled(records, Some(range)).await)
             }
-            Batch::Part(records, passage) => {
+            Batch::Part(records, range) => {
                 let retained = self.purges.apply_pulled(records, None).await;
-                Some(match (retained, passage) {
-                    (Ok(()), Some(_)) => self.purges.apply_pulled(Vec::new(), passage).await,
+                Some(match (retained, range) {
+                    (Ok(()), Some(_)) => self.purges.apply_pulled(Vec::new(), range).await,
                     (retained, _) => retained,
                 })
             }

@@ -61,7 +61,7 @@ use self::{
     last_contact::{LAST_CONTACT_FILE, LastContact},
     origin_declared::{DeclaredChanges, MARKER_FILE},
     recent::RecentRecords,
-    watch::{CHECK_WAIT_MAX, SyncState},
+    watch::SyncState,
     writer::{JOBS_MAX, Job},
 };
 use crate::sites::Sites;
@@ -153,9 +153,10 @@ impl Purges {
             PurgeTable::new(1),
             SyncState::Off,
             None,
-            (None, checks),
+            checks,
             dir,
-            (sites, clock),
+            sites,
+            clock,
         )
     }
 
@@ -187,14 +188,7 @@ impl Purges {
             true => SyncState::CatchingUp(last_contact.map(|contact| contact.head_ms)),
             false => SyncState::Off,
         };
-        let purges = Self::from_parts(
-            table,
-            watch,
-            Some(jobs),
-            (Some(dir.join(LAST_CONTACT_FILE)), checks),
-            dir,
-            (sites, clock),
-        );
+        let purges = Self::from_parts(table, watch, Some(jobs), checks, dir, sites, clock);
         purges.set_edges(last_contact.map_or(0, |contact| contact.edges));
         writer::start(Arc::downgrade(&purges.shared), journal, waiting)?;
         Ok((purges, check_requests))
@@ -204,13 +198,14 @@ impl Purges {
         table: PurgeTable,
         watch: SyncState,
         jobs: Option<mpsc::Sender<Job>>,
-        (last_contact_path, checks): (Option<PathBuf>, mpsc::Sender<oneshot::Sender<()>>),
+        checks: mpsc::Sender<oneshot::Sender<()>>,
         dir: &Path,
-        (sites, clock): (Arc<ArcSwap<Sites>>, Clock),
+        sites: Arc<ArcSwap<Sites>>,
+        clock: Clock,
     ) -> Self {
         let mark = DirtyMarker::open(dir.join(MARKER_FILE));
         let shared = Shared {
-            last_contact_path,
+            last_contact_path: jobs.is_some().then(|| dir.join(LAST_CONTACT_FILE)),
             last_contact_written_ms: AtomicU64::new(0),
             last_contact_permit: Arc::new(Semaphore::new(1)),
             is_released: AtomicBool::new(false),
@@ -319,8 +314,8 @@ impl Purges {
     }
 
     /// Checks whether this node may serve from its cache, for a site with this `purge_limit`. If the last check for
-    /// missed purges is too old, waits for a new one; see [`watch`].
-    pub async fn is_sure(&self, limit: Option<Duration>) -> bool {
+    /// missed purges is too old, waits up to `wait_max` for a new one; see [`watch`].
+    pub async fn is_sure(&self, limit: Option<Duration>, wait_max: Duration) -> bool {
         let now_ms = self.shared.clock.unix_ms();
         if now_ms < self.shared.sure_until_ms.load(Ordering::Relaxed) {
             return true;
@@ -332,7 +327,7 @@ impl Purges {
         let (done, checked) = oneshot::channel();
         if self.shared.checks.try_send(done).is_ok() {
             // Ignore the result: the sync state, read below, shows whether the check for missed purges succeeded.
-            let _ = timeout(CHECK_WAIT_MAX, checked).await;
+            let _ = timeout(wait_max, checked).await;
         }
         self.shared.watch().is_sure(self.now_ms(), limit)
     }

@@ -75,6 +75,22 @@ pub struct ControlPlanes {
     pub(crate) key: Option<NodeKey>,
 }
 
+/// The maximum size of a response, and the time by which it must have arrived.
+#[derive(Clone, Copy)]
+struct ReadLimits {
+    bytes_max: usize,
+    deadline: Instant,
+}
+
+impl ReadLimits {
+    fn until(bytes_max: usize, deadline: Instant) -> Self {
+        Self {
+            bytes_max,
+            deadline,
+        }
+    }
+}
+
 impl ControlPlanes {
     /// Creates a client for these base URLs, in order of preference. With a secret, a document is accepted only if its
     /// MAC proves that the author knows the secret.
@@ -157,7 +173,7 @@ impl ControlPlanes {
         let request = || {
             http_client::get(url, self.signature_headers("GET", path)).map_err(|e| e.to_string())
         };
-        let bounds = (bytes_max, Instant::now() + DOCUMENT_TIMEOUT);
+        let bounds = ReadLimits::until(bytes_max, Instant::now() + DOCUMENT_TIMEOUT);
         let document = self
             .send_request(url, Reuse::Allowed, request, TIMEOUTS, bounds)
             .await?;
@@ -170,26 +186,21 @@ impl ControlPlanes {
     }
 
     /// Posts `body` as JSON to `resource` (which may have a query) on the control plane at `base`. Returns the path
-    /// that the response's MAC covers, and the response, limited to `bytes_max` and `deadline`.
+    /// that the response's MAC covers, and the response, read within `limits`.
     async fn post(
         &self,
-        (base, resource): (&str, &str),
+        base: &str,
+        resource: &str,
         body: &Bytes,
         timeouts: RequestTimeouts,
-        (bytes_max, deadline): (usize, Instant),
+        limits: ReadLimits,
     ) -> Result<(String, Document), String> {
         let separator = if resource.contains('?') { '&' } else { '?' };
         let path = format!("{resource}{separator}{}", auth::body_parameter(body));
         let url = format!("{base}{path}");
         // Sign each attempt again: a control plane that has seen the first one would reject a copy as a replay.
         let request = || self.build_post(&url, &path, body);
-        let response = self.send_request(
-            &url,
-            Reuse::Allowed,
-            request,
-            timeouts,
-            (bytes_max, deadline),
-        );
+        let response = self.send_request(&url, Reuse::Allowed, request, timeouts, limits);
         let response = response.await?;
         Ok((path, response))
     }
@@ -206,16 +217,20 @@ impl ControlPlanes {
         Ok(request)
     }
 
-    /// Sends the request that `request` builds for `url`, and reads the response, limited to `bytes_max` and
-    /// `deadline`. If a proxy does not pass TLS through, the request is wrapped in an [envelope].
+    /// Sends the request that `request` builds for `url`, and reads the response, within `limits`.
+    /// If a proxy does not pass TLS through, the request is wrapped in an [envelope].
     async fn send_request(
         &self,
         url: &str,
         reuse: Reuse,
         request: impl Fn() -> Result<Request<Body>, String> + Copy,
         timeouts: RequestTimeouts,
-        (bytes_max, deadline): (usize, Instant),
+        limits: ReadLimits,
     ) -> Result<Document, String> {
+        let ReadLimits {
+            bytes_max,
+            deadline,
+        } = limits;
         if !self.pool.needs_envelope(url) {
             let result = self
                 .pool
@@ -225,7 +240,7 @@ impl ControlPlanes {
                 return result;
             }
         }
-        Box::pin(self.send_in_envelope(request()?, reuse, timeouts, (bytes_max, deadline))).await
+        Box::pin(self.send_in_envelope(request()?, reuse, timeouts, limits)).await
     }
 
     /// Sends a request in an encrypted envelope, and decrypts the response.
@@ -234,7 +249,10 @@ impl ControlPlanes {
         request: Request<Body>,
         reuse: Reuse,
         timeouts: RequestTimeouts,
-        (bytes_max, deadline): (usize, Instant),
+        ReadLimits {
+            bytes_max,
+            deadline,
+        }: ReadLimits,
     ) -> Result<Document, String> {
         let secret = self
             .secret

@@ -29,8 +29,8 @@ pub enum Distances {
 impl Distances {
     /// Returns the source of this process: measurements, unless [`TEST_DISTANCES`] is set.
     pub fn system() -> Self {
-        let json = env::var(TEST_DISTANCES).unwrap_or_default();
-        serde_json::from_str(&json).unwrap_or_default()
+        let json = env::var_os(TEST_DISTANCES).unwrap_or_default();
+        serde_json::from_slice(json.as_encoded_bytes()).unwrap_or_default()
     }
 
     /// Checks whether the time that a request takes says anything about its source.

@@ -39,7 +39,7 @@ use cluster::{
     site::Site,
     timeouts::Timeouts,
 };
-use runtime::{clock::Clock, net::Net, sync::locked as lock};
+use runtime::{clock::Clock, net::Net, sync::locked};
 use tokio::{sync::watch, task::JoinHandle};
 
 pub use self::events::Events;
@@ -113,7 +113,7 @@ pub struct Upstream {
     /// The timeouts between nodes.
     pub timeouts: Arc<Timeouts>,
     /// Whether objects are taken from peers only if two nodes have fetched them from the origin. Shields are then not
-    /// used, because only one node has fetched what a shield relays.
+    /// used, because only one node has fetched what a shield forwards.
     pub two_witnesses: bool,
 }
 
@@ -156,7 +156,7 @@ impl Upstream {
             health: Arc::new(Health::new(timeouts.clone(), distances.clone())),
             shares_headers,
         });
-        let me = (me, own);
+        let me = peers::Identity { me, key: own };
         let peers = Peers::new(me, view, reach, client, data_dir, hedge, events.clone());
         Self {
             origins: Arc::new(Origins::new(net, events, credentials, distances)),

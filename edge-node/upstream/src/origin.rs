@@ -70,7 +70,7 @@ use crate::{
         empty,
         login::{self, Login},
     },
-    lock,
+    locked,
 };
 
 /// Maximum number of origins tried for one request, because the client waits for each in turn.
@@ -182,7 +182,7 @@ impl Origins {
 
     /// Returns the active and waiting requests of each site. Forgets sites that are no longer `served`.
     pub fn traffic(&self, served: impl Fn(&str) -> bool) -> Vec<(String, Traffic)> {
-        let mut queues = lock(&self.queues);
+        let mut queues = locked(&self.queues);
         queues.retain(|site, _| served(site));
         let traffic = |(site, queue): (&String, &OriginQueue)| (site.clone(), queue.traffic());
         queues.iter().map(traffic).collect()
@@ -190,13 +190,13 @@ impl Origins {
 
     /// Checks whether requests are queued for the origins of `site`, even if only because of their client's limit.
     pub fn has_queued_requests(&self, site: &str) -> bool {
-        let queues = lock(&self.queues);
+        let queues = locked(&self.queues);
         let queue = queues.get(site);
         queue.is_some_and(|queue| queue.traffic().waiting > 0)
     }
 
     fn queue(&self, site: &str) -> OriginQueue {
-        let mut queues = lock(&self.queues);
+        let mut queues = locked(&self.queues);
         match queues.get(site) {
             Some(queue) => queue.clone(),
             None => queues.entry(site.to_owned()).or_default().clone(),
@@ -283,7 +283,7 @@ impl Origins {
         if pool_key == PoolKey::default() {
             return self.pool.clone();
         }
-        let mut own = lock(&self.custom_pools);
+        let mut own = locked(&self.custom_pools);
         if let Some(pool) = own.get(&pool_key) {
             return pool.clone();
         }
@@ -366,10 +366,10 @@ impl Origins {
             body = empty();
         }
         if let Some((response, withheld, origin)) = newest {
-            let from = (site, &*origin.url, key);
-            return self
-                .accept_response(response, withheld, &parts, slot, from)
-                .await;
+            let url = &origin.url;
+            let response =
+                response::validate_response(response, withheld, &parts.headers, slot, site, url)?;
+            return self.accept_response(response, &parts, site, url, key).await;
         }
         Err(last_error.unwrap_or_else(|| OriginError {
             kind: Fault::Connect,
@@ -420,7 +420,7 @@ impl Origins {
         if let Some(bucket) = &origin.s3 {
             let response = match bucket::object_path(bucket, parts) {
                 Ok(path) => {
-                    let fetching = self.fetch_from_bucket(site, (origin, bucket), &path, parts);
+                    let fetching = self.fetch_from_bucket(site, origin, bucket, &path, parts);
                     let response = Box::pin(fetching).await?;
                     self.failures.record_response(&site.name, &origin.url);
                     response
@@ -547,8 +547,9 @@ impl Origins {
         match Pool::finish_plain(outcome, &parts, deadline).await {
             Ok(response) => {
                 self.failures.record_response(&site.name, url);
-                self.accept_response(response, None, &parts, slot, (site, url, key))
-                    .await
+                let response =
+                    response::validate_response(response, None, &parts.headers, slot, site, url)?;
+                self.accept_response(response, &parts, site, url, key).await
             }
             Err(SendError { fault, detail, .. }) => {
                 Err(self.record_failure(site, url, fault, detail))

@@ -87,7 +87,7 @@ pub use self::{
     pieces::PieceStream,
     report::AvoidedPeer,
 };
-use crate::{control_plane::ControlPlanes, events::Events, lock};
+use crate::{control_plane::ControlPlanes, events::Events, locked};
 
 /// The other edges of the cluster. Clones share everything.
 #[derive(Clone)]
@@ -117,11 +117,17 @@ struct Inner {
     events: Arc<dyn Events>,
 }
 
+/// This node's ID, and the key with which it signs objects, if it has one.
+pub(crate) struct Identity {
+    pub me: NodeId,
+    pub key: Option<NodeKey>,
+}
+
 impl Peers {
-    /// Creates the peers of `me` in `view`. `own_key` is the key with which this node signs objects, if it has one.
-    /// `address_overrides` overrides peer listener addresses in the view, and `data_dir` stores the last ranking.
+    /// Creates the peers of `me` in `view`. `address_overrides` overrides peer listener addresses in the view, and
+    /// `data_dir` stores the last ranking.
     pub(crate) fn new(
-        (me, own_key): (NodeId, Option<NodeKey>),
+        Identity { me, key }: Identity,
         view: watch::Receiver<Arc<ClusterView>>,
         address_overrides: HashMap<NodeId, String>,
         client: Option<PeerClient>,
@@ -131,7 +137,7 @@ impl Peers {
     ) -> Self {
         let health = client.as_ref().map(|client| client.health.clone());
         Self(Arc::new(Inner {
-            authors: Authors::new(me.clone(), own_key, view.clone()),
+            authors: Authors::new(me.clone(), key, view.clone()),
             me,
             view,
             address_overrides: Arc::new(address_overrides),
@@ -208,7 +214,7 @@ impl Peers {
 
     /// Returns this node's network coordinate, to publish through gossip; `None` until a round trip was measured.
     pub fn coordinate(&self) -> Option<Coordinate> {
-        *lock(&self.0.coordinate)
+        *locked(&self.0.coordinate)
     }
 
     /// Returns the other serving edges in `region` that do not advertise `key`, with their addresses.

@@ -36,7 +36,7 @@ use crate::{
     Upstream, UpstreamConfig,
     events::Events,
     shield::{
-        protocol::{RelayHead, ShieldRequest},
+        protocol::{ShieldHead, ShieldRequest},
         route::{Level, ShieldTarget},
     },
 };
@@ -101,9 +101,9 @@ pub(super) fn shield_request(headers: &HeaderMap) -> ShieldRequest<'_> {
     }
 }
 
-/// Returns the metadata that a shield relays for an object of unknown length.
-pub(super) fn relay_head() -> RelayHead {
-    RelayHead {
+/// Returns the metadata that a shield forwards for an object of unknown length.
+pub(super) fn shield_head() -> ShieldHead {
+    ShieldHead {
         about: Manifest {
             status: 200,
             fields: vec![("etag".into(), b"\"a\"".to_vec())],

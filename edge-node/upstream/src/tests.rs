@@ -344,7 +344,7 @@ async fn a_standalone_edge_has_no_peers_and_no_background_tasks() {
 }
 
 /// If objects need two nodes that fetched them from the origin, shields are off: only one node has fetched what a
-/// shield relays.
+/// shield forwards.
 #[tokio::test]
 async fn shields_are_not_used_with_two_witnesses() {
     let nodes = (1..=5).map(|n| {

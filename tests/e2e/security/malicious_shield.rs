@@ -1,4 +1,4 @@
-//! A member that lies about what it relays, as a shield or as the only holder of a large object, or that attributes
+//! A member that lies about what it forwards, as a shield or as the only holder of a large object, or that attributes
 //! objects to an invented author.
 
 use anyhow::ensure;
@@ -97,35 +97,35 @@ impl Fixture {
 async fn the_only_holder_of_a_large_object_cannot_alter_the_pieces_it_distributes() {
     let fixture = Fixture::new(Lie::AltersTheRest, Shield::None, 13 << 20, 600).await;
     assert!(fixture.is_right().await);
-    assert_eq!(fixture.liar.relayed(), 1);
+    assert_eq!(fixture.liar.fills(), 1);
     fixture.reports_liar("peer ejected").await;
     assert!(fixture.is_right().await, "from the cache");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_object_from_a_shield_needs_a_signature() {
-    let fixture = Fixture::new(Lie::RelaysUnsigned, Shield::Region, 2_000, 600).await;
+    let fixture = Fixture::new(Lie::ForwardsUnsigned, Shield::Region, 2_000, 600).await;
     assert!(fixture.is_right().await);
-    assert_eq!(fixture.liar.relayed(), 1);
+    assert_eq!(fixture.liar.fills(), 1);
     fixture.reports_liar("no known node has signed").await;
 }
 
 /// A large unsigned object is streamed to the first visitor before it can be verified, so it is always audited.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_object_without_a_signature_is_always_audited() {
-    let fixture = Fixture::new(Lie::RelaysUnsigned, Shield::Region, 200_000, 600).await;
+    let fixture = Fixture::new(Lie::ForwardsUnsigned, Shield::Region, 200_000, 600).await;
     fixture.edge().get(&fixture.path).await.unwrap();
-    assert_eq!(fixture.liar.relayed(), 1);
+    assert_eq!(fixture.liar.fills(), 1);
     fixture.reports_liar("node sent a forged object").await;
     fixture.becomes_right().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_object_with_a_wrong_signature_is_never_completed() {
-    let fixture = Fixture::new(Lie::RelaysForged, Shield::Region, 3 << 20, 600).await;
+    let fixture = Fixture::new(Lie::ForwardsForged, Shield::Region, 3 << 20, 600).await;
     let response = fixture.edge().get(&fixture.path).await;
     assert!(response.is_err(), "the body is aborted");
-    assert_eq!(fixture.liar.relayed(), 1);
+    assert_eq!(fixture.liar.fills(), 1);
     fixture.reports_liar("peer ejected").await;
     assert!(fixture.is_right().await);
 }
@@ -136,7 +136,7 @@ async fn a_shield_cannot_add_headers_when_it_revalidates() {
     let confirmed = eventually("the shield has responded twice", async || {
         let response = fixture.edge().get(&fixture.path).await.unwrap();
         assert_eq!(response.header(ADDED_HEADER), None);
-        ensure!(fixture.liar.relayed() >= 2);
+        ensure!(fixture.liar.fills() >= 2);
         Ok(())
     });
     confirmed.await.unwrap();

@@ -1,4 +1,4 @@
-//! Links between nodes: what an eavesdropper sees, and how relays, replays and strangers are rejected.
+//! Links between nodes: what an eavesdropper sees, and how interceptors, replays and strangers are rejected.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -32,9 +32,9 @@ use harness::{
     },
     doubles::origin::{MockResponse, Origin},
     links::{
+        interceptor::{Interceptor, Trick},
         proxy::Conditions,
         recorder::{Recorder, Traces, is_tls},
-        relay::{Relay, Trick},
     },
     nodes::{
         cluster::{Cluster, EdgeLinks, HOST, Node, Plan, write_secret},
@@ -222,23 +222,23 @@ pub(crate) fn refusals(node: &Node, other: &str, reason: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn man_in_the_middle_relays_read_nothing_and_are_reported() {
+async fn a_man_in_the_middle_reads_nothing_and_is_reported() {
     let origin = Origin::start().await.unwrap();
     let page = |n: u64| (format!("/{n}"), Pattern::new(n, 2_000 + n));
     for (path, body) in (0..400).map(page) {
         origin.route(&path, MockResponse::pattern(&body).max_age(600));
     }
     let mut cluster = Plan::new(4, &origin.url()).prepare().await.unwrap();
-    let (mut relays, mut reach) = (Vec::new(), Table::new());
+    let (mut interceptors, mut reach) = (Vec::new(), Table::new());
     for (node, (trick, reason)) in cluster.edges[1..].iter().zip([
         (Trick::TerminatesTls, "it does not know the cluster secret"),
         (Trick::RespondsInCleartext, "it uses plaintext"),
         (Trick::Replays, "it altered or replayed the handshake"),
     ]) {
-        let relay = Relay::start(&node.id, node.peer.unwrap(), trick);
-        let relay = relay.await.unwrap();
-        reach.insert(node.id.clone(), relay.address().to_string().into());
-        relays.push((relay, reason));
+        let interceptor = Interceptor::start(&node.id, node.peer.unwrap(), trick);
+        let interceptor = interceptor.await.unwrap();
+        reach.insert(node.id.clone(), interceptor.address().to_string().into());
+        interceptors.push((interceptor, reason));
     }
     cluster.edges[0]
         .configure("cluster", "reach", reach)
@@ -248,7 +248,7 @@ async fn man_in_the_middle_relays_read_nothing_and_are_reported() {
 
     let edge = &cluster.edges[0];
     let mut requests = 0_u64;
-    eventually("the log names all relays", async || {
+    eventually("the log names all interceptors", async || {
         // Other edges hold some of these pages, and every page has a shield.
         let (path, body) = page(requests % 400);
         if requests.is_multiple_of(2) {
@@ -263,26 +263,29 @@ async fn man_in_the_middle_relays_read_nothing_and_are_reported() {
             (200, body.bytes()),
             "{path}"
         );
-        for (relay, reason) in &relays {
-            let other = relay.address().to_string();
+        for (interceptor, reason) in &interceptors {
+            let other = interceptor.address().to_string();
             ensure!(refusals(edge, &other, reason) > 0, "{reason}: {other}");
         }
-        // The node behind the first relay has also rejected the relay's connection.
+        // The node behind the first interceptor has also rejected the interceptor's connection.
         let named = refusals(&cluster.edges[1], "127.0.0.1", "the cluster secret");
         ensure!(named == 1, "{named}");
         Ok(())
     })
     .await
     .unwrap();
-    for (relay, reason) in &relays {
-        let received = relay.received();
+    for (interceptor, reason) in &interceptors {
+        let received = interceptor.received();
         assert!(
             received.is_empty(),
             "{}",
             String::from_utf8_lossy(&received)
         );
         // Each address and reason is logged once.
-        assert_eq!(refusals(edge, &relay.address().to_string(), reason), 1);
+        assert_eq!(
+            refusals(edge, &interceptor.address().to_string(), reason),
+            1
+        );
     }
     let refused = ["kind=\"refused\""];
     let count = edge.metric("edge_links_total", &refused).await.unwrap();
@@ -518,7 +521,7 @@ async fn a_purge_from_another_edge_is_acknowledged_once_it_is_on_disk() {
 #[ignore = "slow: compares wall times"]
 async fn a_fetch_from_a_peer_takes_one_round_trip() {
     const OBJECTS: u64 = 8;
-    const ONE_WAY: Duration = Duration::from_millis(100);
+    const ONE_WAY: Duration = Duration::from_millis(500);
     let origin = Origin::start().await.unwrap();
     let plan = Plan::new(2, &origin.url()).links(EdgeLinks::Perfect);
     let cluster = started(plan.site(|site| site.shield = Some(Shield::None))).await;
@@ -533,28 +536,18 @@ async fn a_fetch_from_a_peer_takes_one_round_trip() {
     }
     heard_of(edge, &holder.id, OBJECTS).await.unwrap();
     cluster.link(1, 0).set(Conditions::delay(ONE_WAY));
-    eventually("the distance of the peer is known", async || {
-        let reported = edge.get_admin("/peers").await?.json()?;
-        let distance = reported["peers"][0]["rtt_ms"].as_f64().unwrap_or_default();
-        ensure!(distance > 150.0, "{reported}");
-        Ok(())
-    })
-    .await
-    .unwrap();
-
-    // A busy machine may delay some fetches, so take the fastest.
-    let mut shortest = Duration::MAX;
+    let round_trip = ONE_WAY * 2;
     for n in 0..OBJECTS {
         let begun = Instant::now();
         let response = edge.get(&path(n)).await.unwrap();
+        let took = begun.elapsed();
         assert_eq!(response.text(), "held");
-        if response.cache_status().source() == Source::Peer(holder.id.clone()) {
-            shortest = shortest.min(begun.elapsed());
-        }
+        assert_eq!(
+            response.cache_status().source(),
+            Source::Peer(holder.id.clone())
+        );
+        assert!((round_trip..round_trip * 2).contains(&took), "{took:?}");
     }
-    let round_trip = ONE_WAY * 2;
-    let is_one = (round_trip..round_trip * 2).contains(&shortest);
-    assert!(is_one, "{shortest:?}");
 }
 
 /// A plain HTTP proxy in front of the control plane may be left over from the first preview release, in which nodes did

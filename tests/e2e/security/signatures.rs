@@ -90,13 +90,13 @@ async fn an_object_is_still_shared_after_the_edge_that_fetched_it_has_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_object_relayed_by_a_shield_is_still_shared_after_the_shield_has_left() {
+async fn an_object_from_a_shield_is_still_shared_after_the_shield_has_left() {
     let origin = Origin::start().await.unwrap();
     let mut cluster = settled(one_region(3, &origin.url(), Shield::Region)).await;
     let [one, shield, _] = &cluster.edges[..] else {
         unreachable!()
     };
-    let mut relayed = Vec::new();
+    let mut forwarded = Vec::new();
     for (name, body, framing) in [
         ("small", Bytes::from("hello"), Framing::Length),
         ("large", large(), Framing::Length),
@@ -112,16 +112,16 @@ async fn an_object_relayed_by_a_shield_is_still_shared_after_the_shield_has_left
         let source = response.cache_status().source();
         assert_eq!(source, Source::Shield("edge-2".into()), "{path}");
         stored(one, &path).await;
-        relayed.push((path, body));
+        forwarded.push((path, body));
     }
     assert!(rejected_manifests(one).await < 0.5);
     restart_and_replace(&mut cluster, 0, 1, 2).await;
 
     let last = &cluster.edges[2];
-    heard_of(last, "edge-1", relayed.len() as u64)
+    heard_of(last, "edge-1", forwarded.len() as u64)
         .await
         .unwrap();
-    for (path, body) in &relayed {
+    for (path, body) in &forwarded {
         let response = last.get(path).await.unwrap();
         assert!(response.body == body, "{path}");
         assert_eq!(

@@ -13,7 +13,8 @@ use std::{
 use async_trait::async_trait;
 use cluster::certificate::{
     acme::{
-        AccountKey, AcmeSection, ChallengeKind, Challenges, Client, DirectorySection, self_check,
+        AccountKey, AcmeChallenges, AcmeSection, ChallengeKind, Client, DirectorySection,
+        self_check,
     },
     orders::{Orders, Record, Storage},
 };
@@ -108,7 +109,7 @@ impl Storage for Node {
 }
 
 #[async_trait]
-impl Challenges for Node {
+impl AcmeChallenges for Node {
     async fn is_reachable(&self, kind: ChallengeKind, name: &str) -> bool {
         let thumbprint = self.internet.state().thumbprint.clone();
         kind == ChallengeKind::Http && self_check(&self.internet, name, &thumbprint).await

@@ -1,7 +1,7 @@
 //! A dishonest cluster member, scripted by a test. It has the cluster secret and its own key, so it gossips and accepts
 //! links like any edge. It listens on loopback and sends no requests.
 
-mod relay;
+mod shield;
 
 use std::{
     collections::HashMap,
@@ -79,12 +79,12 @@ pub enum Lie {
     Invents,
     /// It sends altered bytes in the name of a made-up node, for which it vouches.
     MakesUpAuthors,
-    /// As a holder it sends the first pieces unchanged, then alters those that it is asked to relay.
+    /// As a holder it sends the first pieces unchanged, then alters those that it is asked to forward.
     AltersTheRest,
-    /// As a shield it relays altered bytes without a signature, and names an honest edge as the fetcher.
-    RelaysUnsigned,
-    /// As a shield it relays bytes that do not match its signature.
-    RelaysForged,
+    /// As a shield it forwards altered bytes without a signature, and names an honest edge as the fetcher.
+    ForwardsUnsigned,
+    /// As a shield it forwards bytes that do not match its signature.
+    ForwardsForged,
     /// As a shield it confirms that a copy is current, and adds the header [`ADDED_HEADER`].
     RewritesHeads,
     /// Its digest contains every key that there can be.
@@ -157,7 +157,7 @@ struct Member {
     /// A digest to flood others with.
     flood: Vec<u8>,
     requests: AtomicU64,
-    relayed: AtomicU64,
+    fills: AtomicU64,
     digest_bytes: AtomicU64,
 }
 
@@ -237,7 +237,7 @@ impl Liar {
                 _ => Vec::new(),
             },
             requests: AtomicU64::new(0),
-            relayed: AtomicU64::new(0),
+            fills: AtomicU64::new(0),
             digest_bytes: AtomicU64::new(0),
         });
         let mut tasks = JoinSet::new();
@@ -272,9 +272,9 @@ impl Liar {
         self.member.key.clone()
     }
 
-    /// The number of relay requests to which it responded with a lie.
-    pub fn relayed(&self) -> u64 {
-        self.member.relayed.load(Ordering::Relaxed)
+    /// The number of `fill` requests to which it responded with a lie.
+    pub fn fills(&self) -> u64 {
+        self.member.fills.load(Ordering::Relaxed)
     }
 
     /// The number of object requests that it received.
@@ -338,7 +338,7 @@ impl Member {
             return self.hold(key, request.headers()).await;
         }
         if let Some(key) = key_behind(wire::FILL) {
-            return whole(self.relayed(key, request.headers()));
+            return whole(self.fill(key, request.headers()));
         }
         match (request.method(), &*path) {
             (&Method::GET, wire::DIGEST) => self.digest(request.uri().query()),
@@ -422,8 +422,8 @@ impl Member {
             Lie::AdvertisesEverything
             | Lie::LacksWhatItLists
             | Lie::PosesAsControlPlane
-            | Lie::RelaysUnsigned
-            | Lie::RelaysForged
+            | Lie::ForwardsUnsigned
+            | Lie::ForwardsForged
             | Lie::RewritesHeads => return miss(),
             Lie::AltersBytes => (self.manifest(&object), altered.body),
             Lie::ForgesManifest => {

@@ -1,4 +1,4 @@
-//! Relays between nodes that record every byte, and a search through the recording.
+//! Proxies between nodes that record every byte, and a search through the recording.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -23,22 +23,22 @@ use crate::lock;
 const TRACK_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of bytes read at once; also the longest datagram.
 const READ_BYTES: usize = 64 << 10;
-/// Maximum number of senders of datagrams at one relay: the nodes of a cluster.
+/// Maximum number of senders of datagrams at one proxy: the nodes of a cluster.
 const SENDERS_MAX: usize = 64;
 /// The longest TLS record (RFC 8446 §5.2).
 const RECORD_BYTES_MAX: usize = (16 << 10) + 256;
 
-/// Relays that record what they pass on. Dropping it ends them.
+/// Proxies that record what they pass on. Dropping it ends them.
 #[derive(Default)]
 pub struct Recorder {
     tracks: Tracks,
-    relays: Vec<JoinHandle<()>>,
+    proxies: Vec<JoinHandle<()>>,
 }
 
 /// The bytes of one direction of a connection, or of one datagram sender.
 #[derive(Clone, Debug)]
 pub struct Track {
-    /// The relay's target.
+    /// The proxy's target.
     pub at: SocketAddr,
     /// Whether the bytes went to the target rather than from it.
     pub is_to_target: bool,
@@ -49,7 +49,7 @@ pub struct Track {
 }
 
 impl Recorder {
-    /// A relay to a TCP listener. Returns the address to use in its place.
+    /// A proxy to a TCP listener. Returns the address to use in its place.
     ///
     /// # Errors
     ///
@@ -58,7 +58,7 @@ impl Recorder {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let tracks = self.tracks.clone();
-        self.relays.push(tokio::spawn(async move {
+        self.proxies.push(tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
@@ -70,7 +70,7 @@ impl Recorder {
         Ok(address)
     }
 
-    /// Starts a recording relay to a UDP socket. Returns the address to use in its place.
+    /// Starts a recording proxy to a UDP socket. Returns the address to use in its place.
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ impl Recorder {
         let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?);
         let address = socket.local_addr()?;
         let tracks = self.tracks.clone();
-        self.relays.push(tokio::spawn(async move {
+        self.proxies.push(tokio::spawn(async move {
             // Dropped with this task, which stops all return paths.
             let mut back = JoinSet::new();
             let mut senders: HashMap<SocketAddr, (Arc<UdpSocket>, usize)> = HashMap::new();
@@ -129,8 +129,8 @@ impl Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
-        for relay in &self.relays {
-            relay.abort();
+        for proxy in &self.proxies {
+            proxy.abort();
         }
     }
 }

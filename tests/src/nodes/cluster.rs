@@ -46,8 +46,6 @@ pub const EDGES_MAX: usize = REGIONS.len();
 /// fail the requests between them that are in flight.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(10);
 
-/// The default [slack](Plan::timeout_slack): longer than any pause of a busy machine.
-const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
 /// The slack of a test that [waits for timeouts](Plan::short_timeouts): still longer than the pausing mode's pauses.
 const TIMEOUT_SLACK_SHORT: Duration = Duration::from_secs(1);
 /// The fixed round trip over a link without delay, in milliseconds.
@@ -119,7 +117,7 @@ impl Plan {
             control_settings: Table::new(),
             env: vec![("RUST_LOG".into(), "info".into())],
             clock: None,
-            timeout_slack: TIMEOUT_SLACK,
+            timeout_slack: super::process::TIMEOUT_SLACK,
             measures_distances: false,
         }
     }
@@ -535,7 +533,7 @@ impl Cluster {
         &self.links[&(of, of)]
     }
 
-    /// Puts a recording relay before each peer listener, each gossip socket and the control plane's API. The
+    /// Puts a recording proxy before each peer listener, each gossip socket and the control plane's API. The
     /// cluster must be prepared and not yet started.
     ///
     /// # Errors

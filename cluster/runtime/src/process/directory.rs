@@ -10,6 +10,7 @@ use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf, absolute},
     sync::Mutex,
+    time::Duration,
 };
 
 use crate::sync::locked;
@@ -20,6 +21,9 @@ use rustix::{
 
 /// The lock file in a data directory.
 pub const LOCK_FILE: &str = "LOCK";
+/// Number of retries for the lock of a database, and the delay between them.
+const UNLOCK_TRIES: u32 = 200;
+const UNLOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Makes a path absolute. A relative path would follow the working directory if that is renamed, to a location where
 /// the next start does not look.
@@ -224,6 +228,23 @@ pub fn if_exists<T>(done: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
         done => done.map(Some),
     }
+}
+
+/// Opens a sled database with `open`. Waits up to two seconds for the threads of a closed one to release its lock.
+///
+/// # Errors
+///
+/// The last error of `open`.
+#[expect(clippy::disallowed_methods, reason = "opening a database blocks")]
+pub fn open_when_unlocked<T, E: ToString>(open: impl Fn() -> Result<T, E>) -> Result<T, E> {
+    for _ in 0..UNLOCK_TRIES {
+        match open() {
+            Err(error) if error.to_string().contains("could not acquire lock") => {}
+            opened => return opened,
+        }
+        std::thread::sleep(UNLOCK_PAUSE);
+    }
+    open()
 }
 
 /// Removes the files in `dir` with this extension, which a full disk or a process exit left unfinished. Blocks.

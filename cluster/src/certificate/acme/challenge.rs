@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The path prefix of HTTP challenges (RFC 8555 §8.3).
-pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+pub const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 /// Maximum length of a token. CAs send 22 to 64 characters.
 const TOKEN_BYTES_MAX: usize = 256;
 /// The token that [`self_check`] requests. Nodes always respond to it.
@@ -33,7 +33,7 @@ pub enum ChallengeKind {
 
 /// The nodes that serve challenges. `name` is the host or wildcard of an order.
 #[async_trait]
-pub trait Challenges: Send + Sync {
+pub trait AcmeChallenges: Send + Sync {
     /// Checks whether a CA that validates `name` would find a published value.
     async fn is_reachable(&self, kind: ChallengeKind, name: &str) -> bool;
 
@@ -49,20 +49,20 @@ pub trait Challenges: Send + Sync {
 }
 
 /// Returns the token in the path of an HTTP challenge, or `None` for any other path.
-pub fn challenge_token(path: &str) -> Option<&str> {
-    let token = path.strip_prefix(CHALLENGE_PATH)?;
+pub fn acme_challenge_token(path: &str) -> Option<&str> {
+    let token = path.strip_prefix(ACME_CHALLENGE_PATH)?;
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
     ((1..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(is_allowed)).then_some(token)
 }
 
 /// Returns the response body for the HTTP challenge at `path`: the token, a dot and the account key's thumbprint.
 /// Returns `None` unless the token `is_ours`, because the origin may have an ACME client of its own.
-pub fn challenge_response(
+pub fn acme_challenge_response(
     path: &str,
     thumbprint: &str,
     is_ours: impl FnOnce(&str) -> bool,
 ) -> Option<String> {
-    let token = challenge_token(path)?;
+    let token = acme_challenge_token(path)?;
     (token == SELF_CHECK_TOKEN || is_ours(token)).then(|| format!("{token}.{thumbprint}"))
 }
 
@@ -76,7 +76,7 @@ pub async fn self_check(net: &dyn Net, name: &str, thumbprint: &str) -> bool {
     let fetch = async {
         let stream = net.connect(&format!("{name}:80")).await.ok()?;
         let mut connection = Connection::new(stream).await.ok()?;
-        let request = Request::get(format!("{CHALLENGE_PATH}{SELF_CHECK_TOKEN}"))
+        let request = Request::get(format!("{ACME_CHALLENGE_PATH}{SELF_CHECK_TOKEN}"))
             .header(header::HOST, name)
             .body(Bytes::new());
         let response = connection.send(request.ok()?).await.ok()?;
@@ -102,12 +102,12 @@ mod tests {
             ("/.well-known/acme-challenge", None),
             ("/x/.well-known/acme-challenge/a", None),
         ] {
-            let actual = challenge_response(path, "thumb", |token| token != "foreign");
+            let actual = acme_challenge_response(path, "thumb", |token| token != "foreign");
             assert_eq!(actual.as_deref(), response, "{path}");
         }
-        let long = format!("{CHALLENGE_PATH}{}", "a".repeat(TOKEN_BYTES_MAX + 1));
-        assert_eq!(challenge_token(&long), None);
-        let check = format!("{CHALLENGE_PATH}{SELF_CHECK_TOKEN}");
-        assert!(challenge_response(&check, "thumb", |_| false).is_some());
+        let long = format!("{ACME_CHALLENGE_PATH}{}", "a".repeat(TOKEN_BYTES_MAX + 1));
+        assert_eq!(acme_challenge_token(&long), None);
+        let check = format!("{ACME_CHALLENGE_PATH}{SELF_CHECK_TOKEN}");
+        assert!(acme_challenge_response(&check, "thumb", |_| false).is_some());
     }
 }

@@ -1,4 +1,4 @@
-//! Object signatures. The edge that fetched a body from the origin signs it together with its headers, so a relaying
+//! Object signatures. The edge that fetched a body from the origin signs it together with its headers, so a forwarding
 //! node can alter neither, and a forgery can be proven against its [`Author`].
 //!
 //! The signature travels with the object from node to node. In two cases a second node, the [`Voucher`], must sign too:

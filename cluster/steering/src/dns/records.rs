@@ -58,7 +58,7 @@ impl Records {
             name_servers,
             hosts: HashSet::from([wire(&zone.name)?]),
             wildcards: HashSet::new(),
-            acme: wire(&zone.challenge_parent())?,
+            acme: wire(&zone.acme_challenge_parent())?,
             challenges: HashMap::new(),
         };
         for host in hosts {
@@ -71,7 +71,7 @@ impl Records {
         }
         for (host, value) in &zone.challenges {
             if let (Some(name), Ok(text)) = (
-                wire(&zone.challenge_target(host)),
+                wire(&zone.acme_challenge_target(host)),
                 Txt::build_from_slice(value.as_bytes()),
             ) {
                 records.challenges.entry(name).or_default().push(text);
@@ -87,13 +87,13 @@ impl Records {
 
     /// Checks whether a name in the zone has addresses.
     pub(super) fn is_host(&self, name: &[u8]) -> bool {
-        let is_for_challenges =
+        let is_for_acme =
             || name.get(1) == Some(&b'_') || ancestors(name).any(|ancestor| ancestor == self.acme);
         self.hosts.contains(name)
             || (ancestors(name)
                 .skip(1)
                 .any(|parent| self.wildcards.contains(parent))
-                && !is_for_challenges())
+                && !is_for_acme())
     }
 
     /// Returns the challenge values of a name.

@@ -90,7 +90,7 @@ enum Answer<'a> {
     Addresses(Choice),
     Soa,
     NameServers,
-    Challenges(&'a [domain::rdata::Txt<Vec<u8>>]),
+    AcmeChallenges(&'a [domain::rdata::Txt<Vec<u8>>]),
     /// The minimal response to a query for all types (RFC 8482).
     Any,
     /// The name has no such record. It is never reported as missing, because resolvers that minimise their queries would
@@ -174,7 +174,7 @@ fn find<'a>(
         Rtype::SOA if is_apex => Answer::Soa,
         Rtype::NS if is_apex => Answer::NameServers,
         Rtype::TXT if !records.challenges(&name).is_empty() => {
-            Answer::Challenges(records.challenges(&name))
+            Answer::AcmeChallenges(records.challenges(&name))
         }
         Rtype::ANY if records.is_host(&name) || !records.challenges(&name).is_empty() => {
             Answer::Any
@@ -243,7 +243,7 @@ fn write_records(
                 section.push((name, DELEGATION_TTL, server))?;
             }
         }
-        Answer::Challenges(values) => {
+        Answer::AcmeChallenges(values) => {
             for value in *values {
                 section.push((name, Ttl::ZERO, value))?;
             }

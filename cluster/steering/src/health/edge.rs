@@ -8,7 +8,7 @@ use cluster::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use settings::host::{strip_brackets, without_port};
+use settings::host::{authority, strip_brackets, without_port};
 
 /// An edge.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -135,11 +135,6 @@ pub fn addresses_of(node: &NodeInfo) -> Vec<IpAddr> {
     let literal = |url: &String| strip_brackets(without_port(authority(url))).parse().ok();
     let urls = [&node.http, &node.https, &node.peer, &node.gossip];
     urls.into_iter().find_map(literal).into_iter().collect()
-}
-
-fn authority(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.split('/').next().unwrap_or_default()
 }
 
 fn port_of(url: &str) -> Option<u16> {

@@ -168,7 +168,7 @@ impl Table {
             .collect();
         candidates.sort_by_key(|candidate| candidate.distance_km.map_or(u64::MAX, |km| km as u64));
         let why = match place {
-            Some(place) => self.reasons(family, (place, network), &candidates, &chosen),
+            Some(place) => self.reasons(family, place, network, &candidates, &chosen),
             None => vec![
                 "the address has no known location, so its resolver's location counts".to_owned(),
                 "as a resolver, it gets an edge chosen by hash".to_owned(),
@@ -211,7 +211,8 @@ impl Table {
     fn reasons(
         &self,
         family: &Family,
-        (place, network): (&Place, u64),
+        place: &Place,
+        network: u64,
         candidates: &[SteeringCandidate],
         chosen: &[&Target],
     ) -> Vec<String> {

@@ -39,7 +39,7 @@ async fn a_node_sends_many_requests_at_once_over_one_link() {
         links: Some(links("control")),
         router: Router::new().route("/", get(version)),
         connections_max: 1,
-        guard: Guard::new(0, Vec::new(), Arc::new(Metrics::new())),
+        limiter: ClientLimiter::new(0, Vec::new(), Arc::new(Metrics::new())),
         drain_time: Duration::from_secs(5),
     };
     let (stop, stopped) = watch::channel(false);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use cluster::wire::{Zone, challenge_name};
+use cluster::wire::{Zone, acme_challenge_name};
 use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub(crate) struct Host {
 /// The results of a host's lookups; `None` where one failed.
 #[derive(Debug, Default)]
 struct Lookups {
-    has_challenge: Option<bool>,
+    has_acme_alias: Option<bool>,
     has_alias: Option<bool>,
     /// The host's addresses, if it is the apex of a zone and so cannot be a CNAME.
     apex: Option<BTreeSet<IpAddr>>,
@@ -137,8 +137,8 @@ pub(crate) async fn is_alias(resolver: &Resolver, name: &str, target: &str) -> O
 
 async fn look_up(resolver: &Resolver, zone: &Zone, host: &Host) -> Lookups {
     let (challenge, target) = (
-        challenge_name(&host.name),
-        zone.challenge_target(&host.name),
+        acme_challenge_name(&host.name),
+        zone.acme_challenge_target(&host.name),
     );
     let apex = async {
         let soa = resolver.lookup(&host.name, Rtype::SOA).await;
@@ -147,13 +147,13 @@ async fn look_up(resolver: &Resolver, zone: &Zone, host: &Host) -> Lookups {
             false => None,
         }
     };
-    let (has_challenge, has_alias, apex) = tokio::join!(
+    let (has_acme_alias, has_alias, apex) = tokio::join!(
         is_alias(resolver, &challenge, &target),
         is_alias(resolver, &host.name, &zone.name),
         apex
     );
     Lookups {
-        has_challenge,
+        has_acme_alias,
         has_alias,
         apex,
     }
@@ -196,10 +196,10 @@ fn of_host(zone: &Zone, host: &Host, found: &Lookups, edges: &[Vec<IpAddr>]) -> 
         records.insert(
             0,
             record(
-                &challenge_name(name),
+                &acme_challenge_name(name),
                 "CNAME",
-                &zone.challenge_target(name),
-                found.has_challenge,
+                &zone.acme_challenge_target(name),
+                found.has_acme_alias,
             ),
         );
     }
@@ -237,7 +237,7 @@ mod tests {
         };
         let edges = [1, 2, 3].map(|last| vec![IpAddr::from([192, 0, 2, last])]);
         let found = Lookups {
-            has_challenge: Some(true),
+            has_acme_alias: Some(true),
             has_alias: Some(false),
             apex: Some([edges[2][0]].into()),
         };

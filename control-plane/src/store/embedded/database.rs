@@ -22,11 +22,9 @@ use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    thread,
-    time::Duration,
 };
 
-use runtime::process::directory::{if_exists, refers_to, remove_unfinished};
+use runtime::process::directory::{if_exists, open_when_unlocked, refers_to, remove_unfinished};
 use tracing::warn;
 
 use crate::store::{
@@ -52,9 +50,6 @@ const LOG_FILE: &str = "db";
 const UNFINISHED: &str = "generating";
 /// Size of sled's page cache. Small, because the store's users cache what they read often.
 const CACHE_BYTES: u64 = 16 << 20;
-/// Number of retries, and the delay between them, while the previous owner's threads release the lock.
-const LOCK_ATTEMPTS: u32 = 200;
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Number of unfinished attempts to open the database before it is moved aside. More than one, because a process can
 /// also be killed while opening a healthy database.
 const OPEN_ATTEMPTS_MAX: usize = 3;
@@ -170,11 +165,11 @@ impl Database {
         match database.read(FORMAT_KEY)? {
             Some(found) if *found == FORMAT.to_be_bytes() => {}
             Some(_) => return Err(Failure::Damaged("written by another version".into())),
-            None if !guarded(|| Ok(database.db.is_empty()))? => {
+            None if !contained(|| Ok(database.db.is_empty()))? => {
                 return Err(Failure::Damaged("the format version is missing".into()));
             }
             None => {
-                guarded(|| database.db.insert(FORMAT_KEY, &FORMAT.to_be_bytes()))?;
+                contained(|| database.db.insert(FORMAT_KEY, &FORMAT.to_be_bytes()))?;
                 database.flush()?;
             }
         }
@@ -189,7 +184,7 @@ impl Database {
     }
 
     fn read(&self, key: &[u8]) -> Result<Option<sled::IVec>, Failure> {
-        guarded(|| self.db.get(key))
+        contained(|| self.db.get(key))
     }
 
     pub(super) fn get(&self, key: &str) -> Result<Option<Item>, Failure> {
@@ -212,7 +207,7 @@ impl Database {
         };
         let mut page = self.page();
         let mut budget = PageBudget::new(limit);
-        guarded_all(self.db.range(from..), |key, value| {
+        contained_all(self.db.range(from..), |key, value| {
             if !key.starts_with(&all) {
                 return Ok(false);
             }
@@ -234,7 +229,7 @@ impl Database {
         let from = [&all[..], &first.to_be_bytes()].concat();
         let mut page = self.page();
         let mut budget = PageBudget::new(limit);
-        guarded_all(self.db.range(from..), |key, _| {
+        contained_all(self.db.range(from..), |key, _| {
             let Some(rest) = key.strip_prefix(&all[..]) else {
                 return Ok(false);
             };
@@ -315,7 +310,7 @@ impl Database {
         }
         if changed {
             batch.insert(REVISION_KEY, &next.to_be_bytes());
-            guarded(|| self.db.apply_batch(batch))?;
+            contained(|| self.db.apply_batch(batch))?;
             self.revision = next;
         }
         Ok((CommitOutcome::At(self.revision), changed))
@@ -349,7 +344,7 @@ impl Database {
     }
 
     pub(super) fn flush(&self) -> Result<(), Failure> {
-        guarded(|| self.db.flush().map(drop))?;
+        contained(|| self.db.flush().map(drop))?;
         self.log.sync_data().map_err(Failure::Io)
     }
 }
@@ -411,35 +406,19 @@ fn open_sled(dir: &Path) -> Result<sled::Db, Failure> {
         .path(dir)
         .cache_capacity(CACHE_BYTES)
         .flush_every_ms(None);
-    let mut tries = 0;
-    loop {
-        match guarded(|| config.open()) {
-            Err(Failure::Io(error))
-                if error.to_string().contains("could not acquire lock")
-                    && tries < LOCK_ATTEMPTS =>
-            {
-                tries += 1;
-                #[expect(
-                    clippy::disallowed_methods,
-                    reason = "a store is opened on a thread that may block"
-                )]
-                thread::sleep(LOCK_RETRY_DELAY);
-            }
-            opened => return opened,
-        }
-    }
+    open_when_unlocked(|| contained(|| config.open()))
 }
 
 fn close(db: sled::Db) {
     // Nothing can be done if closing fails.
-    let _ = guarded(|| {
+    let _ = contained(|| {
         drop(db);
         Ok(())
     });
 }
 
 /// Calls into sled and converts a panic into an error.
-fn guarded<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Failure> {
+fn contained<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Failure> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => Ok(result?),
         Err(_) => Err(Failure::Damaged("sled panicked".into())),
@@ -447,11 +426,11 @@ fn guarded<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Failure> {
 }
 
 /// Calls `each` for the entries of an iterator, until it returns false.
-fn guarded_all(
+fn contained_all(
     mut pairs: sled::Iter,
     mut each: impl FnMut(&[u8], sled::IVec) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
-    while let Some((key, value)) = guarded(|| pairs.next().transpose())? {
+    while let Some((key, value)) = contained(|| pairs.next().transpose())? {
         if !each(&key, value)? {
             break;
         }

@@ -16,7 +16,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU8, AtomicU64, Ordering},
     },
 };
@@ -26,7 +26,7 @@ use cluster::object::manifest::{PIECE_BYTES, PieceHash, author::Author};
 use http::HeaderMap;
 use tokio::sync::{Notify, watch};
 
-use crate::{lock, store::PieceRef};
+use crate::{locked, store::PieceRef};
 
 /// Finished pieces that may wait for the disk, per fill: enough to hide one slow write, small
 /// enough that a thousand fills of large bodies do not fill the memory.
@@ -128,17 +128,13 @@ impl GrowingBody {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     /// Returns a reader that starts at `position`.
     ///
     /// # Errors
     ///
     /// [`BodyError::Gone`] when the body is not stored and that part has been dropped already.
     pub fn follow(self: &Arc<Self>, position: u64) -> Result<Follower, BodyError> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         let index = piece_index(position);
         if matches!(state.done.get(index), Some(Piece::Gone)) {
             return Err(BodyError::Gone);
@@ -159,7 +155,7 @@ impl GrowingBody {
 
     /// Appends a chunk of the piece that is growing; `chunk` must not reach beyond its end.
     pub fn push(&self, chunk: Bytes) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         debug_assert!(state.end.is_none() && state.tail_bytes + chunk.len() <= PIECE_BYTES);
         state.tail_bytes += chunk.len();
         state.tail.push(chunk);
@@ -170,17 +166,17 @@ impl GrowingBody {
     /// Withholds the last of `length` bytes until the body ends successfully, so that readers never mistake a bad body
     /// for a complete one.
     pub(crate) fn withhold_end(&self, length: u64) {
-        self.lock().withheld = length.checked_sub(1);
+        locked(&self.state).withheld = length.checked_sub(1);
     }
 
     /// Returns how many more bytes fit into the growing piece.
     pub fn piece_space(&self) -> usize {
-        PIECE_BYTES - self.lock().tail_bytes
+        PIECE_BYTES - locked(&self.state).tail_bytes
     }
 
     /// Returns the number of bytes received so far.
     pub fn length(&self) -> u64 {
-        let state = self.lock();
+        let state = locked(&self.state);
         let (last, before) = match state.done.split_last() {
             Some((Piece::Memory(last), before)) => (last.len(), before),
             // Only the body's last piece may be shorter than the others.
@@ -193,23 +189,23 @@ impl GrowingBody {
 
     /// Checks whether `piece` matches the growing piece: it must start with all bytes received so far.
     pub fn matches_partial_piece(&self, piece: &[u8]) -> bool {
-        self.lock().is_prefix_of(piece)
+        locked(&self.state).is_prefix_of(piece)
     }
 
     /// Returns the chunks received so far for the growing piece.
     pub(crate) fn tail(&self) -> Vec<Bytes> {
-        self.lock().tail.clone()
+        locked(&self.state).tail.clone()
     }
 
     /// Returns the hashes of all pieces, if the body has ended successfully.
     pub fn hashes(&self) -> Option<Vec<PieceHash>> {
-        let state = self.lock();
+        let state = locked(&self.state);
         matches!(state.end, Some(Ok(()))).then(|| state.hashes.clone())
     }
 
     /// Closes the growing piece and returns its number and bytes; `None` when it is empty.
     pub fn finish_piece(&self) -> Option<(u32, Bytes)> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         if state.tail_bytes == 0 {
             return None;
         }
@@ -243,13 +239,13 @@ impl GrowingBody {
 
     /// Records the hash of the first finished piece that has no hash yet.
     pub fn add_hash(&self, hash: PieceHash) {
-        self.lock().hashes.push(hash);
+        locked(&self.state).hashes.push(hash);
         self.changed.send_replace(());
     }
 
     /// Adds piece `index`, which arrived out of order, with its hash.
     pub fn put_out_of_order(&self, index: u32, bytes: Bytes, hash: PieceHash) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         // Another source may have sent the piece before failing.
         if index as usize >= state.done.len() {
             state.out_of_order.insert(index, (bytes, hash));
@@ -262,7 +258,7 @@ impl GrowingBody {
     /// partial piece from another source if it [starts with the same bytes](Self::matches_partial_piece). A short
     /// piece, which is the last, becomes the growing piece instead and is closed like any other.
     pub fn finish_out_of_order(&self) -> Option<(u32, Bytes, PieceHash)> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         let index = u32::try_from(state.done.len()).ok()?;
         let (bytes, hash) = state.out_of_order.remove(&index)?;
         if !state.is_prefix_of(&bytes) {
@@ -297,7 +293,7 @@ impl GrowingBody {
         loop {
             changed.mark_unchanged();
             {
-                let state = self.lock();
+                let state = locked(&self.state);
                 let ahead = || state.out_of_order.get(&index).map(|(_, hash)| hash);
                 if let Some(hash) = state.hashes.get(index as usize).or_else(ahead) {
                     return Ok(*hash);
@@ -320,7 +316,7 @@ impl GrowingBody {
     ///
     /// The piece is no longer available.
     pub(crate) fn piece(&self, index: u32) -> Result<Chunk, BodyError> {
-        let state = self.lock();
+        let state = locked(&self.state);
         if let Some((bytes, _)) = state.out_of_order.get(&index) {
             return Ok(Chunk::Memory(bytes.clone()));
         }
@@ -335,7 +331,7 @@ impl GrowingBody {
 
     /// Records that piece `index` can now be read from the store.
     pub fn mark_stored(&self, index: u32, piece: PieceRef, hash: PieceHash) {
-        if let Some(slot) = self.lock().done.get_mut(index as usize)
+        if let Some(slot) = locked(&self.state).done.get_mut(index as usize)
             && let Piece::Memory(bytes) = slot
         {
             *slot = Piece::Disk(piece, hash, bytes.len());
@@ -344,26 +340,26 @@ impl GrowingBody {
 
     /// Stops storing: from now on, finished pieces stay in memory only until all readers have passed them.
     pub fn stop_storing(&self) {
-        self.lock().unstored = true;
+        locked(&self.state).unstored = true;
     }
 
     /// Waits until there is room in memory for another piece of a body that is not stored. `false` when no readers are
     /// left.
     pub async fn wait_for_window(&self) -> bool {
         loop {
-            let passed = self.reader_advanced.notified();
+            let advanced = self.reader_advanced.notified();
             {
-                let mut state = self.lock();
+                let mut state = locked(&self.state);
                 let Some(slowest) = state.followers.values().min().copied() else {
                     return false;
                 };
-                let passed_pieces = piece_index(slowest).min(state.done.len());
-                for piece in &mut state.done[..passed_pieces] {
+                let read_pieces = piece_index(slowest).min(state.done.len());
+                for piece in &mut state.done[..read_pieces] {
                     if matches!(piece, Piece::Memory(_)) {
                         *piece = Piece::Gone;
                     }
                 }
-                let kept = state.done[passed_pieces..]
+                let kept = state.done[read_pieces..]
                     .iter()
                     .filter(|p| matches!(p, Piece::Memory(_)))
                     .count();
@@ -371,7 +367,7 @@ impl GrowingBody {
                     return true;
                 }
             }
-            passed.await;
+            advanced.await;
         }
     }
 
@@ -408,7 +404,7 @@ impl GrowingBody {
 
     /// Returns the fill level set by [`GrowingBody::set_reach`]; `None` if the body has ended.
     pub fn reach(&self) -> Option<u8> {
-        let is_growing = self.lock().end.is_none();
+        let is_growing = locked(&self.state).end.is_none();
         is_growing.then(|| self.reach.load(Ordering::SeqCst))
     }
 
@@ -420,7 +416,7 @@ impl GrowingBody {
     pub async fn ended(&self) -> Result<(), BodyError> {
         let mut changed = self.changed.subscribe();
         loop {
-            if let Some(result) = &self.lock().end {
+            if let Some(result) = &locked(&self.state).end {
                 return result.clone();
             }
             // This cannot fail: the `watch` sender lives as long as `self`.
@@ -430,7 +426,7 @@ impl GrowingBody {
 
     /// Ends the body; only the first call counts.
     pub fn end(&self, result: Result<(), BodyError>) {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         if state.end.is_none() {
             state.end = Some(result);
         }
@@ -494,7 +490,7 @@ impl Follower {
     /// Records that this reader no longer needs the bytes before `position`.
     pub fn advance_to(&mut self, position: u64) {
         self.position = position;
-        let mut state = self.body.lock();
+        let mut state = locked(&self.body.state);
         state.followers.insert(self.number, position);
         let waited_for = state.unstored;
         drop(state);
@@ -505,7 +501,7 @@ impl Follower {
 
     fn next_available(&mut self) -> Next {
         let body = self.body.clone();
-        let state = body.lock();
+        let state = locked(&body.state);
         let allowed = state.allowed_from(self.position);
         if allowed == 0 {
             return state.end.clone().map_or(Next::Wait, Next::End);
@@ -530,21 +526,21 @@ impl Follower {
             }
         } else if index == state.done.len() {
             // Resume where the last scan ended: a body may arrive in a million chunks.
-            let (piece, passed, bytes) = self.cursor;
-            let mut passed = if piece == index { passed } else { 0 };
+            let (piece, chunks, bytes) = self.cursor;
+            let mut chunks = if piece == index { chunks } else { 0 };
             offset -= if piece == index { bytes } else { 0 };
             let mut skipped = if piece == index { bytes } else { 0 };
-            while let Some(chunk) = state.tail.get(passed) {
+            while let Some(chunk) = state.tail.get(chunks) {
                 if offset < chunk.len() {
-                    self.cursor = (index, passed, skipped);
+                    self.cursor = (index, chunks, skipped);
                     let end = offset.saturating_add(allowed).min(chunk.len());
                     return Next::Chunk(Chunk::Memory(chunk.slice(offset..end)));
                 }
                 offset -= chunk.len();
                 skipped += chunk.len();
-                passed += 1;
+                chunks += 1;
             }
-            self.cursor = (index, passed, skipped);
+            self.cursor = (index, chunks, skipped);
         }
         state.end.clone().map_or(Next::Wait, Next::End)
     }
@@ -552,7 +548,7 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        self.body.lock().followers.remove(&self.number);
+        locked(&self.body.state).followers.remove(&self.number);
         self.body.reader_advanced.notify_one();
     }
 }

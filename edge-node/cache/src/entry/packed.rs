@@ -184,18 +184,11 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(bytes)
 }
 
-/// Reads a postcard varint: seven bits per byte, lowest first, with the high bit set on all bytes but the last.
+/// Reads a postcard varint.
 fn take_number(rest: &mut &[u8]) -> Option<usize> {
-    let mut number = 0;
-    for shift in (0..usize::BITS).step_by(7) {
-        let (byte, after) = rest.split_first()?;
-        *rest = after;
-        number |= usize::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
+    let number;
+    (number, *rest) = postcard::take_from_bytes(rest).ok()?;
+    Some(number)
 }
 
 /// Returns the encoded length of a varint.

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     fmt::Display,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
 };
 
 use cluster::{
@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, StatusCode, header};
 use settings::quantity::Bytes;
 
 use super::{Rules, UnstorableReason, rules::CDN_CACHE_CONTROL, targeted::GoverningDirectives};
-use crate::{lock, vary::VARY_HEADERS_MAX};
+use crate::{locked, vary::VARY_HEADERS_MAX};
 
 /// Maximum number of keys with a recorded reason. The oldest are dropped first. About 200 bytes each.
 const REFUSALS_MAX: usize = 16_384;
@@ -51,7 +51,7 @@ pub struct Refusal {
 impl Refusals {
     /// Records why the response for `key` was not stored.
     pub fn record(&self, key: Key, refusal: Refusal) {
-        let mut log = self.lock();
+        let mut log = locked(&self.shared);
         let number = log.next_number;
         log.next_number += 1;
         if let Some((before, _)) = log.by_key.insert(key, (number, refusal)) {
@@ -67,12 +67,8 @@ impl Refusals {
 
     /// Returns the last recorded refusal for `key`.
     pub fn find(&self, key: Key) -> Option<Refusal> {
-        let log = self.lock();
+        let log = locked(&self.shared);
         log.by_key.get(&key).map(|(_, refusal)| refusal.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RefusalLog> {
-        lock(&self.shared)
     }
 }
 
@@ -352,8 +348,8 @@ mod tests {
         }
         assert_eq!(refusals.find(Key(0)), None);
         assert_eq!(refusals.find(Key(1)), Some(refusal(2)));
-        assert_eq!(refusals.lock().order.len(), REFUSALS_MAX);
-        assert_eq!(refusals.lock().by_key.len(), REFUSALS_MAX);
+        assert_eq!(locked(&refusals.shared).order.len(), REFUSALS_MAX);
+        assert_eq!(locked(&refusals.shared).by_key.len(), REFUSALS_MAX);
     }
 
     /// Regression test: a key that was refused again kept its old position, and was dropped too early.

@@ -1,10 +1,7 @@
 //! A buffer pool for bytes that are read from disk, sent, and dropped. Buffers are reused at once, so they need no
 //! zeroing and are already in the CPU caches.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
@@ -39,16 +36,11 @@ impl Buffers {
     }
 
     fn spare(&self, class: usize) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        // A poisoned lock is safe to use: nothing panics half-way through a push or a pop.
-        self.0[class].lock().unwrap_or_else(PoisonError::into_inner)
+        crate::locked(&self.0[class])
     }
 }
 
-impl fmt::Debug for Buffers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Buffers")
-    }
-}
+runtime::debug_by_name!(Buffers);
 
 /// Returns the smallest size class that holds `len` bytes.
 fn size_for(len: usize) -> Option<usize> {

@@ -25,10 +25,9 @@ use std::{
     path::{Path, PathBuf},
     sync::mpsc,
     thread,
-    time::Duration,
 };
 
-use runtime::process::directory::remove_unfinished;
+use runtime::process::directory::{open_when_unlocked, remove_unfinished};
 
 use super::segment::{ENTRY_BYTES, Entry};
 
@@ -48,9 +47,6 @@ const COMPACT_BYTES_MIN: u64 = 16 << 20;
 const FREEING_READS: usize = 10_000;
 /// Number of segments whose index entries are read ahead during recovery: up to about 2 MB each.
 const IMAGES_AHEAD: usize = 1;
-/// Retry count and interval for opening the index while a closed sled instance still holds its file lock.
-const LOCK_TRIES: u32 = 200;
-const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// The open index.
 pub(super) struct Index {
@@ -307,14 +303,14 @@ impl Index {
 
     fn with<T>(&self, call: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, IndexError> {
         match &self.db {
-            Some(db) => guarded(|| call(db)),
+            Some(db) => contained(|| call(db)),
             None => Err(IndexError("lost during compaction".into())),
         }
     }
 
     fn close(&mut self) {
         let db = self.db.take();
-        let _ = guarded(|| {
+        let _ = contained(|| {
             drop(db);
             Ok(())
         });
@@ -341,24 +337,11 @@ fn open_sled(dir: &Path) -> Result<sled::Db, IndexError> {
         .mode(sled::Mode::LowSpace)
         .cache_capacity(SLED_CACHE_BYTES)
         .flush_every_ms(None);
-    let mut tries = 0;
-    loop {
-        match guarded(|| config.open()) {
-            Err(error) if error.0.contains("could not acquire lock") && tries < LOCK_TRIES => {
-                tries += 1;
-                #[expect(
-                    clippy::disallowed_methods,
-                    reason = "the store is opened on a thread that may block"
-                )]
-                thread::sleep(LOCK_PAUSE);
-            }
-            opened => return opened,
-        }
-    }
+    open_when_unlocked(|| contained(|| config.open()))
 }
 
 /// Calls into sled, and turns a panic into an error.
-fn guarded<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
+fn contained<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => result.map_err(|error| IndexError(error.to_string())),
         Err(_) => Err(IndexError("sled panicked".into())),

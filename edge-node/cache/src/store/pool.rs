@@ -8,7 +8,7 @@ use std::{
     future::Future,
     io,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Condvar, Mutex, PoisonError},
     thread,
 };
 
@@ -92,7 +92,7 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.queue.lock().closed = true;
+        locked(&self.queue.state).closed = true;
         self.queue.wake.notify_all();
     }
 }
@@ -112,13 +112,8 @@ struct State {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No job runs under this lock, so the queue is consistent even if the lock is poisoned.
-        locked(&self.state)
-    }
-
     fn push(&self, job: Job) {
-        self.lock().jobs.push_back(job);
+        locked(&self.state).jobs.push_back(job);
         self.wake.notify_one();
     }
 
@@ -130,7 +125,7 @@ impl Queue {
     }
 
     fn next(&self) -> Option<Job> {
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         loop {
             if let Some(job) = state.jobs.pop_front() {
                 return Some(job);
@@ -204,7 +199,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         assert_eq!(
-            pool.0.as_ref().unwrap().queue.lock().jobs.len(),
+            locked(&pool.0.as_ref().unwrap().queue.state).jobs.len(),
             QUEUED_PER_THREAD
         );
         let abandoned = waiting.remove(0);

@@ -14,7 +14,7 @@ use std::{
 };
 
 use cluster::object::key::{Key, KeyHashes};
-pub(super) use runtime::sync::locked as lock;
+pub(super) use runtime::sync::locked;
 
 use super::segment::{Entry, Kind};
 
@@ -260,7 +260,7 @@ impl ObjectTable {
         let mut hot = Vec::new();
         let mut large_heads = Vec::new();
         for shard in &self.shards {
-            for (key, slot) in &*lock(shard) {
+            for (key, slot) in &*locked(shard) {
                 if slot.hits > 0 && slot.large {
                     large_heads.push((*key, slot.span));
                 } else if slot.hits > 0 && slot.span.at.segment == segment {
@@ -329,7 +329,7 @@ impl ObjectTable {
     fn retain(&self, stays: impl Fn(Span) -> bool) -> Vec<Key> {
         let mut gone = Vec::new();
         for shard in &self.shards {
-            lock(shard).retain(|key, slot| {
+            locked(shard).retain(|key, slot| {
                 let stays = stays(slot.span);
                 if !stays {
                     gone.push(key_of(*key));
@@ -367,14 +367,14 @@ impl ObjectTable {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.shards.iter().map(|shard| lock(shard).len()).sum()
+        self.shards.iter().map(|shard| locked(shard).len()).sum()
     }
 
     /// The keys of objects with all of `bits` in their flags.
     pub(super) fn keys_with(&self, bits: u8) -> Vec<Key> {
         let mut keys = Vec::new();
         for shard in &self.shards {
-            let shard = lock(shard);
+            let shard = locked(shard);
             let with = shard.iter().filter(|(_, slot)| slot.flags & bits == bits);
             keys.extend(with.map(|(key, _)| key_of(*key)));
         }
@@ -382,11 +382,11 @@ impl ObjectTable {
     }
 
     fn shard(&self, key: Key) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[shard_of(self.hasher.hash_one(key))])
+        locked(&self.shards[shard_of(self.hasher.hash_one(key))])
     }
 
     fn large(&self) -> MutexGuard<'_, LargeObjects> {
-        lock(&self.large)
+        locked(&self.large)
     }
 }
 

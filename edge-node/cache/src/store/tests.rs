@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use super::{
     directory::segments_dir,
     segment::{Entry, HEADER_BYTES, encode_record},
-    table::lock,
+    table::locked,
     writer::SEGMENT_FILES_MAX,
     *,
 };

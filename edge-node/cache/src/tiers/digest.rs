@@ -18,7 +18,7 @@ use cluster::{
     },
 };
 
-use crate::{entry::Head, lock, policy::Freshness};
+use crate::{entry::Head, locked, policy::Freshness};
 
 /// Minimum remaining TTL of a listed object: peers learn of it after one or two seconds, and with less it would expire
 /// soon after they fetch it.
@@ -116,7 +116,7 @@ impl Digest {
     pub(crate) fn list(&self, key: Key, head: &Head) {
         match listed_until(&head.freshness, head.requested_ms) {
             Some(until_ms) => {
-                lock(&self.withdrawals).schedule(key, until_ms / 1_000);
+                locked(&self.withdrawals).schedule(key, until_ms / 1_000);
                 self.holdings().add(key);
             }
             None => self.remove(key),
@@ -131,7 +131,7 @@ impl Digest {
     /// Removes keys that are about to become stale. To be called every second or so.
     pub fn remove_expiring(&self, now_ms: u64) {
         loop {
-            let due_keys = lock(&self.withdrawals).take_due(now_ms / 1_000);
+            let due_keys = locked(&self.withdrawals).take_due(now_ms / 1_000);
             if due_keys.is_empty() {
                 return;
             }
@@ -154,7 +154,7 @@ impl Digest {
     }
 
     fn holdings(&self) -> MutexGuard<'_, Holdings> {
-        lock(&self.holdings)
+        locked(&self.holdings)
     }
 }
 

@@ -9,7 +9,7 @@ use cluster::object::key::Key;
 use runtime::request_error::{Kind, ServeError};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{entry::Entry, lock};
+use crate::{entry::Entry, locked};
 
 /// The outcome of a fill, as all its waiters get it.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ impl Fill {
     }
 
     pub(crate) fn follow(&self) -> FillWaiter {
-        match &mut *lock(&self.state) {
+        match &mut *locked(&self.state) {
             State::Running { reach, waiters } => {
                 let initial = || FillProgress {
                     reach: *reach,
@@ -86,7 +86,7 @@ impl Fill {
 
     /// Returns once there are no waiters.
     pub(crate) async fn no_waiters(&self) {
-        let waiters = match &*lock(&self.state) {
+        let waiters = match &*locked(&self.state) {
             State::Running {
                 waiters: Some(waiters),
                 ..
@@ -98,7 +98,7 @@ impl Fill {
 
     pub(crate) fn end(&self, outcome: Outcome) {
         let _ = self.outcome_at.set(Instant::now());
-        let before = std::mem::replace(&mut *lock(&self.state), State::Ended(outcome.clone()));
+        let before = std::mem::replace(&mut *locked(&self.state), State::Ended(outcome.clone()));
         if let State::Running {
             waiters: Some(waiters),
             ..
@@ -109,7 +109,7 @@ impl Fill {
     }
 
     pub(crate) fn set_reach(&self, level: u8) {
-        if let State::Running { reach, waiters } = &mut *lock(&self.state) {
+        if let State::Running { reach, waiters } = &mut *locked(&self.state) {
             // A fill's level only decreases, so a request that was allowed to wait for this fill never has to stop
             // waiting.
             let now = reach.map_or(level, |before| before.min(level));
@@ -122,7 +122,7 @@ impl Fill {
 
     /// Checks whether the fill has produced an entry that satisfies `predicate`.
     pub(crate) fn has_produced(&self, predicate: impl FnOnce(&Entry) -> bool) -> bool {
-        match &*lock(&self.state) {
+        match &*locked(&self.state) {
             State::Ended(Outcome::Shared(entry) | Outcome::Refreshed(entry)) => predicate(entry),
             _ => false,
         }
@@ -130,7 +130,7 @@ impl Fill {
 
     /// Returns the outcome; `None` if it is not known yet.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
-        match &*lock(&self.state) {
+        match &*locked(&self.state) {
             State::Ended(outcome) => Some(outcome.clone()),
             State::Running { .. } => None,
         }

@@ -9,7 +9,7 @@ use runtime::timer::timeout_excluding_stalls;
 use tokio::time::Instant;
 
 use super::{Cache, CacheState};
-use crate::{entry::Body, lock, memory::Item};
+use crate::{entry::Body, locked, memory::Item};
 
 /// Timeout of a disk read while the disk is known to be stalled.
 const STALLED_READ_TIMEOUT: Duration = Duration::from_millis(10);
@@ -63,7 +63,7 @@ impl StallDetector {
 impl Cache {
     /// Returns the current timeout for disk reads made on behalf of other nodes.
     pub fn read_timeout(&self) -> Duration {
-        lock(&self.shared.stalls).timeout()
+        locked(&self.shared.stalls).timeout()
     }
 
     /// Runs the disk read `read` for another node, with a timeout; `None` if the disk is stalled.
@@ -74,9 +74,9 @@ impl Cache {
             return Some(found);
         }
         let stalls = &self.shared.stalls;
-        let limit = lock(stalls).begin(Instant::now());
+        let limit = locked(stalls).begin(Instant::now());
         let found = timeout_excluding_stalls(limit, read).await;
-        lock(stalls).end(limit, found.is_some(), Instant::now());
+        locked(stalls).end(limit, found.is_some(), Instant::now());
         found
     }
 

@@ -183,8 +183,8 @@ mod tests {
     const KEY: Key = Key(7);
     const NOW_MS: u64 = 1_800_000_000_000;
 
-    /// Returns the manifest that a node relays after storing the one that another node `sent`.
-    fn relayed_manifest(sent: &Manifest, age: Duration, body: &Bytes) -> Manifest {
+    /// Returns the manifest that a node forwards after storing the one that another node `sent`.
+    fn forwarded_manifest(sent: &Manifest, age: Duration, body: &Bytes) -> Manifest {
         let (headers, then_ms) = headers_with_age(sent, age, NOW_MS);
         let status = entry::status_of(sent);
         let freshness = Freshness::of(status, &headers, &Rules::default(), then_ms);
@@ -223,16 +223,16 @@ mod tests {
             let (own, node) = (NodeKey::generate(), &manifest.fetched_by);
             let vouched =
                 Author::sign(&own, KEY, &manifest).with_voucher(node, &own, KEY, &manifest);
-            let head = head.with_author((node, node), &manifest, Some(vouched));
+            let head = head.with_author(node, node, &manifest, Some(vouched));
             let is_unchanged = (fetched_at, as_of) == expected;
             assert_eq!(head.author.unwrap().voucher.is_some(), is_unchanged);
         }
     }
 
     proptest! {
-        /// If relaying broke the author's signature, honest nodes would be blamed for objects that others signed.
+        /// If forwarding broke the author's signature, honest nodes would be blamed for objects that others signed.
         #[test]
-        fn relaying_preserves_the_authors_signature(
+        fn forwarding_preserves_the_authors_signature(
             header_map in prop::collection::vec(("(age|etag|vary|x-[a-c])", "[!-~é]{0,4}"), 0..9),
             status in 200..600_u16,
             body in prop::collection::vec(any::<u8>(), 0..99),
@@ -267,7 +267,7 @@ mod tests {
                 author = signed.unwrap();
                 let known = |_: &NodeId, _: &PublicKey| KeyStatus::Known;
                 prop_assert_eq!(author.verify(KEY, &received, known), Ok(()));
-                manifest = relayed_manifest(&received, Duration::from_millis(ms), &body);
+                manifest = forwarded_manifest(&received, Duration::from_millis(ms), &body);
             }
             prop_assert!(author.matches_headers(&manifest));
         }

@@ -1,10 +1,7 @@
 //! The last hop of a request: from this node to the origins of its path, with rewrites, index files and fallbacks.
 
 use cache::policy::{self, credentials::has_file_type};
-use cluster::{
-    object::key::Key,
-    site::{normal_host, redirects::RequestUrl},
-};
+use cluster::site::{normal_host, redirects::RequestUrl};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use state::sites::{
     forward,
@@ -16,22 +13,24 @@ use state::sites::{
 use upstream::{
     http_client::{self, Body},
     origin::{Followed, OriginBody, OriginError, Origins, queue::OriginSlot},
+    shield::pass::SiteObject,
 };
 
 /// Sends a request with the visitor's URL to the origin; see [`Origins::fetch`].
 pub(crate) async fn fetch(
     origins: &Origins,
-    (site, key, host): (&CompiledSite, Key, &str),
+    object: SiteObject<'_, CompiledSite>,
     request: Request<Body>,
     slot: OriginSlot,
 ) -> Result<Response<OriginBody>, OriginError> {
+    let SiteObject { site, key, host } = object;
     let mut response = match site.is_plain() {
         true => {
             origins
                 .fetch(&site.config, key, host, request, slot)
                 .await?
         }
-        false => Box::pin(fetch_by_rules(origins, (site, key, host), request, slot)).await?,
+        false => Box::pin(fetch_by_rules(origins, object, request, slot)).await?,
     };
     if response.extensions().get::<Followed>().is_some() {
         policy::limit_to_redirect(response.headers_mut(), site.default_rules());
@@ -46,7 +45,7 @@ pub(crate) async fn fetch(
 
 async fn fetch_by_rules(
     origins: &Origins,
-    (site, key, host): (&CompiledSite, Key, &str),
+    SiteObject { site, key, host }: SiteObject<'_, CompiledSite>,
     request: Request<Body>,
     slot: OriginSlot,
 ) -> Result<Response<OriginBody>, OriginError> {

@@ -25,6 +25,12 @@ use crate::request::{SiteRequest, progress::LeaderSender};
 #[derive(Clone)]
 pub struct FetchingShield(pub NodeId);
 
+/// The headers of a response that confirms a stored entry, and the moment of its request.
+struct Received<'a> {
+    headers: &'a HeaderMap,
+    moment: Moment,
+}
+
 impl Fetcher {
     /// Sends the visitor's request to the origin, for an object that is not stored or whose `stale` entry cannot be
     /// revalidated for this visitor.
@@ -86,7 +92,10 @@ impl Fetcher {
         let status = response.status();
         if status == StatusCode::NOT_MODIFIED {
             let fresh = policy::freshen(stored, response.headers(), targets, self.services.now());
-            let received = (response.headers(), moment);
+            let received = Received {
+                headers: response.headers(),
+                moment,
+            };
             self.renew(filler, request, entry, fresh, received, leader)
                 .await;
         } else if policy::is_error(status) && request.may_serve_on_error(entry, self.services.now())
@@ -106,7 +115,10 @@ impl Fetcher {
                 policy::freshen_by_head(stored, length, response.headers(), targets, now_ms)
             });
             if fresh.is_some() {
-                let received = (response.headers(), moment);
+                let received = Received {
+                    headers: response.headers(),
+                    moment,
+                };
                 return self
                     .renew(filler, request, entry, fresh, received, leader)
                     .await;
@@ -134,7 +146,10 @@ impl Fetcher {
         request: &SiteRequest,
         entry: &Entry,
         fresh: Option<HeaderMap>,
-        (received, moment): (&HeaderMap, Moment),
+        Received {
+            headers: received,
+            moment,
+        }: Received<'_>,
         leader: LeaderSender,
     ) {
         // If the new `Vary` names more headers, refetch: the entry is only known to match those that selected it.

@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 use upstream::{
     http_client::{self, Fault, OnInterim},
     origin::{OriginBody, OriginError, fast_path::StartedExchange, queue::OriginSlot},
-    shield::pass::PassOutcome,
+    shield::pass::{PassOutcome, SiteObject},
 };
 
 use super::{Fetcher, last_hop, origin::FetchingShield};
@@ -209,16 +209,16 @@ impl Fetcher {
 
     /// Sends a request on behalf of `site_request` to one of its site's origins. `host` is the site's name at the
     /// origin.
-    pub(crate) fn send_to_origin(
-        &self,
-        site_request: &SiteRequest,
-        host: &str,
+    pub(crate) fn send_to_origin<'a>(
+        &'a self,
+        site_request: &'a SiteRequest,
+        host: &'a str,
         request: Request<http_client::Body>,
         slot: OriginSlot,
     ) -> impl Future<Output = Result<Response<OriginBody>, OriginError>> {
         let origins = &self.services.upstream.origins;
-        let object = (&*site_request.site, site_request.object_key(), host);
-        last_hop::fetch(origins, object, request, slot)
+        let (site, key) = (&*site_request.site, site_request.object_key());
+        last_hop::fetch(origins, SiteObject { site, key, host }, request, slot)
     }
 
     /// Sends a request whose response will not be stored: over a link if that is faster, or else directly. A response
@@ -235,7 +235,8 @@ impl Fetcher {
         if let Some(relay) = shields.relay(site, &request)
             && !distrust.has(&relay.id, self.services.now())
         {
-            let object = (site, site_request.object_key(), &*host);
+            let (key, host) = (site_request.object_key(), &*host);
+            let object = SiteObject { site, key, host };
             match Box::pin(shields.pass(relay, object, request, slot)).await {
                 PassOutcome::Direct(unsent, unused) => (request, slot) = (unsent, unused),
                 PassOutcome::Relayed(response, relay) => {

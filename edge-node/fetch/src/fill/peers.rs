@@ -31,7 +31,7 @@ use super::{
     from_nodes::{headers_with_age, trusted},
     peer_copy::{PeerCopy, WITNESS_QUERIES_MAX},
     pieces,
-    relayed_body::RESUME_LEVEL,
+    resumable_fill::RESUME_LEVEL,
     version::strong_etag,
 };
 use crate::request::SiteRequest;
@@ -67,8 +67,8 @@ impl Fetcher {
         {
             // Check the digest before any client gets the body, so that the next source can still send the right one.
             if let Some(check) = Check::of(&copy.head.headers) {
-                let about = (&copy.head, &from);
-                if !self.matches_digest(request, about, check, &bytes).await {
+                let matches = self.matches_digest(request, &copy.head, &from, check, &bytes);
+                if !matches.await {
                     filler.supersede(self.services.now()).await;
                     return Err(filler);
                 }
@@ -152,8 +152,9 @@ impl Fetcher {
                     continue;
                 }
             };
-            let (holder, is_range) = ((responder, candidates), range.is_some());
-            let checking = self.check_peer_copy(request, holder, object, purge_position, is_range);
+            let (position, is_range) = (purge_position, range.is_some());
+            let checking =
+                self.check_peer_copy(request, responder, candidates, object, position, is_range);
             copy = Box::pin(checking).await?;
             if upstream.two_witnesses {
                 copy = copy.and_then(|copy| self.add_witness(&mut copies, copy));
@@ -181,7 +182,8 @@ impl Fetcher {
     async fn check_peer_copy(
         &self,
         request: &SiteRequest,
-        (holder, candidates): (&Candidate, &[Candidate]),
+        holder: &Candidate,
+        candidates: &[Candidate],
         mut object: PeerObject,
         purge_position: Position,
         may_be_range: bool,
@@ -195,7 +197,7 @@ impl Fetcher {
         let head = head.clamp_dates(purge_position, self.services.now());
         // Clone the object's author, because a later audit needs it too.
         let author = object.author.clone();
-        let head = head.with_author((&holder.id, &self.services.me), &object.manifest, author);
+        let head = head.with_author(&holder.id, &self.services.me, &object.manifest, author);
         let length = object.manifest.length;
         let pieces = match may_be_range {
             true => pieces::pieces(&request.head.headers, &head.headers, length),

@@ -10,7 +10,7 @@ use cluster::object::manifest::PIECE_BYTES;
 use http::{HeaderMap, header};
 use upstream::peers::FIRST_PIECES;
 
-/// Minimum number of pieces for swarm distribution. Smaller objects are relayed whole to every node: they finish before
+/// Minimum number of pieces for swarm distribution. Smaller objects are forwarded whole to every node: they finish before
 /// a swarm would pay off, and their first byte does not wait for a full piece.
 pub(crate) const SWARM_PIECES_MIN: u64 = 12;
 

@@ -1,4 +1,4 @@
-//! Fills through a key's shields. The shields are tried in order, then the origin, all within one deadline. A relayed
+//! Fills through a key's shields. The shields are tried in order, then the origin, all within one deadline. A forwarded
 //! body is passed on block by block as it arrives. If the shield fails midway, the next source must prove that it sends
 //! the same version before its bytes are used.
 
@@ -30,7 +30,7 @@ use upstream::{
     peers::PeerError,
     shield::{
         protocol::{
-            BLOCK_BYTES, BodyPart, OriginFault, PrivateResponse, Refusal, RelayHead, RelayedBody,
+            BLOCK_BYTES, BodyPart, OriginFault, PrivateResponse, Refusal, ShieldBody, ShieldHead,
             ShieldRequest, ShieldResponse,
         },
         route::{self, Level, ShieldRoute, ShieldTarget},
@@ -41,7 +41,7 @@ use super::{
     Fetcher,
     from_nodes::headers_with_age,
     pieces::is_swarm_sized,
-    relayed_body::{BodySource, RelayedFill},
+    resumable_fill::{BodySource, ResumableFill},
 };
 use crate::request::{SiteRequest, progress::LeaderSender};
 
@@ -174,38 +174,44 @@ impl Fetcher {
                 return handling.await;
             }
             ShieldResponse::Private(response) => {
-                let response = (response.into_response().await, shield);
-                Box::pin(self.pass_from_shield(filler, request, response, stored, leader)).await;
+                let response = response.into_response().await;
+                let passed =
+                    self.pass_from_shield(filler, request, response, shield, stored, leader);
+                Box::pin(passed).await;
                 return ControlFlow::Break(None);
             }
             // The shield's copy was purged; the next source may have a newer one.
-            ShieldResponse::NotModified(reply) if !self.is_relayed_newer(request, &reply) => {}
+            ShieldResponse::NotModified(reply) if !self.is_newer_at_shield(request, &reply) => {}
             ShieldResponse::NotModified(reply) => {
                 let refreshing = self.refresh_from_shield(filler, request, stored, reply, from);
                 return ControlFlow::Break(refreshing.await.err().map(|filler| (filler, leader)));
             }
-            ShieldResponse::Object(relayed) if !self.is_relayed_newer(request, &relayed.head) => {}
-            ShieldResponse::Object(mut relayed) => {
+            ShieldResponse::Object(incoming)
+                if !self.is_newer_at_shield(request, &incoming.head) => {}
+            ShieldResponse::Object(mut incoming) => {
                 let credentials = request.facts().credentials;
-                let head = self.relayed_head(request, &relayed.head, purge_position, credentials);
-                let own_headers = relayed.head.own_headers.take();
+                let head =
+                    self.head_from_shield(request, &incoming.head, purge_position, credentials);
+                let own_headers = incoming.head.own_headers.take();
                 let Some(head) = head else {
                     debug!(home = %shield.id, "shield's object cannot be stored for this request");
-                    let is_streamed = !relayed.head.length.is_some_and(is_swarm_sized);
+                    let is_streamed = !incoming.head.length.is_some_and(is_swarm_sized);
                     let Some(own_headers) = own_headers.filter(|_| is_streamed) else {
                         return ControlFlow::Break(Some((filler, leader)));
                     };
                     // The shield has already sent this request to the origin, so pass its response on rather than
                     // repeat the request.
-                    let response = (unstored_response(*relayed, own_headers).await, shield);
-                    Box::pin(self.pass_from_shield(filler, request, response, None, leader)).await;
+                    let response = unstored_response(*incoming, own_headers).await;
+                    let passed =
+                        self.pass_from_shield(filler, request, response, shield, None, leader);
+                    Box::pin(passed).await;
                     return ControlFlow::Break(None);
                 };
                 if let Some(headers) = own_headers {
                     request.progress.set_own_headers(headers);
                 }
                 let storing =
-                    self.store_relayed(filler, request, head, *relayed, shield, from.others);
+                    self.store_from_shield(filler, request, head, *incoming, shield, from.others);
                 match Box::pin(storing).await {
                     Ok(()) => return ControlFlow::Break(None),
                     Err(back) => filler = back,
@@ -222,7 +228,7 @@ impl Fetcher {
         filler: Filler,
         request: &SiteRequest,
         stored: Option<&Entry>,
-        reply: Box<RelayHead>,
+        reply: Box<ShieldHead>,
         from: Responder<'_>,
     ) -> Result<(), Filler> {
         let Some(entry) = stored else {
@@ -249,12 +255,12 @@ impl Fetcher {
         &self,
         request: &SiteRequest,
         entry: &Entry,
-        reply: RelayHead,
+        reply: ShieldHead,
         shield: &ShieldTarget,
         purge_position: Position,
     ) -> Option<Head> {
         let credentials = request.renewing_credentials(&entry.head);
-        let mut head = self.relayed_head(request, &reply, purge_position, credentials)?;
+        let mut head = self.head_from_shield(request, &reply, purge_position, credentials)?;
         let tags = [&head, &entry.head].map(|head| head.headers.get(header::ETAG));
         if head.selected_by != entry.head.selected_by || tags[0] != tags[1] {
             return None;
@@ -274,9 +280,9 @@ impl Fetcher {
                 .verify_author(&shield.id, key, &manifest, Some(author))
                 .ok()?
         };
-        let nodes = (&shield.id, &self.services.me);
+        let me = &self.services.me;
         if let author @ Some(_) = reply.author.and_then(verify) {
-            return Some(head.with_author(nodes, &manifest, author));
+            return Some(head.with_author(&shield.id, me, &manifest, author));
         }
         // A shield cannot sign an object that it is still fetching, so keep the stored author if the response is the
         // same.
@@ -284,7 +290,7 @@ impl Fetcher {
             return Some(head.with_authorship_of(&entry.head));
         }
         head.fetched_by = entry.head.fetched_by.clone();
-        let head = head.with_author(nodes, &manifest, None);
+        let head = head.with_author(&shield.id, me, &manifest, None);
         (!peers.requires_signatures(&shield.id)).then_some(head)
     }
 
@@ -345,7 +351,7 @@ impl Fetcher {
                     return ControlFlow::Break(Some((filler, leader)));
                 };
                 let passed =
-                    self.pass_from_shield(filler, request, (response, shield), stored, leader);
+                    self.pass_from_shield(filler, request, response, shield, stored, leader);
                 Box::pin(passed).await;
                 return ControlFlow::Break(None);
             }
@@ -372,7 +378,7 @@ impl Fetcher {
     }
 
     /// Checks whether a shield's object was fetched for this very request, or is newer than all purges known here.
-    fn is_relayed_newer(&self, request: &SiteRequest, reply: &RelayHead) -> bool {
+    fn is_newer_at_shield(&self, request: &SiteRequest, reply: &ShieldHead) -> bool {
         let as_of = reply.about.as_of;
         reply.own_headers.is_some()
             || (request.validity.purges).is_untouched(&request.site().name, as_of)
@@ -381,10 +387,10 @@ impl Fetcher {
 
     /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request. The
     /// `credentials` count if the origin responded to this very request.
-    fn relayed_head(
+    fn head_from_shield(
         &self,
         request: &SiteRequest,
-        reply: &RelayHead,
+        reply: &ShieldHead,
         purge_position: Position,
         mut credentials: Vec<String>,
     ) -> Option<Head> {
@@ -414,14 +420,14 @@ impl Fetcher {
         (is_fresh && is_new && self.is_usable_here(request, &head)).then_some(head)
     }
 
-    /// Stores the object that a shield relays. Returns the filler as the error if the shield failed before any waiter
+    /// Stores the object that a shield forwards. Returns the filler as the error if the shield failed before any waiter
     /// saw a response.
-    async fn store_relayed(
+    async fn store_from_shield(
         &self,
         mut filler: Filler,
         request: &SiteRequest,
         mut head: Head,
-        mut relayed: RelayedBody,
+        mut incoming: ShieldBody,
         shield: &ShieldTarget,
         others: &[ShieldTarget],
     ) -> Result<(), Filler> {
@@ -438,19 +444,19 @@ impl Fetcher {
         let small = head.length.filter(|length| *length <= BLOCK_BYTES as u64);
         // A small body arrives in one exchange and is stored in one step.
         if let Some(length) = small {
-            let Some(bytes) = small_body(&mut relayed, length).await else {
+            let Some(bytes) = small_body(&mut incoming, length).await else {
                 return Err(filler);
             };
             // No client has seen the body yet, so if it is wrong, the next source can still send the right one.
             if let Some(check) = Check::of(&head.headers) {
-                let compared = self.matches_digest(request, (&head, &from), check, &bytes);
+                let compared = self.matches_digest(request, &head, &from, check, &bytes);
                 if !compared.await {
                     filler.supersede(self.services.now()).await;
                     return Err(filler);
                 }
             }
             let Some(signed) =
-                self.with_verified_author(request, head, &mut relayed, shield, &bytes)
+                self.with_verified_author(request, head, &mut incoming, shield, &bytes)
             else {
                 return Err(filler);
             };
@@ -465,53 +471,53 @@ impl Fetcher {
             first = bytes;
         }
         filler.set_body_reach(route::reach(others).max(shield.level) as u8);
-        let metadata = small.is_none().then(|| relayed.head.about.clone());
-        let rest = BodySource::Shield(Box::new(relayed), shield);
+        let metadata = small.is_none().then(|| incoming.head.about.clone());
+        let rest = BodySource::Shield(Box::new(incoming), shield);
         let mut writing = filler.share(head, from);
         writing.start_digest_check();
-        let mut body = RelayedFill::new(self, request, writing).relayed(metadata);
+        let mut body = ResumableFill::new(self, request, writing).with_metadata(metadata);
         let written = body.write_rest(first, rest).await;
         Box::pin(body.end(written, others)).await;
         audits.add(to_audit);
         Ok(())
     }
 
-    /// Adds the author of a small relayed `body` to its `head`. Returns `None` if the signature is wrong, or is
+    /// Adds the author of a small forwarded `body` to its `head`. Returns `None` if the signature is wrong, or is
     /// required and missing.
     fn with_verified_author(
         &self,
         request: &SiteRequest,
         head: Head,
-        relayed: &mut RelayedBody,
+        incoming: &mut ShieldBody,
         shield: &ShieldTarget,
         body: &Bytes,
     ) -> Option<Head> {
         let manifest = Manifest {
             length: body.len() as u64,
             pieces: piece_hashes(body),
-            ..relayed.head.about.clone()
+            ..incoming.head.about.clone()
         };
-        let author = relayed.author.take();
-        let author = self.verify_relayed_author(request, &shield.id, &manifest, author);
-        Some(head.with_author((&shield.id, &self.services.me), &manifest, author.ok()?))
+        let author = incoming.author.take();
+        let author = self.verify_author_from_shield(request, &shield.id, &manifest, author);
+        Some(head.with_author(&shield.id, &self.services.me, &manifest, author.ok()?))
     }
 }
 
 /// Converts an object that a shield fetched for this request into a response that is not stored or shared.
-async fn unstored_response(relayed: RelayedBody, own_headers: HeaderMap) -> Response<OriginBody> {
+async fn unstored_response(incoming: ShieldBody, own_headers: HeaderMap) -> Response<OriginBody> {
     let mut head = Response::new(());
-    *head.status_mut() = entry::status_of(&relayed.head.about);
-    *head.headers_mut() = entry::headers_of(&relayed.head.about);
+    *head.status_mut() = entry::status_of(&incoming.head.about);
+    *head.headers_mut() = entry::headers_of(&incoming.head.about);
     head.headers_mut().extend(own_headers);
-    PrivateResponse::of_object(head, relayed)
+    PrivateResponse::of_object(head, incoming)
         .into_response()
         .await
 }
 
-/// Reads a relayed body of at most one block. Returns `None` if it does not have this `length` or ends with an error.
-async fn small_body(relayed: &mut RelayedBody, length: u64) -> Option<Bytes> {
+/// Reads a forwarded body of at most one block. Returns `None` if it does not have this `length` or ends with an error.
+async fn small_body(incoming: &mut ShieldBody, length: u64) -> Option<Bytes> {
     let mut body = Vec::new();
-    while let Some(chunk) = relayed.next().await {
+    while let Some(chunk) = incoming.next().await {
         match chunk {
             Ok(BodyPart::Bytes(bytes)) if body.len() + bytes.len() <= BLOCK_BYTES => {
                 body.extend_from_slice(&bytes);
@@ -541,7 +547,7 @@ pub(crate) fn error_response(
     headers: &[(String, Vec<u8>)],
     body: Vec<u8>,
 ) -> Option<Response<OriginBody>> {
-    let mut response = Response::new(OriginBody::relayed(body.into()));
+    let mut response = Response::new(OriginBody::from_node(body.into()));
     *response.status_mut() = StatusCode::from_u16(status)
         .ok()
         .filter(StatusCode::is_server_error)?;

@@ -20,11 +20,23 @@ use upstream::{Upstream, shield::protocol::Slice};
 use super::{Fetcher, pieces};
 use crate::request::SiteRequest;
 
+/// The parts of a request that determine its slices.
+#[derive(Clone, Copy)]
+pub struct SliceInputs<'a> {
+    /// The method.
+    pub method: &'a Method,
+    /// The headers.
+    pub headers: &'a HeaderMap,
+    /// The request's cache directives.
+    pub cache_control: &'a CacheControl,
+}
+
 /// Returns the slices that serve a miss of this request, as far as they can be determined from `length`, which may be
 /// unknown. Returns `None` if the miss is served another way.
 pub fn wanted_slices(
-    request: (&Method, &HeaderMap, &CacheControl),
-    (rules, upstream): (&Rules, &Upstream),
+    request: SliceInputs<'_>,
+    rules: &Rules,
+    upstream: &Upstream,
     key: Key,
     length: Option<u64>,
 ) -> Option<Range<u32>> {
@@ -37,12 +49,11 @@ pub fn wanted_slices(
 
 /// Returns the slices that a request wants of an object of `length` bytes, if known. Returns `None` if it cannot use
 /// slices, for example because it has `Authorization` or `only-if-cached`.
-pub(crate) fn slices_of(
-    (method, headers, cache_control): (&Method, &HeaderMap, &CacheControl),
-    length: Option<u64>,
-) -> Option<Range<u32>> {
-    let is_excluded = headers.contains_key(header::AUTHORIZATION) || cache_control.only_if_cached;
-    (!is_excluded && *method == Method::GET).then(|| pieces::sliced(headers, length))?
+pub(crate) fn slices_of(request: SliceInputs<'_>, length: Option<u64>) -> Option<Range<u32>> {
+    let headers = request.headers;
+    let is_excluded =
+        headers.contains_key(header::AUTHORIZATION) || request.cache_control.only_if_cached;
+    (!is_excluded && request.method == Method::GET).then(|| pieces::sliced(headers, length))?
 }
 
 /// Returns `Extent::Whole` if a response is exactly the requested slice, otherwise `Extent::Unknown`, which is not
@@ -81,15 +92,18 @@ impl SiteRequest {
         range::header_value(&(self.slice_offset() + from..end), u64::MAX)
     }
 
-    /// Returns the parts of the request that determine its slices.
-    pub(crate) fn slice_inputs(&self) -> (&Method, &HeaderMap, &CacheControl) {
-        (&self.head.method, &self.head.headers, &self.cache_control)
+    pub(crate) fn slice_inputs(&self) -> SliceInputs<'_> {
+        SliceInputs {
+            method: &self.head.method,
+            headers: &self.head.headers,
+            cache_control: &self.cache_control,
+        }
     }
 
     /// Returns the slices that a miss of this request needs, if it is to be served from slices.
     pub(crate) fn wanted_slices(&self, services: &Services) -> Option<Range<u32>> {
-        let by = (&*self.rules, &services.upstream);
-        wanted_slices(self.slice_inputs(), by, self.object.key, None)
+        let (rules, key) = (&self.rules, self.object.key);
+        wanted_slices(self.slice_inputs(), rules, &services.upstream, key, None)
     }
 
     /// Returns the index of the first slice that the request wants, or `None` if it cannot use slices. `stored` is the

@@ -30,14 +30,15 @@ impl Fetcher {
     pub(crate) async fn matches_digest(
         &self,
         request: &SiteRequest,
-        (head, from): (&Head, &Provenance),
+        head: &Head,
+        from: &Provenance,
         check: Box<Check>,
         body: &Bytes,
     ) -> bool {
         let check = update_check(check, vec![body.clone()]).await;
         let compared = check.map_or(Ok(()), |check| check.end());
         compared
-            .map_err(|mismatch| self.report_digest_mismatch(request, (head, from), mismatch))
+            .map_err(|mismatch| self.report_digest_mismatch(request, head, from, mismatch))
             .is_ok()
     }
 
@@ -55,7 +56,7 @@ impl Fetcher {
             return Ok(());
         };
         let entry = writing.entry();
-        self.report_digest_mismatch(request, (&entry.head, &entry.from), mismatch);
+        self.report_digest_mismatch(request, &entry.head, &entry.from, mismatch);
         let cache = &self.services.cache;
         cache.outdate(request.object.key, self.services.now()).await;
         let (from, fault) = (&writing.entry().from, Fault::DigestMismatch);
@@ -73,7 +74,8 @@ impl Fetcher {
     fn report_digest_mismatch(
         &self,
         request: &SiteRequest,
-        (head, from): (&Head, &Provenance),
+        head: &Head,
+        from: &Provenance,
         mismatch: DigestMismatch,
     ) {
         let metrics = &self.services.metrics;
@@ -86,7 +88,7 @@ impl Fetcher {
         }
     }
 
-    /// Returns the author of a body relayed by `shield`, if that author signed `manifest` (the shield's
+    /// Returns the author of a body forwarded by `shield`, if that author signed `manifest` (the shield's
     /// metadata plus the received pieces). Returns `None` if there is no author and the shield is not
     /// [required](upstream::peers::Peers::requires_signatures) to send one.
     ///
@@ -94,7 +96,7 @@ impl Fetcher {
     ///
     /// [`PeerError::Forged`] if the body is not what the author signed; the shield is then ejected.
     /// [`PeerError::UnknownAuthor`] if no known node signed it.
-    pub(crate) fn verify_relayed_author(
+    pub(crate) fn verify_author_from_shield(
         &self,
         request: &SiteRequest,
         shield: &NodeId,

@@ -18,7 +18,7 @@ use upstream::{
     http_client::{self, Body, OnInterim, header_case},
     origin::{OriginBody, queue::OriginSlot},
     shield::{
-        pass::{PassedRequest, tunnel},
+        pass::{PassedRequest, SiteObject, tunnel},
         protocol::{Frame, Refusal, ResponseHead},
     },
 };
@@ -89,7 +89,11 @@ async fn fetch(
     request.extensions_mut().insert(out.on_interim());
     let fetching = last_hop::fetch(
         &services.upstream.origins,
-        (site, key, &host),
+        SiteObject {
+            site,
+            key,
+            host: &host,
+        },
         request,
         slot,
     );

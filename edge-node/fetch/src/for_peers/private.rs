@@ -1,4 +1,4 @@
-//! Relays a response that is not stored to the one node that forwarded its request.
+//! Sends a response that is not stored to the one node that forwarded its request.
 
 use futures_util::FutureExt as _;
 use http::Response;
@@ -11,8 +11,8 @@ use upstream::{
 
 use super::frame_sender::{FrameSender, RequesterGone};
 
-/// Relays `response` at the requester's pace. Frames that are ready together go out in one write.
-pub(super) async fn relay(
+/// Sends `response` at the requester's pace. Frames that are ready together go out in one write.
+pub(super) async fn send(
     out: &mut FrameSender,
     response: Response<OriginBody>,
 ) -> Result<(), RequesterGone> {

@@ -1,5 +1,5 @@
 //! The shield's side of a fill request from another node. The shield looks the object up, fetches it if necessary, and
-//! relays it as it arrives. Concurrent requests from all nodes share one fetch. A large object is [distributed in a
+//! forwards it as it arrives. Concurrent requests from all nodes share one fetch. A large object is [distributed in a
 //! swarm](super::swarm) among them.
 //!
 //! **Invariant:** to serve such a request, this node queries only shields of a lower level. It waits only for fills and
@@ -36,7 +36,7 @@ use upstream::{
     peers::Peers,
     shield::{
         pass::PassedRequest,
-        protocol::{self, BLOCK_BYTES, Frame, Refusal, RelayHead, Slice, VisitorRequest},
+        protocol::{self, BLOCK_BYTES, Frame, Refusal, ShieldHead, Slice, VisitorRequest},
         route::Level,
     },
 };
@@ -44,7 +44,7 @@ use upstream::{
 use super::{
     frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
     pass, private,
-    relay_response::RelayResponse,
+    shield_result::ShieldResult,
     swarm::{Member, SwarmBody, Swarms},
 };
 use crate::{
@@ -56,7 +56,7 @@ use crate::{
 
 /// A fill request from another node to this node as the shield of a key.
 #[derive(Debug)]
-pub struct RelayRequest {
+pub struct FillRequest {
     /// The cache key, as computed by the requester.
     pub key: Key,
     /// The shield level at which this node is addressed.
@@ -71,8 +71,8 @@ pub struct RelayRequest {
     pub forwarded: Option<VisitorRequest>,
 }
 
-/// The parts of a node's request that determine how an entry is relayed.
-struct RelayOptions {
+/// The parts of a node's request that determine how an entry is forwarded.
+struct SendOptions {
     /// The ETag of the version that the requester has, wholly or in part.
     etag: Option<HeaderValue>,
     /// The first piece that the requester lacks.
@@ -82,8 +82,8 @@ struct RelayOptions {
     wants_author: bool,
 }
 
-impl RelayOptions {
-    fn of(request: &RelayRequest) -> Self {
+impl SendOptions {
+    fn of(request: &FillRequest) -> Self {
         let headers = &request.fields;
         let accepts_swarm = headers.contains_key(protocol::SWARM_HEADER);
         Self {
@@ -108,13 +108,13 @@ impl RelayOptions {
 }
 
 /// A body that may be distributed in a swarm, and the requester's membership in that swarm.
-struct SwarmRelay {
+struct SwarmSender {
     entry: Arc<Entry>,
     length: u64,
     member: Member,
 }
 
-impl SwarmRelay {
+impl SwarmSender {
     /// Returns the pieces from byte `at` onwards if swarm distribution starts there, and a reader for them if the body
     /// is still arriving.
     fn rest_from(&self, at: u64) -> Option<(Range<u32>, Option<Follower>)> {
@@ -131,7 +131,7 @@ impl SwarmRelay {
     }
 }
 
-/// The state needed to send the author of a relayed object, if the requester asked for it.
+/// The state needed to send the author of a forwarded object, if the requester asked for it.
 struct AuthorSigner<'a> {
     services: &'a Services,
     key: Key,
@@ -178,13 +178,13 @@ impl AuthorSigner<'_> {
 
 /// The handler for requests from other nodes, as a key's shield or as a holder that runs a swarm. A cloneable handle.
 #[derive(Clone)]
-pub struct Relay {
+pub struct PeerService {
     fetcher: Arc<Fetcher>,
     swarms: Swarms,
 }
 
-impl Relay {
-    /// Creates a relay for the objects that `fetcher` finds or fetches.
+impl PeerService {
+    /// Creates a service for the objects that `fetcher` finds or fetches.
     pub fn new(fetcher: Arc<Fetcher>) -> Self {
         let swarms = Swarms::default();
         Self { fetcher, swarms }
@@ -232,14 +232,14 @@ impl Relay {
         self.swarms.with_piece(key, index, run)
     }
 
-    /// Starts serving `relay_request` and returns the stream of encoded response frames.
-    pub fn serve(&self, relay_request: RelayRequest) -> mpsc::Receiver<Bytes> {
+    /// Starts serving `fill_request` and returns the stream of encoded response frames.
+    pub fn serve(&self, fill_request: FillRequest) -> mpsc::Receiver<Bytes> {
         let (frames, receiver) = mpsc::channel(FRAME_QUEUE_MAX);
-        let relay = self.clone();
+        let service = self.clone();
         tokio::spawn(async move {
-            let out = FrameSender::new(frames, &relay.services().upstream.timeouts);
+            let out = FrameSender::new(frames, &service.services().upstream.timeouts);
             // A requester that disconnects early is not an error.
-            let _ = relay.relay_to(out, relay_request).await;
+            let _ = service.respond(out, fill_request).await;
         });
         receiver
     }
@@ -252,13 +252,13 @@ impl Relay {
         pass::serve(self.fetcher.services.clone(), request)
     }
 
-    async fn relay_to(
+    async fn respond(
         &self,
         mut out: FrameSender,
-        relay_request: RelayRequest,
+        fill_request: FillRequest,
     ) -> Result<(), RequesterGone> {
-        let options = RelayOptions::of(&relay_request);
-        let purged = protocol::parse_purge_position(&relay_request.fields);
+        let options = SendOptions::of(&fill_request);
+        let purged = protocol::parse_purge_position(&fill_request.fields);
         let purges = &self.services().purges;
         let wait_max = match purges.doubt() {
             None => self.services().upstream.timeouts.purge_catch_up,
@@ -268,7 +268,7 @@ impl Relay {
         };
         let catching_up = purges.catch_up(purged, wait_max);
         let Some(request) = self
-            .site_request_from_node(relay_request, &out)
+            .site_request_from_node(fill_request, &out)
             .map(Arc::new)
         else {
             return out.send(&[Frame::Refused(Refusal::Unknown)]).await;
@@ -279,34 +279,34 @@ impl Relay {
                 self.find_in_time(&mut out, &request, resume_etag).await?
             }
             // This shield has missed purges, so its copy may be invalid.
-            false => RelayResponse::Refused(Refusal::Behind),
+            false => ShieldResult::Refused(Refusal::Behind),
         };
         let (entry, delivery) = match found {
-            RelayResponse::Private(mut response) => {
+            ShieldResult::Private(mut response) => {
                 self.add_timing(&request, response.headers_mut());
-                return private::relay(&mut out, *response).await;
+                return private::send(&mut out, *response).await;
             }
-            RelayResponse::StaleOnError(entry, _, refusal) if options.has(&entry) => {
+            ShieldResult::StaleOnError(entry, _, refusal) if options.has(&entry) => {
                 return out.send(&[Frame::Refused(refusal)]).await;
             }
-            RelayResponse::Entry(entry, delivery)
-            | RelayResponse::StaleOnError(entry, delivery, _) => (entry, delivery),
-            RelayResponse::Refused(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
+            ShieldResult::Entry(entry, delivery)
+            | ShieldResult::StaleOnError(entry, delivery, _) => (entry, delivery),
+            ShieldResult::Refused(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
         };
-        let relaying = self.relay_entry(&mut out, &request, entry, delivery, options);
-        relaying.await
+        let sending = self.send_entry(&mut out, &request, entry, delivery, options);
+        sending.await
     }
 
-    /// Relays `entry`, or only its headers if the requester has the same version.
-    async fn relay_entry(
+    /// Sends `entry`, or only its headers if the requester has the same version.
+    async fn send_entry(
         &self,
         out: &mut FrameSender,
         request: &SiteRequest,
         entry: Arc<Entry>,
         mut delivery: DeliveryInfo,
-        options: RelayOptions,
+        options: SendOptions,
     ) -> Result<(), RequesterGone> {
-        let mut head = Box::new(self.relay_head(&entry, &delivery));
+        let mut head = Box::new(self.shield_head(&entry, &delivery));
         let signer = AuthorSigner {
             services: self.services(),
             key: request.object.key,
@@ -341,12 +341,12 @@ impl Relay {
         let body = reading.into_stream();
         let is_stored = !matches!(entry.body, Body::Growing(_));
         frames.push(Frame::Head(head));
-        let relayed = relay_body(out, frames, (body, is_stored), start, swarm);
-        let Some((mut frames, sent)) = relayed.await? else {
+        let sending = send_body(out, frames, body, is_stored, start, swarm);
+        let Some((mut frames, sent)) = sending.await? else {
             return Ok(());
         };
         if let (true, Body::Growing(growing)) = (signer.is_wanted, &entry.body) {
-            // Pieces are relayed before the body ends, and the body may still fail verification.
+            // Pieces are forwarded before the body ends, and the body may still fail verification.
             if let Err(error) = out.wait(growing.ended()).await? {
                 return out.send(&[Frame::Failed(error.to_string())]).await;
             }
@@ -368,7 +368,7 @@ impl Relay {
     }
 
     /// Adds `requester` to the swarm for `entry`, if the object is large and its length is known.
-    fn join_swarm(&self, entry: &Arc<Entry>, requester: NodeId) -> Option<SwarmRelay> {
+    fn join_swarm(&self, entry: &Arc<Entry>, requester: NodeId) -> Option<SwarmSender> {
         let length = entry.length().filter(|_| entry.head.part.is_none())?;
         let is_small = !pieces::is_swarm_sized(length);
         if is_small || matches!(entry.body, Body::Whole(_) | Body::DiskBacked(_)) {
@@ -376,7 +376,7 @@ impl Relay {
         }
         let view = self.services().upstream.peers.view();
         let region = view.node(&requester).map_or("", |node| &node.region);
-        Some(SwarmRelay {
+        Some(SwarmSender {
             entry: entry.clone(),
             length,
             member: self
@@ -385,9 +385,9 @@ impl Relay {
         })
     }
 
-    fn relay_head(&self, entry: &Entry, delivery: &DeliveryInfo) -> RelayHead {
+    fn shield_head(&self, entry: &Entry, delivery: &DeliveryInfo) -> ShieldHead {
         let age = entry.head.freshness.age(self.services().now());
-        RelayHead {
+        ShieldHead {
             about: entry.head.manifest(0, Vec::new()),
             length: entry.length(),
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
@@ -402,11 +402,10 @@ impl Relay {
     /// a different key for it.
     fn site_request_from_node(
         &self,
-        relay_request: RelayRequest,
+        fill_request: FillRequest,
         out: &FrameSender,
     ) -> Option<SiteRequest> {
-        let text =
-            |name: &str| std::str::from_utf8(relay_request.fields.get(name)?.as_bytes()).ok();
+        let text = |name: &str| std::str::from_utf8(fill_request.fields.get(name)?.as_bytes()).ok();
         let (site, host) = (text(protocol::SITE_HEADER)?, text(protocol::HOST_HEADER)?);
         let uri: Uri = text(protocol::TARGET_HEADER)?.parse().ok()?;
         let sites = self.services().sites.load();
@@ -414,25 +413,25 @@ impl Relay {
         if selected.site.config.name != site {
             return None;
         }
-        let forwarder = relay_request.forwarded.is_some().then(|| out.on_interim());
-        let (version, mut headers) = match relay_request.forwarded {
+        let forwarder = fill_request.forwarded.is_some().then(|| out.on_interim());
+        let (version, mut headers) = match fill_request.forwarded {
             Some(VisitorRequest { version, headers }) => (version, headers),
             None => (
                 Version::HTTP_11,
-                protocol::anonymous_headers(&relay_request.fields),
+                protocol::anonymous_headers(&fill_request.fields),
             ),
         };
         let takes_trailers = forward::accepts_trailers(&headers);
         policy::strip_hop_by_hop(&mut headers);
-        let slice = protocol::parse_slice(&relay_request.fields);
-        let (scheme, port) = protocol::parse_scheme_and_port(&relay_request.fields);
+        let slice = protocol::parse_slice(&fill_request.fields);
+        let (scheme, port) = protocol::parse_scheme_and_port(&fill_request.fields);
         let visited = port.map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
         // Only the visitor's edge knows which ports are the site's own, so infer from the key that it sent whether the
         // port is part of the cache key.
-        let whole = slice.map_or(relay_request.key, |slice| slice.whole);
+        let whole = slice.map_or(fill_request.key, |slice| slice.whole);
         let target = uri.path_and_query().map_or("/", |pq| pq.as_str());
         let key = selected.key(scheme, None, target, &headers);
-        let address = protocol::parse_visitor(&relay_request.fields).unwrap_or(relay_request.from);
+        let address = protocol::parse_visitor(&fill_request.fields).unwrap_or(fill_request.from);
         let caller = Caller {
             visitor: Visitor::new(address, scheme, visited).into_owned(),
             foreign_port: port.filter(|_| key != whole),
@@ -450,15 +449,15 @@ impl Relay {
         };
         let mut request = SiteRequest::new(self.services(), &sites, selected, head, caller);
         request.requester = Requester {
-            level: relay_request.level,
-            node: Some(relay_request.requester),
-            may_be_referred: protocol::may_be_redirected(&relay_request.fields),
+            level: fill_request.level,
+            node: Some(fill_request.requester),
+            may_be_referred: protocol::may_be_redirected(&fill_request.fields),
             forwarder,
         };
         if let Some(Slice { piece, .. }) = slice {
             request.select_slice(piece, &self.services().cache);
         }
-        (request.object.key == relay_request.key).then_some(request)
+        (request.object.key == fill_request.key).then_some(request)
     }
 
     /// Finds the response to a node's request. `resume_etag` is the ETag of the version that the requester has partly
@@ -468,12 +467,12 @@ impl Relay {
         out: &mut FrameSender,
         request: &Arc<SiteRequest>,
         resume_etag: Option<&HeaderValue>,
-    ) -> Result<RelayResponse, RequesterGone> {
+    ) -> Result<ShieldResult, RequesterGone> {
         if let Some(tag) = resume_etag
             && let Some(entry) = out.wait(self.find_version(request, tag)).await?
         {
             let delivery = DeliveryInfo::hit(metrics::Outcome::Hit);
-            return Ok(RelayResponse::Entry(entry, delivery));
+            return Ok(ShieldResult::Entry(entry, delivery));
         }
         let cache = &self.services().cache;
         let mut found = pin!(self.find_admitted(request));
@@ -486,7 +485,7 @@ impl Relay {
         // The lookup is waiting either for the origin or for a stalled disk.
         match out.wait(cache.is_readable(request.object.key)).await? {
             true => out.wait(found).await,
-            false => Ok(RelayResponse::Refused(Refusal::Unknown)),
+            false => Ok(ShieldResult::Refused(Refusal::Unknown)),
         }
     }
 
@@ -505,33 +504,34 @@ impl Relay {
 
     /// Finds the response to a node's request, or refuses it if the object is taken down. The requester usually knows
     /// of the takedown too.
-    async fn find_admitted(&self, request: &Arc<SiteRequest>) -> RelayResponse {
+    async fn find_admitted(&self, request: &Arc<SiteRequest>) -> ShieldResult {
         let takedowns = &self.fetcher.takedowns;
         if takedowns.check_node_request(request).is_err() {
-            return RelayResponse::Refused(Refusal::TakenDown);
+            return ShieldResult::Refused(Refusal::TakenDown);
         }
-        let mut found = self.fetcher.find_for_relay(request).await;
-        if matches!(found, RelayResponse::Refused(Refusal::Pass)) {
-            found = Box::pin(self.fetcher.pass_for_relay(request)).await;
+        let mut found = self.fetcher.find_as_shield(request).await;
+        if matches!(found, ShieldResult::Refused(Refusal::Pass)) {
+            found = Box::pin(self.fetcher.pass_as_relay(request)).await;
         }
-        if let RelayResponse::Entry(entry, _) | RelayResponse::StaleOnError(entry, ..) = &found
+        if let ShieldResult::Entry(entry, _) | ShieldResult::StaleOnError(entry, ..) = &found
             && takedowns.check_body(request, entry).await.is_err()
         {
-            return RelayResponse::Refused(Refusal::TakenDown);
+            return ShieldResult::Refused(Refusal::TakenDown);
         }
         found
     }
 }
 
-/// Relays the initial `frames`, then `body`, which starts at byte `start`, switching to swarm distribution when
+/// Sends the initial `frames`, then `body`, which starts at byte `start`, switching to swarm distribution when
 /// possible. Available data is batched, so a small object takes one write. If the body completes, returns the unsent
 /// frames (without the end frame) and the number of body bytes.
-async fn relay_body(
+async fn send_body(
     out: &mut FrameSender,
     mut frames: Vec<Frame>,
-    (mut body, is_stored): (BodyStream, bool),
+    mut body: BodyStream,
+    is_stored: bool,
     start: u64,
-    swarm: Option<SwarmRelay>,
+    swarm: Option<SwarmSender>,
 ) -> Result<Option<(Vec<Frame>, u64)>, RequesterGone> {
     let (mut batched, mut total) = (0, 0);
     loop {
@@ -540,7 +540,7 @@ async fn relay_body(
         {
             drop(body);
             out.send(&frames).await?;
-            let sent = shared.member.relay_pieces(out, follower, pieces, total);
+            let sent = shared.member.send_pieces(out, follower, pieces, total);
             return Ok(sent.await?.map(|sent| (Vec::new(), sent)));
         }
         let mut next = body.next();

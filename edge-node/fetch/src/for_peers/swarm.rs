@@ -6,8 +6,7 @@
 use std::{
     collections::{BTreeMap, HashMap, hash_map},
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
@@ -26,6 +25,7 @@ use cluster::{
     },
 };
 use futures_util::FutureExt as _;
+use runtime::sync::locked;
 use tokio::time::timeout;
 use upstream::{
     shield::protocol::{BLOCK_BYTES, Frame, PieceAt},
@@ -34,7 +34,7 @@ use upstream::{
 
 use super::frame_sender::{FrameSender, RequesterGone};
 
-/// Maximum number of nodes in a swarm. Each further node gets the whole object relayed.
+/// Maximum number of nodes in a swarm. Each further node gets the whole object forwarded.
 const PARTICIPANTS_MAX: usize = 64;
 /// A piece is assigned only to a node that is at most this many pieces behind it, which is as far as the other nodes
 /// look ahead.
@@ -60,7 +60,7 @@ struct Participant {
     /// The node's region label.
     region: String,
     /// Number of running transfers of the object to the node.
-    relays: u32,
+    streams: u32,
     /// The next piece to announce to the node.
     position: u32,
     /// One past the last piece announced to the node.
@@ -88,12 +88,12 @@ impl PieceAssignment {
     /// Adds a transfer to the node `id` to the swarm. Returns `false` if the swarm is full.
     fn join(&mut self, id: &NodeId, region: &str) -> bool {
         match self.index_of(id) {
-            Some(number) => self.participants[number].relays += 1,
+            Some(number) => self.participants[number].streams += 1,
             None if self.participants.len() < PARTICIPANTS_MAX => {
                 self.participants.push(Participant {
                     id: id.clone(),
                     region: region.to_owned(),
-                    relays: 1,
+                    streams: 1,
                     position: 0,
                     announced: 0,
                     share: 1.0,
@@ -108,16 +108,16 @@ impl PieceAssignment {
     /// Removes a transfer to the node `id` from the swarm. Returns `true` if the swarm has no transfers left.
     fn leave(&mut self, id: &NodeId) -> bool {
         if let Some(number) = self.index_of(id) {
-            self.participants[number].relays -= 1;
+            self.participants[number].streams -= 1;
         }
         self.participants
             .iter()
-            .all(|participant| participant.relays == 0)
+            .all(|participant| participant.streams == 0)
     }
 
     /// Checks whether more than one node is active in the swarm.
     fn is_shared(&self) -> bool {
-        self.participants.iter().filter(|p| p.relays > 0).count() > 1
+        self.participants.iter().filter(|p| p.streams > 0).count() > 1
     }
 
     /// Returns the node from which `id` should get `piece`: the node it is assigned to, or a node in the region of `id`
@@ -133,7 +133,7 @@ impl PieceAssignment {
         let near = self.participants.iter().find(|participant| {
             participant.region == region
                 && participant.id != *id
-                && participant.relays > 0
+                && participant.streams > 0
                 && participant.announced > piece
         });
         let is_far = holder != *id && region_of(&holder) != region;
@@ -160,7 +160,7 @@ impl PieceAssignment {
         let mut total = 0.0;
         let mut best: Option<(usize, f64)> = None;
         for (number, participant) in self.participants.iter_mut().enumerate() {
-            if participant.relays > 0
+            if participant.streams > 0
                 && participant.position.saturating_add(LAG_PIECES_MAX) >= piece
             {
                 participant.credit += participant.share;
@@ -194,7 +194,7 @@ impl PieceAssignment {
         let own = self.index_of(id)?;
         if let Some(holder) = self.holders.get(&piece) {
             let participant = &mut self.participants[holder.participant];
-            if participant.id != *late && participant.id != *id && participant.relays > 0 {
+            if participant.id != *late && participant.id != *id && participant.streams > 0 {
                 return Some(participant.id.clone());
             }
             // Assign fewer pieces to the late node, unless it got this piece by reassignment and so could not be on
@@ -221,7 +221,7 @@ impl PieceAssignment {
         let present = self
             .participants
             .iter()
-            .filter(|participant| participant.relays > 0);
+            .filter(|participant| participant.streams > 0);
         let most = present
             .map(|participant| participant.share)
             .fold(0.0, f64::max);
@@ -293,7 +293,7 @@ struct SwarmObject {
 #[derive(Clone, Default)]
 pub(crate) struct Swarms(Arc<Mutex<HashMap<u64, SwarmObject>>>);
 
-/// A node's membership in a swarm, held while the object is relayed to that node.
+/// A node's membership in a swarm, held while the object is forwarded to that node.
 pub(crate) struct Member {
     swarms: Swarms,
     object: u64,
@@ -302,12 +302,6 @@ pub(crate) struct Member {
 }
 
 impl Swarms {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, SwarmObject>> {
-        self.0
-            .lock()
-            .expect("no code panics while it holds this lock")
-    }
-
     /// Records that `id` did not get piece `index` of `object` from `late`. Returns the node that now has the piece, or
     /// `None` if `id` is to get it from this node.
     pub(crate) fn report_late_holder(
@@ -317,7 +311,7 @@ impl Swarms {
         late: &NodeId,
         id: &NodeId,
     ) -> Option<NodeId> {
-        let mut swarms = self.lock();
+        let mut swarms = locked(&self.0);
         swarms
             .get_mut(&object)?
             .assignment
@@ -332,7 +326,7 @@ impl Swarms {
         index: u32,
         run: PieceHash,
     ) -> Option<(u64, Arc<SwarmBody>)> {
-        let swarms = self.lock();
+        let swarms = locked(&self.0);
         let (object, shared) = swarms
             .iter()
             .find(|(_, shared)| shared.key == key && shared.body.has(index, run))?;
@@ -348,7 +342,7 @@ impl Swarms {
         id: NodeId,
         region: &str,
     ) -> Option<Member> {
-        let mut swarms = self.lock();
+        let mut swarms = locked(&self.0);
         let shared = match swarms.entry(entry.object) {
             hash_map::Entry::Occupied(shared) => shared.into_mut(),
             hash_map::Entry::Vacant(vacant) => vacant.insert(SwarmObject {
@@ -369,7 +363,7 @@ impl Swarms {
 impl Member {
     /// Records that this member is at `piece`, and checks whether other nodes are active in the swarm.
     pub(crate) fn is_shared(&self, piece: u32) -> bool {
-        let mut swarms = self.swarms.lock();
+        let mut swarms = locked(&self.swarms.0);
         let shared = swarms.get_mut(&self.object);
         shared.is_some_and(
             |SwarmObject {
@@ -386,16 +380,16 @@ impl Member {
 
     /// Returns the node that has `piece`, or `None` if the piece is assigned to this member.
     fn holder(&self, piece: u32) -> Option<NodeId> {
-        let mut swarms = self.swarms.lock();
+        let mut swarms = locked(&self.swarms.0);
         let sharing = &mut swarms.get_mut(&self.object)?.assignment;
         let holder = sharing.holder(piece, &self.id);
         (holder != self.id).then_some(holder)
     }
 
-    /// Relays `pieces` to this member: the bytes of those assigned to it, and the holder of each other piece. `sent`
-    /// bytes were already relayed as blocks. `follower` keeps the pieces ahead of it available while the body arrives.
-    /// If all pieces are relayed, returns the total bytes sent; only the end frame then remains.
-    pub(crate) async fn relay_pieces(
+    /// Sends `pieces` to this member: the bytes of those assigned to it, and the holder of each other piece. `sent`
+    /// bytes were already forwarded as blocks. `follower` keeps the pieces ahead of it available while the body arrives.
+    /// If all pieces are forwarded, returns the total bytes sent; only the end frame then remains.
+    pub(crate) async fn send_pieces(
         &self,
         out: &mut FrameSender,
         mut follower: Option<Follower>,
@@ -441,7 +435,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        let mut swarms = self.swarms.lock();
+        let mut swarms = locked(&self.swarms.0);
         if swarms
             .get_mut(&self.object)
             .is_some_and(|shared| shared.assignment.leave(&self.id))
@@ -602,9 +596,9 @@ mod tests {
     fn swarm_size_is_limited() {
         let mut sharing = sharing(PARTICIPANTS_MAX);
         assert!(!sharing.join(&id(PARTICIPANTS_MAX), ""));
-        assert!(sharing.join(&id(0), ""), "a second relay to the same node");
+        assert!(sharing.join(&id(0), ""), "a second stream to the same node");
         assert!(!sharing.leave(&id(0)));
-        assert_eq!(sharing.participants[0].relays, 1);
+        assert_eq!(sharing.participants[0].streams, 1);
     }
 
     proptest! {
@@ -619,9 +613,9 @@ mod tests {
             for (one, other, piece, kind) in events {
                 let (one, other) = (id(one % participants), id(other % participants));
                 match kind {
-                    0 if sharing.participants.iter().filter(|p| p.relays > 0).count() > 1 => {
+                    0 if sharing.participants.iter().filter(|p| p.streams > 0).count() > 1 => {
                         let number = sharing.index_of(&one).unwrap();
-                        if sharing.participants[number].relays > 0 {
+                        if sharing.participants[number].streams > 0 {
                             sharing.leave(&one);
                         }
                     }

@@ -1,7 +1,7 @@
 //! Invalidation after an unsafe request (RFC 9111 §4.4). The affected URLs are invalidated here before the response is
 //! sent, and the nodes that could supply the old version are notified.
 
-use std::{iter, sync::Arc, time::Duration};
+use std::{iter, sync::Arc};
 
 use cache::key;
 use cluster::{membership::node::NodeId, object::key::Key, purge::Scope};

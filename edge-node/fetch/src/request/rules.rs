@@ -66,7 +66,7 @@ impl SiteRequest {
         };
         credentials.take_headers(&site, decisions.checks, &mut head);
         let country = sites.country_for(&site, caller.visitor.address);
-        head.apply_rules((&site, &settings), decisions.bypasses, &caller, country);
+        head.apply_rules(&site, &settings, decisions.bypasses, &caller, country);
         let object = ObjectName::of(host, &site, &head, &caller);
         let has_weakened_etag = etag::restore(&mut head.headers);
         // Remove the headers that the origin must not see before anything else reads them.
@@ -157,7 +157,8 @@ impl RequestHead {
     /// Changes the headers as the settings for the path say.
     fn apply_rules(
         &mut self,
-        (site, settings): (&CompiledSite, &PathSettings),
+        site: &CompiledSite,
+        settings: &PathSettings,
         bypasses: bool,
         caller: &Caller,
         country: Option<&str>,

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use cache::{Cache, PurgeCheck, Validity, entry::Entry, key};
-use cluster::object::key::Key;
+use cluster::{object::key::Key, timeouts::Timeouts};
 use http::{HeaderMap, HeaderValue, header};
 use state::{purges::PurgeSubject, sites::rules::CompiledSite};
 
@@ -64,9 +64,11 @@ impl SiteRequest {
 
     /// Determines whether this node's purge state is recent enough to serve the request from the cache. May wait
     /// briefly for an update.
-    pub async fn check_purge_state(&self) {
+    pub async fn check_purge_state(&self, timeouts: &Timeouts) {
         let limit = self.site().purge_limit.map(|limit| limit.0);
-        let is_up_to_date = self.validity.purges.is_sure(limit).await;
+        let is_up_to_date = (self.validity.purges)
+            .is_sure(limit, timeouts.purge_check)
+            .await;
         self.validity
             .is_up_to_date
             .store(is_up_to_date, Ordering::Relaxed);

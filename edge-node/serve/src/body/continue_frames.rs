@@ -5,7 +5,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     task::Waker,
@@ -58,7 +58,7 @@ pub struct ContinueGuard(ContinueSender);
 impl ContinueQueue {
     /// Registers a request that expects `100 Continue`. `call` is its sequence number on the connection.
     pub(crate) fn register(self: &Arc<Self>, call: u64) -> (ContinueSender, ContinueGuard) {
-        self.lock().requests.push(PendingContinue {
+        locked(&self.state).requests.push(PendingContinue {
             call,
             stream: None,
             is_due: false,
@@ -81,7 +81,7 @@ impl ContinueQueue {
         if !self.is_used.load(Ordering::Acquire) {
             return;
         }
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         for (call, stream) in streams {
             if let Some(request) = state.find(call) {
                 request.stream = Some(stream);
@@ -90,10 +90,6 @@ impl ContinueQueue {
         let requests = &mut state.requests;
         requests.retain(|request| !(request.is_due && request.stream.is_some_and(&mut write)));
         state.connection = Some(connection.clone());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
     }
 }
 
@@ -108,7 +104,7 @@ impl State {
 impl ContinueSender {
     /// Queues the `100 Continue` frame, unless the request already has its final response.
     pub(crate) fn send(self) {
-        let mut state = self.queue.lock();
+        let mut state = locked(&self.queue.state);
         if let Some(request) = state.find(self.call) {
             request.is_due = true;
         }
@@ -121,7 +117,7 @@ impl ContinueSender {
 impl Drop for ContinueGuard {
     fn drop(&mut self) {
         let ContinueSender { queue, call } = &self.0;
-        let mut state = queue.lock();
+        let mut state = locked(&queue.state);
         state.requests.retain(|request| request.call != *call);
     }
 }

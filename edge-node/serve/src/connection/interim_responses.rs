@@ -16,7 +16,7 @@
 use std::{
     future::poll_fn,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -24,6 +24,7 @@ use std::{
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, StatusCode};
+use runtime::sync::locked;
 
 /// Maximum bytes of interim responses queued for a client that is not reading: several times what a page of early hints
 /// needs. A response that does not fit is dropped, because interim responses are only advisory.
@@ -64,7 +65,7 @@ impl InterimSender {
 
     /// Opens the queue: interim responses go to the client from now until [`end`](Self::end).
     pub fn open(&self) {
-        self.queue.lock().request = self.request;
+        locked(&self.queue.state).request = self.request;
         self.queue.open.store(true, Ordering::Release);
     }
 
@@ -72,7 +73,7 @@ impl InterimSender {
     ///
     /// `headers` must be valid in an interim response: no connection-specific headers and no length.
     pub fn send(&self, status: StatusCode, headers: &HeaderMap) {
-        let mut state = self.queue.lock();
+        let mut state = locked(&self.queue.state);
         if state.request != self.request {
             return;
         }
@@ -95,7 +96,7 @@ impl InterimSender {
             return;
         }
         poll_fn(|context| {
-            let mut state = self.queue.lock();
+            let mut state = locked(&self.queue.state);
             if state.taken || !state.waiting.is_empty() {
                 state.ending = Some(context.waker().clone());
                 return Poll::Pending;
@@ -109,19 +110,13 @@ impl InterimSender {
 }
 
 impl InterimQueue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .expect("no code panics while it holds this lock")
-    }
-
     /// Takes the interim responses to write now. The stream calls this once it has written the previous ones. If there
     /// are none, the next one wakes the task of `context`.
     pub(crate) fn take(&self, context: &mut Context<'_>) -> Option<Bytes> {
         if !self.open.load(Ordering::Acquire) {
             return None;
         }
-        let mut state = self.lock();
+        let mut state = locked(&self.state);
         state.taken = !state.waiting.is_empty();
         if state.taken {
             return Some(state.waiting.split().freeze());

@@ -169,7 +169,7 @@ impl Exchange {
         let requested = Priority::requested(request.headers());
         let responding = service.call(request.map(|()| body));
         let sent = self
-            .respond(responding, (&method, requested), body_wanted, &mut outgoing)
+            .respond(responding, &method, requested, body_wanted, &mut outgoing)
             .await;
         match sent {
             Ok(()) => self.wait_for_ack().await,
@@ -195,7 +195,8 @@ impl Exchange {
     async fn respond<B>(
         &mut self,
         responding: impl Future<Output = Result<Response<B>, Infallible>>,
-        (method, requested): (&Method, Option<Priority>),
+        method: &Method,
+        requested: Option<Priority>,
         body_wanted: Option<Arc<Notify>>,
         outgoing: &mut OutgoingStream,
     ) -> Result<(), ResponseError>

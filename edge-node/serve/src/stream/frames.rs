@@ -13,7 +13,7 @@ use std::{mem, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::{connection::priority::Priority, floods::Flood, guard::FrameLimits};
+use crate::{connection::priority::Priority, floods::Flood, protection::FrameLimits};
 
 /// Length of a frame header.
 const HEAD_BYTES: usize = 9;

@@ -83,7 +83,8 @@ impl ConnectionStream {
     /// Chooses how to close the connection after a response that preceded the end of its request.
     fn begin_linger(&self) -> Linger {
         let arrival = &self.connection.arrival;
-        let is_flood = (self.guard.as_ref()).is_some_and(|guard| !guard.may_close_early(arrival));
+        let is_flood = (self.protection.as_ref())
+            .is_some_and(|protection| !protection.may_close_early(arrival));
         match is_flood
             && self
                 .scanner

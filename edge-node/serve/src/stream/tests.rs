@@ -281,7 +281,7 @@ async fn http2_request_is_reported_if_the_client_disconnects_immediately() {
     );
 }
 
-/// Connections relayed by an older process have no fast path.
+/// Connections handed over by an older process have no fast path.
 #[tokio::test]
 async fn request_rejected_by_hyper_is_reported_without_a_fast_path() {
     let connection = Arc::new(Connection::new(ConnectionInfo::local()));

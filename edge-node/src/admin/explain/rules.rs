@@ -30,7 +30,8 @@ impl KeyedRequest<'_> {
     pub(super) fn with_rules(
         &self,
         cached: Reasons,
-        (verdict, checks): (Verdict, Checks),
+        verdict: Verdict,
+        checks: Checks,
         now_ms: u64,
     ) -> Reasons {
         let (site, query) = (self.site, self.request.target.query());

@@ -203,14 +203,7 @@ fn is_same_family(one: IpAddr, other: IpAddr) -> bool {
 }
 
 fn is_private(address: IpAddr) -> bool {
-    match address {
-        // RFC 1918, RFC 3927, RFC 6598
-        IpAddr::V4(ip) => {
-            let [first, second, ..] = ip.octets();
-            ip.is_private() || ip.is_link_local() || first == 100 && second & 0xc0 == 64
-        }
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
-    }
+    serve::visitor::is_private(address) && !address.is_loopback()
 }
 
 #[cfg(test)]

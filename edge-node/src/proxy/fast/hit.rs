@@ -36,7 +36,7 @@ use state::sites::rules::{
 };
 
 use super::{FastProxy, host_context::HostContext};
-use crate::proxy::guard::GuardedRequest;
+use crate::proxy::access::CheckedRequest;
 
 /// The parts of a plain request that a cache lookup needs.
 pub(super) struct HitRequest<'a> {
@@ -174,7 +174,7 @@ impl FastProxy {
         if reuse != Reuse::Fresh
             || entry.head.part.is_some()
             || settings.error_page(entry.head.status).is_some()
-            || site.guards_substitutes && entry.head.headers.contains_key(FALLBACK)
+            || site.protects_substitutes && entry.head.headers.contains_key(FALLBACK)
         {
             return None;
         }
@@ -240,7 +240,7 @@ impl FastProxy {
             return Some(());
         }
         let site = &hit.context.site;
-        let request = GuardedRequest {
+        let request = CheckedRequest {
             site: &site.config,
             address: hit.visitor.address,
             headers: hit.headers,
@@ -249,7 +249,7 @@ impl FastProxy {
         let rules = site.access.selected(hit.checks).map(|(_, rule)| rule);
         self.proxy
             .state
-            .guard
+            .access
             .admits_hit(rules, request)
             .then_some(())
     }

@@ -30,7 +30,8 @@ impl FastProxy {
         hit: &Hit<'_>,
         connection: &Connection,
         protocol: ProtocolVersions,
-        (status, length): (StatusCode, u64),
+        status: StatusCode,
+        length: u64,
         received: RequestTime,
     ) -> HitRecord {
         let (metrics, context) = (&self.services().metrics, hit.context);
@@ -56,7 +57,8 @@ impl HitRecord {
         draft: &Draft,
         context: &HostContext,
         received: RequestTime,
-        (source, bytes): (Source, u64),
+        source: Source,
+        bytes: u64,
     ) {
         let elapsed = received.at.elapsed();
         let ending = Completion {
@@ -82,7 +84,8 @@ impl HostContext {
         &'a self,
         protocol: ProtocolVersions,
         visitor: &Visitor<'_>,
-        (method, target): (&'a Method, &'a str),
+        method: &'a Method,
+        target: &'a str,
         headers: &'a F,
     ) -> Head<'a, F> {
         let logged_address = forward::hop_client(visitor.address, &self.site.config.privacy);

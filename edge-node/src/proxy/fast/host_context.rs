@@ -75,7 +75,8 @@ impl FastProxy {
     pub(super) fn resolve_host(
         &self,
         last: Option<Arc<HostContext>>,
-        (visitors, visitor): (&VisitorSource, &Visitor<'_>),
+        visitors: &VisitorSource,
+        visitor: &Visitor<'_>,
         headers: &impl HeaderSource,
         now_ms: u64,
     ) -> Option<Arc<HostContext>> {

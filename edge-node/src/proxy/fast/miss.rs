@@ -95,7 +95,8 @@ impl FastProxy {
     pub(super) fn lead(
         &self,
         context: &Arc<HostContext>,
-        (key, received): (Key, RequestTime),
+        key: Key,
+        received: RequestTime,
         request: &PlainRequest<'_>,
         hop: &[u8],
         pending: &PendingRequest<'_>,
@@ -185,8 +186,10 @@ impl FastProxy {
     /// response headers for the client, without the final empty line.
     fn storable(
         &self,
-        (context, key): (&HostContext, Key),
-        (accepts_coding, credentials): (bool, &[String]),
+        context: &HostContext,
+        key: Key,
+        accepts_coding: bool,
+        credentials: &[String],
         response: &BorrowedResponse<'_>,
         Moment { ms, as_of }: Moment,
     ) -> Option<(SmallObject, Vec<u8>)> {
@@ -229,7 +232,7 @@ impl FastProxy {
             as_of,
             author: None,
         };
-        let serialized = self.miss_head((context, key), &head, response, is_compressible);
+        let serialized = self.miss_head(context, key, &head, response, is_compressible);
         let mark = is_unchecked(&freshness, &received, rules).then_some((MARK.as_str(), &b"1"[..]));
         let headers = stored_headers(response).chain(mark);
         let small = SmallObject::in_one_allocation(head, headers, response.body)?;
@@ -240,7 +243,8 @@ impl FastProxy {
     /// final empty line.
     fn miss_head(
         &self,
-        (context, key): (&HostContext, Key),
+        context: &HostContext,
+        key: Key,
         head: &Head,
         response: &BorrowedResponse<'_>,
         is_compressible: bool,
@@ -294,15 +298,19 @@ impl Miss {
             accepts_coding,
             credentials,
         } = self;
-        let moment = Moment {
-            ms,
-            as_of: fast.services().purges.as_of(),
-        };
+        let as_of = fast.services().purges.as_of();
+        let moment = Moment { ms, as_of };
         let sent = || context.metrics.origin_requests.inc();
         let mut stored = None;
         let mut take = |response: &BorrowedResponse<'_>| {
-            let request = (accepts_coding, &credentials[..]);
-            stored = fast.storable((&context, key), request, response, moment);
+            stored = fast.storable(
+                &context,
+                key,
+                accepts_coding,
+                &credentials,
+                response,
+                moment,
+            );
             stored.is_some()
         };
         let fast_path = context.origin_fast_path.as_ref()?;
@@ -330,8 +338,7 @@ impl Miss {
                 identity,
             };
             let mut site_request = fast.site_request_from_plain(&context, request, &pending)?;
-            site_request.progress.fast_path_exchange =
-                begun.map(|begun| (begun, moment.as_of)).into();
+            site_request.progress.fast_path_exchange = begun.map(|begun| (begun, as_of)).into();
             Some(site_request)
         })?;
         // Boxed because this future is large and rarely needed.

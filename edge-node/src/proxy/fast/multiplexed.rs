@@ -17,7 +17,7 @@ use super::{
     host_context::HostContext,
 };
 use crate::{
-    proxy::{receive::challenge, respond::body::Payload},
+    proxy::{receive::acme, respond::body::Payload},
     telemetry::records::Head,
 };
 
@@ -41,12 +41,12 @@ impl FastProxy {
         let visitors = self.proxy.visitors(connection);
         let visitor = visitors.of(authority, headers);
         let now_ms = received.ms;
-        let context = self.resolve_host(before.clone(), (&visitors, &visitor), headers, now_ms)?;
+        let context = self.resolve_host(before.clone(), &visitors, &visitor, headers, now_ms)?;
         if !before.is_some_and(|before| Arc::ptr_eq(&before, &context)) {
             last.store(Some(context.clone()));
         }
         let target = uri.path_and_query()?.as_str();
-        if context.decision != SchemeDecision::Serve || challenge::may_be_challenge(target) {
+        if context.decision != SchemeDecision::Serve || acme::may_be_challenge(target) {
             return None;
         }
         let vary_headers = |_: &[HeaderName]| headers.clone();
@@ -72,7 +72,7 @@ impl FastProxy {
         self.services().metrics.sent(body_bytes);
         context.metrics.bytes(source, body_bytes);
         let protocol = connection.protocol_versions(request.version());
-        let record = self.count_hit(&hit, connection, protocol, (status, body_bytes), received);
+        let record = self.count_hit(&hit, connection, protocol, status, body_bytes, received);
         let mut response = Response::new(Payload::counted(body));
         *response.status_mut() = status;
         *response.headers_mut() = self.timed_headers(&hit, &prepared);
@@ -80,11 +80,11 @@ impl FastProxy {
         (self.proxy).add_alt_svc(connection, request.version(), response.headers_mut());
         let records = &self.proxy.state.records;
         if records.wants() {
-            let head = context.record_head(protocol, &visitor, (request.method(), target), headers);
+            let head = context.record_head(protocol, &visitor, request.method(), target, headers);
             let is_proxied = !visitors.has_one_visitor();
             let mut draft = records.draft(&Head { is_proxied, ..head });
             draft.set_response(status, response.headers());
-            record.write(records, &draft, &context, received, (source, body_bytes));
+            record.write(records, &draft, &context, received, source, body_bytes);
         }
         Some(response)
     }

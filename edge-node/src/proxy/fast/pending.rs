@@ -52,12 +52,8 @@ impl FastProxy {
         let (records, visitor) = (&self.proxy.state.records, pending.visitor);
         let draft = || {
             let method = method_of(request);
-            let head = context.record_head(
-                pending.protocol,
-                visitor,
-                (&method, request.target),
-                request,
-            );
+            let head =
+                context.record_head(pending.protocol, visitor, &method, request.target, request);
             let identity = Some(&pending.identity);
             Box::new(records.draft(&Head { identity, ..head }))
         };

@@ -108,7 +108,8 @@ impl FastProxy {
         write_head(
             plan.head.status,
             &self.hit_headers(
-                (plan.head.status, plan.head.headers),
+                plan.head.status,
+                plan.head.headers,
                 hit,
                 prepared.is_compressible,
             ),
@@ -135,7 +136,7 @@ impl FastProxy {
         let length = hit.entry.length();
         let is_compressible =
             choice::is_compressible(compression, stored.status, &*stored.headers, length);
-        let headers = self.hit_headers((plan.head.status, plan.head.headers), hit, is_compressible);
+        let headers = self.hit_headers(plan.head.status, plan.head.headers, hit, is_compressible);
         let (mut head, mut not_modified) = (Vec::new(), Vec::new());
         write_head(plan.head.status, &headers, &mut head);
         let mut headers_304 = conditional::not_modified_headers(&headers);
@@ -157,7 +158,8 @@ impl FastProxy {
     /// Turns stored headers into those of a hit, without `Age` and `Cache-Status`, which change with time.
     pub(super) fn hit_headers(
         &self,
-        (status, mut headers): (StatusCode, HeaderMap),
+        status: StatusCode,
+        mut headers: HeaderMap,
         hit: &Hit<'_>,
         is_compressible: bool,
     ) -> HeaderMap {

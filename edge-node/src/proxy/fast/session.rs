@@ -30,7 +30,7 @@ use super::{
     write::{write_cache_status, write_header},
 };
 use crate::{
-    proxy::receive::challenge,
+    proxy::receive::acme,
     telemetry::records::{Draft, Head},
 };
 
@@ -81,13 +81,13 @@ impl Session for FastSession {
         let (fast, connection) = (&self.fast, &self.connection);
         self.received = RequestTime::now(&fast.services().clock);
         self.key = None;
-        if connection.login.has_begun() || challenge::may_be_challenge(request.target) {
+        if connection.login.has_begun() || acme::may_be_challenge(request.target) {
             return None;
         }
         let visitor = self.visitors.of(request.host, request);
         let now_ms = self.received.ms;
-        let (last, by) = (self.context.take(), (&self.visitors, &visitor));
-        self.context = Some(fast.resolve_host(last, by, request, now_ms)?);
+        let (last, visitors) = (self.context.take(), &self.visitors);
+        self.context = Some(fast.resolve_host(last, visitors, &visitor, request, now_ms)?);
         let context = self.context.as_deref()?;
         if context.decision != SchemeDecision::Serve {
             return None;
@@ -124,10 +124,10 @@ impl Session for FastSession {
         write_cache_status(&fast.hit_status(&hit), out);
         fast.end_head(connection, out);
         let (protocol, records) = (self.protocol, &fast.proxy.state.records);
-        let record = fast.count_hit(&hit, connection, protocol, (status, length), self.received);
+        let record = fast.count_hit(&hit, connection, protocol, status, length, self.received);
         if records.wants() {
             let is_proxied = !self.visitors.has_one_visitor();
-            let sent = context.record_head(protocol, &visitor, (&method, request.target), request);
+            let sent = context.record_head(protocol, &visitor, &method, request.target, request);
             self.draft.fill(records, &Head { is_proxied, ..sent });
             self.draft.add_response_bytes(&head);
             self.draft.add_response_bytes(&out[head_start..]);
@@ -141,7 +141,7 @@ impl Session for FastSession {
     }
 
     fn begin(&mut self, request: &PlainRequest<'_>) -> Option<PendingResponse> {
-        if self.connection.login.has_begun() || challenge::may_be_challenge(request.target) {
+        if self.connection.login.has_begun() || acme::may_be_challenge(request.target) {
             return None;
         }
         let (context, connection) = (self.context.as_ref()?, &self.connection);
@@ -159,7 +159,7 @@ impl Session for FastSession {
             at: self.received.at,
             identity: Identity::of(request, !self.visitors.has_one_visitor()),
         };
-        let lead = |key| (self.fast).lead(context, (key, self.received), request, &hop, &pending);
+        let lead = |key| (self.fast).lead(context, key, self.received, request, &hop, &pending);
         let miss = self.key.and_then(lead);
         self.hop = Some((context.clone(), hop));
         if miss.is_some() {
@@ -193,8 +193,14 @@ impl Session for FastSession {
             true => Source::Disk,
             false => self.source,
         };
-        let sent = (source, body_bytes);
-        record.write(records, &self.draft, context, self.received, sent);
+        record.write(
+            records,
+            &self.draft,
+            context,
+            self.received,
+            source,
+            body_bytes,
+        );
         self.draft.shrink();
     }
 

@@ -91,7 +91,7 @@ impl Proxy {
             site_request.head.uri.clone(),
             self.state.tunnels.subscribe(),
         );
-        tokio::spawn(copy_tunnel(uri, (client, origin), started, tunnels));
+        tokio::spawn(copy_tunnel(uri, client, origin, started, tunnels));
         let mut headers = origin_response.headers().clone();
         let kept =
             UPGRADE_HEADERS.map(|name| headers.get(&name).cloned().map(|value| (name, value)));
@@ -132,7 +132,8 @@ fn origin_stream<B>(
 /// Copies bytes between the upgraded client and origin connections, once the response has `started`.
 async fn copy_tunnel(
     uri: Uri,
-    (client, origin): (OnUpgrade, impl Future<Output = hyper::Result<BoxStream>>),
+    client: OnUpgrade,
+    origin: impl Future<Output = hyper::Result<BoxStream>>,
     started: oneshot::Receiver<Box<Trace>>,
     mut tunnels: watch::Receiver<bool>,
 ) {

@@ -34,8 +34,6 @@ use crate::proxy::{
 const BODY_BYTES_MAX: usize = 512 << 10;
 /// Timeout for reading the body of a purge request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a purge waits for a control plane that responded recently and may be restarting.
-const RESTART_MAX: Duration = Duration::from_secs(5);
 /// Delay between attempts to submit a purge.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -183,10 +181,12 @@ impl Proxy {
     /// restarting. It does not wait for one that has been down longer, because a client may send many purges in
     /// sequence.
     async fn submit(&self, purge: &PurgeRequest) -> Result<PurgeStatus, SubmitPurgeError> {
-        let (services, deadline) = (self.services(), Instant::now() + RESTART_MAX);
+        let services = self.services();
+        let restart = services.upstream.timeouts.restart;
+        let deadline = Instant::now() + restart;
         let was_recently_up = || {
             let age_ms = services.purges.age_ms();
-            age_ms.is_some_and(|age_ms| Duration::from_millis(age_ms) < RESTART_MAX)
+            age_ms.is_some_and(|age_ms| Duration::from_millis(age_ms) < restart)
         };
         loop {
             match services.upstream.control_planes.submit_purge(purge).await {

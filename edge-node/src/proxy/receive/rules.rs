@@ -25,7 +25,7 @@ use state::{
 use super::plain_http::{REDIRECT_CACHE_CONTROL, https_redirect};
 use crate::proxy::{
     Proxy,
-    guard::GuardedRequest,
+    access::CheckedRequest,
     respond::{
         body::{Payload, Trace},
         build_response,
@@ -60,8 +60,8 @@ impl Proxy {
             .settings
             .headers
             .preflight(&head.method, &head.headers);
-        let decision = (request.decisions.verdict, request.decisions.checks);
-        self.check_access(request, decision, preflight.is_some())
+        let (verdict, checks) = (request.decisions.verdict, request.decisions.checks);
+        self.check_access(request, verdict, checks, preflight.is_some())
             .await?;
         if let Some(headers) = preflight {
             return Ok(Some(self.own_response(
@@ -106,18 +106,25 @@ impl Proxy {
     pub(in crate::proxy) async fn check_access(
         &self,
         request: &SiteRequest,
-        (verdict, checks): (Verdict, Checks),
+        verdict: Verdict,
+        checks: Checks,
         is_preflight: bool,
     ) -> Result<(), ServeError> {
-        let credentials = (&request.credentials, request.head.uri.path());
+        let (credentials, path) = (&request.credentials, request.head.uri.path());
         for (index, rule) in request.site.access.selected(checks) {
             // Browsers send a preflight without credentials, and it never reaches the origin.
             if is_preflight && rule.written.action != Action::Limit {
                 continue;
             }
-            let (guard, country) = (&self.state.guard, request.client.country.as_deref());
-            let applied = guard
-                .apply(rule, GuardedRequest::of(request), credentials, country)
+            let (access, country) = (&self.state.access, request.client.country.as_deref());
+            let applied = access
+                .apply(
+                    rule,
+                    CheckedRequest::of(request),
+                    credentials,
+                    path,
+                    country,
+                )
                 .await;
             applied.map_err(|refusal| refuse(request, index, refusal))?;
         }
@@ -141,8 +148,8 @@ impl Proxy {
         rules.try_for_each(|(index, rule)| {
             let counted = self
                 .state
-                .guard
-                .count(rule, GuardedRequest::of(request), Count::Misses);
+                .access
+                .count(rule, CheckedRequest::of(request), Count::Misses);
             counted.map_err(|refusal| refuse(request, index, refusal))
         })
     }

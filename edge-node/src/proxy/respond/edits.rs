@@ -9,7 +9,7 @@ use state::sites::rules::{
 };
 
 use super::body::Payload;
-use crate::proxy::{Proxy, guard::GuardedRequest};
+use crate::proxy::{Proxy, access::CheckedRequest};
 
 /// `Retry-After` during maintenance, in seconds.
 const MAINTENANCE_RETRY_S: u64 = 300;
@@ -98,8 +98,8 @@ impl Proxy {
             (Some(Refusal::Challenge(difficulty)), ..) => {
                 let body = self
                     .state
-                    .guard
-                    .challenge_body(GuardedRequest::of(request), difficulty);
+                    .access
+                    .challenge_body(CheckedRequest::of(request), difficulty);
                 page("Checking your browser", &body, node)
             }
             (_, Some(own), _) => own.clone(),

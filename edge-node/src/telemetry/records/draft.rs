@@ -198,7 +198,7 @@ impl Draft {
 
     /// Returns the values of a response header.
     pub(super) fn response_values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        named_values(&self.response, (b'\n', b':'), |own| {
+        named_values(&self.response, b'\n', b':', |own| {
             own.eq_ignore_ascii_case(name.as_bytes())
         })
     }
@@ -206,7 +206,7 @@ impl Draft {
     /// Returns the value of a cookie. `at` is the index of the `Cookie` header in the log format.
     pub(super) fn cookie(&self, at: usize, name: &str) -> &[u8] {
         let is_named = |own: &[u8]| own.eq_ignore_ascii_case(name.as_bytes());
-        named_values(self.header_value(at), (b';', b'='), is_named)
+        named_values(self.header_value(at), b';', b'=', is_named)
             .next()
             .unwrap_or_default()
     }
@@ -305,7 +305,8 @@ fn request_bytes(head: &Head<'_, impl HeaderSource>) -> u64 {
 /// Returns the values with a matching name in a list of pairs. `between` separates pairs, and `within` their parts.
 fn named_values(
     list: &[u8],
-    (between, within): (u8, u8),
+    between: u8,
+    within: u8,
     is_named: impl Fn(&[u8]) -> bool,
 ) -> impl Iterator<Item = &[u8]> {
     list.split(move |byte| *byte == between)

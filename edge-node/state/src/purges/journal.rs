@@ -39,7 +39,7 @@ pub enum Frame {
     /// A purge.
     Step(Step),
     /// A confirmation that no record is missing between two log positions.
-    Passage(LogRange),
+    Complete(LogRange),
 }
 
 /// The purge files on disk: a snapshot of the purge table, and a log of later changes.
@@ -84,7 +84,7 @@ impl Journal {
                 Frame::Step(step) => {
                     table.apply(&step);
                 }
-                Frame::Passage(passage) => table.mark_complete(passage),
+                Frame::Complete(range) => table.mark_complete(range),
             }
             good += length;
         }
@@ -275,7 +275,7 @@ mod tests {
                 Frame::Step(step) => {
                     table.apply(step);
                 }
-                Frame::Passage(passage) => table.mark_complete(*passage),
+                Frame::Complete(range) => table.mark_complete(*range),
             }
         }
         journal
@@ -362,14 +362,14 @@ mod tests {
         let (mut journal, mut table) = Journal::open(dir.path(), SCOPES_MAX).unwrap();
         assert_eq!(table.applied(), Position::default());
         append(&mut journal, &mut table, &[frame(1), frame(2)]);
-        let passage = LogRange {
+        let range = LogRange {
             from: at(2),
             to: at(6),
         };
         append(
             &mut journal,
             &mut table,
-            &[Frame::Passage(passage), frame(9)],
+            &[Frame::Complete(range), frame(9)],
         );
         let (_, read) = Journal::open(dir.path(), SCOPES_MAX).unwrap();
         assert_eq!(read.content(), table.content());

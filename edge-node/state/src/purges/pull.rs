@@ -72,17 +72,17 @@ impl Pull {
         let is_first = log > before.log || self.from == before;
         self.after = before.max(position(page.through));
         self.furthest = self.furthest.max(position(page.head));
-        let passage = self.is_complete().then_some(LogRange {
+        let range = self.is_complete().then_some(LogRange {
             from: self.from,
             to: self.after,
         });
-        let is_new = passage.is_some_and(|passage| passage.to > before || !is_first);
-        match passage {
+        let is_new = range.is_some_and(|range| range.to > before || !is_first);
+        match range {
             _ if page.records.is_empty() && !is_new => Batch::Nothing,
-            Some(passage) if is_first => Batch::Whole(page.records, passage),
-            passage => {
+            Some(range) if is_first => Batch::Whole(page.records, range),
+            range => {
                 page.unlink();
-                Batch::Part(page.records, passage)
+                Batch::Part(page.records, range)
             }
         }
     }
@@ -134,15 +134,15 @@ mod tests {
     type BatchSummary = (Vec<(u64, u64)>, Option<(Position, Position)>);
 
     fn summary(batch: Batch) -> BatchSummary {
-        let (records, passage) = match batch {
+        let (records, range) = match batch {
             Batch::Nothing => (Vec::new(), None),
-            Batch::Whole(records, passage) => (records, Some(passage)),
-            Batch::Part(records, passage) => (records, passage),
+            Batch::Whole(records, range) => (records, Some(range)),
+            Batch::Part(records, range) => (records, range),
         };
         let numbers = records.iter().map(|record| (record.prev, record.at.seq));
         (
             numbers.collect(),
-            passage.map(|LogRange { from, to }| (from, to)),
+            range.map(|LogRange { from, to }| (from, to)),
         )
     }
 
@@ -163,8 +163,8 @@ mod tests {
         }
         // A page from a newer purge log is applied; one from an older log is ignored.
         let mut pull = Pull::begin(at(5, 3), None);
-        let passage = summary(pull.advance(page(6, 2, 2, &[2]))).1;
-        assert_eq!(passage, Some((at(6, 0), at(6, 2))));
+        let range = summary(pull.advance(page(6, 2, 2, &[2]))).1;
+        assert_eq!(range, Some((at(6, 0), at(6, 2))));
         let mut pull = Pull::begin(at(5, 3), None);
         assert_eq!(pull.advance(page(4, 9, 9, &[9])), Batch::Nothing);
     }
@@ -191,8 +191,8 @@ mod tests {
         pull.advance(page(6, 9, 4, &[4]));
         let mut next = Pull::begin(at(5, 3), Some(pull));
         assert_eq!(next.after(), at(6, 4));
-        let passage = summary(next.advance(page(6, 9, 9, &[9]))).1;
-        assert_eq!(passage, Some((at(6, 0), at(6, 9))));
+        let range = summary(next.advance(page(6, 9, 9, &[9]))).1;
+        assert_eq!(range, Some((at(6, 0), at(6, 9))));
     }
 
     #[test]
@@ -206,12 +206,12 @@ mod tests {
         );
         for (head, seqs) in [(3, &[][..]), (4, &[]), (6, &[6])] {
             let mut other = pull;
-            let passage = summary(other.advance(page(5, head, head, seqs))).1;
-            assert_eq!(passage, None, "{head}");
+            let range = summary(other.advance(page(5, head, head, seqs))).1;
+            assert_eq!(range, None, "{head}");
             assert!(!other.is_complete());
             assert_eq!(other.furthest(), at(5, 9));
         }
-        let passage = summary(pull.advance(page(5, 9, 9, &[9]))).1;
-        assert_eq!(passage, Some((at(5, 0), at(5, 9))));
+        let range = summary(pull.advance(page(5, 9, 9, &[9]))).1;
+        assert_eq!(range, Some((at(5, 0), at(5, 9))));
     }
 }

@@ -33,9 +33,9 @@ struct Link {
 }
 
 impl RecentRecords {
-    /// Adds `records`. `passage` is a log range that is known to contain no other records.
-    pub fn add(&mut self, records: Vec<Record>, passage: Option<LogRange>) {
-        let mut last = passage.map(|passage| passage.from);
+    /// Adds `records`. `range` is a log range that is known to contain no other records.
+    pub fn add(&mut self, records: Vec<Record>, range: Option<LogRange>) {
+        let mut last = range.map(|range| range.from);
         for record in records {
             let at = record.at;
             let through = last.filter(|last| last.log == at.log && last.seq < at.seq);
@@ -45,7 +45,7 @@ impl RecentRecords {
             }
             self.link(at, from, Some(record));
         }
-        if let (Some(last), Some(LogRange { to, .. })) = (last, passage)
+        if let (Some(last), Some(LogRange { to, .. })) = (last, range)
             && last.log == to.log
             && last.seq < to.seq
             && !self.has_links_between(last, to)
@@ -197,11 +197,11 @@ mod tests {
     #[test]
     fn records_omitted_from_a_page_are_skipped() {
         let mut recent = RecentRecords::default();
-        let passage = LogRange {
+        let range = LogRange {
             from: at(3),
             to: at(12),
         };
-        recent.add(vec![record(6, 5), record(8, 7)], Some(passage));
+        recent.add(vec![record(6, 5), record(8, 7)], Some(range));
         let page = recent.page(at(12), 5, 3, 10, 1 << 20);
         assert_eq!((seqs(&page), page.through), (vec![6, 8], 12));
         let page = recent.page(at(12), 5, 2, 10, 1 << 20);

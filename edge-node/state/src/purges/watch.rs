@@ -21,8 +21,6 @@ use cluster::{site::PURGE_LIMIT_DEFAULT, wire::Outage};
 pub const CUT_OFF: Duration = Duration::from_secs(2);
 /// Time between regular checks for missed purges.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest time for which a request waits for a check for missed purges: a round trip around the globe.
-pub const CHECK_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// Time without a control plane after which an outage is reported: longer than a control plane takes to restart.
 const OUTAGE_AFTER: Duration = Duration::from_secs(5);

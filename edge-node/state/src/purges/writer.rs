@@ -37,14 +37,14 @@ const PULLED_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A batch of purge records to apply to the table and write to disk.
 pub(super) struct Job {
     records: Vec<Record>,
-    passage: Option<LogRange>,
+    range: Option<LogRange>,
     /// Whether this is the last write, because another process is taking over the files.
     closes: bool,
     done: oneshot::Sender<Result<Position, ApplyError>>,
 }
 
 impl Purges {
-    /// Applies records. `passage` is a log range in which no record is missing. Once they are on disk, returns the
+    /// Applies records. `range` is a log range in which no record is missing. Once they are on disk, returns the
     /// log position up to which this node has every record. Completes even if this future is dropped.
     ///
     /// # Errors
@@ -53,9 +53,9 @@ impl Purges {
     pub async fn apply(
         &self,
         records: Vec<Record>,
-        passage: Option<LogRange>,
+        range: Option<LogRange>,
     ) -> Result<Position, ApplyError> {
-        self.submit(records, passage, false).await
+        self.submit(records, range, false).await
     }
 
     /// Applies pulled records. If the disk is stalled, returns after a short timeout: the records are in effect by
@@ -67,9 +67,9 @@ impl Purges {
     pub async fn apply_pulled(
         &self,
         records: Vec<Record>,
-        passage: Option<LogRange>,
+        range: Option<LogRange>,
     ) -> Result<(), ApplyError> {
-        match timeout(PULLED_WAIT_MAX, self.apply(records, passage)).await {
+        match timeout(PULLED_WAIT_MAX, self.apply(records, range)).await {
             Ok(applied) => applied.map(drop),
             Err(_) => Ok(()),
         }
@@ -100,14 +100,14 @@ impl Purges {
     async fn submit(
         &self,
         records: Vec<Record>,
-        passage: Option<LogRange>,
+        range: Option<LogRange>,
         closes: bool,
     ) -> Result<Position, ApplyError> {
         let jobs = self.shared.jobs.as_ref().ok_or(ApplyError::Standalone)?;
         let (done, applied) = oneshot::channel();
         let job = Job {
             records,
-            passage,
+            range,
             closes,
             done,
         };
@@ -208,17 +208,17 @@ impl Shared {
                     frames.push(Frame::Step(step));
                 }
             }
-            if let Some(passage) = job.passage {
+            if let Some(range) = job.range {
                 let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
                 let before = table.applied();
-                table.mark_complete(passage);
+                table.mark_complete(range);
                 if table.applied() != before {
-                    frames.push(Frame::Passage(passage));
+                    frames.push(Frame::Complete(range));
                 }
             }
             // Peers get the records once they are on disk.
             let records = mem::take(&mut job.records);
-            self.recent().add(records, job.passage);
+            self.recent().add(records, job.range);
         }
         let (position, has_gap) = {
             let table = self.table();

@@ -8,6 +8,7 @@ use std::sync::{
 
 use cluster::{site::https::PlainHttp, tls::Identities};
 use serve::visitor::{Scheme, Visitor};
+use settings::host::authority;
 
 /// Arguments of [`PublicEndpoints::new`].
 #[derive(Default)]
@@ -166,12 +167,6 @@ impl PublicEndpoints {
             _ => None,
         }
     }
-}
-
-/// Returns the host and port of an advertised address, which is a URL or `host:port` and may contain `{host}`.
-pub fn authority(address: &str) -> &str {
-    let authority = address.split_once("://").map_or(address, |(_, rest)| rest);
-    authority.split('/').next().unwrap_or_default()
 }
 
 /// Returns the port of an advertised address.

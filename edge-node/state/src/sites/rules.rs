@@ -67,7 +67,7 @@ pub struct CompiledSite {
     /// Whether a rule sets `purge_on_write`.
     pub purges_pages: bool,
     /// Whether the origin may get another path than the visitor's, to which other access rules apply.
-    pub guards_substitutes: bool,
+    pub protects_substitutes: bool,
     /// The names of the request headers that rules read, besides those in `bypass.headers`.
     read_headers: Vec<String>,
     bypass_paths: Vec<PathPattern>,
@@ -102,7 +102,7 @@ impl CompiledSite {
             rule.rewrite.is_some() || rule.index.is_some() || rule.fallback.is_some()
         };
         Self {
-            guards_substitutes: site.access.iter().any(|rule| !rule.paths.is_empty())
+            protects_substitutes: site.access.iter().any(|rule| !rule.paths.is_empty())
                 && (site.redirects.is_some() || by_path.all().any(has_target)),
             fast_path_scope: FastPathScope::of(&site),
             whole_key: key.splits().then(|| key.unsplit()),

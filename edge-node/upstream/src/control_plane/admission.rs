@@ -17,7 +17,7 @@ use http::StatusCode;
 use runtime::{clock::Clock, net::Net};
 use tokio::time::Instant;
 
-use super::{ControlPlanes, TIMEOUTS, error_message};
+use super::{ControlPlanes, ReadLimits, TIMEOUTS, error_message};
 use crate::http_client::{KeepAliveLimits, Pool, RequestTimeouts};
 
 /// Timeout for one control plane, which may first wait for a rotation of the cluster secret to finish. Control planes
@@ -97,12 +97,12 @@ impl ControlPlanes {
         let body = serde_json::to_vec(&admission).expect("plain data with text keys");
         let body = Bytes::from(body);
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let bounds = (ADMITTED_BYTES_MAX, deadline);
+        let bounds = ReadLimits::until(ADMITTED_BYTES_MAX, deadline);
         let timeouts = RequestTimeouts {
             head: RESPONSE_TIMEOUT,
             ..TIMEOUTS
         };
-        let request = self.post((base, ADMISSIONS), &body, timeouts, bounds);
+        let request = self.post(base, ADMISSIONS, &body, timeouts, bounds);
         let (path, response) = request.await.map_err(AdmissionError::NoResponse)?;
         let (status, reason) = (response.head.status, error_message(&response.body));
         let verified = self.verify_mac("response", &path, &response);

@@ -13,7 +13,7 @@ use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
-use super::{ControlPlanes, error_message, purge_log::PageTimeouts};
+use super::{ControlPlanes, ReadLimits, error_message, purge_log::PageTimeouts};
 
 /// Maximum number of control planes to notify. A cluster has only a few.
 const PLANES_MAX: usize = 64;
@@ -83,12 +83,8 @@ impl ControlPlanes {
             by: deadline,
         }
         .request_timeouts();
-        let request = self.post(
-            (&base, JOIN),
-            body,
-            timeouts,
-            (RESPONSE_BYTES_MAX, deadline),
-        );
+        let limits = ReadLimits::until(RESPONSE_BYTES_MAX, deadline);
+        let request = self.post(&base, JOIN, body, timeouts, limits);
         let (path, response) = request
             .await
             .map_err(|reason| format!("{base}: {reason}"))?;

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{HeaderName, HeaderValue, StatusCode};
 use tokio::time::{Instant, timeout_at};
 
-use super::{ControlError, ControlPlanes, error_message};
+use super::{ControlError, ControlPlanes, ReadLimits, error_message};
 use crate::http_client::{self, RequestTimeouts, Reuse};
 
 /// If a control plane's log may be further behind than this, it has lost contact with its store. The other control
@@ -131,7 +131,7 @@ impl ControlPlanes {
                 reuse,
                 request,
                 page_timeouts.request_timeouts(),
-                (BYTES_MAX, page_timeouts.by),
+                ReadLimits::until(BYTES_MAX, page_timeouts.by),
             )
             .await?;
         match document.head.status {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cluster::wire::{MISBEHAVIOUR_REPORTS, MisbehaviourReport};
 use tokio::time::Instant;
 
-use super::{ControlError, ControlPlanes, error_message};
+use super::{ControlError, ControlPlanes, ReadLimits, error_message};
 use crate::http_client::RequestTimeouts;
 
 /// Timeouts for connecting and for the response headers. The response does not wait for the verdict.
@@ -35,13 +35,8 @@ impl ControlPlanes {
             reason: "no control plane configured".into(),
         };
         for base in self.bases.iter() {
-            let limits = (RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
-            let sending = self.post(
-                (base.as_str(), MISBEHAVIOUR_REPORTS),
-                &body,
-                TIMEOUTS,
-                limits,
-            );
+            let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
+            let sending = self.post(base.as_str(), MISBEHAVIOUR_REPORTS, &body, TIMEOUTS, limits);
             let reason = match sending.await {
                 Ok((_, response)) if response.head.status.is_success() => return Ok(()),
                 Ok((_, response)) => {

@@ -12,7 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{HeaderMap, StatusCode};
 use tokio::time::{Instant, sleep};
 
-use super::{ControlPlanes, error_message};
+use super::{ControlPlanes, ReadLimits, error_message};
 use crate::http_client::{self, RequestTimeouts, Reuse};
 
 /// Timeouts for connecting and for the response headers. A control plane waits up to ten seconds for edges.
@@ -66,8 +66,10 @@ impl ControlPlanes {
         let mut newest = "";
         loop {
             if let Some(base) = others.next() {
-                let (to, body) = ((base.as_str(), resource.as_str()), &body);
-                pending.push(async move { (base.clone(), self.submit_to(to, body).await) });
+                let (resource, body) = (&resource, &body);
+                pending.push(
+                    async move { (base.clone(), self.submit_to(base, resource, body).await) },
+                );
                 newest = base.as_str();
             }
             let has_others = !others.as_slice().is_empty();
@@ -100,11 +102,12 @@ impl ControlPlanes {
 
     async fn submit_to(
         &self,
-        to: (&str, &str),
+        base: &str,
+        resource: &str,
         body: &Bytes,
     ) -> Result<(StatusCode, Bytes), String> {
-        let limits = (RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
-        let (_, response) = self.post(to, body, TIMEOUTS, limits).await?;
+        let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
+        let (_, response) = self.post(base, resource, body, TIMEOUTS, limits).await?;
         Ok((response.head.status, response.body))
     }
 
@@ -114,7 +117,7 @@ impl ControlPlanes {
         let request = || http_client::get(&url, HeaderMap::new()).map_err(|e| e.to_string());
         loop {
             sleep(LIVENESS_INTERVAL).await;
-            let limits = (RESPONSE_BYTES_MAX, Instant::now() + LIVENESS_INTERVAL);
+            let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + LIVENESS_INTERVAL);
             let probe = self.send_request(&url, Reuse::Allowed, request, LIVENESS_TIMEOUTS, limits);
             let result = probe.await;
             if !result.is_ok_and(|result| result.head.status.is_success()) {

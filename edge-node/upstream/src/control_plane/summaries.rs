@@ -7,7 +7,7 @@ use cluster::wire::{SUMMARIES, Summaries, SummariesAck};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::{ControlPlanes, error_message};
+use super::{ControlPlanes, ReadLimits, error_message};
 use crate::http_client::RequestTimeouts;
 
 /// Timeouts for connecting and for the response headers.
@@ -48,8 +48,8 @@ impl ControlPlanes {
         summaries: &Summaries,
     ) -> Result<SummariesAck, SendSummariesError> {
         let body = Bytes::from(serde_json::to_vec(summaries).expect("plain data with text keys"));
-        let limits = (RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
-        let request = self.post((base, SUMMARIES), &body, TIMEOUTS, limits);
+        let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
+        let request = self.post(base, SUMMARIES, &body, TIMEOUTS, limits);
         let (path, response) = request.await.map_err(SendSummariesError::Failed)?;
         match response.head.status {
             StatusCode::OK => {}

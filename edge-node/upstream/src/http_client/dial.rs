@@ -16,7 +16,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use runtime::net::{BoxStream, Datagrams, Listener, Net};
 use tokio::time::{Instant, sleep};
 
-use crate::lock;
+use crate::locked;
 
 /// How long an address is tried alone before the next one is tried in parallel (RFC 8305 §8).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -200,7 +200,7 @@ struct FailedAddresses(Mutex<HashMap<SocketAddr, Instant>>);
 
 impl FailedAddresses {
     fn add(&self, address: SocketAddr, now: Instant) {
-        let mut failed = lock(&self.0);
+        let mut failed = locked(&self.0);
         if failed.len() >= FAILED_ADDRESSES_MAX {
             failed.retain(|_, until| *until > now);
         }
@@ -210,13 +210,13 @@ impl FailedAddresses {
     }
 
     fn forget(&self, address: SocketAddr) {
-        lock(&self.0).remove(&address);
+        locked(&self.0).remove(&address);
     }
 
     /// Moves failed addresses to the end, the earliest failure first. When an address's penalty expires, one connection
     /// retries it in its usual position; the others keep it at the end until the result is known.
     fn sort_failed_last(&self, addresses: Vec<SocketAddr>, now: Instant) -> Vec<SocketAddr> {
-        let mut failed = lock(&self.0);
+        let mut failed = locked(&self.0);
         if failed.is_empty() {
             return addresses;
         }
@@ -383,16 +383,16 @@ mod tests {
     #[tokio::test]
     async fn a_name_that_resolves_to_a_private_address_is_refused() {
         let (net, dial) = bench(&[("10.0.0.1:80", Accepts), ("[::ffff:127.0.0.1]:80", Accepts)]);
-        let guarded = dial.restricted_to(Some(PrivateOrigins::default()));
-        let error = guarded.connect("origin.test:80").await.err().unwrap();
+        let restricted = dial.restricted_to(Some(PrivateOrigins::default()));
+        let error = restricted.connect("origin.test:80").await.err().unwrap();
         assert_eq!(error.to_string(), "10.0.0.1 is a private address");
         // The name now resolves to a private address; an IP literal is checked too.
-        let error = guarded.connect("10.0.0.1:80").await.err().unwrap();
+        let error = restricted.connect("10.0.0.1:80").await.err().unwrap();
         assert!(error.to_string().contains("private"), "{error}");
         assert!(net.tried.lock().unwrap().is_empty());
         let some = PrivateOrigins::In(vec!["10.0.0.0/8".parse().unwrap()]);
-        let guarded = dial.restricted_to(Some(some));
-        guarded.connect("origin.test:80").await.unwrap();
+        let restricted = dial.restricted_to(Some(some));
+        restricted.connect("origin.test:80").await.unwrap();
         assert_eq!(*net.tried.lock().unwrap(), ["10.0.0.1:80"]);
         dial.connect("origin.test:80").await.unwrap();
     }

@@ -23,7 +23,7 @@ use super::{
     opener::{Link, Opener},
     sweeper::Sweeper,
 };
-use crate::lock;
+use crate::locked;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 /// A destination is in use for this long after its last response. Its spares and observations last as long.
@@ -142,7 +142,7 @@ impl IdlePool {
     /// close it.
     pub(super) fn take(&self, to: &str, safe_only: bool) -> Option<Link> {
         let now = Instant::now();
-        let mut servers = lock(&self.servers);
+        let mut servers = locked(&self.servers);
         let Server { idle, timeouts, .. } = servers.get_mut(to)?;
         let at = idle.iter().rposition(|one| {
             let timeout = timeouts[usize::from(one.has_responded)];
@@ -172,7 +172,7 @@ impl IdlePool {
 
     /// Checks whether connections to this destination take long to open.
     pub(super) fn is_distant(&self, to: &str) -> bool {
-        let servers = lock(&self.servers);
+        let servers = locked(&self.servers);
         servers
             .get(to)
             .is_some_and(|server| server.opening >= DISTANT_OPENING)
@@ -181,7 +181,7 @@ impl IdlePool {
     /// Counts the destination as in use, so that it gets spare connections without any request.
     pub(super) fn expect_requests(self: &Arc<Self>, to: Destination) {
         let now = Instant::now();
-        lock(&self.servers)
+        locked(&self.servers)
             .entry(to.key.clone())
             .or_insert_with(|| Server::new(to, now))
             .used_at = Some(now);
@@ -190,7 +190,8 @@ impl IdlePool {
 
     /// Records that a request was lost because the server had closed `link` unnoticed. Its idle timeout is then unknown.
     pub(super) fn record_lost(&self, to: &str, link: &Link) {
-        if let Some((server, (_, had_responded))) = lock(&self.servers).get_mut(to).zip(link.idled)
+        if let Some((server, (_, had_responded))) =
+            locked(&self.servers).get_mut(to).zip(link.idled)
         {
             server.timeout(had_responded).record_close(Duration::ZERO);
         }
@@ -222,7 +223,7 @@ impl IdlePool {
     fn insert(self: &Arc<Self>, to: Destination, link: Link) {
         let now = Instant::now();
         {
-            let mut servers = lock(&self.servers);
+            let mut servers = locked(&self.servers);
             let server = match servers.get_mut(&to.key) {
                 Some(server) => server,
                 None => servers
@@ -261,7 +262,7 @@ impl IdlePool {
     /// Maintains the connections to all destinations. Returns `false` if none is left; the sweeper then ends.
     fn sweep(self: &Arc<Self>) -> bool {
         let (now, limits) = (Instant::now(), self.opener.limits);
-        let mut servers = lock(&self.servers);
+        let mut servers = locked(&self.servers);
         servers.retain(|_, server| {
             server.sweep(limits, now);
             if let Some((resolves, spares)) = server.due_upkeep(limits, now) {
@@ -282,7 +283,7 @@ impl IdlePool {
         let found = timeout(UPKEEP_INTERVAL, self.opener.net.resolve(&to.address)).await;
         let found: Vec<SocketAddr> = found.ok().and_then(Result::ok).unwrap_or_default();
         let until = Instant::now() + self.opener.limits.address_ttl;
-        let mut servers = lock(&self.servers);
+        let mut servers = locked(&self.servers);
         let idle = servers.get_mut(&to.key).map(|server| &mut server.idle);
         for IdleLink { link, .. } in idle.into_iter().flatten() {
             if link.address.is_some_and(|address| found.contains(&address)) {

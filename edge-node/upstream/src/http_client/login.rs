@@ -2,19 +2,16 @@
 //! requests on that connection as logged in. On a shared connection, the next visitor would be logged in as well. So
 //! each visitor with such a login gets its own connection to the origin, for as long as the visitor's connection lives.
 
-use std::{
-    fmt,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
 };
 
 use http::{HeaderMap, header};
 use tokio::sync::MutexGuard;
 
 use super::opener::Link;
-use crate::lock;
+use crate::locked;
 
 /// Authentication schemes that log in a connection instead of a request (RFC 4559, and Microsoft's NTLM).
 const SCHEMES: [&[u8]; 2] = [b"ntlm", b"negotiate"];
@@ -62,11 +59,7 @@ struct ReservedConnection {
     link: Link,
 }
 
-impl fmt::Debug for Login {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Login").field(&self.has_begun()).finish()
-    }
-}
+runtime::debug_by_name!(Login);
 
 impl Login {
     /// Pins all further requests on the visitor's connection to the reserved connection.
@@ -87,21 +80,21 @@ impl Login {
 
     /// Returns the origin of the reserved connection, if there is one.
     pub(crate) fn origin(&self) -> Option<String> {
-        lock(&self.0.reserved)
+        locked(&self.0.reserved)
             .as_ref()
             .map(|reserved| reserved.origin.clone())
     }
 
     /// Takes the connection if it leads to `origin`, and drops it otherwise.
     pub(super) fn take(&self, origin: &str) -> Option<Link> {
-        let reserved = lock(&self.0.reserved)
+        let reserved = locked(&self.0.reserved)
             .take()
             .filter(|reserved| reserved.origin == origin);
         reserved.map(|reserved| reserved.link)
     }
 
     pub(super) fn keep(&self, origin: String, link: Link) {
-        *lock(&self.0.reserved) = Some(ReservedConnection { origin, link });
+        *locked(&self.0.reserved) = Some(ReservedConnection { origin, link });
     }
 }
 

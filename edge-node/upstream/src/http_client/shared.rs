@@ -34,7 +34,7 @@ use super::{
     sweeper::Sweeper,
     upload::Upload,
 };
-use crate::lock;
+use crate::locked;
 
 /// Maximum number of dedicated connections to a node.
 const DEDICATED_MAX: usize = 8;
@@ -173,7 +173,7 @@ impl MultiplexedPool {
 
     /// Keeps the warm connection to this node open for another idle period. Returns `false` if there is none.
     pub(super) fn keep_warm(&self, to: &str) -> bool {
-        let mut nodes = lock(&self.nodes);
+        let mut nodes = locked(&self.nodes);
         let warm = nodes.get_mut(to).and_then(|node| node.warm.as_mut());
         warm.is_some_and(|warm| {
             warm.last_used = Instant::now();
@@ -183,7 +183,7 @@ impl MultiplexedPool {
 
     /// Takes a stream on the warm connection to this node, if more than `reserved` are free.
     pub(super) fn warm_stream(&self, to: &str, reserved: usize) -> Option<Stream> {
-        let nodes = lock(&self.nodes);
+        let nodes = locked(&self.nodes);
         let warm = nodes.get(to)?.warm.as_ref()?;
         let State::Open(connection) = warm.state.borrow().clone() else {
             return None;
@@ -202,7 +202,7 @@ impl MultiplexedPool {
     }
 
     fn with_node<T>(self: &Arc<Self>, to: &str, act: impl FnOnce(&mut Node) -> T) -> T {
-        let mut nodes = lock(&self.nodes);
+        let mut nodes = locked(&self.nodes);
         let done = match nodes.get_mut(to) {
             Some(node) => act(node),
             None => act(nodes.entry(to.to_owned()).or_insert_with(Node::new)),
@@ -215,7 +215,7 @@ impl MultiplexedPool {
     /// Closes connections that are no longer of use. Returns `false` if none is left; the sweeper then ends.
     fn sweep(self: &Arc<Self>) -> bool {
         let now = Instant::now();
-        let mut nodes = lock(&self.nodes);
+        let mut nodes = locked(&self.nodes);
         nodes.retain(|_, node| {
             node.drop_unusable(self.limits, now);
             node.warm.is_some()

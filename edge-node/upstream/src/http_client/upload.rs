@@ -14,7 +14,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::{Body, BoxError, empty, idle_timeout::GRACE_PERIOD};
-use crate::lock;
+use crate::locked;
 
 /// How long a body is held back for `100 Continue`, because the origin may not support it (RFC 9110 §10.1.1). curl
 /// waits as long.
@@ -143,7 +143,7 @@ impl Upload {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut UploadState) -> T) -> T {
-        act(&mut lock(&self.0))
+        act(&mut locked(&self.0))
     }
 
     pub(super) fn reclaim(&self) -> Option<Body> {

@@ -40,7 +40,8 @@ impl Origins {
     pub(super) async fn fetch_from_bucket(
         &self,
         site: &Site,
-        (origin, bucket): (&Origin, &Bucket),
+        origin: &Origin,
+        bucket: &Bucket,
         path: &str,
         request: &Parts,
     ) -> Result<Response<IncomingBody>, SendError> {

@@ -27,7 +27,7 @@ use runtime::clock::Clock;
 use settings::text;
 use tokio::{task::spawn_blocking, time::Instant};
 
-use crate::{http_client::TlsSettings, lock};
+use crate::{http_client::TlsSettings, locked};
 
 /// How long the content of a file is used before the file is read again.
 const FILE_CACHE_TTL: Duration = Duration::from_secs(10);
@@ -142,7 +142,7 @@ impl Credentials {
             return Ok(None);
         };
         let before = {
-            let values = lock(&self.values);
+            let values = locked(&self.values);
             let cached = values
                 .get(&site.name)
                 .filter(|cached| cached.config == *header);
@@ -159,7 +159,7 @@ impl Credentials {
             (Err(_), Some((field, _))) => field,
             (Err(reason), None) => return Err(reason),
         };
-        let mut values = lock(&self.values);
+        let mut values = locked(&self.values);
         if values.len() >= VALUES_MAX {
             values.clear();
         }
@@ -226,7 +226,7 @@ impl TlsSettings for OriginTls {
         {
             return Err(no_certificate(name));
         }
-        let before = lock(&self.cached).clone();
+        let before = locked(&self.cached).clone();
         if let Some(cached) = &before
             && (self.ca_file.is_none() || cached.read_at.elapsed() < FILE_CACHE_TTL)
         {
@@ -255,7 +255,7 @@ impl TlsSettings for OriginTls {
                 Connector::to_origins(trusted.clone(), identity)
             }
         };
-        *lock(&self.cached) = Some(CachedTls {
+        *locked(&self.cached) = Some(CachedTls {
             trusted,
             tls: tls.clone(),
             read_at: Instant::now(),

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::OriginError;
-use crate::{events::Events, http_client::Fault, lock};
+use crate::{events::Events, http_client::Fault, locked};
 
 /// Maximum number of bytes hashed before yielding to other tasks.
 const HASH_BATCH_BYTES_MAX: usize = 32 << 10;
@@ -45,7 +45,7 @@ struct MismatchRecord {
 impl DigestMismatches {
     /// Describes a recent mismatch of an object at an origin, and how to fix it.
     pub(super) fn describe(&self, key: Key, origin: &str) -> Option<String> {
-        let records = lock(&self.0);
+        let records = locked(&self.0);
         let one = records.get(&key).filter(|one| one.origin == origin)?;
         let (fault, ago, mismatch) = (Fault::DigestMismatch, one.at.elapsed(), one.mismatch);
         let (seconds, hint) = (ago.as_secs(), fault.hint());
@@ -54,7 +54,7 @@ impl DigestMismatches {
 
     /// Records a mismatch, and returns whether to log it.
     fn record(&self, from: &Source, mismatch: DigestMismatch, now: Instant) -> bool {
-        let mut records = lock(&self.0);
+        let mut records = locked(&self.0);
         let should_log = records
             .values()
             .all(|one| one.site != from.site || now.duration_since(one.at) >= LOG_QUIET_PERIOD);

@@ -14,7 +14,7 @@ use cluster::wire::OriginProblem;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::{http_client::Fault, lock};
+use crate::{http_client::Fault, locked};
 
 /// Maximum number of origins tracked, because removed sites leave entries behind. At the limit, the least recently
 /// updated entry is dropped.
@@ -126,7 +126,7 @@ impl Failures {
         }
         self.any.store(true, Ordering::Release);
         let now = Instant::now();
-        let mut existing = lock(&self.states);
+        let mut existing = locked(&self.states);
         let name = (site.to_owned(), origin.to_owned());
         if existing.len() >= ORIGINS_MAX && !existing.contains_key(&name) {
             existing.retain(|_, existing| !existing.is_expired(now));
@@ -150,7 +150,7 @@ impl Failures {
             return;
         }
         let now = Instant::now();
-        let mut existing = lock(&self.states);
+        let mut existing = locked(&self.states);
         let name = (site.to_owned(), origin.to_owned());
         if let Some(one) = existing.get_mut(&name) {
             if one.record(None, now).is_some() {
@@ -170,7 +170,7 @@ impl Failures {
         if !self.any.load(Ordering::Acquire) {
             return false;
         }
-        let existing = lock(&self.states);
+        let existing = locked(&self.states);
         let existing = existing.get(&(site.to_owned(), origin.to_owned()));
         let failure = existing.and_then(|existing| existing.failure.as_ref());
         failure.is_some_and(|failure| failure.fault.is_unreachable())
@@ -186,7 +186,7 @@ impl Failures {
     /// Records an origin failure that another node reported while fetching for this one.
     pub(super) fn record_remote(&self, site: &str, detail: &str) {
         let now = Instant::now();
-        let mut remote = lock(&self.remote);
+        let mut remote = locked(&self.remote);
         if remote.len() >= ORIGINS_MAX {
             remote.retain(|_, (_, at)| now.duration_since(*at) < REMOTE_FAILURE_TTL);
         }
@@ -197,7 +197,7 @@ impl Failures {
 
     /// Returns the failure of this origin that another node recently reported, if any.
     pub(super) fn describe_remote(&self, site: &str, origin: &str) -> Option<String> {
-        let remote = lock(&self.remote);
+        let remote = locked(&self.remote);
         let (detail, at) = remote.get(site)?;
         let seconds = at.elapsed().as_secs();
         if at.elapsed() >= REMOTE_FAILURE_TTL || !detail.contains(&format!("origin {origin} ")) {
@@ -209,7 +209,7 @@ impl Failures {
 
     /// Describes an origin's current failure, and how to fix it.
     pub(super) fn describe(&self, site: &str, origin: &str) -> Option<String> {
-        let existing = lock(&self.states);
+        let existing = locked(&self.states);
         let existing = existing.get(&(site.to_owned(), origin.to_owned()))?;
         let failure = existing.failure.as_ref()?;
         let (fault, detail) = (failure.fault, &failure.detail);
@@ -222,7 +222,7 @@ impl Failures {
 
     /// Returns the failures that requests have seen recently.
     pub(super) fn recent(&self) -> Vec<OriginProblem> {
-        let existing = lock(&self.states);
+        let existing = locked(&self.states);
         let existing = existing.iter().filter_map(|((site, origin), existing)| {
             let failure = existing.failure.as_ref()?;
             let is_recent = failure.last_seen.elapsed() < REPORT_TTL;

@@ -64,7 +64,7 @@ impl Origins {
         };
         let path = object_path(bucket, &request).map_err(|_| "the path is not an object")?;
         request.method = Method::HEAD;
-        let fetching = self.fetch_from_bucket(site, (origin, bucket), &path, &request);
+        let fetching = self.fetch_from_bucket(site, origin, bucket, &path, &request);
         Ok(Box::pin(fetching).await?.status().as_u16())
     }
 }

@@ -23,7 +23,7 @@ use tokio::{
 use tracing::debug;
 
 use super::Origins;
-use crate::{distances::Distances, lock};
+use crate::{distances::Distances, locked};
 
 /// Time between two latency measurements of a site's origins. With a thousand nodes, an origin sees three connections a
 /// second.
@@ -135,7 +135,7 @@ impl Latencies {
 
     /// Returns the latencies to advertise, by label, in milliseconds; [`UNREACHABLE_MS`] if no origin is reachable.
     pub(super) fn advertised(&self) -> BTreeMap<String, f64> {
-        let existing = lock(&self.by_label);
+        let existing = locked(&self.by_label);
         let advertised = existing
             .iter()
             .map(|(label, latency)| (label.clone(), latency.advertised_ms));
@@ -145,7 +145,7 @@ impl Latencies {
     /// Schedules a measurement now, because a request could not connect to an origin of `site`. Routes must not lead
     /// to a node that has lost its connection to the origin.
     pub(super) fn expedite(&self, site: &Site) {
-        let mut existing = lock(&self.by_label);
+        let mut existing = locked(&self.by_label);
         let latency = origin_label(site).and_then(|label| existing.get_mut(&*label));
         if let Some(latency) = latency.filter(|latency| latency.successes >= INITIAL_SAMPLES) {
             latency.due = None;
@@ -164,7 +164,7 @@ impl Latencies {
         let labelled: BTreeMap<String, &Site> = labelled.collect();
         let mut sites: Vec<_> = labelled.into_iter().take(ORIGINS_MAX).collect();
         {
-            let mut existing = lock(&self.by_label);
+            let mut existing = locked(&self.by_label);
             existing.retain(|known, _| sites.iter().any(|(label, _)| label == known));
             sites.retain(|(label, _)| {
                 existing
@@ -176,14 +176,14 @@ impl Latencies {
         stream::iter(sites)
             .for_each_concurrent(CONCURRENCY_MAX, |(label, site)| async move {
                 let mut took = connect_time(&net(site), site).await;
-                if !lock(&self.by_label).contains_key(&label) {
+                if !locked(&self.by_label).contains_key(&label) {
                     // The first result moves shields at once, so it must not rest on one sample.
                     let again = connect_time(&net(site), site).await;
                     took = took.into_iter().chain(again).min();
                 }
                 let ms = took.map(|took| self.distances.origin_ms(took));
                 debug!(site = site.name, ms, "origin measured");
-                let mut existing = lock(&self.by_label);
+                let mut existing = locked(&self.by_label);
                 let latency = existing.entry(label).or_insert(Latency::UNKNOWN);
                 latency.record(ms, Instant::now());
             })

@@ -18,7 +18,7 @@ use http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts};
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::lock;
+use crate::locked;
 
 /// Maximum number of origins with a recorded misconfiguration.
 const ORIGINS_MAX: usize = 1_024;
@@ -78,7 +78,7 @@ impl Misconfigurations {
         }
         let (site, origin) = (&exchange.site.name, &exchange.origin.url);
         let (name, now) = ((site.clone(), origin.clone()), Instant::now());
-        let mut reports = lock(&self.reports);
+        let mut reports = locked(&self.reports);
         reports.retain(|_, report| now.duration_since(report.seen_at) < REPORT_TTL);
         let has_room = reports.len() < ORIGINS_MAX;
         match (mistake, reports.get_mut(&name)) {
@@ -114,12 +114,12 @@ impl Misconfigurations {
             return None;
         }
         let name = (site.to_owned(), origin.to_owned());
-        lock(&self.reports).get(&name)?.to_failure(&name)
+        locked(&self.reports).get(&name)?.to_failure(&name)
     }
 
     /// Returns the current misconfigurations of all origins.
     pub(super) fn all(&self) -> Vec<OriginProblem> {
-        let reports = lock(&self.reports);
+        let reports = locked(&self.reports);
         let troubles = reports
             .iter()
             .filter_map(|(name, report)| report.to_failure(name));

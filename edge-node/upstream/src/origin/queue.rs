@@ -15,6 +15,7 @@ use std::{
 use cluster::site::{
     ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT, Site,
 };
+use runtime::sync::locked;
 use tokio::{sync::oneshot, time::timeout};
 
 /// One in this many slots is reserved for other clients. If a site has fewer slots, one client may use them all.
@@ -154,9 +155,7 @@ impl OriginQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState<oneshot::Sender<OriginSlot>>> {
-        self.0
-            .lock()
-            .expect("no code panics while it holds this lock")
+        locked(&self.0)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Checks of origin responses: headers, framing, timing and the body digest.
 
 use std::{
-    fmt,
     pin::Pin,
     sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll, ready},
@@ -42,17 +41,15 @@ use crate::{
 const BUFFERED_VERIFY_BYTES_MAX: u64 = 64 << 10;
 
 impl Origins {
-    /// Validates a response, and counts its body bytes. The digest of a large body is verified later, as it streams.
+    /// Verifies the digest of a response, and counts its body bytes. A large body is verified later, as it streams.
     pub(super) async fn accept_response(
         &self,
-        response: Response<IncomingBody>,
-        withheld: Option<WithheldBody>,
+        mut response: Response<OriginBody>,
         request: &Parts,
-        slot: OriginSlot,
-        (site, origin, key): (&Site, &str, Key),
+        site: &Site,
+        origin: &str,
+        key: Key,
     ) -> Result<Response<OriginBody>, OriginError> {
-        let mut response =
-            validate_response(response, withheld, &request.headers, slot, site, origin)?;
         if let Some(origin) = site.origins.iter().find(|existing| existing.url == origin) {
             self.misconfigurations.observe(&Exchange {
                 site,
@@ -94,7 +91,7 @@ impl Origins {
         {
             // Box the future that buffers the body, because it is rarely needed.
             let whole = Box::pin(body.collect()).await?;
-            *body = OriginBody::relayed(whole.to_bytes());
+            *body = OriginBody::from_node(whole.to_bytes());
         }
         Ok(response)
     }
@@ -108,7 +105,7 @@ fn has_content(method: &Method, status: StatusCode) -> bool {
 
 /// Validates the headers of a response to a request with the headers `request_headers`, and enforces the body's length
 /// and idle timeout.
-fn validate_response(
+pub(super) fn validate_response(
     mut response: Response<IncomingBody>,
     withheld: Option<WithheldBody>,
     request_headers: &HeaderMap,
@@ -162,7 +159,7 @@ fn validate_response(
         origin: origin.to_owned(),
         counter: None,
         verifier: None,
-        relayed: None,
+        forwarded: None,
     }))
 }
 
@@ -184,10 +181,10 @@ pub struct OriginBody {
     /// The digest check; `None` if the response has no digest header, or the body is already verified.
     verifier: Option<Box<BodyVerifier>>,
     /// Replaces `incoming` in a [streamed](Self::streamed) body. The mutex is never locked; it makes the stream `Sync`.
-    relayed: Option<Mutex<RelayedFrames>>,
+    forwarded: Option<Mutex<ForwardedFrames>>,
 }
 
-type RelayedFrames = BoxStream<'static, Result<Frame<Bytes>, OriginError>>;
+type ForwardedFrames = BoxStream<'static, Result<Frame<Bytes>, OriginError>>;
 
 /// Maximum number of bytes accumulated before the metrics are updated.
 const UNCOUNTED_MAX: u64 = 16 << 20;
@@ -224,7 +221,7 @@ impl Drop for ByteCounter {
 
 impl OriginBody {
     /// Creates a complete body that needs no counting, because another node fetched it or it is already counted.
-    pub fn relayed(bytes: Bytes) -> Self {
+    pub fn from_node(bytes: Bytes) -> Self {
         Self {
             incoming: IncomingBody::Whole(bytes),
             remaining: None,
@@ -234,7 +231,7 @@ impl OriginBody {
             origin: String::new(),
             counter: None,
             verifier: None,
-            relayed: None,
+            forwarded: None,
         }
     }
 
@@ -245,20 +242,20 @@ impl OriginBody {
     ) -> Self {
         let frames = frames.map_err(|detail| OriginError {
             kind: Fault::ClosedEarly,
-            origin: "(relayed)".to_owned(),
+            origin: "(another node)".to_owned(),
             detail,
         });
         Self {
             remaining: length,
-            relayed: Some(Mutex::new(frames.boxed())),
-            ..Self::relayed(Bytes::new())
+            forwarded: Some(Mutex::new(frames.boxed())),
+            ..Self::from_node(Bytes::new())
         }
     }
 
     /// Returns the whole body, if it has arrived and nothing was read from it.
     pub fn whole(&self) -> Option<Bytes> {
         match &self.incoming {
-            IncomingBody::Whole(bytes) if self.relayed.is_none() => Some(bytes.clone()),
+            IncomingBody::Whole(bytes) if self.forwarded.is_none() => Some(bytes.clone()),
             _ => None,
         }
     }
@@ -323,14 +320,14 @@ impl http_body::Body for OriginBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, OriginError>>> {
-        if let Some(frames) = &mut self.relayed {
+        if let Some(frames) = &mut self.forwarded {
             let frames = frames.get_mut().unwrap_or_else(PoisonError::into_inner);
             let frame = ready!(frames.poll_next_unpin(cx));
             match (&frame, &mut self.remaining) {
                 (Some(Ok(frame)), Some(left)) => {
                     *left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
                 }
-                (None, _) => self.relayed = None,
+                (None, _) => self.forwarded = None,
                 _ => {}
             }
             return Poll::Ready(frame);
@@ -346,12 +343,12 @@ impl http_body::Body for OriginBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        let has_ended = self.relayed.is_none() && self.incoming.is_end_stream();
+        let has_ended = self.forwarded.is_none() && self.incoming.is_end_stream();
         self.verifier.is_none() && (self.remaining == Some(0) || has_ended)
     }
 
     fn size_hint(&self) -> SizeHint {
-        let hint = match (self.remaining, &self.relayed) {
+        let hint = match (self.remaining, &self.forwarded) {
             (Some(left), _) => SizeHint::with_exact(left),
             (None, Some(_)) => SizeHint::default(),
             (None, None) => self.incoming.size_hint(),
@@ -363,10 +360,4 @@ impl http_body::Body for OriginBody {
     }
 }
 
-impl fmt::Debug for OriginBody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OriginBody")
-            .field("origin", &self.origin)
-            .finish_non_exhaustive()
-    }
-}
+runtime::debug_by_name!(OriginBody);

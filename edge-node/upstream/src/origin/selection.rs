@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::lock;
+use crate::locked;
 
 /// How long an unreachable origin is tried last. Short, so that it is used again soon after it recovers; long
 /// enough that not every request pays for the attempt.
@@ -194,7 +194,7 @@ impl OriginStates {
     /// Returns the state of one origin.
     pub(super) fn state_of(&self, site: &Site, origin: &Origin, now: Instant) -> OriginState {
         if site.health.is_some() {
-            let checked = lock(&self.health_states);
+            let checked = locked(&self.health_states);
             let of_site = checked.get(&site.name);
             if of_site
                 .and_then(|existing| existing.get(&origin.url))
@@ -231,7 +231,7 @@ impl OriginStates {
 
     /// Sets the current sites, and checks the origins of those with a health rule from now on.
     pub(super) fn watch<'a>(&self, sites: impl Iterator<Item = &'a Site>, now: Instant) {
-        let mut checked = lock(&self.health_states);
+        let mut checked = locked(&self.health_states);
         let mut before = std::mem::take(&mut *checked);
         let mut count = 0;
         for site in sites {
@@ -270,7 +270,7 @@ impl OriginStates {
 
     /// Returns up to `limit` checks that are due. Each counts as running until [`Self::record`] gets its result.
     pub(super) fn due_checks(&self, limit: usize, now: Instant) -> Vec<HealthCheck> {
-        let mut checked = lock(&self.health_states);
+        let mut checked = locked(&self.health_states);
         let all = checked.values_mut().flat_map(HashMap::values_mut);
         all.filter(|existing| existing.due.is_some_and(|due| due <= now))
             .take(limit)
@@ -285,7 +285,7 @@ impl OriginStates {
     pub(super) fn record(&self, check: &HealthCheck, result: Result<(), String>, now: Instant) {
         let jitter = 1.0 + JITTER * (2.0 * rand::random::<f64>() - 1.0);
         let due = now + check.rule.interval.0.mul_f64(jitter);
-        let mut checked = lock(&self.health_states);
+        let mut checked = locked(&self.health_states);
         let site = &check.site.name;
         let of_site = checked.get_mut(site);
         let Some(existing) = of_site.and_then(|existing| existing.get_mut(&check.origin.url))
@@ -309,7 +309,7 @@ impl OriginStates {
 
     /// Returns the site, URL and health of each checked origin.
     pub(super) fn health(&self) -> Vec<(String, String, bool)> {
-        let checked = lock(&self.health_states);
+        let checked = locked(&self.health_states);
         let all = checked.iter().flat_map(|(site, origins)| {
             let describe = move |(url, existing): (&String, &HealthState)| {
                 (site.clone(), url.clone(), !existing.is_unhealthy)
@@ -321,7 +321,7 @@ impl OriginStates {
 
     /// Returns the site, URL and last error of each origin that fails its health checks.
     pub(super) fn unhealthy(&self) -> Vec<(String, String, Option<String>)> {
-        let checked = lock(&self.health_states);
+        let checked = locked(&self.health_states);
         let all = checked.iter().flat_map(|(site, origins)| {
             let unhealthy = origins.iter().filter(|(_, existing)| existing.is_unhealthy);
             unhealthy.map(move |(url, existing)| {
@@ -349,7 +349,7 @@ impl OriginStates {
 
     fn explain(&self, site: &Site, origin: &Origin, state: OriginState, is_first: bool) -> String {
         let flaw = || {
-            let checked = lock(&self.health_states);
+            let checked = locked(&self.health_states);
             checked
                 .get(&site.name)?
                 .get(&origin.url)?
@@ -377,7 +377,7 @@ impl OriginStates {
     }
 
     fn unreachable(&self) -> MutexGuard<'_, HashMap<String, HashMap<String, Instant>>> {
-        lock(&self.unreachable)
+        locked(&self.unreachable)
     }
 }
 

@@ -25,7 +25,7 @@ use cluster::{
 use tokio::sync::watch;
 
 use super::{PeerError, Peers};
-use crate::lock;
+use crate::locked;
 
 /// Maximum number of nodes whose keys are remembered, so that their objects stay usable after they leave. Among
 /// departed nodes, the one that joined first is forgotten first.
@@ -97,7 +97,7 @@ impl Authors {
         let mut view = self.0.view.clone();
         loop {
             let newest = view.borrow_and_update().clone();
-            lock(&self.0.key_history).record(&newest);
+            locked(&self.0.key_history).record(&newest);
             if view.changed().await.is_err() {
                 return;
             }
@@ -116,7 +116,7 @@ impl Authors {
         if current == Some(*key) || is_own() {
             return KeyStatus::Known;
         }
-        match lock(&self.0.key_history).keys.get(id) {
+        match locked(&self.0.key_history).keys.get(id) {
             Some(keys) if keys.contains(key) => KeyStatus::Known,
             None if current.is_none() => KeyStatus::UnknownNode,
             _ => KeyStatus::Mismatch,
@@ -126,7 +126,7 @@ impl Authors {
     /// Checks whether a node is known to sign objects. One that was rolled back to the first preview no longer does.
     pub(super) fn signs(&self, id: &NodeId) -> bool {
         let now = (self.0.view.borrow().node(id)).map(|node| node.key.is_some());
-        now.unwrap_or_else(|| lock(&self.0.key_history).keys.contains_key(id))
+        now.unwrap_or_else(|| locked(&self.0.key_history).keys.contains_key(id))
     }
 
     fn verify_author(
@@ -191,7 +191,7 @@ impl Peers {
         self.0.authors.0.own_key.is_some()
     }
 
-    /// Checks whether everything that the shield `id` relays must be signed. While nodes of the first preview release
+    /// Checks whether everything that the shield `id` forwards must be signed. While nodes of the first preview release
     /// are alive, it may have an unsigned object from one of them.
     pub fn requires_signatures(&self, id: &NodeId) -> bool {
         self.0.authors.signs(id) && !self.view().has_older()
@@ -274,7 +274,7 @@ mod tests {
 
     fn authors(me: &str, own_key: &NodeKey, view: &watch::Sender<Arc<ClusterView>>) -> Authors {
         let authors = Authors::new(id(me), Some(own_key.clone()), view.subscribe());
-        lock(&authors.0.key_history).record(&view.borrow());
+        locked(&authors.0.key_history).record(&view.borrow());
         authors
     }
 
@@ -318,7 +318,7 @@ mod tests {
 
         // A node lost its key and has a new one. Objects that it signed with the old key still verify on other nodes.
         view.send_replace(named(&[("a", &d), ("c", &c)]));
-        lock(&third.0.key_history).record(&view.borrow());
+        locked(&third.0.key_history).record(&view.borrow());
         assert!(take(&third, "c", &one, &signed).is_ok());
         let again = authors("a", &d, &view);
         let vouched = third.author_to_send(KEY, &one, retained.as_ref()).unwrap();

@@ -26,7 +26,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Peers;
-use crate::lock;
+use crate::locked;
 
 /// Bodies of at least this size are large: they have more than one piece, and take longer than their first byte.
 const LARGE_BYTES_MIN: u64 = PIECE_BYTES as u64;
@@ -454,7 +454,7 @@ impl Costs {
     }
 
     fn sites(&self) -> MutexGuard<'_, HashMap<String, SizeClasses>> {
-        lock(&self.sites)
+        locked(&self.sites)
     }
 }
 

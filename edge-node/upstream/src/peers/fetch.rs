@@ -17,7 +17,7 @@ use super::{
     ranking::PeerDistance,
     selection::{self, Candidate, Claim},
 };
-use crate::lock;
+use crate::locked;
 
 /// Pieces in the first request to the first holder, before the size of the object is known: most objects fit, and
 /// larger ones continue with all holders.
@@ -146,7 +146,7 @@ impl Peers {
     /// `None` if that is unknown or hedging is off.
     pub(crate) fn hedge_after(&self, peer: &NodeId) -> Option<Duration> {
         let hedges = self.0.hedges.as_ref()?;
-        lock(hedges).earn();
+        locked(hedges).earn();
         self.0.health.late_after(peer)
     }
 
@@ -155,7 +155,7 @@ impl Peers {
         let Some(hedges) = &self.0.hedges else {
             return false;
         };
-        let is_allowed = lock(hedges).spend();
+        let is_allowed = locked(hedges).spend();
         if !is_allowed {
             self.count_hedge("denied");
         }
@@ -243,13 +243,13 @@ impl Peers {
 
     /// Returns the average size in bytes of a peer's response to the first request for an object.
     pub(super) fn average_bytes(&self) -> f64 {
-        *lock(&self.0.average_bytes)
+        *locked(&self.0.average_bytes)
     }
 
     fn record_size(&self, length: u64) {
         let first = u64::from(FIRST_PIECES) * PIECE_BYTES as u64;
         let length = length.min(first) as f64;
-        let mut average = lock(&self.0.average_bytes);
+        let mut average = locked(&self.0.average_bytes);
         *average += AVERAGE_BYTES_ALPHA * (length - *average);
     }
 }

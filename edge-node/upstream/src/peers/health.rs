@@ -17,7 +17,7 @@ use super::{
     digest_accuracy::DigestAccuracy,
     hedging::{self, RecentSamples},
 };
-use crate::{distances::Distances, lock};
+use crate::{distances::Distances, locked};
 
 /// Length of the first ejection: long enough to protect current requests, short enough for a brief failure.
 const EJECTION_MIN: Duration = Duration::from_secs(1);
@@ -399,12 +399,12 @@ impl Health {
 
     /// Returns the current health of `peer`.
     pub(crate) fn of(&self, peer: &NodeId) -> PeerHealth {
-        lock(&self.peers).get(peer).cloned().unwrap_or_default()
+        locked(&self.peers).get(peer).cloned().unwrap_or_default()
     }
 
     /// Changes the health of `peer`.
     pub(crate) fn with<T>(&self, peer: &NodeId, change: impl FnOnce(&mut PeerHealth) -> T) -> T {
-        let mut peers = lock(&self.peers);
+        let mut peers = locked(&self.peers);
         match peers.get_mut(peer) {
             Some(health) => change(health),
             None => change(peers.entry(peer.clone()).or_default()),
@@ -425,19 +425,19 @@ impl Health {
             health.response_times.percentile(0.5)
         });
         if let Some(median) = median {
-            lock(&self.response_times).push(ms / median.max(1e-3));
+            locked(&self.response_times).push(ms / median.max(1e-3));
         }
     }
 
     /// Returns the time after which a response of `peer` is late; `None` while there are too few samples.
     pub(crate) fn late_after(&self, peer: &NodeId) -> Option<Duration> {
-        let own = lock(&self.peers).get(peer)?.response_times.clone();
-        hedging::delay(&self.timeouts, &own, &lock(&self.response_times))
+        let own = locked(&self.peers).get(peer)?.response_times.clone();
+        hedging::delay(&self.timeouts, &own, &locked(&self.response_times))
     }
 
     /// Returns the average round-trip time of `peer` in milliseconds, once measured.
     pub(crate) fn round_trip_ms(&self, peer: &NodeId) -> Option<f64> {
-        lock(&self.peers).get(peer)?.round_trip_ms()
+        locked(&self.peers).get(peer)?.round_trip_ms()
     }
 
     /// Calls `read` with a lookup of each peer's [distance](PeerHealth::distance_ms).
@@ -445,13 +445,13 @@ impl Health {
         &self,
         read: impl FnOnce(&dyn Fn(&NodeId) -> Option<f64>) -> T,
     ) -> T {
-        let peers = lock(&self.peers);
+        let peers = locked(&self.peers);
         read(&|peer| peers.get(peer)?.distance_ms())
     }
 
     /// Returns how strongly `peer` is suspected of hanging.
     pub(super) fn suspicion(&self, peer: &NodeId) -> Suspicion {
-        let peers = lock(&self.peers);
+        let peers = locked(&self.peers);
         peers
             .get(peer)
             .map_or(Suspicion::None, PeerHealth::suspicion)
@@ -464,14 +464,14 @@ impl Health {
 
     /// Checks whether the digest of `peer` is trusted.
     pub(crate) fn trusts_digest(&self, peer: &NodeId) -> bool {
-        let peers = lock(&self.peers);
+        let peers = locked(&self.peers);
         let health = peers.get(peer);
         health.is_none_or(|health| health.digest_accuracy.distrust(Instant::now()).is_none())
     }
 
     /// Forgets the peers for which `keep` is false.
     pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
-        lock(&self.peers).retain(|id, _| keep(id));
+        locked(&self.peers).retain(|id, _| keep(id));
     }
 
     /// Returns the round-trip times of the `limit` peers measured last, in milliseconds.
@@ -480,7 +480,7 @@ impl Health {
             let (ms, at) = health.round_trip?;
             Some((at, id.clone(), ms))
         };
-        let mut measured: Vec<_> = lock(&self.peers).iter().filter_map(existing).collect();
+        let mut measured: Vec<_> = locked(&self.peers).iter().filter_map(existing).collect();
         measured.sort_by(|a, b| (b.0, &a.1).cmp(&(a.0, &b.1)));
         measured
             .into_iter()
@@ -640,6 +640,19 @@ mod tests {
         let has_long_gaps =
             Suspicion::Suspected.aborts_body(&Timeouts::default(), SECOND * 2, SECOND * 3);
         assert!(!has_long_gaps);
+    }
+
+    #[test]
+    fn one_slow_sample_does_not_change_the_distance_wherever_it_falls() {
+        for slow in 0..8 {
+            let (mut health, now) = (PeerHealth::default(), Instant::now());
+            for sample in 0..8 {
+                health.measured(if sample == slow { 310.0 } else { 10.0 }, now);
+            }
+            assert_eq!(health.distance_ms(), Some(10.0), "sample {slow}");
+            let average = health.round_trip_ms().unwrap();
+            assert!(average <= 12.0, "sample {slow}: {average}");
+        }
     }
 
     #[test]

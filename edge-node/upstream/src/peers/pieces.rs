@@ -1,6 +1,6 @@
 //! Pieces of an object as they arrive from a peer, each verified before it is used.
 
-use std::{fmt, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use cluster::{
@@ -156,13 +156,7 @@ impl PieceStream {
     }
 }
 
-impl fmt::Debug for PieceStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PieceStream")
-            .field("next", &self.next)
-            .finish_non_exhaustive()
-    }
-}
+runtime::debug_by_name!(PieceStream);
 
 /// A body that is read in parts of known length.
 pub(crate) struct BodyReader {

@@ -14,7 +14,7 @@ use super::{
     health::{PeerState, Severity},
     ranking::PeerDistance,
 };
-use crate::lock;
+use crate::locked;
 
 /// Time between two pings, whatever the size of the cluster: a node sends, and on average gets, one a second.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub(super) async fn probe(peers: Peers, client: PeerClient) {
         let theirs = peer.node.coordinate;
         let theirs = theirs.unwrap_or_else(|| Coordinate::at(peer.node.location));
         coordinate.observe(&theirs, smoothed, &mut rand::rng());
-        *lock(&peers.0.coordinate) = Some(*coordinate);
+        *locked(&peers.0.coordinate) = Some(*coordinate);
     }
 }
 

@@ -283,7 +283,7 @@ impl RespondingShield {
         let reply = self.request.await_result(reply).await;
         let (mut reply, request) = self.request.on_response(reply)?;
         match &mut reply {
-            ShieldResponse::Object(relayed) => relayed.report_to(request, "filled"),
+            ShieldResponse::Object(incoming) => incoming.report_to(request, "filled"),
             ShieldResponse::Private(response) => {
                 let is_error = response.body.head.status().is_server_error();
                 let label = if is_error { "origin_failed" } else { "pass" };

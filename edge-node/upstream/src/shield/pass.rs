@@ -54,6 +54,17 @@ pub enum PassOutcome {
     Direct(Request<Body>, OriginSlot),
 }
 
+/// The object that a request to the origin is for.
+#[derive(Debug)]
+pub struct SiteObject<'a, S = Site> {
+    /// The site's settings.
+    pub site: &'a S,
+    /// The object's cache key.
+    pub key: Key,
+    /// The host that the visitor requested.
+    pub host: &'a str,
+}
+
 /// A relay, with a stream for one request.
 pub struct Relay {
     /// The relay's node ID.
@@ -116,7 +127,7 @@ impl Shields {
     pub async fn pass(
         &self,
         relay: Relay,
-        (site, key, host): (&Site, Key, &str),
+        object: SiteObject<'_>,
         request: Request<Body>,
         slot: OriginSlot,
     ) -> PassOutcome {
@@ -129,7 +140,7 @@ impl Shields {
             false => (None, None),
         };
         let body = body.unwrap_or_else(|| replay.body());
-        let exchange = self.exchange(relay, (site, key, host), &parts, body, &replay);
+        let exchange = self.exchange(relay, object, &parts, body, &replay);
         // Waiting for the relay also probes it, so that other requests avoid it if it hangs.
         let hang = async {
             let error = self.peers.until_suspected(&id).await;
@@ -141,7 +152,7 @@ impl Shields {
             error = hang => Err(error.into()),
         };
         let (may_repeat, kind, detail) = match result {
-            Ok((head, frames)) => match response(head, frames, tunnel, (slot, replay)).await {
+            Ok((head, frames)) => match response(head, frames, tunnel, slot, replay).await {
                 Ok(response) => return self.relayed(Ok(response), id),
                 Err(error) => {
                     return self.relayed(Err(relay_error(&id, Fault::InvalidHttp, error)), id);
@@ -173,7 +184,7 @@ impl Shields {
     async fn exchange(
         &self,
         relay: Relay,
-        (site, key, host): (&Site, Key, &str),
+        SiteObject { site, key, host }: SiteObject<'_>,
         parts: &Parts,
         body: Body,
         replay: &Replay,
@@ -233,7 +244,8 @@ async fn response(
     head: ResponseHead,
     frames: BodyReader,
     tunnel: Option<Tunnel>,
-    (slot, replay): (OriginSlot, Replay),
+    slot: OriginSlot,
+    replay: Replay,
 ) -> Result<Response<OriginBody>, PeerError> {
     replay.record_response();
     let length = head.length();
@@ -254,7 +266,7 @@ async fn response(
         let rest = rest.inspect(move |_| _ = (&slot, &replay));
         return Ok(head.map(|()| OriginBody::streamed(rest, length)));
     }
-    Ok(head.map(|()| OriginBody::relayed(bytes::Bytes::new())))
+    Ok(head.map(|()| OriginBody::from_node(bytes::Bytes::new())))
 }
 
 /// Builds the headers of the request to the relay.

@@ -5,7 +5,7 @@
 //! of their own. `cdn-have` is the entity tag of the requester's copy.
 //!
 //! A *forwarded* request carries the visitor's request: `cdn-request: VERSION TARGET`, and `cdn-header: NAME:VALUE` for
-//! each of its headers. The shield sends it to the origin, and relays the response even if it may not be stored. It has
+//! each of its headers. The shield sends it to the origin, and forwards the response even if it may not be stored. It has
 //! no `cdn-target`, so a shield of an older release refuses it before contacting the origin.
 //!
 //! An *anonymous* request has `cdn-target`, and those of the visitor's headers that [may reach
@@ -23,7 +23,7 @@
 //! `cdn-fellows: 1` says that the requester can get pieces from other nodes that fetch the object at the same time.
 //!
 //! `cdn-authors: 1` says that the requester verifies the [author](cluster::object::manifest::author) of an object. A
-//! body that is relayed while it arrives can be signed only at its end, so the signature follows in a
+//! body that is forwarded while it arrives can be signed only at its end, so the signature follows in a
 //! [frame](Frame::Author) of its own. A node may store an unsigned object, but does not pass it to other nodes.
 //!
 //! The response begins at once, with 200, or 503 when busy. [Frames](Frame) follow as soon as there is something to
@@ -47,7 +47,7 @@ pub(super) use self::{
 pub use self::{
     frame::{
         BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, OriginFault,
-        PADDED_WAIT_FRAME, PieceAt, Refusal, RelayHead,
+        PADDED_WAIT_FRAME, PieceAt, Refusal, ShieldHead,
     },
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{
@@ -70,18 +70,18 @@ use crate::{
 #[derive(Debug)]
 pub enum ShieldResponse {
     /// An object, whose body follows.
-    Object(Box<RelayedBody>),
+    Object(Box<ShieldBody>),
     /// This node's copy is still valid, with this metadata.
-    NotModified(Box<RelayHead>),
+    NotModified(Box<ShieldHead>),
     /// The origin's response to this request, which the shield does not store.
     Private(Box<PrivateResponse>),
     /// The shield returned no object; holds the reason.
     Refused(Refusal),
 }
 
-/// Why a body that a shield relays ended early.
+/// Why a body that a shield forwards ended early.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RelayError {
+pub enum ShieldBodyError {
     /// The shield failed; another one may work.
     #[error("shield {0}")]
     Shield(PeerError),
@@ -90,7 +90,7 @@ pub enum RelayError {
     Source(String),
 }
 
-/// A part of a relayed body.
+/// A part of a forwarded body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BodyPart {
     /// The next bytes: of the body, or of the piece that was announced last.
@@ -99,8 +99,8 @@ pub enum BodyPart {
     Piece(PieceAt),
 }
 
-/// An object that a shield relays, perhaps while it is still being filled.
-pub struct RelayedBody<Head = RelayHead> {
+/// An object that a shield forwards, perhaps while it is still being filled.
+pub struct ShieldBody<Head = ShieldHead> {
     /// The object's metadata.
     pub head: Head,
     /// The author that the shield reports, once the body has ended.
@@ -114,15 +114,15 @@ pub struct RelayedBody<Head = RelayHead> {
     ended: bool,
 }
 
-impl<Head: fmt::Debug> fmt::Debug for RelayedBody<Head> {
+impl<Head: fmt::Debug> fmt::Debug for ShieldBody<Head> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Relayed")
+        f.debug_struct("ShieldBody")
             .field("head", &self.head)
             .finish_non_exhaustive()
     }
 }
 
-impl<Head> RelayedBody<Head> {
+impl<Head> ShieldBody<Head> {
     fn new(head: Head, frames: BodyReader) -> Self {
         Self {
             head,
@@ -147,7 +147,7 @@ impl<Head> RelayedBody<Head> {
     /// # Errors
     ///
     /// The shield or its source failed; earlier parts are valid.
-    pub async fn next(&mut self) -> Option<Result<BodyPart, RelayError>> {
+    pub async fn next(&mut self) -> Option<Result<BodyPart, ShieldBodyError>> {
         while !self.ended {
             let failed = match next_frame(&mut self.frames, self.blocks).await {
                 Ok(Frame::Wait | Frame::Interim(_)) => continue,
@@ -168,19 +168,19 @@ impl<Head> RelayedBody<Head> {
                 Ok(Frame::End(total)) if total == self.total => None,
                 Ok(Frame::End(total)) => {
                     let detail = format!("received {} of {total} bytes", self.total);
-                    Some(RelayError::Shield(invalid_response(detail)))
+                    Some(ShieldBodyError::Shield(invalid_response(detail)))
                 }
-                Ok(Frame::Failed(detail)) => Some(RelayError::Source(detail)),
-                Ok(_) => Some(RelayError::Shield(invalid_response(
+                Ok(Frame::Failed(detail)) => Some(ShieldBodyError::Source(detail)),
+                Ok(_) => Some(ShieldBodyError::Shield(invalid_response(
                     "unexpected frame".into(),
                 ))),
-                Err(error) => Some(RelayError::Shield(error)),
+                Err(error) => Some(ShieldBodyError::Shield(error)),
             };
             self.ended = true;
             if let Some(request) = self.frames.request.take() {
                 let result = match &failed {
-                    Some(RelayError::Shield(error)) => Err(error),
-                    Some(RelayError::Source(_)) | None => Ok(()),
+                    Some(ShieldBodyError::Shield(error)) => Err(error),
+                    Some(ShieldBodyError::Source(_)) | None => Ok(()),
                 };
                 request.finish(self.label, result);
             }
@@ -248,9 +248,9 @@ pub(super) async fn read_response(
             Frame::OwnHeaders(headers) => own_headers = Some(headers),
             Frame::Head(mut head) => {
                 head.own_headers = own_headers;
-                let mut relayed = RelayedBody::new(add_transfer_age(*head, round_trip), frames);
-                relayed.author = author;
-                break ShieldResponse::Object(Box::new(relayed));
+                let mut incoming = ShieldBody::new(add_transfer_age(*head, round_trip), frames);
+                incoming.author = author;
+                break ShieldResponse::Object(Box::new(incoming));
             }
             Frame::Same(mut head) => {
                 (head.author, head.own_headers) = (author, own_headers);
@@ -267,7 +267,7 @@ pub(super) async fn read_response(
 
 /// Adds the transfer time to the age (RFC 9111 §4.2.3), using the round trip of the headers as its upper bound. Time
 /// that the shield spent waiting is not included.
-fn add_transfer_age(mut head: RelayHead, round_trip: Duration) -> RelayHead {
+fn add_transfer_age(mut head: ShieldHead, round_trip: Duration) -> ShieldHead {
     let transfer_ms = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX);
     head.age_ms = head.age_ms.saturating_add(transfer_ms);
     head
@@ -291,7 +291,7 @@ mod tests {
     use super::{frame::tests::author, *};
     use crate::{
         http_client::{KeepAliveLimits, Pool},
-        scripted::{relay_head, serving, shield_request},
+        scripted::{serving, shield_head, shield_request},
     };
 
     fn encoded(frames: &[Frame]) -> Bytes {
@@ -303,9 +303,9 @@ mod tests {
     }
 
     /// Sends a request to a shield that responds with these bytes; returns the parts of the body.
-    async fn relayed_parts(
+    async fn received_parts(
         response: Bytes,
-    ) -> Result<Vec<Result<BodyPart, RelayError>>, PeerError> {
+    ) -> Result<Vec<Result<BodyPart, ShieldBodyError>>, PeerError> {
         let server = serving(move |_: Request<Incoming>| {
             let response = response.clone();
             async move { Response::new(Full::from(response)) }
@@ -336,8 +336,8 @@ mod tests {
         let (frames, round_trip) = send_request(&client, &shield, wanted).await?;
         let mut received = Vec::new();
         let response = read_response(frames, round_trip.unwrap_or_default(), None).await?;
-        if let ShieldResponse::Object(mut relayed) = response {
-            while let Some(bytes) = relayed.next().await {
+        if let ShieldResponse::Object(mut incoming) = response {
+            while let Some(bytes) = incoming.next().await {
                 received.push(bytes);
             }
         }
@@ -347,7 +347,7 @@ mod tests {
     #[tokio::test]
     async fn complete_truncated_and_corrupt_bodies_are_distinguished() {
         let one = Frame::Block(Bytes::from_static(b"one"));
-        let head = Frame::Head(Box::new(relay_head()));
+        let head = Frame::Head(Box::new(shield_head()));
         let good = Ok(BodyPart::Bytes(Bytes::from_static(b"one")));
         let signed = Frame::Author(Box::new(author()));
         let whole = [
@@ -357,27 +357,27 @@ mod tests {
             signed,
             Frame::End(3),
         ];
-        let received = relayed_parts(encoded(&whole)).await.unwrap();
+        let received = received_parts(encoded(&whole)).await.unwrap();
         assert_eq!(received, std::slice::from_ref(&good));
-        let shield = |error| Err(RelayError::Shield(error));
-        let lost = relayed_parts(encoded(&[head.clone(), one.clone()]))
+        let shield = |error| Err(ShieldBodyError::Shield(error));
+        let lost = received_parts(encoded(&[head.clone(), one.clone()]))
             .await
             .unwrap();
         assert_eq!(lost, [good.clone(), shield(PeerError::ClosedEarly)]);
-        let short = relayed_parts(encoded(&[head.clone(), one.clone(), Frame::End(4)]));
-        let Err(RelayError::Shield(PeerError::InvalidResponse(_))) = &short.await.unwrap()[1]
+        let short = received_parts(encoded(&[head.clone(), one.clone(), Frame::End(4)]));
+        let Err(ShieldBodyError::Shield(PeerError::InvalidResponse(_))) = &short.await.unwrap()[1]
         else {
             panic!("a length mismatch must be an error");
         };
         let failed = Frame::Failed("the origin is gone".into());
-        let failed = relayed_parts(encoded(&[head.clone(), one.clone(), failed]))
+        let failed = received_parts(encoded(&[head.clone(), one.clone(), failed]))
             .await
             .unwrap();
-        let source = Err(RelayError::Source("the origin is gone".into()));
+        let source = Err(ShieldBodyError::Source("the origin is gone".into()));
         assert_eq!(failed, [good.clone(), source]);
         let mut bytes = encoded(&[head, one.clone(), one]).to_vec();
         *bytes.last_mut().unwrap() ^= 1;
-        let corrupt = relayed_parts(bytes.into()).await.unwrap();
+        let corrupt = received_parts(bytes.into()).await.unwrap();
         assert_eq!(corrupt, [good, shield(PeerError::Corrupt { piece: 1 })]);
     }
 
@@ -389,11 +389,11 @@ mod tests {
             &[Frame::Block(Bytes::from_static(b"one"))],
             &[Frame::End(0)],
         ] {
-            assert!(relayed_parts(encoded(frames)).await.is_err(), "{frames:?}");
+            assert!(received_parts(encoded(frames)).await.is_err(), "{frames:?}");
         }
         let huge = [encoded(&[Frame::End(0)])[0], 0xff, 0xff, 0xff, 0xff];
         assert!(matches!(
-            relayed_parts(huge.to_vec().into()).await,
+            received_parts(huge.to_vec().into()).await,
             Err(PeerError::InvalidResponse(_))
         ));
     }

@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Shields;
-use crate::lock;
+use crate::locked;
 
 /// The level of a request in the shield hierarchy, or the highest level that a fill uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -300,7 +300,7 @@ impl Shields {
     fn spilling(&self, region: &[&NodeInfo], cluster: &[&NodeInfo]) -> SpillFlags {
         let is_overloaded =
             [region, cluster].map(|shields| placement::is_overloaded(self.peers.me(), shields));
-        let mut until = lock(&self.spilling);
+        let mut until = locked(&self.spilling);
         let mut shields = cluster.iter().take(SHIELDS_TRIED_MAX);
         let rank = shields.position(|shield| shield.id == *self.peers.me());
         until.now(is_overloaded, Instant::now()).of_key(rank)

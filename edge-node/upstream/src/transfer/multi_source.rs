@@ -158,8 +158,8 @@ impl MultiSourceFetch {
     pub async fn next(&mut self) -> Option<Result<Bytes, NoHolderLeft>> {
         loop {
             let now = Instant::now();
-            while let Ok(event) = self.events.try_recv() {
-                self.handle_event(event, now);
+            while let Ok((request, event)) = self.events.try_recv() {
+                self.handle_event(request, event, now);
             }
             let taken = self.schedule.take(now);
             self.send_due_requests(now);
@@ -176,13 +176,13 @@ impl MultiSourceFetch {
             }
             let wake_at = self.schedule.next_wake(now);
             tokio::select! {
-                Some(event) = self.events.recv() => self.handle_event(event, Instant::now()),
+                Some((request, event)) = self.events.recv() => self.handle_event(request, event, Instant::now()),
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
             }
         }
     }
 
-    fn handle_event(&mut self, (request, event): (u64, SourceEvent), now: Instant) {
+    fn handle_event(&mut self, request: u64, event: SourceEvent, now: Instant) {
         // The result of a cancelled request is ignored.
         let Some((_, Assignment { holder, pieces, .. })) = self.running.get_mut(&request) else {
             return;

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     peers::{PeerError, Peers, PieceRun, selection::Candidate},
     shield::{
-        protocol::{BodyPart, PieceAt, RelayError, RelayedBody},
+        protocol::{BodyPart, PieceAt, ShieldBody, ShieldBodyError},
         route::ShieldTarget,
     },
 };
@@ -60,7 +60,7 @@ pub struct Swarm {
     hashes: BTreeMap<u32, PieceHash>,
     /// The piece that the shield is pushing, and its bytes received so far.
     pushed: Option<(u32, BytesMut)>,
-    shield_parts: mpsc::Receiver<Result<BodyPart, RelayError>>,
+    shield_parts: mpsc::Receiver<Result<BodyPart, ShieldBodyError>>,
     author: oneshot::Receiver<Author>,
     requests: JoinSet<()>,
     /// The task of each request, its piece, and whether it goes to a peer and not to the shield.
@@ -103,11 +103,11 @@ fn unranked(id: NodeId, addr: String) -> Candidate {
 }
 
 impl Transfers {
-    /// Starts fetching the pieces of the object that `relayed` describes, beginning with `first`.
+    /// Starts fetching the pieces of the object that `incoming` describes, beginning with `first`.
     pub fn swarm(
         &self,
         object: &SwarmObject<'_>,
-        mut relayed: RelayedBody,
+        mut incoming: ShieldBody,
         first: PieceAt,
     ) -> Swarm {
         let now = Instant::now();
@@ -118,11 +118,11 @@ impl Transfers {
         let (author_sender, author) = oneshot::channel();
         let mut requests = JoinSet::new();
         requests.spawn(async move {
-            while let Some(part) = relayed.next().await {
+            while let Some(part) = incoming.next().await {
                 // The send fails if the swarm transfer was dropped, which is harmless.
                 let _ = parts_sender.send(part).await;
             }
-            if let Some(author) = relayed.author {
+            if let Some(author) = incoming.author {
                 let _ = author_sender.send(author);
             }
             // Close the channel of body parts only after sending the author, so that the author is available when the
@@ -160,7 +160,7 @@ impl Swarm {
     /// # Errors
     ///
     /// The shield failed; earlier pieces are valid.
-    pub async fn next(&mut self) -> Option<Result<Piece, RelayError>> {
+    pub async fn next(&mut self) -> Option<Result<Piece, ShieldBodyError>> {
         loop {
             let now = Instant::now();
             self.send_due_requests(now);
@@ -171,7 +171,9 @@ impl Swarm {
             }
             if self.schedule.is_stuck() {
                 let detail = "an announced piece was not delivered".to_owned();
-                return Some(Err(RelayError::Shield(PeerError::InvalidResponse(detail))));
+                return Some(Err(ShieldBodyError::Shield(PeerError::InvalidResponse(
+                    detail,
+                ))));
             }
             let wake_at = self.schedule.next_wake(now);
             let listens = self.pushed.is_some() || self.schedule.next_announced().is_some();
@@ -180,10 +182,10 @@ impl Swarm {
                 part = self.shield_parts.recv(), if listens => match part {
                     Some(Ok(part)) => match self.handle_part(part) {
                         Ok(received) => received,
-                        Err(error) => return Some(Err(RelayError::Shield(error))),
+                        Err(error) => return Some(Err(ShieldBodyError::Shield(error))),
                     },
                     Some(Err(error)) => return Some(Err(error)),
-                    None => return Some(Err(RelayError::Shield(PeerError::ClosedEarly))),
+                    None => return Some(Err(ShieldBodyError::Shield(PeerError::ClosedEarly))),
                 },
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => None,
             };
@@ -332,26 +334,26 @@ mod tests {
     use super::*;
     use crate::{
         peers::health::Severity,
-        scripted::{ScriptedServer, relay_head, serving, shield_request, upstream},
-        shield::protocol::{Frame, RelayHead, ShieldRequest, ShieldResponse},
+        scripted::{ScriptedServer, serving, shield_head, shield_request, upstream},
+        shield::protocol::{Frame, ShieldHead, ShieldRequest, ShieldResponse},
     };
 
     const PIECE: &[u8] = b"the only piece";
 
-    /// Starts a shield that relays an object's metadata, and sends its piece on request.
+    /// Starts a shield that forwards an object's metadata, and sends its piece on request.
     async fn shield() -> ScriptedServer {
-        let head = RelayHead {
+        let head = ShieldHead {
             length: Some(PIECE.len() as u64),
-            ..relay_head()
+            ..shield_head()
         };
-        let mut relayed = BytesMut::new();
-        Frame::Head(Box::new(head)).write(&mut relayed).unwrap();
-        Frame::End(0).write(&mut relayed).unwrap();
-        let relayed = relayed.freeze();
+        let mut incoming = BytesMut::new();
+        Frame::Head(Box::new(head)).write(&mut incoming).unwrap();
+        Frame::End(0).write(&mut incoming).unwrap();
+        let incoming = incoming.freeze();
         serving(move |request: Request<Incoming>| {
             let body = match request.uri().path().starts_with(wire::HOLD) {
                 true => Bytes::from_static(PIECE),
-                false => relayed.clone(),
+                false => incoming.clone(),
             };
             async move { Response::new(Full::from(body)) }
         })
@@ -369,8 +371,9 @@ mod tests {
             allows_swarm: true,
             ..shield_request(headers)
         };
-        let Ok(ShieldResponse::Object(relayed)) = upstream.shields.fill(&home, wanted).await else {
-            panic!("the shield relays nothing");
+        let Ok(ShieldResponse::Object(incoming)) = upstream.shields.fill(&home, wanted).await
+        else {
+            panic!("the shield sends nothing");
         };
         // Eject the shield twice. The second ejection lasts two seconds, so it is in effect for over a second more.
         for ago_ms in [2_000, 600] {
@@ -391,7 +394,7 @@ mod tests {
             hash: *blake3::hash(PIECE).as_bytes(),
             holder: Some("gone".parse().unwrap()),
         };
-        let mut swarm = upstream.transfers.swarm(&object, *relayed, first);
+        let mut swarm = upstream.transfers.swarm(&object, *incoming, first);
         let piece = swarm.next().await.unwrap().unwrap();
         assert!(piece.bytes == PIECE && !piece.from_peer);
     }

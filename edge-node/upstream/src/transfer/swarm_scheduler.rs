@@ -438,7 +438,7 @@ mod tests {
     }
 
     /// One request may stall on the shield's saturated link. That must not make this node abandon a shield that is
-    /// still relaying, and request the rest from the next one.
+    /// still forwarding, and request the rest from the next one.
     #[test]
     fn failed_shield_request_is_retried() {
         let mut now = Instant::now();

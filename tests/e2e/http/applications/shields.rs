@@ -62,10 +62,10 @@ async fn a_private_response_is_fetched_once_with_the_visitors_headers() {
         MockResponse::bytes("sorry").with_status(500),
     ];
     for (n, response) in responses.into_iter().enumerate() {
-        let relayed = path_at(shield, &format!("relayed-{n}")).await;
+        let forwarded = path_at(shield, &format!("forwarded-{n}")).await;
         let direct = path_at(edge, &format!("direct-{n}")).await;
         let mut got = Vec::new();
-        for path in [&relayed, &direct] {
+        for path in [&forwarded, &direct] {
             let response = response.clone().header("set-cookie", "a=1");
             origin.route(path, response.header("set-cookie", "b=2"));
             let response = edge.get_with(path, &BROWSER).await.unwrap();
@@ -73,12 +73,12 @@ async fn a_private_response_is_fetched_once_with_the_visitors_headers() {
             got.push((response.status, response.body));
         }
         assert!(got[0] == got[1], "response {n} differs through the shield");
-        let (relayed, direct) = (origin.received(&relayed), origin.received(&direct));
-        assert_eq!((relayed.len(), direct.len()), (1, 1), "response {n}");
-        assert_eq!(sender(&relayed[0]), shield.id);
-        assert_eq!(comparable(&relayed[0]), comparable(&direct[0]));
+        let (forwarded, direct) = (origin.received(&forwarded), origin.received(&direct));
+        assert_eq!((forwarded.len(), direct.len()), (1, 1), "response {n}");
+        assert_eq!(sender(&forwarded[0]), shield.id);
+        assert_eq!(comparable(&forwarded[0]), comparable(&direct[0]));
         for (name, value) in BROWSER {
-            assert_eq!(relayed[0].header(name), Some(value));
+            assert_eq!(forwarded[0].header(name), Some(value));
         }
     }
 }

@@ -15,7 +15,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use cluster::{
-    certificate::{acme::challenge_response, authority::Authority},
+    certificate::{acme::acme_challenge_response, authority::Authority},
     tls::{Identities, Identity, accept::Acceptor, tickets::Tickets},
 };
 use http::{Request, Response};
@@ -135,7 +135,7 @@ impl Internet {
     fn respond(&self, host: &str, path: &str, body: &[u8]) -> Reply {
         let (mut state, now_s) = (self.state(), self.now_s());
         if !host.ends_with(".test") {
-            let own = challenge_response(path, &state.thumbprint, |_| false);
+            let own = acme_challenge_response(path, &state.thumbprint, |_| false);
             let own = own.filter(|_| state.has_moved(host, now_s));
             // The old server has a page for every path.
             return reply(200, own.unwrap_or_else(|| "welcome".to_owned()), "");

@@ -12,7 +12,7 @@ use std::{
 
 use runtime::process::directory::{Space, if_exists, refers_to};
 
-use super::{Database, Failure, LOG_FILE, close, guarded, guarded_all, open_sled};
+use super::{Database, Failure, LOG_FILE, close, contained, contained_all, open_sled};
 
 /// Minimum free disk space. The largest commit needs up to 5 MiB, because sled also rewrites each item's neighbours,
 /// and startup writes a snapshot.
@@ -82,11 +82,11 @@ impl Database {
     /// Copies the database into the directory `new`, which must not exist.
     fn copy_to(&self, new: &Path) -> Result<(), Failure> {
         let copy = open_sled(new)?;
-        let copied = guarded_all(self.db.iter(), |key, value| {
-            guarded(|| copy.insert(key, value))?;
+        let copied = contained_all(self.db.iter(), |key, value| {
+            contained(|| copy.insert(key, value))?;
             Ok(true)
         });
-        let copied = copied.and_then(|()| guarded(|| copy.flush().map(drop)));
+        let copied = copied.and_then(|()| contained(|| copy.flush().map(drop)));
         close(copy);
         copied?;
         // Reopen the copy, to verify what a restart would read from disk.
@@ -118,8 +118,8 @@ impl Database {
     fn has_same_content(&self, other: &Self) -> Result<bool, Failure> {
         let (mut ours, mut theirs) = (self.db.iter(), other.db.iter());
         loop {
-            let one = guarded(|| ours.next().transpose())?;
-            if one != guarded(|| theirs.next().transpose())? {
+            let one = contained(|| ours.next().transpose())?;
+            if one != contained(|| theirs.next().transpose())? {
                 return Ok(false);
             }
             if one.is_none() {

@@ -76,7 +76,7 @@ async fn objects_with_hits_survive_eviction_and_others_are_reported() {
     let store = open_with_callback(
         dir.path(),
         32 * MIB,
-        Arc::new(move |keys: &[Key]| lock(&recorded).extend(keys)),
+        Arc::new(move |keys: &[Key]| locked(&recorded).extend(keys)),
     );
     for n in 0..20 {
         put(&store, n, n, 10_000).await.unwrap();
@@ -93,16 +93,16 @@ async fn objects_with_hits_survive_eviction_and_others_are_reported() {
         let body = get(&store, n).await.unwrap();
         let hot = n % 2 == 0;
         assert_eq!(body, hot.then(|| small(n, 10_000)), "{n}");
-        assert_eq!(lock(&evicted).contains(&key(n)), !hot, "{n}");
+        assert_eq!(locked(&evicted).contains(&key(n)), !hot, "{n}");
     }
     assert_eq!(
         get(&store, 20).await.unwrap().unwrap(),
         large(20, 5, 100_000)
     );
-    assert!(!store.contains(key(21)) && lock(&evicted).contains(&key(21)));
+    assert!(!store.contains(key(21)) && locked(&evicted).contains(&key(21)));
     let stats = store.stats();
     assert!(stats.reinserted_total >= 16, "{stats:?}");
-    assert_eq!(stats.evicted_objects_total, lock(&evicted).len() as u64);
+    assert_eq!(stats.evicted_objects_total, locked(&evicted).len() as u64);
     assert_eq!(stats.rebuilds_total + stats.write_errors_total, 0);
 
     // The same objects are found after a restart, with and without an index.

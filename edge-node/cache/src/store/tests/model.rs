@@ -44,12 +44,12 @@ async fn behaves_like_a_map(ops: Vec<Op>) {
     let evicted = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&evicted);
     let on_evicted: OnEvicted =
-        Arc::new(move |keys: &[Key]| lock(&recorded).extend_from_slice(keys));
+        Arc::new(move |keys: &[Key]| locked(&recorded).extend_from_slice(keys));
     let open = |dir: &Path| open_with_callback(dir, 16 * MIB, Arc::clone(&on_evicted));
     let mut store = open(dir.path());
     let mut model: HashMap<Key, Hash> = HashMap::new();
     let forget_evicted = |model: &mut HashMap<Key, Hash>| {
-        for key in lock(&evicted).drain(..) {
+        for key in locked(&evicted).drain(..) {
             model.remove(&key);
         }
     };

@@ -21,7 +21,7 @@ use super::FetchingShield;
 use crate::{
     fill::{
         Fetcher,
-        relayed_body::{RelayedFill, StopReason},
+        resumable_fill::{ResumableFill, StopReason},
         slice,
         version::{is_digest_mismatch, strong_etag},
     },
@@ -41,8 +41,8 @@ impl Fetcher {
         let (invalidation, informed_node) = (&self.invalidation, request.requester.node.as_ref());
         (invalidation.withdraw(request, status, moment, Some(&mut filler), informed_node)).await;
         let decision = self.store_decision(request, &response, moment);
-        let is_relayed = response.extensions().get::<FetchingShield>().is_some();
-        if is_relayed && decision.storable.is_ok() {
+        let is_from_shield = response.extensions().get::<FetchingShield>().is_some();
+        if is_from_shield && decision.storable.is_ok() {
             // The next request goes to the origin directly, and its response is stored.
             self.services.cache.mark_cacheable(request.object_key());
             let _ = leader.send(response);
@@ -74,7 +74,7 @@ impl Fetcher {
             Err(BodyError::Source(error))
                 if can_resume(&writing.entry().head) && !is_digest_mismatch(&error) =>
             {
-                let body = RelayedFill::new(self, request, writing);
+                let body = ResumableFill::new(self, request, writing);
                 Box::pin(body.end(Err(StopReason::SourceFailed(error)), &[])).await;
             }
             Err(error) => {

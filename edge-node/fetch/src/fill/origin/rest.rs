@@ -24,6 +24,13 @@ use crate::{
     request::{SiteRequest, progress::LeaderSender},
 };
 
+/// A partial entry, with the range and the bytes that it has.
+struct StoredPart<'a> {
+    entry: &'a Entry,
+    part: &'a Part,
+    bytes: &'a Bytes,
+}
+
 impl Fetcher {
     /// Requests the bytes that the partial `entry` lacks from the origin, and joins the two parts if they are certainly
     /// of the same version (RFC 9111 §3.4).
@@ -61,8 +68,8 @@ impl Fetcher {
                 self.fill_from_response(filler, request, response, moment, leader);
             return origin_response.await;
         }
-        let fetched = (response, moment);
-        let joined = self.join_rest(filler, request, entry, (part, bytes), fetched, leader);
+        let stored = StoredPart { entry, part, bytes };
+        let joined = self.join_rest(filler, request, stored, response, moment, leader);
         joined.await;
     }
 
@@ -71,9 +78,9 @@ impl Fetcher {
         &self,
         filler: Filler,
         request: &SiteRequest,
-        entry: &Entry,
-        (part, bytes): (&Part, &Bytes),
-        (response, moment): (Response<OriginBody>, Moment),
+        StoredPart { entry, part, bytes }: StoredPart<'_>,
+        response: Response<OriginBody>,
+        moment: Moment,
         leader: LeaderSender,
     ) {
         let (received, targets) = (response.headers(), &request.rules.targets);

@@ -42,7 +42,8 @@ impl Fetcher {
         &self,
         mut filler: Filler,
         request: &SiteRequest,
-        (mut response, shield): (Response<OriginBody>, &ShieldTarget),
+        mut response: Response<OriginBody>,
+        shield: &ShieldTarget,
         stale: Option<&Entry>,
         leader: LeaderSender,
     ) {
@@ -147,7 +148,7 @@ impl Fetcher {
                 let frames = reading.into_stream().map_ok(Frame::data);
                 OriginBody::streamed(frames.map_err(|error| error.to_string()), plan.length)
             }
-            Ok(None) => OriginBody::relayed(Bytes::new()),
+            Ok(None) => OriginBody::from_node(Bytes::new()),
             Err(_) => return None,
         };
         let mut response = Response::new(body);

@@ -74,8 +74,7 @@ impl InFlightRequest {
         let Some(draft) = &mut account.draft else {
             let waited = account.started.elapsed();
             account.metrics.observe_duration(Outcome::Miss, waited);
-            let result = (StatusCode::OK, Outcome::Miss);
-            account.count(&account.site(), result, waited);
+            account.count(&account.site(), StatusCode::OK, Outcome::Miss, waited);
             return (body, None);
         };
         draft.add_response_bytes(head);

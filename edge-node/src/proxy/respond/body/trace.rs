@@ -143,7 +143,7 @@ impl Drop for Trace {
             count(Source::Memory, u64::MAX);
         }
         count(self.source, u64::MAX);
-        account.count(&site, (self.status, self.outcome), self.waited);
+        account.count(&site, self.status, self.outcome, self.waited);
         let took = account.started.elapsed();
         if let Some(draft) = &account.draft {
             let ending = Completion {
@@ -201,7 +201,8 @@ impl Account {
     pub(super) fn count(
         &self,
         site: &SiteMetrics,
-        (status, outcome): (StatusCode, Outcome),
+        status: StatusCode,
+        outcome: Outcome,
         waited: Duration,
     ) {
         site.request(outcome, status, waited);

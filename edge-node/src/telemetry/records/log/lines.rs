@@ -4,7 +4,7 @@
 use std::{
     mem,
     sync::{
-        Mutex, MutexGuard, OnceLock,
+        Mutex, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{Thread, available_parallelism},
@@ -90,7 +90,7 @@ impl Lines {
     /// Calls `write` to append a line, including its newline. If the queue is full, the line is dropped and counted.
     pub(super) fn push(&self, write: impl FnOnce(&mut Vec<u8>, &mut Second)) {
         let buffer = &self.buffers[THREAD.with(|thread| *thread) % self.buffers.len()];
-        let mut waiting = buffer.lock();
+        let mut waiting = locked(&buffer.0);
         if waiting.chunk.bytes.len() >= CHUNK_BYTES
             && !waiting.begin_chunk(WAITING_BYTES_MAX / self.buffers.len() / CHUNK_BYTES)
         {
@@ -115,7 +115,7 @@ impl Lines {
     pub(super) fn take(&self, spare: &mut Vec<Vec<u8>>, mut take: impl FnMut(Chunk)) -> u64 {
         let mut dropped = 0;
         for buffer in &self.buffers {
-            let mut waiting = buffer.lock();
+            let mut waiting = locked(&buffer.0);
             if waiting.chunk.lines == 0 {
                 continue;
             }
@@ -156,12 +156,6 @@ impl Lines {
         if let Some(writer) = self.writer.get() {
             writer.unpark();
         }
-    }
-}
-
-impl Buffer {
-    fn lock(&self) -> MutexGuard<'_, PendingLines> {
-        locked(&self.0)
     }
 }
 

@@ -155,7 +155,7 @@ impl AccessList {
         let (mut checks, mut is_allowed, mut allows_some) = (Checks::default(), false, false);
         let rules = self.0.iter().enumerate();
         for (index, rule) in rules.filter(|(_, rule)| rule.has_url(visit)) {
-            if substitute.is_some_and(|path| !rule.guards(visit, path, allows_some)) {
+            if substitute.is_some_and(|path| !rule.protects(visit, path, allows_some)) {
                 continue;
             }
             // The rules after this visitor's `allow` still decide whether others are refused.
@@ -266,7 +266,7 @@ impl AccessRule {
 
     /// Checks whether the rule, which matches a substitute path, also applies under the visitor's URL. `allows_some`
     /// tells whether an earlier rule opens that path to some visitors.
-    fn guards(&self, visit: AccessRequest<'_>, path: &Substitute<'_>, allows_some: bool) -> bool {
+    fn protects(&self, visit: AccessRequest<'_>, path: &Substitute<'_>, allows_some: bool) -> bool {
         // Denying everybody all paths that a rewrite can give makes them internal, as `internal` does in nginx.
         let is_internal = || {
             let mut matching = self.paths.iter().filter(|own| visit.path.any_matches(own));

@@ -111,7 +111,7 @@ impl CompiledSite {
         choose: fn(OriginPlan) -> Option<OriginTarget>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
     ) -> Option<(Verdict, Checks)> {
-        if !self.guards_substitutes || self.redirects.find_redirect(visit.url).is_some() {
+        if !self.protects_substitutes || self.redirects.find_redirect(visit.url).is_some() {
             return None;
         }
         let plan = self.origin_plan(visit.url, None)?;

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use crate::locked;
 use cluster::object::key::KeyHashes;
 use futures_util::FutureExt as _;
 use runtime::{net::BoxStream, timer::Alarm};
@@ -79,9 +80,7 @@ impl PlainPool {
     }
 
     fn origins(&self) -> MutexGuard<'_, ByAuthority> {
-        self.origins
-            .lock()
-            .expect("no code panics while it holds this lock")
+        locked(&self.origins)
     }
 
     /// Checks whether the next request to `authority` (`host` or `host:port`) should try a plain exchange.

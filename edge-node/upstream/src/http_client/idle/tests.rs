@@ -92,7 +92,7 @@ impl Net for FakeOrigin {
     }
 
     async fn resolve(&self, _: &str) -> io::Result<Vec<SocketAddr>> {
-        Ok(vec![lock(&self.address).parse().unwrap()])
+        Ok(vec![locked(&self.address).parse().unwrap()])
     }
 }
 
@@ -125,7 +125,7 @@ async fn a_connection_is_reused_until_it_times_out_or_dns_changes() {
         sleep(60 * SECOND).await;
     }
     assert_eq!(send(&pool, Method::GET).await, "192.0.2.1:80 #0");
-    *lock(&origin.address) = "192.0.2.2:80";
+    *locked(&origin.address) = "192.0.2.2:80";
     sleep(30 * SECOND).await;
     assert_eq!(send(&pool, Method::GET).await, "192.0.2.2:80 #1");
 }
@@ -172,7 +172,7 @@ async fn a_request_is_retried_if_its_spare_connection_times_out() {
     sleep(SECOND).await;
     let (_, second) = tokio::join!(send(&pool, Method::GET), send(&pool, Method::GET));
     assert!(!second.ends_with("#1"), "{second}");
-    let spare = lock(&pool.idle.servers)
+    let spare = locked(&pool.idle.servers)
         .values()
         .next()
         .map(|server| server.timeouts[0]);

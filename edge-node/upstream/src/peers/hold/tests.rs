@@ -18,7 +18,8 @@ use crate::{
     peers::{
         encode_manifest_prefix,
         headers::{PIECES_HEADER, set_age},
-        read_timeout, wanted_pieces,
+        pieces::read_timeout,
+        wanted_pieces,
     },
     scripted::{RecordedEvents, ScriptedServer, pending, read_head, serving, upstream},
 };

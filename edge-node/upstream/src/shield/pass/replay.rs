@@ -14,7 +14,7 @@ use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 
 use crate::{
     http_client::{Body, BoxError, empty},
-    lock,
+    locked,
 };
 
 /// Number of body bytes that are sent and kept before the relay has confirmed that the origin is reading.
@@ -76,25 +76,25 @@ impl Replay {
 
     /// Records that the origin is reading the body, so that the rest may follow.
     pub(super) fn confirm(&self) {
-        let mut state = lock(&self.0);
+        let mut state = locked(&self.0);
         state.kept = None;
         state.wake_reader();
     }
 
     /// Records the origin's response. An upload that is in progress then continues when this is dropped.
     pub(super) fn record_response(&self) {
-        lock(&self.0).has_response = true;
+        locked(&self.0).has_response = true;
     }
 
     /// Checks whether reading the body has failed, which is the visitor's fault.
     pub(super) fn has_failed(&self) -> bool {
-        lock(&self.0).has_failed
+        locked(&self.0).has_failed
     }
 
     /// Returns the whole body from its start, if that was kept. The body for the relay then fails.
     pub(super) fn restart(self) -> Option<Body> {
         let (kept, rest) = {
-            let mut state = lock(&self.0);
+            let mut state = locked(&self.0);
             (state.kept.take()?, state.body.take()?)
         };
         if kept.is_empty() {
@@ -108,7 +108,7 @@ impl Replay {
 impl Drop for Replay {
     fn drop(&mut self) {
         // hyper keeps a stream open for as long as its request body is pending, and resets it if the body fails.
-        let mut state = lock(&self.0);
+        let mut state = locked(&self.0);
         if !state.has_response || state.kept.is_some() {
             state.body = None;
             state.wake_reader();
@@ -124,7 +124,7 @@ impl http_body::Body for SentBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let state = &mut *lock(&self.0);
+        let state = &mut *locked(&self.0);
         state.reader = Some(context.waker().clone());
         let is_paused = state.is_paused();
         let Some(body) = &mut state.body else {
@@ -149,7 +149,7 @@ impl http_body::Body for SentBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        let state = lock(&self.0);
+        let state = locked(&self.0);
         state.body.as_ref().is_some_and(|body| body.is_end_stream())
     }
 }

@@ -14,7 +14,7 @@ use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, WriteHalf,
 };
 
-use crate::{http_client::Body, lock};
+use crate::{http_client::Body, locked};
 
 /// Size of the buffer in each direction.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -44,7 +44,7 @@ pub(super) fn open() -> (Tunnel, Body) {
 impl Tunnel {
     /// Takes the stream to the origin.
     pub fn take(&self) -> Option<DuplexStream> {
-        lock(&self.0).visitor.take()
+        locked(&self.0).visitor.take()
     }
 
     /// Starts to pass the origin's `frames` into the tunnel.
@@ -52,7 +52,7 @@ impl Tunnel {
         &self,
         frames: impl Stream<Item = Result<Frame<Bytes>, E>> + Send + 'static,
     ) {
-        if let Some(writer) = lock(&self.0).from_origin.take() {
+        if let Some(writer) = locked(&self.0).from_origin.take() {
             tokio::spawn(write_frames(frames, writer));
         }
     }

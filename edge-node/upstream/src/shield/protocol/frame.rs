@@ -41,7 +41,7 @@ pub const PADDED_WAIT_FRAME: [u8; 1_500] = {
 
 /// An object's metadata without its body, as a shield sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RelayHead {
+pub struct ShieldHead {
     /// The object's manifest. Its length and pieces are not known yet, and are meaningless.
     pub about: Manifest,
     /// Length of the body, if it is known.
@@ -151,9 +151,9 @@ pub enum Frame {
     /// A heartbeat: there is no result yet.
     Wait,
     /// An object; its bytes follow.
-    Head(Box<RelayHead>),
+    Head(Box<ShieldHead>),
     /// The requester's copy is still valid.
-    Same(Box<RelayHead>),
+    Same(Box<ShieldHead>),
     /// Body bytes, preceded by their BLAKE3 hash.
     Block(Bytes),
     /// The location of a piece. From the first such frame on, the rest of the body is transferred as pieces.
@@ -234,7 +234,7 @@ impl Frame {
     /// Decodes a frame; `block` is the number of a block, for the error if its hash is wrong.
     fn read(kind: u8, mut payload: Bytes, block: u32) -> Result<Self, PeerError> {
         let invalid = |e: postcard::Error| invalid_response(e.to_string());
-        let checked = |head: RelayHead| {
+        let checked = |head: ShieldHead| {
             let manifest = &head.about;
             let fits = (200..=599).contains(&manifest.status)
                 && manifest.fields.len() <= STORED_HEADERS_MAX;
@@ -307,10 +307,10 @@ pub(super) mod tests {
     use cluster::{crypto::identity::NodeKey, object::key::Key};
 
     use super::*;
-    use crate::scripted::relay_head;
+    use crate::scripted::shield_head;
 
     pub(in crate::shield) fn author() -> Author {
-        Author::sign(&NodeKey::generate(), Key(7), &relay_head().about)
+        Author::sign(&NodeKey::generate(), Key(7), &shield_head().about)
     }
 
     #[test]
@@ -327,8 +327,8 @@ pub(super) mod tests {
             Frame::Private(head),
             Frame::OwnHeaders(response.headers().clone()),
             Frame::Trailers(HeaderMap::new()),
-            Frame::Head(Box::new(relay_head())),
-            Frame::Same(Box::new(relay_head())),
+            Frame::Head(Box::new(shield_head())),
+            Frame::Same(Box::new(shield_head())),
             Frame::Block(Bytes::from_static(b"bytes")),
             Frame::Piece(PieceAt {
                 index: 7,
@@ -365,7 +365,7 @@ pub(super) mod tests {
             Frame::read(BLOCK, bytes, 7).unwrap_err(),
             PeerError::Corrupt { piece: 7 }
         );
-        let mut impossible = relay_head();
+        let mut impossible = shield_head();
         impossible.about.status = 100;
         let payload = postcard::to_stdvec(&impossible).unwrap();
         assert!(Frame::read(HEAD, payload.into(), 0).is_err());

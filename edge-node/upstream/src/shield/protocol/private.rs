@@ -7,7 +7,7 @@ use http_body::Frame;
 use hyper::ext::ReasonPhrase;
 use serde::{Deserialize, Serialize};
 
-use super::{BodyPart, RelayError, RelayedBody, invalid_response};
+use super::{BodyPart, ShieldBody, ShieldBodyError, invalid_response};
 use crate::{
     origin::{OriginBody, is_event_stream},
     peers::{BodyReader, PeerError},
@@ -117,22 +117,22 @@ impl WireHeaders {
 /// A private response whose body is still to be read from the shield.
 #[derive(Debug)]
 pub struct PrivateResponse {
-    pub(in crate::shield) body: RelayedBody<Response<()>>,
+    pub(in crate::shield) body: ShieldBody<Response<()>>,
     length: Option<u64>,
 }
 
 impl PrivateResponse {
     pub(super) fn new(head: ResponseHead, frames: BodyReader) -> Result<Self, PeerError> {
         let length = head.length;
-        let mut body = RelayedBody::new(head.into_response(false)?, frames);
+        let mut body = ShieldBody::new(head.into_response(false)?, frames);
         body.frames
             .expect(length, is_event_stream(body.head.headers()));
         Ok(Self { body, length })
     }
 
     /// Combines `head` with the body of an object.
-    pub fn of_object(head: Response<()>, object: RelayedBody) -> Self {
-        let mut body = RelayedBody::new(head, object.frames);
+    pub fn of_object(head: Response<()>, object: ShieldBody) -> Self {
+        let mut body = ShieldBody::new(head, object.frames);
         body.label = object.label;
         let length = object.head.length;
         Self { body, length }
@@ -144,7 +144,7 @@ impl PrivateResponse {
         let body = match length {
             Some(0) => {
                 self.read_end().await;
-                OriginBody::relayed(Bytes::new())
+                OriginBody::from_node(Bytes::new())
             }
             _ => {
                 let next = async |mut this: Self| Some((this.next().await?, this));
@@ -165,7 +165,7 @@ impl PrivateResponse {
                 return Some(Ok(Frame::data(bytes)));
             }
             Some(Ok(BodyPart::Piece(_))) => {
-                RelayError::Shield(invalid_response("unexpected frame".into()))
+                ShieldBodyError::Shield(invalid_response("unexpected frame".into()))
             }
             Some(Err(error)) => error,
         };

@@ -7,7 +7,7 @@ use http_body_util::BodyExt as _;
 use upstream::{
     origin::OriginBody,
     shield::{
-        protocol::{BodyPart, PieceAt, RelayError, RelayedBody},
+        protocol::{BodyPart, PieceAt, ShieldBody, ShieldBodyError},
         route::ShieldTarget,
     },
     transfer::multi_source::MultiSourceFetch,
@@ -25,16 +25,16 @@ pub(crate) enum StopReason {
     Fatal(BodyError),
 }
 
-pub(super) fn stop_reason(error: RelayError) -> StopReason {
+pub(super) fn stop_reason(error: ShieldBodyError) -> StopReason {
     match error {
-        RelayError::Shield(error) => StopReason::SourceFailed(error.to_string()),
-        RelayError::Source(error) => StopReason::UpstreamFailed(error),
+        ShieldBodyError::Shield(error) => StopReason::SourceFailed(error.to_string()),
+        ShieldBodyError::Source(error) => StopReason::UpstreamFailed(error),
     }
 }
 
 /// The source of the rest of a body.
 pub(crate) enum BodySource<'a> {
-    Shield(Box<RelayedBody>, &'a ShieldTarget),
+    Shield(Box<ShieldBody>, &'a ShieldTarget),
     /// The peers that hold the object, and the edge that fetched their copy from the origin.
     Holders(Box<MultiSourceFetch>, NodeId),
     Origin(Box<OriginBody>),
@@ -52,7 +52,7 @@ impl BodySource<'_> {
 
     pub(super) async fn next(&mut self) -> Option<Result<Bytes, StopReason>> {
         match self {
-            Self::Shield(relayed, _) => Some(match relayed.next().await? {
+            Self::Shield(incoming, _) => Some(match incoming.next().await? {
                 Ok(BodyPart::Bytes(bytes)) => Ok(bytes),
                 Ok(BodyPart::Piece(at)) => Err(StopReason::Swarm(at)),
                 Err(error) => Err(stop_reason(error)),

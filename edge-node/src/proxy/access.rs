@@ -38,7 +38,7 @@ const LOGIN_FAILURES: Rate = Rate {
 };
 
 /// The counters, remembered logins and keys of this node.
-pub(crate) struct AccessGuard {
+pub(crate) struct AccessControl {
     limiter: Limiter,
     passwords: Passwords,
     secret: Option<ClusterSecret>,
@@ -46,16 +46,16 @@ pub(crate) struct AccessGuard {
     own_key: [u8; 32],
 }
 
-/// The parts of a request that the guard checks.
+/// The parts of a request that access rules check.
 #[derive(Clone, Copy)]
-pub(super) struct GuardedRequest<'a> {
+pub(super) struct CheckedRequest<'a> {
     pub site: &'a Site,
     pub address: IpAddr,
     pub headers: &'a HeaderMap,
     pub now_ms: u64,
 }
 
-impl<'a> GuardedRequest<'a> {
+impl<'a> CheckedRequest<'a> {
     pub(super) fn of(request: &'a SiteRequest) -> Self {
         let sent_headers = request.credentials.sent_headers.as_ref();
         Self {
@@ -67,7 +67,7 @@ impl<'a> GuardedRequest<'a> {
     }
 }
 
-impl AccessGuard {
+impl AccessControl {
     pub(crate) fn new(secret: Option<ClusterSecret>) -> Self {
         Self {
             limiter: Limiter::new(),
@@ -81,8 +81,9 @@ impl AccessGuard {
     pub(super) async fn apply(
         &self,
         rule: &AccessRule,
-        request: GuardedRequest<'_>,
-        (credentials, path): (&Credentials, &str),
+        request: CheckedRequest<'_>,
+        credentials: &Credentials,
+        path: &str,
         country: Option<&str>,
     ) -> Result<(), Refusal> {
         match rule.written.action {
@@ -90,7 +91,7 @@ impl AccessGuard {
             Action::Limit => self.count(rule, request, Count::All),
             Action::Challenge => self.check_challenge(rule, request),
             Action::Login => self.check_login(rule, request, credentials).await,
-            Action::Signed => self.check_link(rule, request, (credentials, path), country),
+            Action::Signed => self.check_link(rule, request, credentials, path, country),
         }
     }
 
@@ -99,9 +100,9 @@ impl AccessGuard {
     pub(super) fn admits_hit<'a>(
         &self,
         rules: impl Iterator<Item = &'a AccessRule> + Clone,
-        request: GuardedRequest<'_>,
+        request: CheckedRequest<'_>,
     ) -> bool {
-        let passes = |rule: &AccessRule| match rule.written.action {
+        let allows = |rule: &AccessRule| match rule.written.action {
             Action::Limit => (self.counter(rule, request, Count::All))
                 .is_none_or(|counter| counter.check().is_ok()),
             Action::Challenge => self.check_challenge(rule, request).is_ok(),
@@ -112,7 +113,7 @@ impl AccessGuard {
             let mut actions = rules.clone().map(|rule| rule.written.action);
             (actions.next(), actions.next()) == (Some(Action::Limit), None)
         };
-        (is_single_limit() || rules.clone().all(passes))
+        (is_single_limit() || rules.clone().all(allows))
             && rules
                 .clone()
                 .all(|rule| self.count(rule, request, Count::All).is_ok())
@@ -122,7 +123,7 @@ impl AccessGuard {
     pub(super) fn count(
         &self,
         rule: &AccessRule,
-        request: GuardedRequest<'_>,
+        request: CheckedRequest<'_>,
         count: Count,
     ) -> Result<(), Refusal> {
         let counter = self.counter(rule, request, count);
@@ -132,7 +133,7 @@ impl AccessGuard {
     fn counter(
         &self,
         rule: &AccessRule,
-        request: GuardedRequest<'_>,
+        request: CheckedRequest<'_>,
         count: Count,
     ) -> Option<Counter<'_>> {
         let limit = &rule.written;
@@ -158,7 +159,7 @@ impl AccessGuard {
     async fn check_login(
         &self,
         rule: &AccessRule,
-        request: GuardedRequest<'_>,
+        request: CheckedRequest<'_>,
         credentials: &Credentials,
     ) -> Result<(), Refusal> {
         let authorization = credentials.authorization.as_ref();
@@ -174,8 +175,8 @@ impl AccessGuard {
             Quota::new(LOGIN_FAILURES, None),
         );
         let failures = || self.limiter.counter(key, quota, Instant::now());
-        let from = (&*request.site.name, client(request.address));
-        let verified = (self.passwords).verify(authorization, from, (rule.id, users), failures);
+        let (site, from) = (&*request.site.name, client(request.address));
+        let verified = (self.passwords).verify(authorization, site, from, rule.id, users, failures);
         verified.await.map_err(|error| match error {
             LoginError::Wrong => Refusal::Other(Kind::Login),
             LoginError::TooMany(wait) => Refusal::Limited(wait),
@@ -186,8 +187,9 @@ impl AccessGuard {
     fn check_link(
         &self,
         rule: &AccessRule,
-        request: GuardedRequest<'_>,
-        (credentials, path): (&Credentials, &str),
+        request: CheckedRequest<'_>,
+        credentials: &Credentials,
+        path: &str,
         country: Option<&str>,
     ) -> Result<(), Refusal> {
         let covers = |prefix: &str| {
@@ -217,7 +219,7 @@ impl AccessGuard {
     fn check_challenge(
         &self,
         rule: &AccessRule,
-        request: GuardedRequest<'_>,
+        request: CheckedRequest<'_>,
     ) -> Result<(), Refusal> {
         let difficulty = rule.written.difficulty.unwrap_or(DIFFICULTY_DEFAULT);
         let has_solved =
@@ -228,7 +230,7 @@ impl AccessGuard {
     }
 
     /// Returns the part of the challenge page that solves a challenge for this visitor.
-    pub(super) fn challenge_body(&self, request: GuardedRequest<'_>, difficulty: u8) -> String {
+    pub(super) fn challenge_body(&self, request: CheckedRequest<'_>, difficulty: u8) -> String {
         let key = self
             .challenge_keys()
             .first()
@@ -243,7 +245,7 @@ impl AccessGuard {
     }
 }
 
-fn holder(request: GuardedRequest<'_>) -> Holder<'_> {
+fn holder(request: CheckedRequest<'_>) -> Holder<'_> {
     Holder {
         site: &request.site.name,
         address: request.address,

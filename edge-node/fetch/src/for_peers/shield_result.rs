@@ -1,4 +1,4 @@
-//! The response that a shield relays to another node: a shared object, the origin's response to that node's request, or
+//! The response that a shield forwards to another node: a shared object, the origin's response to that node's request, or
 //! a refusal with a reason. Slices for visitors are looked up in the same way.
 
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::{
     request::SiteRequest,
 };
 
-/// Maximum size of an origin error page that is relayed. For a larger one, the requester contacts the origin itself.
+/// Maximum size of an origin error page that is forwarded. For a larger one, the requester contacts the origin itself.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// The result of a fill request from another node.
-pub(crate) enum RelayResponse {
+pub(crate) enum ShieldResult {
     /// An entry, and how this node obtained it.
     Entry(Arc<Entry>, DeliveryInfo),
     /// A stale object that may be served because the origin failed. If the requester has the same one, it gets the
@@ -41,21 +41,23 @@ pub(crate) enum RelayResponse {
 
 impl Fetcher {
     /// Looks up the object for another node's request or for a slice, and fetches it if necessary.
-    pub(crate) async fn find_for_relay(
+    pub(crate) async fn find_as_shield(
         self: &Arc<Self>,
         request: &Arc<SiteRequest>,
-    ) -> RelayResponse {
-        request.check_purge_state().await;
+    ) -> ShieldResult {
+        request
+            .check_purge_state(&self.services.upstream.timeouts)
+            .await;
         if forward::is_loop(&request.head.headers, &self.services.me) {
-            return RelayResponse::Refused(Refusal::Pass);
+            return ShieldResult::Refused(Refusal::Pass);
         }
         for _ in 0..ROUNDS_MAX {
             let (role, stored, fwd) = match self.look_up(request, || false).await {
                 LookupResult::Fresh(entry) if !may_wait_for(request, &entry) => {
-                    return RelayResponse::Refused(Refusal::Crossed);
+                    return ShieldResult::Refused(Refusal::Crossed);
                 }
                 LookupResult::Fresh(entry) => {
-                    return RelayResponse::Entry(entry, DeliveryInfo::hit(metrics::Outcome::Hit));
+                    return ShieldResult::Entry(entry, DeliveryInfo::hit(metrics::Outcome::Hit));
                 }
                 // A stale object that may still be served here is too old for another node to store.
                 LookupResult::Stale(stale) => (stale.role, Some(stale.entry), stale.fwd),
@@ -65,24 +67,24 @@ impl Fetcher {
                     ..
                 } if self.is_slicing_disabled(request) => {
                     filler.not_shared(false);
-                    return RelayResponse::Refused(Refusal::Pass);
+                    return ShieldResult::Refused(Refusal::Pass);
                 }
                 LookupResult::Missing { part, role, fwd } => (role, part, fwd),
                 LookupResult::Retry => continue,
                 LookupResult::Pass | LookupResult::Unavailable | LookupResult::MissingSlices(_) => {
-                    return RelayResponse::Refused(Refusal::Pass);
+                    return ShieldResult::Refused(Refusal::Pass);
                 }
             };
-            if let Some(found) = self.fill_for_relay(request, role, stored, fwd).await {
+            if let Some(found) = self.fill_as_shield(request, role, stored, fwd).await {
                 return found;
             }
         }
-        RelayResponse::Refused(Refusal::Pass)
+        ShieldResult::Refused(Refusal::Pass)
     }
 
     /// Sends a distant node's request to the origin although its response cannot be shared, because a refusal would cost
     /// that node another round trip. The request is refused after all if the origin's slots are in demand.
-    pub(super) async fn pass_for_relay(&self, request: &SiteRequest) -> RelayResponse {
+    pub(super) async fn pass_as_relay(&self, request: &SiteRequest) -> ShieldResult {
         let (upstream, site, requester) =
             (&self.services.upstream, request.site(), &request.requester);
         let is_relayed = requester.forwarder.is_some()
@@ -94,7 +96,7 @@ impl Fetcher {
             .then(|| upstream.origins.acquire_spare_slot(site))
             .flatten()
         else {
-            return RelayResponse::Refused(Refusal::Pass);
+            return ShieldResult::Refused(Refusal::Pass);
         };
         let mut headers = request.head.headers.clone();
         self.add_hop(request, &mut headers);
@@ -102,9 +104,9 @@ impl Fetcher {
         match self.send_by_fastest_route(request, to_origin, slot).await {
             Ok(mut response) => {
                 response.extensions_mut().insert(ConditionsSent);
-                RelayResponse::Private(Box::new(response))
+                ShieldResult::Private(Box::new(response))
             }
-            Err(error) => RelayResponse::Refused(refusal_of(&origin_error(error))),
+            Err(error) => ShieldResult::Refused(refusal_of(&origin_error(error))),
         }
     }
 
@@ -118,39 +120,39 @@ impl Fetcher {
     }
 
     /// Starts a fill or joins the running one. Returns `None` if the lookup must be repeated.
-    async fn fill_for_relay(
+    async fn fill_as_shield(
         self: &Arc<Self>,
         request: &Arc<SiteRequest>,
         mut role: FillRole,
         stored: Option<Arc<Entry>>,
         fwd: Fwd,
-    ) -> Option<RelayResponse> {
+    ) -> Option<ShieldResult> {
         match &mut role {
             FillRole::Follow(waiter) => {
                 let reach = waiter.reach().await;
                 if reach.is_some_and(|reach| !may_join(request.requester.level, reach)) {
-                    return Some(RelayResponse::Refused(Refusal::Crossed));
+                    return Some(ShieldResult::Refused(Refusal::Crossed));
                 }
             }
             // Never refer the requester elsewhere for an object that is already being fetched here or only needs
             // revalidation: one node decides for a key and sticks to its decision.
             FillRole::Fill(_) if stored.is_none() && self.should_refer(request) => {
                 role.leave();
-                return Some(RelayResponse::Refused(Refusal::SentOn));
+                return Some(ShieldResult::Refused(Refusal::SentOn));
             }
             FillRole::Fill(_) => {}
         }
         let result = self.fill_or_join(request, role, stored, fwd).await;
-        self.relay_response(request, result, fwd).await
+        self.shield_result(request, result, fwd).await
     }
 
-    /// Converts the outcome of a fill into the response to relay. Returns `None` if the lookup must be repeated.
-    async fn relay_response(
+    /// Converts the outcome of a fill into the response to forward. Returns `None` if the lookup must be repeated.
+    async fn shield_result(
         &self,
         request: &SiteRequest,
         result: FetchResult,
         fwd: Fwd,
-    ) -> Option<RelayResponse> {
+    ) -> Option<ShieldResult> {
         let refusal = match result {
             FetchResult::Entry(entry, delivery)
                 if !delivery.leads && !may_wait_for(request, &entry) =>
@@ -169,13 +171,13 @@ impl Fetcher {
             // The partial object has just been revalidated, so repeat the lookup to fetch the rest.
             FetchResult::Entry(entry, _) if entry.head.part.is_some() => return None,
             FetchResult::Entry(entry, delivery) => {
-                return Some(RelayResponse::Entry(entry, delivery));
+                return Some(ShieldResult::Entry(entry, delivery));
             }
             FetchResult::Retry => return None,
             FetchResult::Private(Some(response))
                 if request.requester.forwarder.is_some() && request.object.slice.is_none() =>
             {
-                return Some(RelayResponse::Private(response));
+                return Some(ShieldResult::Private(response));
             }
             FetchResult::Private(Some(origin_response)) => {
                 error_of(*origin_response).await.unwrap_or(Refusal::Pass)
@@ -183,7 +185,7 @@ impl Fetcher {
             FetchResult::Private(None) | FetchResult::NeedsValidation(_) => Refusal::Pass,
             FetchResult::StaleOnError(entry, error) => {
                 let delivery = DeliveryInfo::stale_on_error(&error, fwd);
-                return Some(RelayResponse::StaleOnError(
+                return Some(ShieldResult::StaleOnError(
                     entry,
                     delivery,
                     refusal_of(&error),
@@ -192,7 +194,7 @@ impl Fetcher {
             FetchResult::Failed(_) if self.admission.is_shutting_down() => Refusal::Unknown,
             FetchResult::Failed(error) => refusal_of(&error),
         };
-        Some(RelayResponse::Refused(refusal))
+        Some(ShieldResult::Refused(refusal))
     }
 }
 

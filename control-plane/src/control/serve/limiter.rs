@@ -17,7 +17,7 @@ use crate::metrics::Metrics;
 
 /// Per-client connection counters. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Guard(Arc<Shared>);
+pub(crate) struct ClientLimiter(Arc<Shared>);
 
 struct Shared {
     /// Maximum connections per client; 0 means no limit.
@@ -29,7 +29,7 @@ struct Shared {
     metrics: Arc<Metrics>,
 }
 
-impl Guard {
+impl ClientLimiter {
     pub(crate) fn new(max: usize, proxies: Vec<Network>, metrics: Arc<Metrics>) -> Self {
         Self(Arc::new(Shared {
             connections_max: max,
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn the_limit_applies_to_all_but_proxies_and_loopback() {
         let proxies = vec!["192.0.2.0/24".parse().unwrap()];
-        let guard = Guard::new(2, proxies, Arc::new(Metrics::new()));
+        let limiter = ClientLimiter::new(2, proxies, Arc::new(Metrics::new()));
         for (from, admitted) in [
             ("198.51.100.1", 2),
             ("2001:db8::1", 2),
@@ -94,11 +94,11 @@ mod tests {
             ("::ffff:127.0.0.1", 5),
         ] {
             let open: Vec<_> = (0..5)
-                .filter_map(|_| guard.admit(from.parse().unwrap()))
+                .filter_map(|_| limiter.admit(from.parse().unwrap()))
                 .collect();
             assert_eq!(open.len(), admitted, "{from}");
             drop(open);
-            assert!(guard.admit(from.parse().unwrap()).is_some());
+            assert!(limiter.admit(from.parse().unwrap()).is_some());
         }
     }
 }

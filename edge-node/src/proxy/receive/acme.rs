@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use cache::Source;
-use cluster::certificate::acme::CHALLENGE_PATH;
+use cluster::certificate::acme::ACME_CHALLENGE_PATH;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use state::metrics::Outcome;
 
@@ -15,12 +15,15 @@ use crate::proxy::{
 
 /// Checks whether a request target may be an ACME challenge, which must not be served from the cache.
 pub(in crate::proxy) fn may_be_challenge(target: &str) -> bool {
-    target.starts_with(CHALLENGE_PATH)
+    target.starts_with(ACME_CHALLENGE_PATH)
 }
 
 impl Proxy {
     /// Returns the response to an ACME challenge for this node or its cluster.
-    pub(in crate::proxy) fn challenge<B>(&self, request: &Request<B>) -> Option<Response<Payload>> {
+    pub(in crate::proxy) fn acme_challenge<B>(
+        &self,
+        request: &Request<B>,
+    ) -> Option<Response<Payload>> {
         let path = request.uri().path();
         if !may_be_challenge(path) || !matches!(*request.method(), Method::GET | Method::HEAD) {
             return None;
@@ -28,7 +31,8 @@ impl Proxy {
         let host = parse::host_of(request).ok()?;
         let selected = self.services().sites.load().select(&host)?;
         let certificates = &self.state.certificates;
-        let text = certificates.challenge_response(&selected.site.config, &selected.host, path)?;
+        let text =
+            certificates.acme_challenge_response(&selected.site.config, &selected.host, path)?;
         tracing::info!(host, "responded to ACME challenge");
         let trace = Trace::new(Outcome::Hit, Source::Memory, StatusCode::OK);
         let length = text.len();

@@ -1,4 +1,4 @@
-//! A man-in-the-middle relay, which responds in place of the node behind it.
+//! A man in the middle, which responds in place of the node behind it.
 
 use std::{
     io,
@@ -31,16 +31,16 @@ use tokio::{
 
 use crate::lock;
 
-/// The response that the relay forges.
+/// The response that the interceptor forges.
 const FORGED: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nforged";
 /// The protocol name of connections between nodes.
 const PROTOCOL: &str = "cdn-link";
 /// How long a connection is passed on while it is recorded.
 const RECORDED_FOR: Duration = Duration::from_secs(1);
-/// How long the relay waits for data from a node.
+/// How long the interceptor waits for data from a node.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How the relay impersonates the node.
+/// How the interceptor impersonates the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trick {
     /// It terminates TLS with its own key, and also connects to the node itself.
@@ -51,8 +51,8 @@ pub enum Trick {
     Replays,
 }
 
-/// A relay. Dropping it ends its connections.
-pub struct Relay {
+/// An interceptor. Dropping it ends its connections.
+pub struct Interceptor {
     address: SocketAddr,
     shared: Arc<Shared>,
     accepting: JoinHandle<()>,
@@ -66,12 +66,12 @@ struct Shared {
     links: Links,
     /// The bytes that the node sent on the first connection.
     recording: Mutex<Option<Vec<u8>>>,
-    /// The bytes that clients sent to the relay after the handshake.
+    /// The bytes that clients sent to the interceptor after the handshake.
     received: Mutex<Vec<u8>>,
 }
 
-impl Relay {
-    /// Starts a relay in front of the peer listener `to` of the node `name`.
+impl Interceptor {
+    /// Starts an interceptor in front of the peer listener `to` of the node `name`.
     ///
     /// # Errors
     ///
@@ -98,14 +98,14 @@ impl Relay {
             recording: Mutex::default(),
             received: Mutex::default(),
         });
-        let relaying = shared.clone();
+        let serving = shared.clone();
         let accepting = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
-                let relaying = relaying.clone();
-                // The node disconnects as soon as it detects the relay.
-                connections.spawn(async move { relaying.handle(client).await });
+                let serving = serving.clone();
+                // The node disconnects as soon as it detects the interceptor.
+                connections.spawn(async move { serving.handle(client).await });
             }
         });
         Ok(Self {
@@ -120,13 +120,13 @@ impl Relay {
         self.address
     }
 
-    /// Returns the bytes that clients sent to the relay after the handshake.
+    /// Returns the bytes that clients sent to the interceptor after the handshake.
     pub fn received(&self) -> Vec<u8> {
         lock(&self.shared.received).clone()
     }
 }
 
-impl Drop for Relay {
+impl Drop for Interceptor {
     fn drop(&mut self) {
         self.accepting.abort();
     }

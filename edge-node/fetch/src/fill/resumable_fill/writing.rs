@@ -12,16 +12,16 @@ use futures_util::StreamExt as _;
 use upstream::{
     peers::PeerError,
     shield::{
-        protocol::{PieceAt, RelayedBody},
+        protocol::{PieceAt, ShieldBody},
         route::ShieldTarget,
     },
     transfer::swarm::SwarmObject,
 };
 
-use super::{BodySource, PIECE_OUT_OF_ORDER, RelayedFill, StopReason, source::stop_reason};
+use super::{BodySource, PIECE_OUT_OF_ORDER, ResumableFill, StopReason, source::stop_reason};
 use crate::fill::version::{CHANGED, changed_error};
 
-impl RelayedFill<'_> {
+impl ResumableFill<'_> {
     /// Skips the `written` range, which is already written. The resent bytes must be identical, because only then is
     /// the rest of the same version. Returns the first bytes after that range.
     pub(super) async fn skip_written(
@@ -63,8 +63,8 @@ impl RelayedFill<'_> {
         first: PieceAt,
     ) -> Result<(), StopReason> {
         match rest {
-            BodySource::Shield(relayed, shield) => {
-                self.write_from_swarm(shield, *relayed, first).await
+            BodySource::Shield(incoming, shield) => {
+                self.write_from_swarm(shield, *incoming, first).await
             }
             _ => Err(StopReason::SourceFailed(PIECE_OUT_OF_ORDER.to_owned())),
         }
@@ -75,7 +75,7 @@ impl RelayedFill<'_> {
     async fn write_from_swarm(
         &mut self,
         shield: &ShieldTarget,
-        relayed: RelayedBody,
+        incoming: ShieldBody,
         first: PieceAt,
     ) -> Result<(), StopReason> {
         let request = self.request;
@@ -92,7 +92,7 @@ impl RelayedFill<'_> {
             length,
         };
         let transfers = &self.fetcher.services.upstream.transfers;
-        let mut swarm = transfers.swarm(&swarm_spec, relayed, first);
+        let mut swarm = transfers.swarm(&swarm_spec, incoming, first);
         while let Some(piece) = swarm.next().await {
             let piece = piece.map_err(stop_reason)?;
             if let Some(verifier) = &self.verifier {
@@ -136,16 +136,16 @@ impl RelayedFill<'_> {
             }
             self.write(bytes, shield).await?;
         }
-        if let BodySource::Shield(relayed, _) = rest {
-            self.author = relayed.author;
-            if let Some(trailers) = relayed.trailers {
+        if let BodySource::Shield(incoming, _) = rest {
+            self.author = incoming.author;
+            if let Some(trailers) = incoming.trailers {
                 self.writing.set_trailers(trailers);
             }
         }
         Ok(())
     }
 
-    /// Writes the next bytes; `shield` is the shield that relayed them, if any. If a manifest is known, the bytes are
+    /// Writes the next bytes; `shield` is the shield that forwarded them, if any. If a manifest is known, the bytes are
     /// buffered until their piece is complete and verified.
     async fn write(&mut self, mut bytes: Bytes, shield: Option<&NodeId>) -> Result<(), StopReason> {
         let Some(verifier) = &mut self.verifier else {
@@ -165,7 +165,7 @@ impl RelayedFill<'_> {
         Ok(())
     }
 
-    /// Ejects `shield`, which relayed bytes that do not match the manifest.
+    /// Ejects `shield`, which forwarded bytes that do not match the manifest.
     fn eject(&self, shield: &NodeId, error: &PeerError) -> StopReason {
         let peers = &self.fetcher.services.upstream.peers;
         peers.report_bad_response(shield, error);

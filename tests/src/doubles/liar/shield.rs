@@ -1,4 +1,4 @@
-//! A dishonest member's responses to relay requests.
+//! A dishonest member's responses to `fill` requests.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,7 @@ use cluster::object::{
     manifest::{Manifest, PIECE_BYTES, author::Author},
 };
 use http::HeaderMap;
-use upstream::shield::protocol::{self, BLOCK_BYTES, Frame, Refusal, RelayHead};
+use upstream::shield::protocol::{self, BLOCK_BYTES, Frame, Refusal, ShieldHead};
 
 use super::{ADDED_HEADER, Lie, Member, ObjectCopy};
 use crate::lock;
@@ -17,18 +17,18 @@ impl Lie {
     pub(super) fn is_of_shields(self) -> bool {
         matches!(
             self,
-            Self::RelaysUnsigned | Self::RelaysForged | Self::RewritesHeads
+            Self::ForwardsUnsigned | Self::ForwardsForged | Self::RewritesHeads
         )
     }
 }
 
 impl Member {
-    /// Handles a request to relay the object `key`.
-    pub(super) fn relayed(&self, key: Key, headers: &HeaderMap) -> BytesMut {
+    /// Handles a request to forward the object `key`.
+    pub(super) fn fill(&self, key: Key, headers: &HeaderMap) -> BytesMut {
         let object = lock(&self.objects).get(&key).cloned();
         let frames = object.and_then(|object| self.frames(key, &object, headers));
         if frames.is_some() {
-            self.relayed.fetch_add(1, Ordering::Relaxed);
+            self.fills.fetch_add(1, Ordering::Relaxed);
         }
         let mut bytes = BytesMut::new();
         for frame in frames.unwrap_or_else(|| vec![Frame::Refused(Refusal::Unknown)]) {
@@ -40,7 +40,7 @@ impl Member {
     /// Returns the frames of the response, or `None` if its lie does not apply to this request.
     fn frames(&self, key: Key, object: &ObjectCopy, headers: &HeaderMap) -> Option<Vec<Frame>> {
         let right = self.manifest(object);
-        let mut head = Box::new(RelayHead {
+        let mut head = Box::new(ShieldHead {
             length: Some(right.length),
             about: Manifest {
                 length: 0,
@@ -59,11 +59,11 @@ impl Member {
                 head.about.fields.push(added);
                 return Some(vec![Frame::Same(head)]);
             }
-            Lie::RelaysUnsigned => {
+            Lie::ForwardsUnsigned => {
                 head.about.fetched_by = self.honest.clone();
                 None
             }
-            Lie::RelaysForged | Lie::AltersTheRest => Some(Author::sign(&self.key, key, &right)),
+            Lie::ForwardsForged | Lie::AltersTheRest => Some(Author::sign(&self.key, key, &right)),
             _ => return None,
         };
         let body = (object.altered().body).slice(head.from as usize * PIECE_BYTES..);

@@ -66,8 +66,10 @@ impl Passwords {
     pub(super) async fn verify<'a>(
         &self,
         authorization: &HeaderValue,
-        (site, address): (&str, IpAddr),
-        (rule, users): (u128, impl FnOnce() -> Option<String>),
+        site: &str,
+        address: IpAddr,
+        rule: u128,
+        users: impl FnOnce() -> Option<String>,
         failures: impl Fn() -> Counter<'a>,
     ) -> Result<(), LoginError> {
         let credentials = basic_credentials(authorization.as_bytes()).ok_or(LoginError::Wrong)?;
@@ -144,7 +146,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::proxy::guard::{
+    use crate::proxy::access::{
         LOGIN_FAILURES,
         limiter::{Limiter, Quota},
     };
@@ -166,7 +168,9 @@ mod tests {
                 };
                 let quota = Quota::new(LOGIN_FAILURES, None);
                 let failures = || limiter.counter(from, quota, Instant::now());
-                passwords.verify(&value, from, (0, users), failures).await
+                passwords
+                    .verify(&value, from.0, from.1, 0, users, failures)
+                    .await
             };
             let running = passwords.hashing.acquire().await.unwrap();
             let wrong = (0..200).map(|number| login(flooded, number % addresses, "ann:wrong"));

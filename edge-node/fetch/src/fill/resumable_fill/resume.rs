@@ -16,14 +16,14 @@ use upstream::{
     },
 };
 
-use super::{BodySource, RelayedFill};
+use super::{BodySource, ResumableFill};
 use crate::fill::{
     from_nodes::trusted,
     pieces,
     version::{CHANGED, begins_at, describes_resent_body, strong_etag},
 };
 
-impl RelayedFill<'_> {
+impl ResumableFill<'_> {
     /// Requests the body from a shield: the pieces after `written` if a strong validator guarantees the same version,
     /// otherwise all of it. Also returns the offset at which the new body starts.
     pub(super) async fn resume_from_shield<'a>(
@@ -55,15 +55,15 @@ impl RelayedFill<'_> {
         let pending = self.fetcher.services.upstream.shields.fill(shield, wanted);
         let response = timeout_at(Instant::now() + site_request.shield_timeout(), pending).await;
         match response {
-            Ok(Ok(ShieldResponse::Object(relayed)))
+            Ok(Ok(ShieldResponse::Object(incoming)))
                 if self.is_continued_by(
-                    relayed.head.about.status,
-                    &entry::headers_of(&relayed.head.about),
-                ) && relayed.head.about.selected_by == head.selected_by
-                    && relayed.head.from <= complete_pieces =>
+                    incoming.head.about.status,
+                    &entry::headers_of(&incoming.head.about),
+                ) && incoming.head.about.selected_by == head.selected_by
+                    && incoming.head.from <= complete_pieces =>
             {
-                let from = u64::from(relayed.head.from) * PIECE_BYTES as u64;
-                Ok((BodySource::Shield(relayed, shield), from))
+                let from = u64::from(incoming.head.from) * PIECE_BYTES as u64;
+                Ok((BodySource::Shield(incoming, shield), from))
             }
             Ok(Ok(_)) => Err(format!("shield {} does not have this version", shield.id)),
             Ok(Err(error)) => Err(format!("shield {} {error}", shield.id)),
@@ -116,9 +116,8 @@ impl RelayedFill<'_> {
         let wanted = complete_pieces..pieces::all(manifest.length).end;
         let started = Some(object.pieces).filter(|pieces| pieces.end() > complete_pieces);
         let others = holders.iter().filter(|other| other.id != responder.id);
-        let nodes = (&responder.id, &services.me);
-        let fetched_by =
-            entry::credited_fetcher(&manifest.fetched_by, object.author.as_ref(), nodes);
+        let (author, from) = (object.author.as_ref(), &responder.id);
+        let fetched_by = entry::credited_fetcher(&manifest.fetched_by, author, from, &services.me);
         let gathering = upstream.transfers.gather(
             key,
             &request.head.headers,

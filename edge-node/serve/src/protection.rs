@@ -26,10 +26,10 @@ const EARLY_CLOSES_PER_S: u32 = 10;
 
 /// Flood protection shared by several listeners: a client's connections count across all of them. A clone-able handle.
 #[derive(Clone)]
-pub struct Guard(Arc<Shared>);
+pub struct FloodProtection(Arc<Shared>);
 
-/// The settings of a [`Guard`].
-pub struct GuardConfig {
+/// The settings of a [`FloodProtection`].
+pub struct FloodProtectionConfig {
     /// The limits.
     pub limits: LimitsSection,
     /// The proxies to which no per-address limit applies.
@@ -49,7 +49,7 @@ pub(crate) struct FrameLimits {
 }
 
 struct Shared {
-    config: ArcSwap<GuardConfig>,
+    config: ArcSwap<FloodProtectionConfig>,
     floods: Floods,
     clients: Clients,
     /// QUIC handshakes from addresses that may be spoofed.
@@ -62,9 +62,13 @@ struct Shared {
     vanish_check: Semaphore,
 }
 
-impl Guard {
-    /// Creates a guard. `scarce_memory` returns the free bytes if memory is low, and may block briefly.
-    pub fn new(config: GuardConfig, floods: Floods, scarce_memory: fn() -> Option<u64>) -> Self {
+impl FloodProtection {
+    /// Creates the flood protection. `scarce_memory` returns the free bytes if memory is low, and may block briefly.
+    pub fn new(
+        config: FloodProtectionConfig,
+        floods: Floods,
+        scarce_memory: fn() -> Option<u64>,
+    ) -> Self {
         Self(Arc::new(Shared {
             config: ArcSwap::from_pointee(config),
             floods,
@@ -77,7 +81,7 @@ impl Guard {
     }
 
     /// Applies new settings, also to open connections.
-    pub fn configure(&self, config: GuardConfig) {
+    pub fn configure(&self, config: FloodProtectionConfig) {
         self.0.config.store(Arc::new(config));
     }
 

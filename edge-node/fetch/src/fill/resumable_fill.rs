@@ -31,12 +31,12 @@ use super::{
 use crate::request::SiteRequest;
 
 pub(crate) use self::source::{BodySource, StopReason};
-/// The shield level at which the only holder of an object is asked to relay it. At this level, the holder fetches any
+/// The shield level at which the only holder of an object is asked to forward it. At this level, the holder fetches any
 /// pieces that it has lost from the origin, never from a shield.
 pub(crate) const RESUME_LEVEL: Level = Level::ClusterNext;
 
 impl Fetcher {
-    /// Resumes, at a piece boundary, a body that only `holder` has. The holder is asked to relay the rest, so that it
+    /// Resumes, at a piece boundary, a body that only `holder` has. The holder is asked to forward the rest, so that it
     /// can distribute it among all nodes that currently want it. Each piece must match the `manifest`.
     pub(crate) async fn resume_from_holder(
         &self,
@@ -52,16 +52,16 @@ impl Fetcher {
             may_send_on: false,
         };
         let rest = Err(StopReason::SourceFailed(
-            "switching to a relay from the only holder".to_owned(),
+            "switching to the only holder as a shield".to_owned(),
         ));
-        let mut body = RelayedFill::new(self, request, writing);
+        let mut body = ResumableFill::new(self, request, writing);
         body.verifier = Some(Box::new(PieceVerifier::new(Arc::new(manifest))));
         Box::pin(body.end(rest, std::slice::from_ref(&shield))).await;
     }
 }
 
 /// A body that is written to the cache as it arrives from a shield or the origin, and resumed if its source fails.
-pub(crate) struct RelayedFill<'a> {
+pub(crate) struct ResumableFill<'a> {
     fetcher: &'a Fetcher,
     request: &'a SiteRequest,
     writing: BodyWriter,
@@ -78,7 +78,7 @@ pub(crate) struct RelayedFill<'a> {
 /// The edge that fetched a body, and the author that signed it, if any.
 type Authorship = (NodeId, Option<Arc<Author>>);
 
-impl<'a> RelayedFill<'a> {
+impl<'a> ResumableFill<'a> {
     /// Wraps `writing`, which may already contain part of the body.
     pub(crate) fn new(fetcher: &'a Fetcher, request: &'a SiteRequest, writing: BodyWriter) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl<'a> RelayedFill<'a> {
     }
 
     /// Sets the shield's `metadata` for a body that is still empty. The signature arrives after the body.
-    pub(crate) fn relayed(self, metadata: Option<Manifest>) -> Self {
+    pub(crate) fn with_metadata(self, metadata: Option<Manifest>) -> Self {
         if metadata.is_some() {
             self.writing.withhold_end();
         }
@@ -105,7 +105,7 @@ impl<'a> RelayedFill<'a> {
     }
 }
 
-impl RelayedFill<'_> {
+impl ResumableFill<'_> {
     /// Commits the complete body, if it matches its digest headers and its author's signature.
     async fn commit(mut self) {
         if let Err(error) = self
@@ -152,7 +152,7 @@ impl RelayedFill<'_> {
             return Ok(None);
         };
         let unsigned = (
-            entry::credited_fetcher(&head.fetched_by, None, (sender, &fetcher.services.me)),
+            entry::credited_fetcher(&head.fetched_by, None, sender, &fetcher.services.me),
             None,
         );
         let Some(metadata) = self.manifest.take() else {
@@ -163,7 +163,8 @@ impl RelayedFill<'_> {
             length: self.writing.length(),
             ..*metadata
         };
-        match fetcher.verify_relayed_author(self.request, sender, &manifest, self.author.take()) {
+        match fetcher.verify_author_from_shield(self.request, sender, &manifest, self.author.take())
+        {
             Ok(Some(author)) => {
                 let author = head.author_to_store(&manifest, author);
                 Ok(Some((manifest.fetched_by, Some(author))))
