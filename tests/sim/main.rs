@@ -14,3 +14,5 @@ mod shields;
 mod steering;
 #[cfg(test)]
 mod tables;
+#[cfg(test)]
+mod timing;

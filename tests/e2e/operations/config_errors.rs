@@ -469,7 +469,12 @@ async fn a_node_without_the_secret_is_kept_out_and_logged_once() {
     .await
     .unwrap();
     for (edge, others) in [(one, vec!["edge-2"]), (two, vec!["edge-1"])] {
-        assert_eq!(edge.peers().await.unwrap(), others);
+        eventually("the edge that left is no longer a peer", async || {
+            ensure!(edge.peers().await? == others);
+            Ok(())
+        })
+        .await
+        .unwrap();
     }
     let nodes = cluster
         .control

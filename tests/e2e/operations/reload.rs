@@ -404,19 +404,14 @@ async fn a_new_secret_is_applied_without_a_restart() {
         let restarts = edge.log().matching("needs a restart");
         assert!(restarts.is_empty(), "{restarts:?}");
     }
-    let mut tries = 0;
-    eventually("the edges share objects under the new secret", async || {
-        tries += 1;
-        let path = format!("/{tries}");
-        origin.route(&path, MockResponse::bytes("a").max_age(600));
-        for edge in &cluster.edges {
-            ensure!(edge.get(&path).await?.status == 200);
-        }
-        ensure!(origin.received(&path).len() == 1);
-        Ok(())
-    })
-    .await
-    .unwrap();
+    origin.route("/a", MockResponse::bytes("a").max_age(600));
+    let [first, second] = &cluster.edges[..] else {
+        unreachable!()
+    };
+    assert_eq!(first.get("/a").await.unwrap().status, 200);
+    crate::heard_of(second, &first.id, 1).await.unwrap();
+    assert_eq!(second.get("/a").await.unwrap().status, 200);
+    assert_eq!(origin.received("/a").len(), 1);
     let refused = cluster.control().log().matching("another secret");
     assert!(refused.is_empty(), "{refused:?}");
 }

@@ -123,7 +123,8 @@ async fn a_holder_that_stalls_midway_does_not_affect_the_client() {
             .max_age(600)
             .header("etag", "\"v\""),
     );
-    let cluster = started(Plan::new(2, &origin.url()).links(EdgeLinks::Perfect)).await;
+    let plan = Plan::new(2, &origin.url()).links(EdgeLinks::Perfect);
+    let cluster = started(plan.short_timeouts()).await;
     cluster.settled().await.unwrap();
     let [holder, requester] = &cluster.edges[..] else {
         unreachable!()
@@ -233,7 +234,8 @@ async fn slow_peers_are_used_when_the_origin_fails() {
             MockResponse::bytes("new").max_age(600),
         );
     }
-    let plan = Plan::new(2, &origin.url()).links(EdgeLinks::Perfect);
+    let mut plan = Plan::new(2, &origin.url()).links(EdgeLinks::Perfect);
+    plan.measures_distances = true;
     let cluster = started(plan.site(|site| site.shield = Some(Shield::None))).await;
     cluster.settled().await.unwrap();
     let [holder, requester] = &cluster.edges[..] else {
@@ -348,51 +350,4 @@ async fn an_object_that_is_hot_in_a_region_is_prefetched() {
         let warmed = edge.metric("edge_warmed_total", &[]).await.unwrap();
         assert!(warmed < 0.5, "{warmed}");
     }
-}
-
-/// A miss that no peer can serve takes at most 1 ms longer than without peers, or 25% longer if that is more. A
-/// busy machine may slow one of the two edges for a while, but a real cost shows in every round.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: compares wall times"]
-async fn a_miss_that_no_peer_can_serve_is_about_as_fast_as_without_peers() {
-    const MISSES: usize = 300;
-    const ROUNDS_MAX: usize = 5;
-    let origin = Origin::start().await.unwrap();
-    for n in 0..MISSES {
-        let path = format!("/held/{n}");
-        origin.route(&path, MockResponse::bytes("held").max_age(600));
-    }
-    let alone = started(Plan::standalone(&origin.url())).await;
-    let together = started(Plan::new(3, &origin.url())).await;
-    together.settled().await.unwrap();
-    let [holder, requester, _] = &together.edges[..] else {
-        unreachable!()
-    };
-    for n in 0..MISSES {
-        holder.get(&format!("/held/{n}")).await.unwrap();
-    }
-    heard_of(requester, "edge-1", MISSES as u64).await.unwrap();
-    for round in 0..ROUNDS_MAX {
-        let mut took = [Vec::new(), Vec::new()];
-        for n in 0..MISSES {
-            let path = format!("/{round}/{n}");
-            origin.route(&path, MockResponse::bytes("new").max_age(600));
-            // Alternate between the edges, so that both see the same machine load.
-            for (edge, took) in [&alone.edges[0], requester].into_iter().zip(&mut took) {
-                let begun = tokio::time::Instant::now();
-                let response = edge.get(&path).await.unwrap();
-                took.push(begun.elapsed());
-                assert_eq!(response.cache_status().source(), Source::Origin);
-            }
-        }
-        let [alone, together] = took.map(|mut took| {
-            took.sort();
-            took[MISSES / 2]
-        });
-        println!("a miss takes {alone:?} alone, {together:?} among peers");
-        if together < alone + (alone / 4).max(SECOND / 1000) {
-            return;
-        }
-    }
-    panic!("a miss takes longer among peers, in each of {ROUNDS_MAX} rounds");
 }

@@ -112,7 +112,7 @@ async fn misses_bypass_a_hung_edge() {
     /// detected, and one for noise.
     const WAITED_MAX: usize = 3;
     let origin = Origin::start().await.unwrap();
-    let plan = one_region(4, &origin.url(), Shield::Region);
+    let plan = one_region(4, &origin.url(), Shield::Region).production_timing();
     let mut cluster = settled(plan.edge_setting("cluster", "offers", "0B")).await;
     let usual = warm_up(&cluster, &origin, HELD).await;
     cluster.edges[0].process().freeze();
@@ -161,7 +161,8 @@ async fn misses_in_progress_bypass_an_edge_when_it_hangs() {
     /// The origin's response time.
     const ORIGIN: Duration = SECOND;
     let origin = Origin::start().await.unwrap();
-    let mut cluster = settled(one_region(3, &origin.url(), Shield::Region)).await;
+    let mut cluster =
+        settled(one_region(3, &origin.url(), Shield::Region).production_timing()).await;
     let usual = warm_up(&cluster, &origin, 1).await;
     let mut paths = Vec::new();
     for n in 0..UNDER_WAY {
@@ -222,6 +223,7 @@ async fn hash_and_longest_pause(url: String) -> (blake3::Hash, Duration) {
 async fn transfers_from_a_hung_edge_continue() {
     let origin = Origin::start().await.unwrap();
     let plan = one_region(3, &origin.url(), Shield::Region)
+        .production_timing()
         .links(EdgeLinks::Perfect)
         .edge_setting("cluster", "offers", "0B");
     let mut cluster = settled(plan).await;
@@ -351,6 +353,7 @@ async fn an_edge_with_a_stalled_disk_keeps_serving_and_delays_no_other() {
     const NEW: usize = 80;
     let origin = Origin::start().await.unwrap();
     let plan = one_region(3, &origin.url(), Shield::Region)
+        .production_timing()
         .edge_setting("cluster", "offers", "0B")
         .edge_setting("cache", "disk", "64MiB");
     let mut cluster = plan.prepare().await.unwrap();

@@ -18,7 +18,7 @@ use harness::{
 };
 use tokio::time::Instant;
 
-use crate::{SECOND, heard_of, started, stored};
+use crate::{heard_of, started, stored};
 
 /// The first this many edges hold the objects. The others request them.
 const HOLDERS: usize = 4;
@@ -26,13 +26,13 @@ const BYTES: u64 = 48 << 20;
 /// The bandwidth of each link to a holder: the whole object takes eight seconds.
 const LINK_BYTES_PER_S: u64 = 6 << 20;
 
-/// Starts [`HOLDERS`] holders and `requesters` more edges in one location, with controllable links between them.
-async fn neighbours(requesters: usize, origin: &Origin, shield: Shield) -> Cluster {
-    let plan = Plan::new(HOLDERS + requesters, &origin.url())
+/// Starts [`HOLDERS`] holders and one more edge in one location, with controllable links between them.
+async fn neighbours(origin: &Origin, timing: fn(Plan) -> Plan) -> Cluster {
+    let plan = timing(Plan::new(HOLDERS + 1, &origin.url()))
         .links(EdgeLinks::Perfect)
         // Only edges that request an object get it.
         .edge_setting("cluster", "offers", 0)
-        .site(move |site| site.shield = Some(shield))
+        .site(|site| site.shield = Some(Shield::None))
         .edge_setting("node", "region", "here")
         .edge_setting("node", "latitude", 50.0)
         .edge_setting("node", "longitude", 8.0);
@@ -78,7 +78,7 @@ async fn four_holders_are_faster_than_one_and_a_slow_one_causes_no_delay() {
     for path in ["/one", "/four", "/slow"] {
         origin.route(path, MockResponse::pattern(&body).max_age(600));
     }
-    let cluster = neighbours(1, &origin, Shield::None).await;
+    let cluster = neighbours(&origin, Plan::production_timing).await;
     let requester = &cluster.edges[HOLDERS];
     hold(&cluster, HOLDERS, "/four", 1).await;
     hold(&cluster, HOLDERS, "/slow", 2).await;
@@ -107,7 +107,7 @@ async fn a_holder_that_is_killed_and_one_whose_bytes_are_corrupted_are_replaced_
     let origin = Origin::start().await.unwrap();
     let body = Pattern::new(42, BYTES);
     origin.route("/big", MockResponse::pattern(&body).max_age(600));
-    let mut cluster = neighbours(1, &origin, Shield::None).await;
+    let mut cluster = neighbours(&origin, Plan::short_timeouts).await;
     hold(&cluster, HOLDERS, "/big", 1).await;
     let at_origin = origin.requests();
     for holder in 0..HOLDERS {
@@ -156,7 +156,7 @@ async fn a_holder_enforces_its_upload_limit_and_responds_busy_to_others() {
     let origin = Origin::start().await.unwrap();
     let body = Pattern::new(43, 12 << 20);
     origin.route("/big", MockResponse::pattern(&body).max_age(600));
-    let mut cluster = neighbours(1, &origin, Shield::None).await;
+    let mut cluster = neighbours(&origin, Plan::production_timing).await;
     let limited = &mut cluster.edges[0];
     limited.terminate().await.unwrap();
     let rate = limited.configure("peer", "upload_bytes_per_s", "2MiB");
@@ -185,139 +185,6 @@ async fn a_holder_enforces_its_upload_limit_and_responds_busy_to_others() {
     assert!(peers.iter().all(|p| p["ejected"] == false), "{peers:?}");
 }
 
-/// Returns the `share` quantile of sorted latencies.
-fn percentile(sorted: &[Duration], share: f64) -> Duration {
-    let rank = (sorted.len() as f64 * share).ceil() as usize;
-    sorted[rank.clamp(1, sorted.len()) - 1]
-}
-
-/// Latencies are only comparable on a quiet machine, so a round counts only if concurrent hits took at most
-/// `NOISE_MAX`. One passing round is enough, because several stalls in a row make late responses look normal for a
-/// while. A round in which other late responses used up the hedge budget does not count either. Assertions that do
-/// not depend on timing apply to every round.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: compares wall times"]
-async fn a_request_is_hedged_to_a_second_holder_when_the_first_is_late() {
-    const LEARNING: usize = 80;
-    const MEASURED: usize = 400;
-    const STALL: Duration = Duration::from_secs(1);
-    const STALLING: usize = 1;
-    const STALLING_HAS_ONE_IN: usize = 3;
-    /// Requests that stall in a round.
-    const STALLS: f64 = MEASURED as f64 / 30.0;
-    /// Limit for the p99 of hits: a tenth of the measured latency, which involves five times as many processes.
-    const NOISE_MAX: Duration = Duration::from_millis(20);
-    /// Enough to outlast other tests that load the machine: a round takes ten seconds, or a minute under load.
-    const ROUNDS_MAX: usize = 5;
-    let origin = Origin::start().await.unwrap();
-    // Without a shield, the edge would go to the origin first, and the origin is never late.
-    let mut cluster = neighbours(2, &origin, Shield::Region).await;
-    let without = &mut cluster.edges[HOLDERS + 1];
-    without.terminate().await.unwrap();
-    without.configure("peer", "hedge", false).unwrap();
-    without.start().await.unwrap();
-    cluster.settled().await.unwrap();
-    let (holders, requesters) = cluster.edges.split_at(HOLDERS);
-    // The nearest holder delays every tenth request by a second, and has every third object. It is tried first for
-    // those, whatever delay the machine adds. The two requesters are too far apart to help each other.
-    for (requester, other) in [(HOLDERS, HOLDERS + 1), (HOLDERS + 1, HOLDERS)] {
-        let far = Conditions::delay(Duration::from_millis(100));
-        cluster.link(requester, other).set(far);
-        for holder in 0..HOLDERS {
-            let conditions = match holder {
-                STALLING => Conditions {
-                    hiccup: Some((10, STALL)),
-                    ..Conditions::delay(Duration::from_millis(5))
-                },
-                _ => Conditions::delay(Duration::from_millis(15)),
-            };
-            cluster.link(requester, holder).set(conditions);
-        }
-    }
-    let (mut requests, mut held, mut was_conclusive) = (0, [0; HOLDERS], false);
-    let (mut hedged, mut denied) = (0.0, 0.0);
-    for _ in 0..ROUNDS_MAX {
-        let learning = if requests == 0 { LEARNING } else { 0 };
-        let paths = requests..requests + learning + MEASURED;
-        requests = paths.end;
-        let paths: Vec<_> = paths.map(|n| format!("/{n}")).collect();
-        for path in &paths {
-            let body = MockResponse::bytes(format!("this is {path}"));
-            origin.route(path, body.max_age(600));
-        }
-        for (at, holder) in holders.iter().enumerate() {
-            let every = if at == STALLING {
-                STALLING_HAS_ONE_IN
-            } else {
-                1
-            };
-            let fetching = paths.iter().step_by(every).map(|path| holder.get(path));
-            let fetched = stream::iter(fetching).buffer_unordered(4);
-            held[at] += fetched.try_collect::<Vec<_>>().await.unwrap().len() as u64;
-            for requester in requesters {
-                heard_of(requester, &holder.id, held[at]).await.unwrap();
-            }
-        }
-        let measure = async |edge: &Node| {
-            let mut took = Vec::new();
-            for (n, path) in paths.iter().enumerate() {
-                let begun = Instant::now();
-                let response = edge.get(path).await.unwrap();
-                assert_eq!(response.text(), format!("this is {path}"));
-                if n >= learning {
-                    took.push(begun.elapsed());
-                }
-            }
-            took.sort();
-            took
-        };
-        let [one, two] = [0, 1].map(|requester| measure(&requesters[requester]));
-        let mut hits = Vec::new();
-        let hitting = async {
-            for path in paths.iter().cycle() {
-                let begun = Instant::now();
-                holders[0].get(path).await.unwrap();
-                hits.push(begun.elapsed());
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        let (with, without) = tokio::select! {
-            measured = async { tokio::join!(one, two) } => measured,
-            () = hitting => unreachable!("the loop never ends"),
-        };
-        hits.sort();
-        let [with, without, noise] = [with, without, hits].map(|took| percentile(&took, 0.99));
-        let hedges = hedges(&requesters[0]).await.unwrap();
-        println!(
-            "p99 {with:?}, with {hedges} hedges so far, {without:?} without, {noise:?} for hits"
-        );
-        assert!(hedges <= 0.05 * requests as f64, "{hedges} of {requests}");
-        assert_eq!(self::hedges(&requesters[1]).await.unwrap(), 0.0);
-        assert!(without >= STALL, "{without:?}");
-        if noise <= NOISE_MAX && with * 5 <= without {
-            return;
-        }
-        let label = ["result=\"denied\""];
-        let denials = requesters[0].metric("edge_hedges_total", &label).await;
-        let denials = denials.unwrap();
-        let is_used_up = denials > denied && hedges - hedged >= STALLS;
-        (hedged, denied) = (hedges, denials);
-        was_conclusive |= noise <= NOISE_MAX && !is_used_up;
-    }
-    assert!(!was_conclusive, "p99 did not fall to a fifth in any round");
-    panic!("the machine was too busy to compare latencies in all {ROUNDS_MAX} rounds");
-}
-
-/// Returns the number of hedged requests.
-async fn hedges(requester: &Node) -> Result<f64> {
-    let mut sum = 0.0;
-    for result in ["won", "lost", "failed"] {
-        let label = format!("result=\"{result}\"");
-        sum += requester.metric("edge_hedges_total", &[&label]).await?;
-    }
-    Ok(sum)
-}
-
 /// The link has a delay, so that all requests are in flight at once.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: 300 concurrent misses must beat the peer timeouts, so it needs an idle machine"]
@@ -327,7 +194,7 @@ async fn concurrent_misses_served_by_a_peer_use_few_connections() {
     /// meanwhile.
     const CONNECTIONS_MAX: u64 = 24;
     let origin = Origin::start().await.unwrap();
-    let cluster = neighbours(1, &origin, Shield::None).await;
+    let cluster = neighbours(&origin, std::convert::identity).await;
     let (holder, requester) = (&cluster.edges[0], &cluster.edges[HOLDERS]);
     let paths: Vec<_> = (0..CROWD).map(|n| format!("/{n}")).collect();
     for path in &paths {
@@ -360,7 +227,7 @@ async fn a_miss_that_no_peer_holds_waits_for_no_peer() {
     for path in ["/held", "/late", "/new"] {
         origin.route(path, MockResponse::bytes(path).max_age(600));
     }
-    let cluster = neighbours(1, &origin, Shield::None).await;
+    let cluster = neighbours(&origin, Plan::short_timeouts).await;
     hold(&cluster, HOLDERS, "/held", 1).await;
     hold(&cluster, HOLDERS, "/late", 2).await;
     let requester = &cluster.edges[HOLDERS];
@@ -373,17 +240,16 @@ async fn a_miss_that_no_peer_holds_waits_for_no_peer() {
     });
     let before = before.await.unwrap();
 
-    // With this delay, waiting for a peer would be noticeable on any machine.
+    // No peer ever responds, so the origin serves `/new` without a request to one, and `/late` after the timeouts.
     for holder in 0..HOLDERS {
-        let link = cluster.link(HOLDERS, holder);
-        link.set(Conditions::delay(SECOND * 10));
+        cluster.link(HOLDERS, holder).set(Conditions {
+            stalled: true,
+            ..Conditions::default()
+        });
     }
     for (path, requests_max) in [("/new", 0.0), ("/late", 2.0)] {
-        let begun = Instant::now();
         assert_eq!(requester.get(path).await.unwrap().text(), path);
-        let took = begun.elapsed();
-        assert!(took < SECOND * 5, "{path}: {took:?}");
-        // All links are slow at once, so the request may be hedged to a second holder.
+        // The request may be hedged to a second holder.
         let requests = requests().await.unwrap() - before;
         assert!(requests <= requests_max, "{path}: {requests}");
     }

@@ -108,7 +108,7 @@ async fn arrives_complete_after(lose: impl AsyncFnOnce(&Origin, &Node)) {
     })
     .await
     .expect("both links carry data");
-    // Only the upload limit paces the start. There, each edge cancels its first request and asks for a relay, and the
+    // Only the upload limit paces the start. There, each edge cancels its first request and sends a `fill` request, and the
     // socket buffers of a limited proxy would hold that response behind seconds of cancelled data.
     slow.set(Conditions::limited(2 << 20));
     slower.set(Conditions::limited(512 << 10));

@@ -28,6 +28,10 @@ const SINGAPORE: usize = 2;
 
 /// Starts the cluster, and waits until Singapore sends uncacheable requests through Virginia.
 async fn world() -> (Origin, Cluster) {
+    world_with(|plan| plan).await
+}
+
+async fn world_with(change: fn(Plan) -> Plan) -> (Origin, Cluster) {
     let origin = Origin::start().await.unwrap();
     origin.route("/probe", MockResponse::bytes("ok"));
     let links = EdgeLinks::Delayed {
@@ -36,7 +40,7 @@ async fn world() -> (Origin, Cluster) {
     let plan = Plan::new(3, &origin.url())
         .links(links)
         .site(|site| (site.shield, site.server_timing) = (None, true));
-    let cluster = settled(plan).await;
+    let cluster = settled(change(plan)).await;
     for edge in [FRANKFURT, SINGAPORE].map(|at| &cluster.edges[at]) {
         eventually("the link is warm", async || {
             ensure!(source(&post(edge, "/probe").await) == "home:edge-2");
@@ -243,7 +247,7 @@ async fn only_a_safe_request_is_repeated_when_its_relay_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_post_outlasts_a_stalled_link() {
-    let (origin, cluster) = world().await;
+    let (origin, cluster) = world_with(Plan::short_timeouts).await;
     let (open, gate) = tokio::sync::watch::channel(false);
     origin.route("/held", MockResponse::bytes("ok").held(gate));
     let stall = async {
@@ -261,7 +265,7 @@ async fn a_post_outlasts_a_stalled_link() {
         });
         open.send_replace(true);
         // Real time: longer than the timeout after which a fill goes to another source.
-        tokio::time::sleep(5 * SECOND).await;
+        tokio::time::sleep(6 * SECOND).await;
         link.set(Conditions::default());
     };
     let (response, ()) = tokio::join!(post(&cluster.edges[SINGAPORE], "/held"), stall);

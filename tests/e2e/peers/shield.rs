@@ -335,14 +335,14 @@ impl BusyClients {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shield_relays_stores_and_is_reported_as_the_source() {
+async fn a_shield_forwards_stores_and_is_reported_as_the_source() {
     let origin = Origin::start().await.unwrap();
     let cluster = settled(one_region(3, &origin.url(), Shield::Region)).await;
     let [shield, one, two] = &cluster.edges[..] else {
         unreachable!()
     };
     let path = path_at(shield, "page").await;
-    // The body takes seconds to arrive, and each part is relayed immediately.
+    // The body takes seconds to arrive, and each part is forwarded immediately.
     let body = Pattern::new(2, 300 << 10);
     let response = MockResponse::pattern(&body).max_age(600);
     origin.route(&path, response.slowly(100 << 10, SECOND));
@@ -672,7 +672,7 @@ async fn nodes_that_disagree_on_the_shield_do_not_deadlock() {
     assert_eq!(origin.requests(), 1);
 }
 
-/// An edge does not relay an unfinished body to a peer that it may itself be waiting for. Otherwise, two shields
+/// An edge does not forward an unfinished body to a peer that it may itself be waiting for. Otherwise, two shields
 /// that have both lost their source would request the rest from each other, each would claim to have the object,
 /// and their clients would wait forever. The simulation finds this in one run of twenty.
 #[tokio::test(flavor = "multi_thread")]

@@ -1,11 +1,8 @@
 //! Unresponsive, overloaded or dead shields: the other edges keep serving, and the origin is still protected.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering},
 };
 
 use anyhow::ensure;
@@ -21,20 +18,13 @@ use harness::{
 };
 use http::Method;
 use settings::quantity::Span;
-use tokio::{
-    sync::watch,
-    task::JoinSet,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
     SECOND, expire, heard_of,
     peers::shield::{one_region, path_at, settled},
     stored,
 };
-
-/// How long a shield may be unresponsive on a busy machine before the request is hedged to another node.
-const SILENCE_MIN: Duration = Duration::from_millis(800);
 
 /// Warms up `edge`, so that it has a connection to the shield and knows its response time.
 async fn warm_up(cluster: &Cluster, origin: &Origin, edge: usize) {
@@ -46,10 +36,11 @@ async fn warm_up(cluster: &Cluster, origin: &Origin, edge: usize) {
     }
 }
 
+/// `tests/sim/timing.rs` checks how long the requests wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unresponsive_shield_is_bypassed() {
     let origin = Origin::start().await.unwrap();
-    let mut cluster = settled(one_region(3, &origin.url(), Shield::Region)).await;
+    let mut cluster = settled(one_region(3, &origin.url(), Shield::Region).short_timeouts()).await;
     warm_up(&cluster, &origin, 1).await;
     // A shield that is waiting for the origin does not count as unresponsive, however long that takes.
     let slow = path_at(&cluster.edges[0], "slow").await;
@@ -57,7 +48,7 @@ async fn an_unresponsive_shield_is_bypassed() {
         &slow,
         MockResponse::bytes("slow")
             .max_age(600)
-            .head_after(SECOND * 3),
+            .head_after(SECOND * 5),
     );
     let response = cluster.edges[1].get(&slow).await.unwrap();
     assert_eq!(response.text(), "slow");
@@ -71,41 +62,10 @@ async fn an_unresponsive_shield_is_bypassed() {
     }
     stored(&cluster.edges[1], &slow).await;
     cluster.edges[0].process().freeze();
-    let edge = &cluster.edges[1];
-    let (mut took, mut noise) = (Vec::new(), Duration::ZERO);
-    let requests = async {
-        for path in &paths {
-            let (url, begun) = (edge.url(path), Instant::now());
-            let response = Client::new().digest(&url, &[("host", HOST)]).await.unwrap();
-            assert_eq!(response.status, 200);
-            took.push(response.first_byte - begun);
-        }
-    };
-    // Concurrent hits measure the machine's background load.
-    let hitting = async {
-        for path in std::iter::repeat(&slow) {
-            let begun = Instant::now();
-            edge.get(path).await.unwrap();
-            noise = noise.max(begun.elapsed());
-            sleep(SECOND / 100).await;
-        }
-    };
-    tokio::select! {
-        () = requests => {}
-        () = hitting => unreachable!("the loop never ends"),
+    for path in &paths {
+        assert_eq!(cluster.edges[1].get(path).await.unwrap().text(), "there");
+        assert_eq!(origin.received(path).len(), 1, "{path}");
     }
-    // Hedging costs the origin at most one more request.
-    let requested: usize = paths.iter().map(|path| origin.received(path).len()).sum();
-    assert!(requested <= paths.len() + 1, "{requested} requests");
-    println!("first bytes beside a silent home: {took:.0?}, hits within {noise:.0?}");
-    // With eight nodes and hundreds of clients on two cores, a live shield can take `SILENCE_MIN` to send anything,
-    // and a needless hedge costs the origin a request. The same amount again allows for the test machine. The sum
-    // is below the two-second timeout for a peer's response headers, which an unresponsive shield would cost
-    // without hedging.
-    assert!(took[0] < SILENCE_MIN * 2 + noise, "{took:?}");
-    // Later requests do not wait for a shield that is known to be unresponsive.
-    let waited = |took: &&Duration| **took > Duration::from_millis(200) + noise;
-    assert!(took.iter().filter(waited).count() <= 2, "{took:?}");
     cluster.edges[0].process().thaw();
     let mut requested = 0;
     eventually("the shield is used again", async || {

@@ -63,7 +63,9 @@ impl Fixture {
         .await
         .unwrap();
         let url = format!("http://{}", link.address());
-        let mut plan = Plan::new(EDGES, &url).links(EdgeLinks::Uplinks);
+        let mut plan = Plan::new(EDGES, &url)
+            .links(EdgeLinks::Uplinks)
+            .short_timeouts();
         plan.regions = vec![REGIONS[0]; EDGES];
         let cluster = shield::settled(plan).await;
         let body = Pattern::new(seed, *BYTES);

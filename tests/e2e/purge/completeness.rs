@@ -70,9 +70,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new(edges: usize) -> Self {
+    async fn new(change: fn(Plan) -> Plan) -> Self {
         let (origin, version) = numbered().await;
-        let cluster = started(Plan::new(edges, &origin.url())).await;
+        let cluster = started(change(Plan::new(3, &origin.url()))).await;
         cluster.settled().await.unwrap();
         let (due, old) = (Arc::default(), Arc::default());
         let mut readers = JoinSet::new();
@@ -126,7 +126,7 @@ async fn read(url: String, due: Arc<AtomicU64>, old: Arc<Mutex<Vec<String>>>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_purge_includes_an_edge_as_soon_as_it_is_ready() {
-    let mut fixture = Fixture::new(3).await;
+    let mut fixture = Fixture::new(|plan| plan).await;
     let mut complete = 0;
     for round in 0..RESTARTS {
         let edge = &mut fixture.cluster.edges[round % 3];
@@ -145,7 +145,7 @@ async fn a_purge_includes_an_edge_as_soon_as_it_is_ready() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_control_plane_waits_to_rediscover_the_edges_after_a_short_outage() {
-    let mut fixture = Fixture::new(3).await;
+    let mut fixture = Fixture::new(Plan::short_timeouts).await;
     let control = fixture.cluster.control().process();
     control.freeze();
     // Real time: gossip must declare the nodes dead.

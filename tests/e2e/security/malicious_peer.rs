@@ -48,12 +48,8 @@ use crate::{
 
 /// The number of objects that the liar advertises. All are requested from each edge.
 const OBJECTS: usize = 100;
-/// A slower response has waited for a peer that sends one byte per second, or the machine is busy.
-const LONG: Duration = Duration::from_millis(1_500);
-/// How many of an edge's responses may be slow. Its backoff for such a peer doubles each time.
-const LONG_MAX: usize = 4;
-/// Upper limit for any response, whatever a peer does.
-const LONGEST: Duration = Duration::from_secs(10);
+/// How often an edge may wait for a peer that stalls. Its backoff for such a peer doubles each time.
+const STALLS_MAX: u64 = 4;
 
 /// Three edges in three regions, and a member that lies.
 struct Fixture {
@@ -80,6 +76,7 @@ impl Fixture {
         let plan = match lie {
             // Otherwise, the first visitors would get the forgery before an audit detects it.
             Lie::Invents => plan.edge_setting("peer", "witnesses", 2),
+            Lie::Stalls => plan.short_timeouts(),
             _ => plan,
         };
         let cluster = settled(plan).await;
@@ -115,37 +112,32 @@ impl Fixture {
         self
     }
 
-    /// Requests all objects from each edge, in a different order per edge. Checks that all responses are correct
-    /// and few are slow.
+    /// Requests all objects from each edge, in a different order per edge. Checks that all responses are correct.
     async fn visit(&self) {
+        self.visit_first(OBJECTS).await;
+    }
+
+    /// Requests the first `count` objects in each edge's order. Up to a third of them, no two edges share one.
+    async fn visit_first(&self, count: usize) {
         let version = self.version.load(Ordering::SeqCst);
         let visitors = self.cluster.edges.iter().enumerate().map(|(index, edge)| {
             let (url, id) = (edge.url(""), edge.id.clone());
             tokio::spawn(async move {
-                let (client, mut took) = (Client::new(), Vec::new());
-                for number in 0..OBJECTS {
+                let client = Client::new();
+                for number in 0..count {
                     let path = path((number + index * OBJECTS / 3) % OBJECTS);
-                    let begun = Instant::now();
                     let full = format!("{url}{path}");
                     let response = client.get_with(&full, &[("host", HOST)]);
                     let response = response.await.unwrap();
-                    took.push(begun.elapsed());
                     assert_eq!(response.status, 200, "{id} {path}: {}", response.text());
                     assert_eq!(response.text(), page(&path, version), "{id} {path}");
                     // Leave time for the edge's background work.
                     sleep(Duration::from_millis(10)).await;
                 }
-                took.sort_unstable_by(|one, other| other.cmp(one));
-                (id, took)
             })
         });
         for visitor in join_all(visitors.collect::<Vec<_>>()).await {
-            let (id, took) = visitor.unwrap();
-            println!(
-                "{id}: the longest answers took {:.0?}",
-                &took[..LONG_MAX + 1]
-            );
-            assert!(took[0] < LONGEST && took[LONG_MAX] < LONG, "{id}: {took:?}");
+            visitor.unwrap();
         }
     }
 
@@ -242,11 +234,13 @@ async fn purged_objects_do_not_return_from_a_member_that_claims_they_are_new() {
         .await
         .wait_for_digest()
         .await;
-    // Before the purge, all of the liar's copies are valid.
-    fixture.visit().await;
+    // Before the purge, all of the liar's copies are valid. Each edge requests objects that only the liar has too,
+    // because an edge checks one random holder of a purged object.
+    fixture.visit_first(OBJECTS / 3).await;
     fixture.renew().await;
-    fixture.visit().await;
+    fixture.visit_first(OBJECTS / 3).await;
     fixture.all_report_liar(&["peer digest distrusted"]).await;
+    fixture.visit().await;
 }
 
 /// The node that fetched an object declares which purges it postdates. If it could claim any position, no purge
@@ -267,6 +261,8 @@ async fn a_forged_purge_position_does_not_protect_an_object_from_later_purges() 
 async fn a_member_that_stalls_is_skipped() {
     let fixture = Fixture::new(Lie::Stalls).await.wait_for_digest().await;
     fixture.visit().await;
+    let requests = fixture.liar.requests();
+    assert!((3..=3 * STALLS_MAX).contains(&requests), "{requests}");
     let messages = ["peer did not respond to a request", "peer ejected"];
     fixture.all_report_liar(&messages).await;
 }

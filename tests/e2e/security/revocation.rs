@@ -155,33 +155,27 @@ async fn changes(control: &Node, kind: &str) -> Vec<String> {
         .collect()
 }
 
-/// Waits until one edge fetches a new page from the other.
+/// Checks that one edge fetches a new page from the other.
 async fn share(edges: [&Node; 2], mark: &str) {
-    let mut tries = 0;
-    eventually("the edges share a page", async || {
-        tries += 1;
-        let path = format!("/shared-{mark}-{tries}");
-        ensure!(edges[0].get(&path).await?.text() == path);
-        eventually("the other edge lists the holder", async || {
-            let reported = edges[1].explain(&path).await?;
-            let mut holders = reported["holders"].as_array().into_iter().flatten();
-            ensure!(
-                holders.any(|holder| holder["id"] == *edges[0].id),
-                "{reported}"
-            );
-            Ok(())
-        })
-        .await?;
-        let second = edges[1].get(&path).await?;
-        let source = second.cache_status().source();
+    let path = format!("/shared-{mark}");
+    assert_eq!(edges[0].get(&path).await.unwrap().text(), path);
+    eventually("the other edge lists the holder", async || {
+        let reported = edges[1].explain(&path).await?;
+        let mut holders = reported["holders"].as_array().into_iter().flatten();
         ensure!(
-            second.text() == path && matches!(source, Source::Peer(_)),
-            "{source:?}"
+            holders.any(|holder| holder["id"] == *edges[0].id),
+            "{reported}"
         );
         Ok(())
     })
     .await
     .unwrap();
+    let second = edges[1].get(&path).await.unwrap();
+    assert_eq!(second.text(), path);
+    assert_eq!(
+        second.cache_status().source(),
+        Source::Peer(edges[0].id.clone())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -257,7 +251,12 @@ async fn a_secret_is_rotated_without_a_failed_request_and_persists() {
     })
     .await
     .unwrap();
-    assert_eq!(cluster.edges[0].peers().await.unwrap(), ["edge-2"]);
+    eventually("the edge that left is no longer a peer", async || {
+        ensure!(cluster.edges[0].peers().await? == ["edge-2"]);
+        Ok(())
+    })
+    .await
+    .unwrap();
     assert_eq!(cluster.edges[2].get("/late").await.unwrap().text(), "/late");
 }
 

@@ -8,7 +8,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -42,8 +42,6 @@ pub struct Conditions {
     pub one_way: Duration,
     /// Bytes per second each way, of all connections together; unlimited when `None`.
     pub bytes_per_s: Option<u64>,
-    /// Delays every nth small request by this time.
-    pub hiccup: Option<(u32, Duration)>,
     /// Whether some bytes of response bodies are changed.
     pub corrupted: bool,
     /// No bytes are forwarded, and connections stay open.
@@ -180,7 +178,6 @@ async fn accept(
 #[derive(Default)]
 struct LinkState {
     connections: AtomicU64,
-    requests: AtomicU32,
     /// Response bytes forwarded.
     response_bytes: AtomicU64,
     /// When each direction of the link will have finished sending its queued bytes.
@@ -215,15 +212,6 @@ impl LinkState {
             let begins = free.map_or(from, |free| free.max(from));
             sent = begins + Duration::from_secs_f64(bytes.len() as f64 / rate.max(1) as f64);
             *free = Some(sent);
-        }
-        match now.hiccup {
-            Some((every, length)) if direction == Direction::ToServer => {
-                let number = self.requests.fetch_add(1, Ordering::Relaxed) + 1;
-                if number.is_multiple_of(every) {
-                    sent += length;
-                }
-            }
-            _ => {}
         }
         if now.corrupted && direction == Direction::ToClient && bytes.len() >= BODY_READ_BYTES {
             let last = bytes.len() - 1;
@@ -381,8 +369,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_link_can_corrupt_bodies_and_delay_requests() {
-        let (_origin, proxy, url) = link(Conditions {
+    async fn a_link_can_corrupt_bodies() {
+        let (_origin, _proxy, url) = link(Conditions {
             corrupted: true,
             ..Conditions::default()
         })
@@ -395,18 +383,6 @@ mod tests {
         let big = client.digest(&format!("{url}/big"), &[]).await.unwrap();
         assert_eq!(big.bytes, 4 << 20);
         assert_ne!(big.hash, Pattern::new(3, 4 << 20).hash());
-        let wait = Duration::from_millis(300);
-        proxy.set(Conditions {
-            hiccup: Some((3, wait)),
-            ..Conditions::default()
-        });
-        let mut late = 0;
-        for _ in 0..9 {
-            let begun = Instant::now();
-            client.get(&format!("{url}/small")).await.unwrap();
-            late += u32::from(begun.elapsed() >= wait);
-        }
-        assert!(late >= 3, "{late}");
     }
 
     #[tokio::test]

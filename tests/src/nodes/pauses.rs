@@ -1,6 +1,11 @@
 //! The pausing mode: every second, a random node of each test stops for 300 ms, as it may on a cheap or busy machine.
 //! No test's result may depend on that.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the pauses have a thread of their own"
+)]
+
 use std::{
     env, fs,
     os::fd::OwnedFd,

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use cluster::timeouts::TEST_SLACK;
 use rustix::{
     net,
     process::{Pid, Signal, kill_process},
@@ -25,6 +26,8 @@ use tokio::{
 
 use super::pauses::Pausable;
 
+/// The time that is added to every timeout between nodes by default: longer than any pause of a busy machine.
+pub(super) const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
 /// Maximum number of lines of a process's log that are kept.
 const LOG_LINES_MAX: usize = 20_000;
 /// Lines of the log shown when a test fails.
@@ -355,6 +358,7 @@ impl Process {
         }
         let mut child = command
             .args(args)
+            .env(TEST_SLACK, TIMEOUT_SLACK.as_millis().to_string())
             .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

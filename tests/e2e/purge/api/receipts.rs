@@ -243,14 +243,12 @@ async fn either_control_plane_accepts_purges_and_both_report_them() {
     assert_eq!(fixture.purged_pages().await, PAGES);
 }
 
-/// Twenty edges with round trips of 10 to 150 ms. A busy machine slows individual purges, so the fastest of at
-/// least ten counts, with more attempts if all are slow. The times are printed.
+/// Twenty edges with round trips of up to a second, so that a busy machine does not add as much as another one.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: compares wall times"]
-async fn twenty_edges_acknowledge_within_the_slowest_round_trip_plus_50_ms() {
+async fn twenty_edges_acknowledge_each_purge_in_one_round_trip() {
     const EDGES: u64 = 20;
-    const SLOWEST_MS: u64 = 150;
-    const FASTEST_MAX_MS: u64 = SLOWEST_MS + 50;
+    const SLOWEST_MS: u64 = 1_000;
     let fixture = Fixture::with(1, |mut plan| {
         plan.regions = vec![REGIONS[0]; EDGES as usize];
         plan.links(EdgeLinks::Uplinks)
@@ -262,20 +260,14 @@ async fn twenty_edges_acknowledge_within_the_slowest_round_trip_plus_50_ms() {
         link.set(Conditions::delay(round_trip / 2));
     }
     fixture.clean().await;
-    let (mut took, mut fastest, begun) = (Vec::new(), u64::MAX, Instant::now());
-    while took.len() < 10 || (fastest > FASTEST_MAX_MS && begun.elapsed() < SECOND * 60) {
-        let n = took.len();
+    for n in 0..10 {
         let status = fixture
             .purge(json!({"site": "site", "tags": [format!("t{n}")]}))
             .await;
         assert!(status.complete, "{status:?}");
         assert_eq!(status.nodes.len(), EDGES as usize);
         // The purge did cross the slowest link, whose delay is rounded down to whole milliseconds each way.
-        assert!(status.elapsed_ms >= SLOWEST_MS - 2, "{status:?}");
-        took.push(status.elapsed_ms);
-        fastest = fastest.min(status.elapsed_ms);
+        let one_round_trip = SLOWEST_MS - 2..2 * SLOWEST_MS - 4;
+        assert!(one_round_trip.contains(&status.elapsed_ms), "{status:?}");
     }
-    took.sort_unstable();
-    println!("acknowledged by all after {took:?} ms");
-    assert!(fastest <= FASTEST_MAX_MS, "{took:?}");
 }
