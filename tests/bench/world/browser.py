@@ -1,7 +1,7 @@
 """Chromium on a home line loads cached pages from one edge, beside nginx, h2o and Caddy.
 
 The page has 24 images of 200 kB. While they load, it needs two urgent files of 30 kB, one after the other, as a style
-sheet needs a font. Then it downloads 10 MB.
+sheet needs a font.
 """
 import base64, hashlib, json, os, random, re, signal, statistics, subprocess, tempfile, time
 from cluster import SITE, nginx
@@ -17,9 +17,9 @@ const timed = async (...urls) => { const t = performance.now();
   for (const url of urls) await (await fetch(url, {priority: "high"})).arrayBuffer(); return performance.now() - t; };
 const loaded = new Promise(done => addEventListener("load", () => done(performance.now())));
 setTimeout(async () => {
-  const urgent = await timed("/urgent.bin?1", "/urgent.bin?2"), page = await loaded, download = await timed("/download.bin");
+  const urgent = await timed("/urgent.bin?1", "/urgent.bin?2"), page = await loaded;
   const protocol = performance.getEntriesByType("resource").at(-1).nextHopProtocol;
-  console.log("RESULT " + btoa(JSON.stringify({protocol, "urgent ms": urgent, "page ms": page, "10 MB ms": download})));
+  console.log("RESULT " + btoa(JSON.stringify({protocol, "urgent ms": urgent, "page ms": page})));
 }, 600);
 </script>""" % "".join(f'<img src="/{i}.bmp" width=40 fetchpriority=low>' for i in range(24))
 
@@ -36,7 +36,7 @@ def start_servers(world, server, programs):
                    f" -keyout {work}/key.pem -out {work}/cert.pem", shell=True, check=True, capture_output=True)
     www.mkdir()
     (www / "index.html").write_text(PAGE)
-    for name, data in [("urgent.bin", rng.randbytes(30_000)), ("download.bin", rng.randbytes(10_000_000)), *((f"{i}.bmp", bitmap(rng)) for i in range(24))]:
+    for name, data in [("urgent.bin", rng.randbytes(30_000)), *((f"{i}.bmp", bitmap(rng)) for i in range(24))]:
         (www / name).write_bytes(data)
     nginx(world, server, "nginx", f"access_log off; default_type application/octet-stream; root {www}; expires 1d; server {{ listen 127.0.0.1:80; listen 4001 ssl http2; }}")
     (work / "h2o.conf").write_text(f"user: root\nlisten:\n  port: 4002\n  ssl:\n    certificate-file: {work}/cert.pem\n    key-file: {work}/key.pem\n"
@@ -76,12 +76,12 @@ def measure(work, programs, servers, scenario, rounds, congestion, report):
     with World([server, visitor], folder, congestion=congestion) as world:
         start_servers(world, server, programs)
         for port in (4004, 4005):  # fills the caches
-            urls = [f"https://{SITE}:{port}/{p}" for p in ("[0-23].bmp", "index.html", "urgent.bin?[1-2]", "download.bin")]
+            urls = [f"https://{SITE}:{port}/{p}" for p in ("[0-23].bmp", "index.html", "urgent.bin?[1-2]")]
             world.run(server, "curl", "-skf", "--noproxy", "*", "--resolve", f"{SITE}:{port}:{server.ip}", *urls, stdout=subprocess.DEVNULL)
         for _ in range(rounds):
             for name in servers:
                 seen[name].append(visit(world, visitor, server, *SERVERS[name]))
     for name, rows in seen.items():
         good = [r for r in rows if r and r["protocol"] == name[-2:]]
-        medians = {k: statistics.median(r[k] for r in good) for k in ("urgent ms", "page ms", "10 MB ms") if good}
+        medians = {k: statistics.median(r[k] for r in good) for k in ("urgent ms", "page ms") if good}
         report(scenario, name, medians | {"failed": len(rows) - len(good)})

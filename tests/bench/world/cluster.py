@@ -136,13 +136,21 @@ async def dynamic(fleet, clients):
     return result
 
 
+async def download_s(clients, names, tag):
+    """Returns the seconds until all these edges have served the large object, or infinity if one fails."""
+    responses = await asyncio.gather(*(asyncio.wait_for(clients[n].get(f"/large.bin?{tag}"), 150) for n in names), return_exceptions=True)
+    return max(a[1] if not isinstance(a, Exception) and a[3] == LARGE_BYTES else float("inf") for a in responses)
+
+
 async def large(fleet, clients):
-    """64 MiB: to the farthest edge when no edge has it, then to the second farthest, then another object to all edges."""
-    async def seconds(names, tag):
-        responses = await asyncio.gather(*(asyncio.wait_for(clients[n].get(f"/large.bin?{tag}"), 150) for n in names), return_exceptions=True)
-        return max(a[1] if not isinstance(a, Exception) and a[3] == LARGE_BYTES else float("inf") for a in responses)
+    """64 MiB: to the farthest edge when no edge has it, then to the second farthest."""
     far, second = farthest(fleet)
-    return {"cold, s": await seconds([far], "one"), "second edge, s": await seconds([second], "one"), "all at once, s": await seconds(clients, "all")}
+    return {"cold, s": await download_s(clients, [far], "one"), "second edge, s": await download_s(clients, [second], "one")}
+
+
+async def large_all(fleet, clients):
+    """64 MiB to all edges at once."""
+    return {"s": await download_s(clients, clients, "all")}
 
 
 def farthest(fleet):
@@ -153,14 +161,10 @@ def farthest(fleet):
 
 async def lossy(fleet, clients):
     """64 MiB to the farthest edge. It runs on a network that loses 0.1 % of the packets on long paths."""
-    try:
-        response = await asyncio.wait_for(clients[farthest(fleet)[0]].get("/large.bin?lossy"), 150)
-    except TimeoutError:
-        return {"s": float("inf")}
-    return {"s": response[1] if response[3] == LARGE_BYTES else float("inf")}
+    return {"s": await download_s(clients, farthest(fleet)[:1], "lossy")}
 
 
-SCENARIOS = {"web": web, "quiet": quiet, "dynamic": dynamic, "large": large, "lossy": lossy}
+SCENARIOS = {"web": web, "quiet": quiet, "dynamic": dynamic, "large": large, "large-all": large_all, "lossy": lossy}
 LOSS = {"lossy": 0.001}
 
 
