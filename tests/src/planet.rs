@@ -2,7 +2,7 @@
 //! the project's own code: digests, ranking, selection, health, coordinates, placement.
 //!
 //! In reading order: [`world`]: places and round trips; [`demand`]: requests of clients; [`plan`]: parameters; `edge`:
-//! one node; [`run`](mod@run): the events; [`outcome`]: results; [`report`]: tables and plots.
+//! one node; [`run`](mod@run): the events; [`outcome`]: results; [`report`]: the table of results.
 //!
 //! **Simplified**: a message takes half a round trip. A node sends its transfers one after the other, each at most as
 //! fast as one window per round trip. Transfers of a node that dies still arrive, as if the next holder had taken over.

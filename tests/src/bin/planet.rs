@@ -42,9 +42,6 @@ struct Args {
     /// A request trace with lines `key,size`, used instead of a Zipf distribution.
     #[arg(long)]
     trace: Option<PathBuf>,
-    /// Where to write the plot, as SVG.
-    #[arg(long)]
-    plot: Option<PathBuf>,
     /// Simulate only this CDN's own strategy.
     #[arg(long)]
     alone: bool,
@@ -78,10 +75,7 @@ fn main() -> Result<()> {
             outcomes.push(outcome);
         }
     }
+    // `tests/bench/report.py` reads this table by column number.
     print!("{}", report::table(&outcomes));
-    if let Some(path) = args.plot {
-        std::fs::write(&path, report::plot(&outcomes))
-            .with_context(|| path.display().to_string())?;
-    }
     Ok(())
 }
