@@ -179,7 +179,7 @@ def sizes(runs):
 
 def ratios(row, best=min):
     """Divides Skerry's values by those of the rival with the best median, run by run."""
-    rival = best((sample for name, sample in row.items() if not name.startswith("Skerry")), key=median)
+    rival = best((sample for name, sample in row.items() if not name.startswith("Skerry")), key=median, default=[])
     return [ours / theirs for ours, theirs in zip(row.get("Skerry", []), rival) if 0 < theirs < math.inf]
 
 
