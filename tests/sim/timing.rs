@@ -284,19 +284,32 @@ fn a_request_is_hedged_to_a_second_holder_when_the_first_is_late() {
                 visit(holder, path).await?;
             }
         }
-        let at_origin: usize = paths.iter().map(|path| origin.of(path)).sum();
+        let at_origin = || {
+            paths
+                .iter()
+                .skip(22)
+                .step_by(25)
+                .map(|path| origin.of(path))
+                .sum::<usize>()
+        };
+        let before = at_origin();
         let visit_all = async |edge: &'static str| {
             knows(edge, 3, 2 * OBJECTS as u64).await?;
             let mut stalled = Vec::new();
             for (number, path) in paths.iter().enumerate() {
-                if number % 25 == 24 {
+                if number % 25 == 22 {
                     let stall = pause("edge-1", std::slice::from_ref(&edge), STALL);
                     stalled.push(tokio::join!(stall, visit(edge, path)).1?);
                     // The holder may have been suspected of hanging, until a probe has its response.
                     sleep(STALL).await;
                 } else {
                     let (source, _) = visit(edge, path).await?;
-                    ensure!(source == Source::Peer("edge-1".into()), "{path}: {source}");
+                    // One request in 50 may go to the origin, to measure it.
+                    let is_trial = source == Source::Origin && number % 50 == 0;
+                    ensure!(
+                        is_trial || source == Source::Peer("edge-1".into()),
+                        "{path}: {source}"
+                    );
                 }
             }
             anyhow::Ok(stalled)
@@ -314,7 +327,10 @@ fn a_request_is_hedged_to_a_second_holder_when_the_first_is_late() {
         let all = metric("hedging", "edge_hedges_total").await?;
         ensure!((won, all) == (with.len(), with.len()), "{won} of {all}");
         ensure!(metric("waiting", "edge_hedges_total").await? == 0);
-        ensure!(paths.iter().map(|path| origin.of(path)).sum::<usize>() == at_origin);
+        ensure!(
+            at_origin() == before,
+            "a stalled request reached the origin"
+        );
         Ok(())
     });
 }

@@ -616,7 +616,10 @@ impl Cluster {
         let clock = self.clock.as_ref().context("the plan has no clock")?;
         let mut left = by;
         while !left.is_zero() {
-            let step = left.min(CLOCK_STEP_MAX);
+            let step = match self.nodes().count() {
+                1 => left,
+                _ => left.min(CLOCK_STEP_MAX),
+            };
             clock.advance(step);
             left -= step;
             // These round trips give requests in flight time to arrive, and take longer on a slower machine.
