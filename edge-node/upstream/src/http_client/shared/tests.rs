@@ -10,6 +10,7 @@ use cluster::{
         node::{NodeInfo, Role},
         view::ClusterView,
     },
+    timeouts::Timeouts,
 };
 use futures_util::future::join_all;
 use http::{HeaderMap, Response};
@@ -37,7 +38,9 @@ fn links(name: &str, view: ClusterView) -> Links {
 }
 
 fn pool(view: ClusterView) -> Pool {
-    Pool::new(Arc::new(SystemNet), KeepAliveLimits::NODES).with_links(Some(links("edge-1", view)))
+    let mut limits = KeepAliveLimits::NODES;
+    limits.stall_timeout = Timeouts::default().stalled_link;
+    Pool::new(Arc::new(SystemNet), limits).with_links(Some(links("edge-1", view)))
 }
 
 /// The failure to inject into a node's connections.
