@@ -107,7 +107,11 @@ async fn a_holder_that_is_killed_and_one_whose_bytes_are_corrupted_are_replaced_
     let origin = Origin::start().await.unwrap();
     let body = Pattern::new(42, BYTES);
     origin.route("/big", MockResponse::pattern(&body).max_age(600));
-    let mut cluster = neighbours(&origin, Plan::short_timeouts).await;
+    let measured = |mut plan: Plan| {
+        plan.measures_distances = true;
+        plan.short_timeouts()
+    };
+    let mut cluster = neighbours(&origin, measured).await;
     hold(&cluster, HOLDERS, "/big", 1).await;
     let at_origin = origin.requests();
     for holder in 0..HOLDERS {

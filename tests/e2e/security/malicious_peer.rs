@@ -48,8 +48,6 @@ use crate::{
 
 /// The number of objects that the liar advertises. All are requested from each edge.
 const OBJECTS: usize = 100;
-/// How often an edge may wait for a peer that stalls. Its backoff for such a peer doubles each time.
-const STALLS_MAX: u64 = 4;
 
 /// Three edges in three regions, and a member that lies.
 struct Fixture {
@@ -260,9 +258,12 @@ async fn a_forged_purge_position_does_not_protect_an_object_from_later_purges() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_stalls_is_skipped() {
     let fixture = Fixture::new(Lie::Stalls).await.wait_for_digest().await;
+    let begun = Instant::now();
     fixture.visit().await;
+    // An edge ejects the liar for a second at first, and then twice as long each time.
+    let per_edge_max = 3 + u64::from((begun.elapsed().as_secs() + 1).ilog2());
     let requests = fixture.liar.requests();
-    assert!((3..=3 * STALLS_MAX).contains(&requests), "{requests}");
+    assert!((3..=3 * per_edge_max).contains(&requests), "{requests}");
     let messages = ["peer did not respond to a request", "peer ejected"];
     fixture.all_report_liar(&messages).await;
 }
