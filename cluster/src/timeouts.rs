@@ -43,7 +43,7 @@ pub struct Timeouts {
     pub between_bytes: Duration,
     /// Time allowed for a piece or a frame, besides the time for its length.
     pub piece_base: Duration,
-    /// How long waiters are held back for the first piece of a large object, which takes this long at 34 Mbit/s.
+    /// How long requests are held back for one piece of a large object, which takes this long at 34 Mbit/s.
     pub first_piece: Duration,
     /// Timeout for looking up an object on disk for another node. A slower lookup means that the disk is stalled.
     pub disk_lookup: Duration,

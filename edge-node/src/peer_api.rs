@@ -373,12 +373,8 @@ impl PeerApi {
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
         };
         self.metrics.count_peer_response("fill");
-        let transfer = Transfer::new(
-            self.metrics.clone(),
-            &self.timeouts,
-            upload,
-            padding::first_packet(version, &self.uploads),
-        );
+        let padding = padding::first_packet(version, &self.uploads);
+        let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, padding);
         let frames = self.service.serve(request);
         response_with(StatusCode::OK, PeerBody::Fill(frames, transfer))
     }
@@ -392,16 +388,10 @@ impl PeerApi {
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
         };
         self.metrics.count_peer_response("pass");
-        let transfer = Transfer::new(
-            self.metrics.clone(),
-            &self.timeouts,
-            upload,
-            padding::first_packet(Version::HTTP_2, &self.uploads),
-        );
-        response_with(
-            StatusCode::OK,
-            PeerBody::Pass(self.service.pass(request), transfer.uncounted()),
-        )
+        let padding = padding::first_packet(Version::HTTP_2, &self.uploads);
+        let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, padding);
+        let body = PeerBody::Pass(self.service.pass(request), transfer.uncounted());
+        response_with(StatusCode::OK, body)
     }
 
     fn log_once(&self, from: IpAddr, denied: &AuthError) {

@@ -283,6 +283,7 @@ impl Filler {
                 fills.remove(&key);
             }
         }
+        let _ = self.fill.released.set(());
     }
 }
 

@@ -197,6 +197,14 @@ impl Cache {
         (found.object == entry.object).then(|| self.claim(request, &found))?
     }
 
+    /// Waits until the fill that is writing `entry` has stored it or given up, if there is such a fill.
+    pub async fn fill_ended(&self, entry: &Entry) {
+        let fill = self.fills().get(&entry.key).cloned();
+        if let Some(fill) = fill.filter(|fill| fill.has_produced(|e| e.object == entry.object)) {
+            fill.released.wait().await;
+        }
+    }
+
     /// Starts a fill, or joins the one in progress. Returns `None` if the cache has changed since `found`: retry.
     fn claim(&self, request: LookupRequest<'_>, found: &StoredMatch) -> Option<FillRole> {
         let mut fills = self.fills();

@@ -9,6 +9,7 @@ use fetch::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX, SiteRequest, St
 use http::{Method, Response};
 use runtime::request_error::{Kind, ServeError, Side};
 use state::metrics::Outcome;
+use tokio::time::timeout;
 
 use super::{Proxy, respond::body::Payload};
 
@@ -198,6 +199,9 @@ impl Proxy {
             return self.pass(request, None, Fwd::Request).await.map(Some);
         }
         if !request.is_satisfied_by(entry) {
+            // Until the fill of another range has ended, each lookup would only join it again.
+            let wait = self.services().upstream.timeouts.first_piece;
+            let _ = timeout(wait, self.services().cache.fill_ended(entry)).await;
             return Ok(None);
         }
         self.deliver(request, &request.head.headers, entry, delivery)

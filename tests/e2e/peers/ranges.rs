@@ -88,6 +88,32 @@ impl Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_the_whole_object_during_the_fill_of_a_range_is_served_by_peers() {
+    let fixture = Fixture::new(RangeMiss::Part).await;
+    let (edge, requests) = (&fixture.cluster.edges[2], fixture.origin.requests());
+    let set_links = |conditions| (0..2).for_each(|e| fixture.cluster.uplink(e).set(conditions));
+    set_links(Conditions::limited(PIECE));
+    let before = fixture.moved();
+    let whole = async {
+        eventually("the range is arriving", async || {
+            ensure!(fixture.moved() - before > PIECE / 2);
+            Ok(())
+        })
+        .await
+        .unwrap();
+        let (client, url) = (Client::new(), edge.url(PATH));
+        client.digest(&url, &[("host", HOST)]).await.unwrap()
+    };
+    let range = async {
+        fixture.range(edge, 0, 3 * PIECE - 1).await;
+        set_links(Conditions::default());
+    };
+    let (whole, ()) = tokio::join!(whole, range);
+    assert_eq!(whole.hash, Pattern::new(71, BYTES).hash());
+    assert_eq!(fixture.origin.requests(), requests);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_the_pieces_of_a_range_are_transferred_from_peers() {
     for miss in [RangeMiss::Whole, RangeMiss::Part] {
         let fixture = Fixture::new(miss).await;
