@@ -77,13 +77,12 @@ impl Pull {
             to: self.after,
         });
         let is_new = range.is_some_and(|range| range.to > before || !is_first);
+        // Only the range advances the position, so a crash within a page cannot hide an omitted purge.
+        page.unlink();
         match range {
             _ if page.records.is_empty() && !is_new => Batch::Nothing,
             Some(range) if is_first => Batch::Whole(page.records, range),
-            range => {
-                page.unlink();
-                Batch::Part(page.records, range)
-            }
+            range => Batch::Part(page.records, range),
         }
     }
 
@@ -152,7 +151,7 @@ mod tests {
         assert_eq!(pull.after(), at(5, 3));
         let batch = pull.advance(page(5, 9, 9, &[4, 9]));
         assert!(matches!(batch, Batch::Whole(..)));
-        let expected = (vec![(0, 4), (0, 9)], Some((at(5, 3), at(5, 9))));
+        let expected = (vec![(3, 4), (8, 9)], Some((at(5, 3), at(5, 9))));
         assert_eq!(summary(batch), expected);
         assert!(pull.is_complete());
         // A node that is at or beyond the end of the purge log gets an empty page, which completes the pull.
