@@ -27,12 +27,9 @@ mod telemetry;
 mod trust;
 mod workers;
 
-/// The purge journal and the list of recent purges, exported for the simulations.
+/// Purge handling, exported for the simulations.
 #[doc(hidden)]
-pub use state::purges::{
-    journal::{Frame, Journal},
-    recent::RecentRecords,
-};
+pub use state::purges;
 
 pub use self::{
     certificates::{authority, in_comments as certificates_in_comments},

@@ -18,7 +18,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use cluster::purge::{Content, Position};
-use edge_node::Journal;
+use edge_node::purges::journal::Journal;
 use harness::{nodes::cluster::write_secret, simulation::Simulation};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 

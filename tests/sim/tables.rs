@@ -4,13 +4,20 @@
 //!
 //! `SIM_SEED` replays one run, and `SIM_RUNS` sets the number of runs.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, mem};
 
-use cluster::purge::{
-    CanonicalTarget, Canonicalizer, Content, LogRange, Object, Position, Purge, PurgeTable, Record,
-    Scope, Step, Verdict,
+use cluster::{
+    purge::{
+        CanonicalTarget, Canonicalizer, Content, LogRange, Object, Position, Purge, PurgeTable,
+        Record, Scope, Step, Verdict,
+    },
+    wire::PurgePage,
 };
-use edge_node::{Frame, RecentRecords};
+use edge_node::purges::{
+    journal::Frame,
+    pull::{Batch, Pull},
+    recent::RecentRecords,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 /// The number of runs if `SIM_RUNS` is not set.
@@ -76,12 +83,11 @@ impl Log {
         self.lost.iter().chain(&self.records)
     }
 
-    /// Whether later records up to `to` cover all scopes of this one, with at least the same hardness.
-    fn is_superseded(&self, record: &Record, to: Position) -> bool {
+    /// Whether later records cover all scopes of this one, with at least the same hardness.
+    fn is_superseded(&self, record: &Record) -> bool {
         record.purge.scopes.iter().all(|scope| {
             self.records.iter().any(|later| {
                 later.at > record.at
-                    && later.at <= to
                     && later.purge.soft <= record.purge.soft
                     && later.purge.site == record.purge.site
                     && later.purge.scopes.contains(scope)
@@ -89,24 +95,27 @@ impl Log {
         })
     }
 
-    /// Returns the page for a node that has everything up to `after`, and the range of the log that it covers.
-    fn page(&self, after: Position, limit: usize) -> (Vec<Record>, LogRange) {
-        let from = Position {
-            log: self.log,
-            seq: if after.log == self.log { after.seq } else { 0 },
-        };
-        let mut behind = self.records.iter().filter(|record| record.at > from);
-        // A page omits only purges that later ones in it repeat, so it is complete up to its end.
-        let last = behind.clone().nth(limit).map(|_| behind.nth(limit - 1));
-        let to = last
-            .flatten()
-            .map_or_else(|| self.position(), |record| record.at);
-        let included = self.records.iter().filter(|record| {
-            let is_omitted = self.is_terse && self.is_superseded(record, to);
-            record.at > from && record.at <= to && !is_omitted
+    /// Returns the page that begins after `after`. It may omit a record that a later page repeats.
+    fn page(&self, after: Position, limit: usize) -> PurgePage {
+        let from = if after.log == self.log { after.seq } else { 0 };
+        let records = (self.records.iter()).filter(|record| {
+            record.at.seq > from && !(self.is_terse && self.is_superseded(record))
         });
-        let records = included.cloned().collect();
-        (records, LogRange { from, to })
+        let mut records: Vec<_> = records.take(limit).cloned().collect();
+        // As in a control plane, each record refers to the previous one that is not omitted.
+        let mut prev = from;
+        for record in &mut records {
+            record.prev = mem::replace(&mut prev, record.at.seq).min(record.prev);
+        }
+        PurgePage {
+            log: self.log,
+            head: self.head(),
+            through: records
+                .last()
+                .map_or_else(|| self.head(), |record| record.at.seq),
+            records,
+            ..PurgePage::default()
+        }
     }
 }
 
@@ -114,6 +123,7 @@ impl Log {
 struct Node {
     table: PurgeTable,
     recent: RecentRecords,
+    unfinished_pull: Option<Pull>,
     snapshot: Vec<u8>,
     frames: Vec<Frame>,
     /// The number of frames that survive a crash.
@@ -130,6 +140,7 @@ impl Node {
             snapshot: table.to_bytes(),
             table,
             recent: RecentRecords::default(),
+            unfinished_pull: None,
             frames: Vec::new(),
             synced: 0,
             scopes_max,
@@ -155,6 +166,24 @@ impl Node {
         self.recent.add(records, range);
     }
 
+    fn pull(&self) -> Pull {
+        Pull::begin(self.table.applied(), self.unfinished_pull)
+    }
+
+    /// Applies a page that begins after the position of [`Self::pull`].
+    fn take_page(&mut self, page: PurgePage, is_synced: bool) {
+        let mut pull = self.pull();
+        match pull.advance(page) {
+            Batch::Nothing => {}
+            Batch::Whole(records, range) => self.take(records, Some(range), is_synced),
+            Batch::Part(records, range) => {
+                self.take(records, None, is_synced);
+                self.take(Vec::new(), range, is_synced);
+            }
+        }
+        self.unfinished_pull = (!pull.is_complete()).then_some(pull);
+    }
+
     fn compact(&mut self) {
         self.snapshot = self.table.to_bytes();
         self.frames.clear();
@@ -177,6 +206,7 @@ impl Node {
             }
         }
         self.recent = RecentRecords::default();
+        self.unfinished_pull = None;
     }
 
     /// Whether it must respect `record`: it must for its log up to `applied`, and for all that it has acknowledged.
@@ -319,33 +349,14 @@ fn run(seed: u64) {
                 }
             }
             60..70 => {
-                let after = nodes[n].table.applied();
-                if after.log <= log.log {
-                    let (records, range) = log.page(after, random.random_range(1..4));
-                    nodes[n].take(records, Some(range), is_synced);
-                }
+                let page = log.page(nodes[n].pull().after(), random.random_range(1..4));
+                nodes[n].take_page(page, is_synced);
             }
             70..80 => {
-                let (from, after) = (
-                    &nodes[random.random_range(0..NODES)],
-                    nodes[n].table.applied(),
-                );
-                let page = from
-                    .recent
-                    .page(from.table.applied(), after.log, after.seq, 3, 1 << 20);
-                let position = |seq| Position { log: page.log, seq };
-                let from = if page.log == after.log {
-                    after
-                } else {
-                    position(0)
-                };
-                let range = LogRange {
-                    from,
-                    to: position(page.through),
-                };
-                if !page.records.is_empty() || range.to > after {
-                    nodes[n].take(page.records, Some(range), is_synced);
-                }
+                let peer = &nodes[random.random_range(0..NODES)];
+                let (applied, after) = (peer.table.applied(), nodes[n].pull().after());
+                let page = peer.recent.page(applied, after.log, after.seq, 3, 1 << 20);
+                nodes[n].take_page(page, is_synced);
             }
             80..86 => nodes[n].crash(&mut random),
             86..90 => nodes[n].compact(),
@@ -372,8 +383,7 @@ fn run(seed: u64) {
     for node in &mut nodes {
         let mut pages = 0;
         while node.table.applied() != log.position() {
-            let (records, range) = log.page(node.table.applied(), 5);
-            node.take(records, Some(range), true);
+            node.take_page(log.page(node.pull().after(), 5), true);
             pages += 1;
             assert!(pages < PAGES_MAX, "stuck at {:?}", node.table.applied());
         }
@@ -404,7 +414,7 @@ fn purge_tables_match_the_log_in_any_delivery_order() {
         ),
     };
     for seed in from..from + runs {
-        let included = std::panic::catch_unwind(|| run(seed));
-        assert!(included.is_ok(), "SIM_SEED={seed}");
+        let outcome = std::panic::catch_unwind(|| run(seed));
+        assert!(outcome.is_ok(), "SIM_SEED={seed}");
     }
 }
