@@ -291,6 +291,20 @@ async fn ready() -> Result<()> {
     Ok(())
 }
 
+/// Waits until a restarted edge accepts connections. It opens its real disk first, and need not know its peers yet.
+async fn listening(edge: &str) -> Result<()> {
+    let accepts = async {
+        loop {
+            sleep(Duration::from_millis(20)).await;
+            if SimNet.connect(&format!("{edge}:8080")).await.is_ok() {
+                break;
+            }
+        }
+    };
+    let accepted = timeout(BUDGET, accepts).await;
+    accepted.with_context(|| format!("{edge} did not start again"))
+}
+
 /// Hosts to crash (`false`) or to start again (`true`).
 type HostCommands = Arc<Mutex<Vec<(&'static str, bool)>>>;
 
@@ -331,6 +345,7 @@ async fn scenario(seed: u64, commands: HostCommands, facts: Shared, log: LogCapt
                 0 if crashed.is_some() => {
                     let edge = crashed.take().expect("an edge has crashed");
                     commands.lock().unwrap().push((edge, true));
+                    listening(edge).await?;
                 }
                 1 => match silent.take() {
                     Some(edge) => others(edge).for_each(|other| turmoil::repair(edge, other)),
@@ -344,9 +359,9 @@ async fn scenario(seed: u64, commands: HostCommands, facts: Shared, log: LogCapt
                     *facts.versions.entry(n).or_default() += 1;
                 }
             }
+            anyhow::Ok(())
         };
-        let (fetched, ()) = tokio::join!(futures_util::future::try_join_all(clients), happens);
-        fetched?;
+        tokio::try_join!(futures_util::future::try_join_all(clients), happens)?;
         // The edge crashes while it has no clients, but has requests from peers in flight.
         if event == 0 && crashed.is_none() {
             let dying = victim;
