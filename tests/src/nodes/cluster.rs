@@ -572,13 +572,22 @@ impl Cluster {
         self.control.iter().chain(&self.second).chain(&self.edges)
     }
 
-    /// Waits until every running edge lists all the others as peers, and every control plane sees them all as alive.
+    /// Waits until every running edge lists all the others as peers and knows which of them are ready, and every
+    /// control plane sees them all as alive.
     ///
     /// # Errors
     ///
     /// They do not find each other within a minute.
     pub async fn settled(&self) -> Result<()> {
         let running: Vec<_> = self.edges.iter().filter(|e| e.process.is_some()).collect();
+        let mut ready = Vec::new();
+        for edge in &running {
+            let what = format!("{} listens", edge.id);
+            let response = eventually(&what, async || edge.get_admin("/readyz").await).await?;
+            if response.status == 200 {
+                ready.push(edge.id.as_str());
+            }
+        }
         for edge in &running {
             let mut others: Vec<_> = running.iter().map(|e| e.id.as_str()).collect();
             others.retain(|id| *id != edge.id);
@@ -586,6 +595,11 @@ impl Cluster {
             eventually(&format!("{} knows {others:?}", edge.id), async || {
                 let known = edge.peers().await?;
                 ensure!(known == others, "known peers: {known:?}");
+                let response = edge.get_admin("/peers").await?.json()?;
+                for peer in response["peers"].as_array().into_iter().flatten() {
+                    let is_ready = ready.iter().any(|id| peer["id"] == *id);
+                    ensure!(!is_ready || peer["phase"] != "starting", "{peer}");
+                }
                 Ok(())
             })
             .await?;
