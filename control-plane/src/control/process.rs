@@ -159,11 +159,13 @@ impl Process {
         }
         match self.build(&config, RELOAD_TRIES).await {
             Ok(control) => {
+                let changed = Changes::between(&self.file, &file, &[]).needs_restart;
+                info!(?changed, "configuration reloaded");
                 (self.file, self.config) = (file, config);
                 Ok(control)
             }
             Err(error) => {
-                error!(%error, "new configuration failed to start; rolling back");
+                error!(%error, "reload failed; keeping the current configuration");
                 self.build(&self.config, RESUME_TRIES).await
             }
         }
@@ -185,11 +187,7 @@ impl Process {
             anyhow::Ok(loaded)
         });
         match read.await {
-            Ok(loaded) => {
-                let changed = Changes::between(&self.file, &loaded.0, &[]).needs_restart;
-                info!(?changed, "configuration reloaded");
-                Some(loaded)
-            }
+            Ok(loaded) => Some(loaded),
             Err(error) => {
                 let reason = error_chain(&error);
                 error!(reason, "reload failed; keeping the current configuration");

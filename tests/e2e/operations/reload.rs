@@ -384,6 +384,20 @@ async fn sighup_reloads_the_configuration() {
     assert_eq!(edge.get("/secret/page").await.unwrap().status, 200);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_control_plane_reports_a_reload_only_if_it_took_effect() {
+    let origin = Origin::start().await.unwrap();
+    let mut cluster = started(Plan::new(1, &origin.url())).await;
+    let control = cluster.control();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    control.configure("listen", "steer", address).unwrap();
+    reload(control).await;
+    let reloaded = control.log().matching("configuration reloaded");
+    assert!(reloaded.is_empty(), "{reloaded:?}");
+    control.wait_for_edges(1).await.unwrap();
+}
+
 /// Rotates the cluster secret as the manual describes, using only signals. Nodes can communicate at every step, and at
 /// the end none accepts the old secret.
 #[tokio::test(flavor = "multi_thread")]
