@@ -40,11 +40,15 @@ async fn a_problem_and_its_resolution_are_each_sent_once_despite_a_failed_reques
             false => MockResponse::status(503).into(),
         }
     });
-    let plan = Plan::new(2, &receiver.url()).edge_setting("cache", "disk", "64MiB");
+    let plan = Plan::new(2, &receiver.url()).short_timeouts();
+    let plan = plan.edge_setting("cache", "disk", "64MiB");
     let plan = plan.control_setting("webhook", "url", format!("{}/hook", receiver.url()));
     let mut cluster = started(plan.control_setting("webhook", "format", "ntfy")).await;
     cluster.settled().await.unwrap();
+    // Until gossip notices the crash, a check finds another problem. This one postpones the next regular check.
+    run_doctor(cluster.control()).await.unwrap();
     cluster.edges[1].kill9().await.unwrap();
+    cluster.control().wait_for_edges(1).await.unwrap();
     announced(cluster.control(), true).await;
     run_doctor(cluster.control()).await.unwrap();
     // One request failed, and its repetition succeeded.
