@@ -36,7 +36,7 @@ use tokio::{
 
 use crate::{
     SECOND, heard_of, installed,
-    peers::shield::{one_region, path_at, settle, settled},
+    peers::shield::{one_region, path_at, settled},
     text,
 };
 
@@ -359,7 +359,7 @@ async fn an_edge_with_a_stalled_disk_keeps_serving_and_delays_no_other() {
     let mut cluster = plan.prepare().await.unwrap();
     let mut disk = Disk::mount(&cluster.edges[0].data_dir).await;
     cluster.start().await.unwrap();
-    settle(&cluster).await;
+    cluster.settled().await.unwrap();
     let usual = warm_up(&cluster, &origin, HELD).await;
     let large = path_at(&cluster.edges[0], "large").await;
     let body = Pattern::new(86, 11 << 20);

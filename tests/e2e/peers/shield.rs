@@ -53,26 +53,8 @@ pub(crate) fn one_region(edges: usize, origin: &str, shield: Shield) -> Plan {
 
 pub(crate) async fn settled(plan: Plan) -> Cluster {
     let cluster = started(plan).await;
-    settle(&cluster).await;
-    cluster
-}
-
-/// Waits until every edge knows that all others are ready.
-pub(crate) async fn settle(cluster: &Cluster) {
     cluster.settled().await.unwrap();
-    for edge in &cluster.edges {
-        eventually(&format!("{} sees all peers ready", edge.id), async || {
-            let peers = edge.get_admin("/peers").await?.json()?;
-            let peers = peers["peers"].as_array().cloned().unwrap_or_default();
-            ensure!(
-                peers.iter().all(|peer| peer["phase"] == "ready"),
-                "{peers:?}"
-            );
-            Ok(())
-        })
-        .await
-        .unwrap();
-    }
+    cluster
 }
 
 /// Returns the ID of the shield for `path` in the region of `edge`, according to `edge`.
@@ -436,7 +418,7 @@ async fn clients_do_not_notice_a_shield_killed_during_a_fill() {
             origin.received(&path).len()
         );
         cluster.edges[0].start().await.unwrap();
-        settle(&cluster).await;
+        cluster.settled().await.unwrap();
         // Wait until the ejected shield is tried again (half-open).
         eventually("the shield is tried again", async || {
             let peers = cluster.edges[1].get_admin("/peers").await?.json()?;

@@ -17,7 +17,7 @@ use super::{
     switches::{responds, succeeds},
 };
 use crate::{
-    peers::shield::{one_region, settle},
+    peers::shield::one_region,
     security::tokens::{call, command},
 };
 
@@ -45,7 +45,7 @@ async fn new_keys_are_refused_until_the_older_edge_is_upgraded() {
     origin.route("/a", MockResponse::bytes("a"));
     let mut cluster = mixed(&origin, Shield::Region).await;
     cluster.start().await.unwrap();
-    settle(&cluster).await;
+    cluster.settled().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
     control.wait_for_edges(2).await.unwrap();
     put(control, "api", &site(&origin)).await;
@@ -117,7 +117,7 @@ async fn an_older_edge_that_joins_later_denies_the_site_and_never_fetches_it() {
     for edge in &mut cluster.edges {
         edge.start().await.unwrap();
     }
-    settle(&cluster).await;
+    cluster.settled().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
     let (old, new) = (&cluster.edges[0], &cluster.edges[1]);
     responds(old, "/a", 200).await;

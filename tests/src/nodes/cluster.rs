@@ -573,7 +573,7 @@ impl Cluster {
     }
 
     /// Waits until every running edge lists all the others as peers and knows which of them are ready, and every
-    /// control plane sees them all as alive.
+    /// control plane sees all running nodes as alive.
     ///
     /// # Errors
     ///
@@ -593,10 +593,12 @@ impl Cluster {
             others.retain(|id| *id != edge.id);
             others.sort_unstable();
             eventually(&format!("{} knows {others:?}", edge.id), async || {
-                let known = edge.peers().await?;
-                ensure!(known == others, "known peers: {known:?}");
                 let response = edge.get_admin("/peers").await?.json()?;
-                for peer in response["peers"].as_array().into_iter().flatten() {
+                let peers = response["peers"].as_array().context("no peers")?;
+                let mut known: Vec<_> = peers.iter().filter_map(|p| p["id"].as_str()).collect();
+                known.sort_unstable();
+                ensure!(known == others, "known peers: {known:?}");
+                for peer in peers {
                     let is_ready = ready.iter().any(|id| peer["id"] == *id);
                     ensure!(!is_ready || peer["phase"] != "starting", "{peer}");
                 }
@@ -604,10 +606,11 @@ impl Cluster {
             })
             .await?;
         }
-        let wanted = u32::try_from(running.len())?;
+        let wanted = self.nodes().filter(|node| node.process.is_some()).count();
+        let wanted = u32::try_from(wanted)?;
         let controls = self.control.iter().chain(&self.second);
         for control in controls.filter(|control| control.process.is_some()) {
-            eventually(&format!("{} knows all edges", control.id), async || {
+            eventually(&format!("{} knows all nodes", control.id), async || {
                 let all = control.metric("control_plane_nodes", &[]).await?;
                 let departed = ["state=\"departed\""];
                 let departed = control.metric("control_plane_nodes", &departed).await?;

@@ -15,7 +15,7 @@ use harness::{
 use tokio::sync::watch;
 
 use crate::{
-    peers::shield::{one_region, path_at, settle, settled},
+    peers::shield::{one_region, path_at, settled},
     reached, stored,
 };
 
@@ -245,7 +245,7 @@ async fn a_shield_of_the_previous_release_is_skipped_and_uses_new_shields() {
     let mut cluster = plan.prepare().await.unwrap();
     cluster.edges[0].run_with(&previous);
     cluster.start().await.unwrap();
-    settle(&cluster).await;
+    cluster.settled().await.unwrap();
     let (old, new) = (&cluster.edges[0], &cluster.edges[1]);
     for (n, headers) in [&BROWSER[..], &[]].into_iter().enumerate() {
         let path = path_at(old, &format!("link-{n}")).await;

@@ -25,7 +25,7 @@ use super::{
     history::{Exchange, History, Request, Response, Tick, VISIT_ID, Visit},
     site::{Site, without_request_rules, without_response_rules},
 };
-use crate::{peers::shield, started};
+use crate::started;
 
 const SHIELD_MODES: [&str; 4] = ["auto", "region", "cluster", "none"];
 /// The origin's delay before the headers and before the body while requests are concurrent, so that edges coalesce
@@ -136,7 +136,7 @@ impl Testbed {
         cluster.control().write_config(&config).unwrap();
         let (alone, result) = tokio::join!(started(alone), cluster.start());
         result.unwrap();
-        shield::settle(&cluster).await;
+        cluster.settled().await.unwrap();
         Self {
             origin,
             _storage: storage,

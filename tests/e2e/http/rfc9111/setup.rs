@@ -7,7 +7,7 @@ use harness::{
     nodes::cluster::{Cluster, Plan},
 };
 
-use crate::{peers::shield, started};
+use crate::started;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Setup {
@@ -44,7 +44,7 @@ impl Setup {
             shield.configure("cache", "disk", "1000000GiB").unwrap();
         }
         cluster.start().await.unwrap();
-        shield::settle(&cluster).await;
+        cluster.settled().await.unwrap();
         cluster
     }
 

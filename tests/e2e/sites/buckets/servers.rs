@@ -22,7 +22,7 @@ use super::{
     s3::{KEY_ID, S3, SECRET},
     send,
 };
-use crate::{SECOND, hit, peers::shield::settle, sites::rules::apply_rules};
+use crate::{SECOND, hit, sites::rules::apply_rules};
 
 const EXAMPLE_URL: &str = "https://s3.example.com";
 const MIB: u64 = 1 << 20;
@@ -58,7 +58,7 @@ async fn start(mut plan: Plan, mut site: Site, rules: &str, secret: &str) -> Clu
     fs::write(file, format!("{secret}\n")).unwrap();
     cluster.start().await.unwrap();
     if cluster.edges.len() > 1 {
-        settle(&cluster).await;
+        cluster.settled().await.unwrap();
     }
     cluster
 }
