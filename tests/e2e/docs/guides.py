@@ -12,14 +12,14 @@ import fcntl
 import os
 import re
 import select
-import signal
 import socket
 import struct
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
+
+from namespaces import isolate
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 STEP = re.compile(r"(<!-- retry -->\n)?```sh\n(.*?)```\n(?:\n```text\n(.*?)```\n)?", re.S)
@@ -29,30 +29,25 @@ RETRY_TIMEOUT_S = 90
 VARYING = re.compile(r'(?<=ttl=)\d+|(?<=key=")\w+|(?<=^purge )\d+|\d+(?= ms$)|(?<=acknowledged )\d+$|\S+ \S+B \d{10}$')
 
 
-def tutorial(directory, env):
+def tutorial(directory):
     page = (DOCS / "tutorial.md").read_text()
     steps = STEP.findall(page)
     assert steps and 2 * sum(1 + bool(output) for _, _, output in steps) == page.count("```"), "a code block is not tested"
     # The tutorial prints `edge` for the host name.
     socket.sethostname("edge")
     enable_loopback()
-    shell = subprocess.Popen(["bash"], cwd=directory, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-                             start_new_session=True)
-    try:
-        for may_retry, commands, expected in steps:
-            deadline = time.monotonic() + (RETRY_TIMEOUT_S if may_retry else 0)
-            while True:
-                succeeded, output, errors = run_block(shell, directory, commands)
-                if succeeded and normalize(output) == normalize(expected):
-                    break
-                if time.monotonic() >= deadline:
-                    logs = "".join(f"--- {log.name}\n{log.read_text()[-2000:]}" for log in directory.glob("*/*.log"))
-                    sys.exit(f"{logs}--- commands\n{commands}--- expected\n{expected}--- got\n{output}--- stderr\n{errors}")
-                time.sleep(0.5)
-            print(commands + output, flush=True)
-    finally:
-        os.killpg(shell.pid, signal.SIGKILL)
-        shell.wait()
+    shell = subprocess.Popen(["bash"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    for may_retry, commands, expected in steps:
+        deadline = time.monotonic() + (RETRY_TIMEOUT_S if may_retry else 0)
+        while True:
+            succeeded, output, errors = run_block(shell, directory, commands)
+            if succeeded and normalize(output) == normalize(expected):
+                break
+            if time.monotonic() >= deadline:
+                logs = "".join(f"--- {log.name}\n{log.read_text()[-2000:]}" for log in directory.glob("*/*.log"))
+                sys.exit(f"{logs}--- commands\n{commands}--- expected\n{expected}--- got\n{output}--- stderr\n{errors}")
+            time.sleep(0.5)
+        print(commands + output, flush=True)
 
 
 def run_block(shell, directory, commands):
@@ -75,7 +70,7 @@ def enable_loopback():
         fcntl.ioctl(any_socket, siocsifflags, struct.pack("16sH22x", b"lo", iff_up))
 
 
-def recipes(directory, env):
+def recipes(directory):
     """Checks each recipe's file as a control plane's, and its site as a standalone edge's."""
     pages = sorted(set((DOCS / "recipes").glob("*.md")) - {DOCS / "recipes/README.md"})
     assert pages, "there are no recipes"
@@ -86,7 +81,7 @@ def recipes(directory, env):
         standalone = '[listen]\nhttp = ":80"\nhttps = ":443"\n' + config
         for program, text in (("control-plane", config), ("edge-node", standalone)):
             (directory / "config.toml").write_text(text)
-            check = subprocess.run([program, "check", "--config", "config.toml"], cwd=directory, env=env, text=True,
+            check = subprocess.run([program, "check", "--config", "config.toml"], text=True,
                                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
             if check.returncode != 0 or "warning" in check.stdout.lower():
                 sys.exit(f"{page.name}, {program} check:\n{check.stdout}")
@@ -94,19 +89,9 @@ def recipes(directory, env):
 
 
 def main():
-    part, edge_node, control_plane, *isolated = sys.argv[1:]
-    if not isolated:
-        as_root = ["--map-root-user"] if os.geteuid() else []
-        os.execvp("unshare", ["unshare", "--net", "--uts", *as_root, sys.executable, *sys.argv, "isolated"])
-    # Stop the nodes on SIGTERM too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        (directory / "bin").mkdir()
-        for link, program in (("edge-node", edge_node), ("control-plane", control_plane), ("python3", sys.executable)):
-            (directory / "bin" / link).symlink_to(Path(program).resolve())
-        env = {"PATH": f"{directory}/bin:{os.environ['PATH']}", "HOME": name}
-        {"tutorial": tutorial, "recipes": recipes}[part](directory, env)
+    part, *programs = sys.argv[1:]
+    isolate(*programs)
+    {"tutorial": tutorial, "recipes": recipes}[part](Path.cwd())
 
 
 if __name__ == "__main__":

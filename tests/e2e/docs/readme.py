@@ -21,6 +21,8 @@ import time
 import urllib.request
 from pathlib import Path
 
+from namespaces import isolate
+
 README = (Path(__file__).resolve().parents[3] / "README.md").read_text()
 HOST = "203.0.113.1"
 SITE, ORIGIN, CA = "www.example.com", "origin.example.com", "acme-v02.api.letsencrypt.org"
@@ -57,7 +59,7 @@ def cluster(control, name_server, other):
     records = [line.split()[:3] for line in control.run(dns).splitlines()]
     assert ["cdn.example.com.", "NS", "fra.example.com."] in records, records
     assert [f"{SITE}.", "CNAME", "cdn.example.com."] in records, records
-    found = eventually(control.run, f"dig +short @{name_server.address} cdn.example.com | grep .").split()
+    found = eventually(control.run, f"dig +short @{name_server.address} cdn.example.com | grep '^[^;]'").split()
     assert set(found) <= {name_server.address, other.address}, found
 
     watching = control.start(watch)
@@ -175,28 +177,16 @@ def stop(process):
 
 
 def main():
-    if os.getpid() != 1:
-        # Every process, mount and interface of the test ends with these namespaces.
-        kinds = ["--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
-        as_root = ["--map-root-user"] if os.geteuid() else []
-        os.execvp("unshare", ["unshare", *kinds, *as_root, sys.executable, *sys.argv])
-    programs = dict(zip(("edge-node", "control-plane"), map(os.path.abspath, sys.argv[1:]), strict=True))
-    with tempfile.TemporaryDirectory() as directory:
-        os.chdir(directory)
-        for name, program in programs.items():
-            os.symlink(program, name)
-        path = f"{directory}:{os.environ['PATH']}:/usr/sbin"
-        os.environ.clear()
-        os.environ.update(PATH=path, HOME=directory)
-        try:
-            start_host(site_address="203.0.113.11")
-            fra, nyc, control = Machine("fra", 11), Machine("nyc", 12), Machine("control", 13)
-            one_edge(fra)
-            cluster(control, fra, nyc)
-        except BaseException:
-            for log in Path().glob("**/*.log"):
-                print(f"--- {log}\n{log.read_text()[-3000:]}", file=sys.stderr)
-            raise
+    isolate(*sys.argv[1:])
+    try:
+        start_host(site_address="203.0.113.11")
+        fra, nyc, control = Machine("fra", 11), Machine("nyc", 12), Machine("control", 13)
+        one_edge(fra)
+        cluster(control, fra, nyc)
+    except BaseException:
+        for log in Path().glob("**/*.log"):
+            print(f"--- {log}\n{log.read_text()[-3000:]}", file=sys.stderr)
+        raise
 
 
 main()
