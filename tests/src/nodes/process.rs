@@ -201,7 +201,8 @@ pub fn free_port() -> u16 {
     for _ in 0..1_000 {
         let port = rand::random_range(PORTS);
         let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if is_free(port) && given.insert(port) {
+        // In this order, because the check binds the port, which would keep its owner from starting.
+        if given.insert(port) && is_free(port) {
             return port;
         }
     }
