@@ -127,13 +127,13 @@ impl Usage {
         });
         let (mut recent, mut tops) = (Recent::default(), Vec::new());
         for segment in segments.iter().filter(|one| one.reaches(now)) {
-            segment.rows((0, HOUR), |(at, of), traffic| {
+            segment.rows(0, HOUR, |(at, of), traffic| {
                 if matches!(of, Subject::Node(_)) {
                     recent.add_to_today(at, &traffic, now);
                 }
             })?;
             let recent_from = now.saturating_sub(MINUTES_MAX);
-            segment.rows((recent_from, 1), |(minute, of), traffic| {
+            segment.rows(recent_from, 1, |(minute, of), traffic| {
                 if matches!(of, Subject::Node(_)) && minute >= recent_from {
                     recent.add_to_minute(minute, &traffic);
                 }
@@ -360,7 +360,7 @@ impl State {
             row.or_default().add(&site.traffic);
             let pair = self.pairs.entry((month, name.clone(), node.clone()));
             pair.or_default().add(Sums::from(&site.traffic));
-            self.tops.add((&name, &node), site, (minute, now));
+            self.tops.add(&name, &node, site, minute, now);
             sum.add(&site.traffic);
             names.push(name);
         }
@@ -369,7 +369,7 @@ impl State {
             row.or_default().add(&sum);
         }
         self.recent
-            .add_summary(summary, minute, (&names, &sum), now_ms);
+            .add_summary(summary, minute, &names, &sum, now_ms);
         let mark = ReportProgress {
             seq: summary.seq,
             until_ms: booking_time(summary.to_ms, now_ms),

@@ -101,7 +101,8 @@ impl SecretRotation {
         now_ms: u64,
         by: &str,
         recipients: Recipients,
-        (old, secrets): (String, String),
+        old: String,
+        secrets: String,
     ) -> Self {
         let least = last.map_or(0, |last| last.began_at + STEPS);
         let offline = recipients.offline.into_iter();
@@ -311,8 +312,8 @@ mod tests {
     }
 
     fn change(last: Option<&SecretRotation>, now_ms: u64) -> SecretRotation {
-        let names = ("old".to_owned(), "sealed".to_owned());
-        SecretRotation::new(last, now_ms, "ops", Recipients::default(), names)
+        let (old, secrets) = ("old".to_owned(), "sealed".to_owned());
+        SecretRotation::new(last, now_ms, "ops", Recipients::default(), old, secrets)
     }
 
     fn lines(change: &SecretRotation) -> String {
@@ -395,8 +396,8 @@ mod tests {
             offline: [id("a"), id("b")].into(),
             ..Recipients::default()
         };
-        let names = ("old".to_owned(), "sealed".to_owned());
-        let mut now = SecretRotation::new(None, NOW, "ops", offline, names);
+        let (old, secrets) = ("old".to_owned(), "sealed".to_owned());
+        let mut now = SecretRotation::new(None, NOW, "ops", offline, old, secrets);
         let left_behind = |change: &SecretRotation, now_ms: u64| -> Vec<NodeId> {
             let mut status = RotationStatus::new(Some(change), BTreeMap::new());
             status.remove_rejoined(now_ms, |node| *node == id("a"));

@@ -101,7 +101,7 @@ impl Invitations {
         }
         let key = key(&token.id());
         let sealed = sealed::seal(&self.secret, &key, token.secret());
-        let created = Invitation::new(request, (token.id(), sealed), now, &by.name);
+        let created = Invitation::new(request, token.id(), sealed, now, &by.name);
         let excess = (all.len() + 1).saturating_sub(STORED_MAX).min(DELETED_MAX);
         let ended = all
             .iter()

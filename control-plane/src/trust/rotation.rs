@@ -272,7 +272,7 @@ impl Rotation {
             let secrets = sealed::seal(&self.secret, ROTATION_KEY, &secrets);
             let old = public_name(&self.secret);
             let now_ms = self.clock.unix_ms();
-            let change = SecretRotation::new(last.as_ref(), now_ms, by, recipients, (old, secrets));
+            let change = SecretRotation::new(last.as_ref(), now_ms, by, recipients, old, secrets);
             let entry = Entry::new(now_ms, by, "secret", "began to change", SUBJECT);
             if self
                 .trust_store
@@ -728,7 +728,7 @@ mod tests {
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
         let old = public_name(&secret);
         let recipients = Recipients::default();
-        let mut change = SecretRotation::new(None, 7, "ops", recipients, (old, String::new()));
+        let mut change = SecretRotation::new(None, 7, "ops", recipients, old, String::new());
         let first = NewSecret {
             lines: ["0123456789abcdef", "fedcba9876543210"]
                 .map(str::to_owned)
@@ -751,8 +751,9 @@ mod tests {
         let trust_store = TrustStore::open(store, Clock::system()).await.unwrap();
         tokio::spawn(trust_store.clone().run());
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
-        let names = (public_name(&secret), String::new());
-        let mut change = SecretRotation::new(None, 7, "ops", Recipients::default(), names);
+        let old = public_name(&secret);
+        let mut change =
+            SecretRotation::new(None, 7, "ops", Recipients::default(), old, String::new());
         let mut revision = 0;
         for expected in [false, true, true, true] {
             assert!(
@@ -774,8 +775,8 @@ mod tests {
             let key = NodeKey::generate().public();
             recipients.edges.insert(id.parse().unwrap(), key);
         }
-        let secrets = (String::new(), String::new());
-        let mut change = SecretRotation::new(None, 7, "ops", recipients, secrets);
+        let mut change =
+            SecretRotation::new(None, 7, "ops", recipients, String::new(), String::new());
         assert_eq!(journal_entry(&change), None);
         let gone = StepFailure::Gone("dead".to_owned());
         change = change.next([("b".parse().unwrap(), gone)].into(), 8);

@@ -123,7 +123,8 @@ impl Segment {
     /// the file's finest resolution if that is coarser. Blocks.
     pub(super) fn rows(
         &self,
-        (from, step): (u32, u32),
+        from: u32,
+        step: u32,
         mut each: impl FnMut((u32, Subject), Traffic),
     ) -> io::Result<()> {
         let mut emit = |_: u64, _: Kind, content: Content| {
@@ -416,7 +417,7 @@ fn summed(resolution: Resolution, old: &[Segment]) -> io::Result<Vec<u8>> {
         } else {
             DAY
         };
-        one.rows((0, finest), |key, traffic| {
+        one.rows(0, finest, |key, traffic| {
             let day = rounded(key.clone(), DAY);
             days.entry(day).or_default().add(&traffic);
             if resolution == Resolution::Hours {

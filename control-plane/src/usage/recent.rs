@@ -119,7 +119,8 @@ impl Recent {
         &mut self,
         summary: &Summary,
         minute: u32,
-        (sites, sum): (&[Arc<str>], &Traffic),
+        sites: &[Arc<str>],
+        sum: &Traffic,
         now_ms: u64,
     ) {
         let now = minute_of(now_ms);
@@ -258,7 +259,7 @@ mod tests {
     fn add_summary(recent: &mut Recent, summary: &Summary, now_ms: u64) {
         let sum = summary.sites[0].traffic.clone();
         let minute = minute_of(summary.from_ms);
-        recent.add_summary(summary, minute, (&["shop".into()], &sum), now_ms);
+        recent.add_summary(summary, minute, &["shop".into()], &sum, now_ms);
     }
 
     #[test]

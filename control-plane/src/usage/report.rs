@@ -246,7 +246,7 @@ impl Usage {
         }
         let segments = now.segments.iter();
         for segment in segments.filter(|one| one.reaches(query.from)) {
-            segment.rows((query.from, query.by.length()), |key, traffic| {
+            segment.rows(query.from, query.by.length(), |key, traffic| {
                 tally.add(&query, key, &traffic);
             })?;
         }

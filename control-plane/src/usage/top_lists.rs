@@ -78,9 +78,11 @@ impl RecentTopLists {
     /// written count towards the current hour.
     pub(super) fn add(
         &mut self,
-        (site, node): (&Arc<str>, &Arc<str>),
+        site: &Arc<str>,
+        node: &Arc<str>,
         summary: &SiteSummary,
-        (minute, now): (u32, u32),
+        minute: u32,
+        now: u32,
     ) {
         let bucket = now / BUCKET_MINUTES * BUCKET_MINUTES;
         if bucket != self.bucket {
@@ -179,7 +181,7 @@ mod tests {
                 written.extend(urls(tops.unwritten(now)));
                 tops.set_written(now);
             }
-            tops.add((&site, &node), &summary("/a", 2), (now, now));
+            tops.add(&site, &node, &summary("/a", 2), now, now);
             if now > begin + 2 * HOUR {
                 let hour: u64 = urls(tops.since(now - HOUR)).iter().map(|url| url.2).sum();
                 assert!((100..=122).contains(&hour), "{hour}");
@@ -195,10 +197,10 @@ mod tests {
         let (site, node): (Arc<str>, Arc<str>) = ("shop".into(), "edge-1".into());
         let now = 1_000 * HOUR + 5;
         let mut before = RecentTopLists::new(now, []);
-        before.add((&site, &node), &summary("/a", 2), (now, now));
+        before.add(&site, &node, &summary("/a", 2), now, now);
         let left = before.unwritten(u32::MAX);
         let mut tops = RecentTopLists::new(now, left);
-        tops.add((&site, &node), &summary("/b", 1), (now, now));
+        tops.add(&site, &node, &summary("/b", 1), now, now);
         let names = |lists| urls(lists).into_iter().map(|url| url.1).collect::<Vec<_>>();
         assert_eq!(names(tops.since(now - HOUR)), ["/a", "/b"]);
         assert_eq!(names(tops.unwritten(u32::MAX)), ["/b"]);

@@ -160,7 +160,8 @@ impl Invitation {
     /// Creates an invitation from a validated request.
     pub(crate) fn new(
         request: &InvitationRequest,
-        (id, secret): (String, String),
+        id: String,
+        secret: String,
         now_ms: u64,
         by: &str,
     ) -> Self {
@@ -284,8 +285,7 @@ mod tests {
             uses: Some(uses),
             ..InvitationRequest::default()
         };
-        let names = ("0123456789ab".into(), "sealed".into());
-        Invitation::new(&request, names, NOW, "ops")
+        Invitation::new(&request, "0123456789ab".into(), "sealed".into(), NOW, "ops")
     }
 
     fn attempt(node: &str, after_ms: u64) -> Attempt {

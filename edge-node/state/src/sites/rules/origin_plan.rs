@@ -42,6 +42,13 @@ pub struct OriginTarget {
     pub template: Arc<str>,
 }
 
+/// An [`OriginTarget`] with its placeholders filled, but without the index file and the visitor's query.
+struct FilledTarget {
+    target: String,
+    is_not_found: bool,
+    template: Arc<str>,
+}
+
 impl CompiledSite {
     /// Returns how a URL is fetched. Returns `None` if servers may read its path in ways that select other origins or
     /// rewrites, or if the rewritten path leaves its directory.
@@ -70,37 +77,34 @@ impl CompiledSite {
         // A line of the redirects comes before the rules.
         let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
             let line = line.as_ref().filter(|line| line.kind == kind);
-            let of_line = line.map(|line| {
-                let is_not_found = line.status == StatusCode::NOT_FOUND;
-                (line.target(None), is_not_found, line.template.clone())
+            let of_line = line.map(|line| FilledTarget {
+                target: line.target(None),
+                is_not_found: line.status == StatusCode::NOT_FOUND,
+                template: line.template.clone(),
             });
             let of_rule = || {
                 let (rule, target) =
                     settings.first(|rule| Some((rule, template(rule).as_ref()?)))?;
                 // An empty value turns off that of a less specific rule.
                 let filled = rule.pattern.fill(url.path, target)?;
-                (!target.is_empty()).then(|| (filled, false, target.as_str().into()))
+                (!target.is_empty()).then(|| FilledTarget::new(filled, target))
             };
             of_line.or_else(of_rule)
         };
         let target = match choose(RedirectKind::Rewrite, |rule| &rule.written.rewrite) {
-            Some(rewritten) if climbs(&rewritten.0) => return None,
+            Some(rewritten) if climbs(&rewritten.target) => return None,
             None if index.is_empty() || !url.path.ends_with('/') => None,
-            None => Some(OriginTarget::new(
-                (url.path.to_owned(), false, "/".into()),
-                index,
-                query,
-            )?),
-            Some(rewritten) => Some(OriginTarget::new(rewritten, index, query)?),
+            None => Some(FilledTarget::new(url.path.to_owned(), "/").complete(index, query)?),
+            Some(rewritten) => Some(rewritten.complete(index, query)?),
         };
         let fallback = choose(RedirectKind::Fallback, |rule| &rule.written.fallback);
-        let fallback = fallback.filter(|(target, ..)| !climbs(target));
+        let fallback = fallback.filter(|fallback| !climbs(&fallback.target));
         Some(OriginPlan {
             site: (settings.first(|rule| rule.origins.as_ref()))
                 .unwrap_or(&self.config)
                 .clone(),
             target,
-            fallback: fallback.and_then(|fallback| OriginTarget::new(fallback, index, query)),
+            fallback: fallback.and_then(|fallback| fallback.complete(index, query)),
         })
     }
 
@@ -133,25 +137,26 @@ impl CompiledSite {
     }
 }
 
-impl OriginTarget {
+impl FilledTarget {
+    fn new(target: String, template: &str) -> Self {
+        Self {
+            target,
+            is_not_found: false,
+            template: template.into(),
+        }
+    }
+
     /// Completes a target with the `index` file of a directory, and with the visitor's `query` unless it has one.
-    fn new(
-        (target, is_not_found, template): (String, bool, Arc<str>),
-        index: &str,
-        query: Option<&str>,
-    ) -> Option<Self> {
-        let own = target.split_once('?');
-        let (path, query) = own.map_or((&*target, query), |(path, query)| (path, Some(query)));
+    fn complete(self, index: &str, query: Option<&str>) -> Option<OriginTarget> {
+        let own = self.target.split_once('?');
+        let (path, query) = own.map_or((&*self.target, query), |(path, query)| (path, Some(query)));
         let index = if path.ends_with('/') { index } else { "" };
         let separator = if query.is_some() { "?" } else { "" };
-        let uri = [path, index, separator, query.unwrap_or_default()]
-            .concat()
-            .parse()
-            .ok()?;
-        Some(Self {
-            uri,
-            is_not_found,
-            template,
+        let uri = [path, index, separator, query.unwrap_or_default()].concat();
+        Some(OriginTarget {
+            uri: uri.parse().ok()?,
+            is_not_found: self.is_not_found,
+            template: self.template,
         })
     }
 }
