@@ -40,7 +40,7 @@ use crate::{
     text,
 };
 
-/// Time to detect a hung edge and get a response from another. Detection normally takes 250 ms; on a busy machine,
+/// Time to detect a hung edge and get a response from another. Detection normally takes 500 ms; on a busy machine,
 /// with all nodes on two cores, it takes 0.8 s from when the response is overdue.
 const DETECTION_TIME: Duration = Duration::from_millis(1_250);
 /// A miss that takes longer than this has waited for the detection.
