@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, header};
 use http_body_util::BodyExt as _;
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeType,
@@ -42,7 +42,8 @@ use crate::tls::client::Connector;
 const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout for the CA to validate the challenges, and again for it to issue the certificate.
 const POLL_TIMEOUT: Duration = Duration::from_secs(80);
-/// Maximum number of attempts at an order that fails because the CA has forgotten a nonce or the account.
+/// Maximum number of attempts at an order that fails because the CA has forgotten a nonce or the account, and at
+/// the download of an issued certificate.
 const TRIES_MAX: u32 = 4;
 /// Maximum number of attempts at an account registration that fails with `badNonce`.
 const NONCES_MAX: usize = 6;
@@ -190,11 +191,8 @@ impl Client {
         let tls = reading
             .map_err(Failure::directory)?
             .map_err(Failure::directory)?;
-        Ok(Transport::new(
-            self.0.net.clone(),
-            self.0.clock.clone(),
-            tls,
-        ))
+        let Inner { net, clock, .. } = &*self.0;
+        Ok(Transport::new(net.clone(), clock.clone(), tls))
     }
 
     /// Creates an order, and registers the account first if necessary.
@@ -248,9 +246,8 @@ impl Client {
             Some(profile) => NewOrder::new(identifiers).profile(profile),
             None => NewOrder::new(identifiers),
         };
-        let wanted = new_order();
         let Some((issuer, serial)) = replaces.and_then(Certificate::ari_id) else {
-            return account.new_order(&wanted).await;
+            return account.new_order(&new_order()).await;
         };
         let renewal = new_order().replaces(CertificateIdentifier {
             authority_key_identifier: issuer.into(),
@@ -259,10 +256,11 @@ impl Client {
         match account.new_order(&renewal).await {
             // The old certificate is already replaced, or the CA does not know it.
             Err(Error::Unsupported(_) | Error::Other(_)) => {}
-            Err(Error::Api(problem)) if !is_problem(&problem, "rateLimited") => {}
+            Err(Error::Api(problem))
+                if !matches!(kind_of(&problem), "rateLimited" | "badNonce") => {}
             created => return created,
         }
-        account.new_order(&wanted).await
+        account.new_order(&new_order()).await
     }
 
     /// Returns the account URL, creating the account if necessary. instant-acme cannot do this: it generates a new key
@@ -291,10 +289,7 @@ impl Client {
                 return Ok(id.ok_or(Error::Str("the account's URL"))?.to_owned());
             }
             let reported: Problem = serde_json::from_slice(response.body())?;
-            let is_nonce =
-                response.status() == StatusCode::BAD_REQUEST && is_problem(&reported, "badNonce");
-            problem = Some(reported);
-            if !is_nonce {
+            if kind_of(problem.insert(reported)) != "badNonce" {
                 break;
             }
         }
@@ -355,7 +350,14 @@ async fn complete(
         .serialize_request(&key)
         .map_err(Failure::directory)?;
     order.finalize_csr(request.der()).await.map_err(failed)?;
-    let chain = order.poll_certificate(&policy).await.map_err(failed)?;
+    // The certificate now counts against the CA's rate limits, so a failed request must not end the order.
+    let mut tries = 1;
+    let chain = loop {
+        match order.poll_certificate(&policy).await {
+            Err(_) if tries < TRIES_MAX && transport.retry_at_s().is_none() => tries += 1,
+            chain => break chain.map_err(failed)?,
+        }
+    };
     Certificate::read(&chain, &key.serialize_pem()).map_err(Failure::directory)
 }
 
@@ -408,9 +410,10 @@ async fn rejection_reason(order: &mut Order) -> Option<Problem> {
     None
 }
 
-fn is_problem(problem: &Problem, kind: &str) -> bool {
-    let known = problem.r#type.as_deref();
-    known.is_some_and(|known| known.rsplit(':').next() == Some(kind))
+/// Returns the type of a problem without its URN prefix.
+fn kind_of(problem: &Problem) -> &str {
+    let urn = problem.r#type.as_deref().unwrap_or_default();
+    urn.rsplit(':').next().unwrap_or_default()
 }
 
 fn failure(step: Step, error: Error, transport: &Transport) -> Failure {

@@ -271,3 +271,34 @@ async fn renewal_information_without_retry_after_is_polled_every_six_hours() {
         assert_eq!(record.window.is_some(), status == 200);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_download_does_not_cost_a_second_certificate() {
+    for error in [(400, "badNonce"), (500, "serverInternal")] {
+        let (node, _) = Node::start(&[CA]);
+        node.internet.state().errors = [("certificate", vec![error; 3])].into();
+        node.add(&site(0), 0);
+        pass(HOUR).await;
+        let record = node.load(&site(0)).await.unwrap().unwrap();
+        assert!(record.certificate.is_some(), "{error:?}");
+        assert_eq!(node.issued(&site(0)).len(), 1, "{error:?}");
+    }
+}
+
+/// Only an order that names the old certificate is exempt from the rate limits of Let's Encrypt.
+#[tokio::test(start_paused = true)]
+async fn a_renewal_names_the_old_certificate_even_after_rejected_nonces() {
+    let (node, orders) = Node::start(&[CA]);
+    let name = site(0);
+    node.internet.state().renewal_info = Some((404, json!({})));
+    node.add(&name, 0);
+    pass(MINUTE).await;
+    node.internet.state().errors = [("new-order", vec![(400, "badNonce"); 3])].into();
+    let mut record = node.load(&name).await.unwrap().unwrap();
+    record.request_renewal(node.internet.now_s());
+    node.save(&name, &record).await.unwrap();
+    orders.check_now(&name);
+    pass(MINUTE).await;
+    assert_eq!(node.issued(&name).len(), 2);
+    assert!(node.internet.state().orders[1]["replaces"].is_string());
+}

@@ -65,6 +65,8 @@ pub(super) struct State {
     pub(super) order_limit: Option<Limit>,
     /// The problem type and detail with which orders for a name are refused.
     pub(super) refusals: BTreeMap<String, (&'static str, &'static str)>,
+    /// The status and problem type with which the next requests fail, by endpoint.
+    pub(super) errors: BTreeMap<&'static str, Vec<(u16, &'static str)>>,
     /// The status and body of renewal information, if the CA supports it.
     pub(super) renewal_info: Option<(u16, Value)>,
     /// The node's account thumbprint, and its published tokens by name.
@@ -75,7 +77,7 @@ pub(super) struct State {
     /// The time and the `Retry-After` time of each request that reached a rate limit.
     pub(super) limited: Vec<(u64, u64)>,
     pub(super) issued: BTreeMap<String, Vec<u64>>,
-    orders: Vec<Value>,
+    pub(super) orders: Vec<Value>,
     /// When each token bucket is full again.
     buckets: BTreeMap<(Limit, String), u64>,
 }
@@ -151,6 +153,9 @@ impl Internet {
             .entry(endpoint.to_owned())
             .or_default()
             .push(now_s);
+        if let Some((status, kind)) = state.errors.get_mut(endpoint).and_then(Vec::pop) {
+            return problem(status, kind, "try again");
+        }
         let url = format!("https://{host}");
         match endpoint {
             "directory" => {
