@@ -8,7 +8,7 @@
 
 use std::{
     env, fs,
-    os::fd::OwnedFd,
+    os::fd::{AsFd as _, OwnedFd},
     sync::{Arc, Mutex, Weak},
     thread,
     time::Duration,
@@ -16,7 +16,12 @@ use std::{
 
 use rand::seq::IndexedRandom as _;
 use runtime::sync::locked;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::{
+    io::retry_on_intr,
+    process::{
+        Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
+    },
+};
 
 /// The environment variable that turns the mode on.
 const SWITCH: &str = "TESTS_PAUSES";
@@ -63,15 +68,18 @@ impl Pausable {
         Ok(process)
     }
 
-    /// Stops or resumes the process for its test.
+    /// Stops or resumes the process for its test. Blocks until all its threads have stopped.
     pub(super) fn set_frozen(&self, is_frozen: bool) {
         let mut state = locked(&self.is_frozen);
         *state = is_frozen;
-        self.signal(if is_frozen {
-            Signal::STOP
-        } else {
-            Signal::CONT
-        });
+        if !is_frozen {
+            return self.signal(Signal::CONT);
+        }
+        self.signal(Signal::STOP);
+        // One thread receives the signal. Until that one gets a CPU, the others keep serving requests.
+        let changes = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        // This fails only if the process has exited.
+        let _ = retry_on_intr(|| waitid(WaitId::PidFd(self.handle.as_fd()), changes));
     }
 
     /// Checks whether the process is one of our programs. It may have been started through a shell or `unshare`.

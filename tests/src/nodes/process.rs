@@ -595,6 +595,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_process_has_stopped_when_freeze_returns() {
+        let process = Process::start("sleep", Path::new("/bin/sleep"), &["1000"], &[]).unwrap();
+        let file = format!("/proc/{}/stat", process.id().unwrap());
+        for _ in 0..100 {
+            process.freeze();
+            let stat = std::fs::read_to_string(&file).unwrap();
+            assert!(stat.contains(") T "), "{stat}");
+            process.thaw();
+        }
+    }
+
+    #[tokio::test]
     async fn a_dropped_process_is_gone() {
         let process = Process::start("sleep", Path::new("/bin/sleep"), &["1000"], &[]).unwrap();
         let id = process.id().unwrap();
