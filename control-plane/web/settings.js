@@ -8,7 +8,8 @@ const unlessEmpty = (value) => (Object.keys(value).length ? value : undefined);
 /** The presets, each with a title and a description. */
 export const PRESETS = {
   '': ['None', 'Caches what the origin’s headers allow.'],
-  wordpress: ['WordPress', 'Caches pages for anonymous visitors. Logins and carts bypass the cache.'],
+  wordpress: ['WordPress', 'Caches pages for one minute, and purges them when a post is published. Logins and carts bypass the cache.'],
+  app: ['Application', 'For applications with a login: Gitea, Nextcloud, Jupyter, MediaWiki. Caches only static assets.'],
   static: ['Static files', 'Serves index files, and ignores tracking parameters.'],
   nextjs: ['Next.js', 'Keeps build assets, and refreshes pages every minute.'],
   apt: ['APT mirror', 'Keeps packages, and revalidates package indexes.'],
@@ -21,6 +22,30 @@ export const nameFor = (hosts) => (list(hosts)[0] ?? '').toLowerCase().replace(/
 
 const text = (key) => ({ key, read: (site) => String(site[key] ?? ''), write: (_, value) => (value.trim() ? value.trim() : undefined) });
 const texts = (key) => ({ key, read: (site) => [site[key] ?? []].flat().join(', '), write: (_, value) => unlessEmpty(list(value)) });
+
+/** A list in a table, such as `bypass.cookies`. */
+const inner = (key, name) => ({
+  key,
+  read: (site) => [site[key]?.[name] ?? []].flat(),
+  write: (site, values) => unlessEmpty(Object.fromEntries(Object.entries({ ...site[key], [name]: unlessEmpty(values) }).filter(([, value]) => value !== undefined))),
+});
+
+const hasLifetime = (one) => one.ttl_override !== undefined && !one.status?.length;
+/**
+ * Writes rows of path and lifetime as rules. Other keys of a rule stay with its path. A new rule withholds cookies,
+ * because `ttl_override` would otherwise store a logged-in visitor's page for everybody.
+ */
+function lifetimes({ rule: rules = [] }, rows) {
+  const left = [...rows];
+  const kept = rules.flatMap((one) => {
+    if (!hasLifetime(one)) return [one];
+    const at = left.findIndex(([path]) => path === (one.path ?? '/'));
+    if (at >= 0) return [{ ...one, ttl_override: left.splice(at, 1)[0][1] }];
+    const { ttl_override: _, ...rest } = one;
+    return Object.keys(rest).every((key) => key === 'path' || (key === 'withhold_cookies' && rest[key])) ? [] : [rest];
+  });
+  return unlessEmpty([...kept, ...left.map(([path, ttl]) => ({ path, ttl_override: ttl, withhold_cookies: true }))]);
+}
 
 const urlOf = (origin) => origin.url ?? origin;
 /** An origin keeps its other keys, such as its weight, if it is moved or its URL is edited in place. */
@@ -66,6 +91,10 @@ export const SETTINGS = {
   tls: text('tls'),
   http: text('http'),
   default_ttl: { ...text('default_ttl'), read: (site) => String(site.default_ttl ?? '').replace(/^0[a-z]+$/, '') },
+  'bypass.paths': inner('bypass', 'paths'),
+  'bypass.cookies': inner('bypass', 'cookies'),
+  'key.cookies': inner('key', 'cookies'),
+  lifetimes: { key: 'rule', read: ({ rule: rules = [] }) => rules.filter(hasLifetime).map((one) => [one.path ?? '/', one.ttl_override]), write: lifetimes },
   // Rows of name and value. `false` removes the header.
   headers: { key: 'headers', read: (site) => Object.entries(site.headers ?? {}), write: (_, rows) => unlessEmpty(Object.fromEntries(rows.filter(([name, value]) => name || value))) },
   cors: texts('cors'),
@@ -80,5 +109,5 @@ export const edited = (site, values) => Object.entries(SETTINGS).filter(([name])
   .reduce((now, [name, { key, write }]) => ({ ...now, [key]: write(now, values[name]) }), site);
 
 /** Checks whether a draft from the editor has the types that the form expects. */
-export const fitsForm = ({ origins: from = [], access = [], headers = {}, redirects = '' }) => Array.isArray(from) && Array.isArray(access)
-  && typeof headers === 'object' && typeof redirects === 'string';
+export const fitsForm = ({ origins: from = [], access = [], rule: rules = [], headers = {}, bypass = {}, key = {}, redirects = '' }) =>
+  [from, access, rules].every(Array.isArray) && [headers, bypass, key].every((table) => typeof table === 'object') && typeof redirects === 'string';

@@ -1,12 +1,23 @@
 // The form for the common settings of a site. It edits the same draft as the config editor.
 
 import { field, input, select, toggle } from './forms.js';
-import { HTTPS, PRESETS, SETTINGS, edited } from './settings.js';
+import { HTTPS, PRESETS, SETTINGS, edited, list as split } from './settings.js';
 import { coded, h, press, put } from './ui.js';
 
 const PLAIN_HTTP = { '': 'Redirect once there is a certificate', redirect: 'Always redirect to HTTPS', allow: 'Serve', refuse: 'Refuse' };
 const UNITS = { s: 'second', m: 'minute', h: 'hour' };
 const RATE = '20/s';
+/** The lists of rows. `actions` are the choices with and without a value, and `names` the keys that each one writes. */
+const HEADERS = {
+  legend: 'Response headers', more: 'Add a header', actions: ['Set', 'Remove'], names: ['headers', 'headers', 'value'],
+  labels: ['Header action', 'Header name', 'Header value'], placeholders: ['Name', 'Value'],
+};
+const PATHS = {
+  legend: 'Rules by path', more: 'Add a path', actions: ['Cache for', 'Bypass'], names: ['rule.path', 'bypass.paths', 'rule.ttl_override'],
+  labels: ['Path action', 'Path', 'Path lifetime'], placeholders: ['/news/ or *.css', 'such as 10m or 1d'],
+  note: '“Bypass” takes precedence. “Cache for” overrides the origin’s lifetime, and all visitors get the same copy. A new rule therefore '
+    + 'withholds cookies from the origin: if visitors log in, name the session cookie below.',
+};
 
 /** Returns a setting's options, and its current value if that is not among them. */
 const including = (options, value) => (value in options ? options : { ...options, [value]: value });
@@ -32,6 +43,11 @@ export function siteForm({ changed, isFixed }) {
       return control;
     };
     const list = (name, options) => bound(select(name, including(options, read(name))));
+    const cookies = (name, placeholder) => input(name, placeholder, { value: read(name).join(', '), oninput: ({ target }) => set(name, split(target.value)) });
+    const paths = rowList(PATHS, [...read('bypass.paths').map((path) => [path, false]), ...read('lifetimes')], (rows) => {
+      values['bypass.paths'] = rows.filter(([path, ttl]) => path && ttl === false).map(([path]) => path);
+      set('lifetimes', rows.filter(([path, ttl]) => path && ttl !== false));
+    });
     const flag = (name, label, note) => toggle(label, note, read(name) !== null, (isOn) => set(name, isOn ? {} : null)).element;
     const group = (title, ...content) => h('section', h('h3', title), h('div', content));
 
@@ -47,13 +63,16 @@ export function siteForm({ changed, isFixed }) {
         field('Origins', bound(input('origins')), 'The servers that edges fetch from, separated by commas.'))),
       group('Caching', h('div', { class: 'fields' },
         field('Preset', preset, about),
-        field('Cache lifetime', bound(input('default_ttl', 'such as 10m or 1d')), 'Applies if the origin sets none. It replaces the preset’s.'))),
+        field('Cache lifetime', bound(input('default_ttl', 'such as 10m or 1d')), 'Applies if the origin sets none. It replaces the preset’s.')),
+      paths, h('div', { class: 'fields' },
+        field('Bypass for cookies', cookies('bypass.cookies', 'session, login_*'), 'Requests with one of these cookies always go to the origin.'),
+        field('Cache by cookies', cookies('key.cookies', 'language, currency'), 'Keeps one copy for each value. Not for session cookies.'))),
       group('HTTPS', h('div', { class: 'fields' }, field('Certificate', list('tls', HTTPS)), field('Plain HTTP', list('http', PLAIN_HTTP)))),
       group('Protection',
         flag('crawlers', 'Block AI crawlers', 'Refuses known crawlers by user agent. Search engines are not affected.'),
         limit(read('limit'), (value) => set('limit', value)),
         flag('challenge', 'Browser challenge', 'Browsers solve a short proof of work first. Scripts, apps and search engines cannot.')),
-      group('Headers', headers(read('headers'), (rows) => set('headers', rows)),
+      group('Headers', rowList(HEADERS, read('headers'), (rows) => set('headers', rows)),
         field('CORS origins', bound(input('cors', 'https://app.example.com')), 'Other sites whose scripts may read responses, or * for all.')),
       group('Redirects', field('Redirect rules', bound(h('textarea', { name: 'redirects', rows: '4', wrap: 'off', spellcheck: 'false', autocapitalize: 'off', placeholder: '/old  /new\n/blog/*  /posts/:splat  308' })),
         coded('One per line: from, to, and a status unless it is 301. You can paste a `_redirects` file or CSV.'))));
@@ -84,27 +103,32 @@ function limit(value, set) {
   return [element, more];
 }
 
-/** The response headers, one row each. */
-function headers(first, set) {
+/** An editable list of rows, each a name and either a value or `false`. */
+function rowList({ legend, more, actions, names, labels, placeholders, note }, first, set) {
   const rows = h('div'), readers = new Map();
   const write = () => set([...readers.values()].map((read) => read()));
   function append([name, value]) {
-    const action = select('action', { set: 'Set', remove: 'Remove' }, value === false ? 'remove' : 'set');
-    const header = input('headers', 'Name', { value: name, 'aria-label': 'Header name' });
-    const content = input('value', 'Value', { value: value || '', 'aria-label': 'Header value', disabled: value === false });
-    action.ariaLabel = 'Header action';
-    action.addEventListener('input', () => { content.disabled = action.value === 'remove'; });
-    const row = h('p', { class: 'header-row', oninput: write }, action, header, content, press('quiet', '×', () => {
+    const action = select('action', { set: actions[0], remove: actions[1] }, value === false ? 'remove' : 'set');
+    const subject = input('', placeholders[0], { value: name, 'aria-label': labels[1] });
+    const content = input(names[2], placeholders[1], { value: value || '', 'aria-label': labels[2] });
+    const follow = () => {
+      content.disabled = action.value === 'remove';
+      subject.name = names[Number(content.disabled)];
+    };
+    action.ariaLabel = labels[0];
+    action.addEventListener('input', follow);
+    follow();
+    const row = h('p', { class: 'list-row', oninput: write }, action, subject, content, press('quiet', '×', () => {
       readers.delete(row);
       row.remove();
       add.focus();
       write();
     }, { 'aria-label': 'Delete this row' }));
-    readers.set(row, () => [header.value.trim(), action.value === 'set' && content.value]);
+    readers.set(row, () => [subject.value.trim(), action.value === 'set' && content.value]);
     rows.append(row);
-    return header;
+    return subject;
   }
   first.forEach(append);
-  const add = press('quiet', 'Add a header', () => append(['', '']).focus());
-  return h('fieldset', { class: 'field' }, h('legend', 'Response headers'), rows, h('p', add));
+  const add = press('quiet', more, () => append(['', '']).focus());
+  return h('fieldset', { class: 'field' }, h('legend', legend), rows, h('p', add), note && h('small', note));
 }

@@ -156,6 +156,23 @@ test('the form changes only the keys that it shows', () => {
   assert.deepEqual([site, { origins: 'a' }, { access: {} }, { redirects: { file: 'a' } }].map(fitsForm), [true, false, false, false]);
 });
 
+test('cache rules from the form keep the other keys, and new lifetimes withhold cookies', () => {
+  const [news, errors] = [{ path: '/news/', ttl_override: '1m' }, { path: '/news/', status: [404], ttl_override: '5s' }];
+  const fresh = { path: '/new/', ttl_override: '1h', withhold_cookies: true }, headers = { Server: false };
+  const base = { hosts: ['a.test'] };
+  for (const [before, values, after] of [
+    [{}, { lifetimes: [['/new/', '1h']] }, { rule: [fresh] }],
+    [{ rule: [fresh] }, { lifetimes: [] }, {}],
+    [{ rule: [errors, { ...news, headers }] }, { lifetimes: [['/news/', '2m']] }, { rule: [errors, { ...news, headers, ttl_override: '2m' }] }],
+    [{ rule: [{ ...news, headers }, errors] }, { lifetimes: [['/new/', '1h']] }, { rule: [{ path: '/news/', headers }, errors, fresh] }],
+    [{ rule: [{ ...news, withhold_cookies: false }] }, { lifetimes: [] }, { rule: [{ path: '/news/', withhold_cookies: false }] }],
+    [{ rule: [{ ttl_override: '1m' }] }, { lifetimes: [['/', '2m']] }, { rule: [{ ttl_override: '2m' }] }],
+    [{ bypass: { headers: ['A'] } }, { 'bypass.paths': ['/a'], 'bypass.cookies': ['id'] }, { bypass: { headers: ['A'], paths: ['/a'], cookies: ['id'] } }],
+    [{ bypass: { paths: ['/a'] }, key: { headers: ['A'], cookies: ['c'] } }, { 'bypass.paths': [], 'key.cookies': [] }, { key: { headers: ['A'] } }],
+  ]) assert.deepEqual(plain(edited({ ...base, ...before }, values)), { ...base, ...after }, JSON.stringify(values));
+  assert.deepEqual([{ rule: {} }, { bypass: '/a' }, { key: 1 }].map(fitsForm), [false, false, false]);
+});
+
 test('a new site is named after its first host', () => {
   for (const [hosts, name] of [['www.Example.com, a.test', 'example.com'], ['*.a.test', 'a.test'], ['www.test', 'www.test'], ['https://a.test:8443/x', 'a.test'], ['*', '']]) {
     assert.equal(nameFor(hosts), name, hosts);

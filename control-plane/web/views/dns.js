@@ -66,10 +66,13 @@ export const problemList = (problems) => h('ul', { class: 'warnings' }, problems
 /** Formats records as lines of a zone file. */
 export const zoneFile = (all) => all.map((record) => `${record.name}. ${record.type} ${value(record)}\n`).join('');
 
+/** Lets a domain name wrap after its dots. An address stays on one line. */
+const wrappable = (text) => h('code', text.endsWith('.') ? text.split(/(?<=\.)/).flatMap((label) => [label, h('wbr')]) : text);
+
 /** A table of records, with their states if they were checked. */
 export function recordTable(all) {
   const isChecked = all.some((record) => record.state);
-  const row = (record) => h('tr', h('th', { scope: 'row', class: 'long' }, h('code', `${record.name}.`)), td('Type', '', record.type), td('Value', 'long value', h('code', value(record))),
+  const row = (record) => h('tr', h('th', { scope: 'row' }, wrappable(`${record.name}.`)), td('Type', '', record.type), td('Value', 'then', wrappable(value(record))),
     isChecked && td('State', 'top', state(...RECORDS[record.state]), record.note && h('small', { class: 'less' }, record.note)),
     record.note && h('td', { class: 'narrow then' }, h('small', asSentence(record.note))));
   return table('cards records', ['Name', 'Type', 'Value', ...(isChecked ? ['State'] : [])], all.map(row));

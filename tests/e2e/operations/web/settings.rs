@@ -56,6 +56,12 @@ async fn a_new_site_shows_its_dns_records_and_its_certificate() {
         page.wait_for_text(&[record, "valid", "On 1 of 1 edge"])
             .await
             .unwrap();
+        for width in [390, 920] {
+            page.set_viewport(width, false).await.unwrap();
+            let broken = page.evaluate(BROKEN_WORDS).await.unwrap();
+            assert_eq!(broken, json!([]), "{width} wide");
+        }
+        page.set_viewport(1440, false).await.unwrap();
         let site = saved(control, &token, "shop.test").await;
         assert_eq!([&site["preset"], &site["tls"]], ["wordpress", "internal"]);
         assert_page_clean(&mut page).await;
@@ -136,6 +142,57 @@ async fn the_form_changes_what_edges_do_and_keeps_the_other_keys() {
         saved(control, &token, "api").await["access"],
         before["access"]
     );
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn the_form_sets_cache_rules_by_path_and_by_cookie() {
+    let (origin, cluster, mut page, token) = site_page().await;
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    origin.route("/news/a", MockResponse::bytes("news"));
+    let before = saved(control, &token, "api").await;
+
+    page.click("Add a path").await.unwrap();
+    page.type_text("/news/").await.unwrap();
+    page.fill("Path lifetime", "10m").await.unwrap();
+    page.click("Add a path").await.unwrap();
+    page.type_text("/page").await.unwrap();
+    // The new row's action comes before its path.
+    let action = "document.activeElement.previousElementSibling.focus()";
+    page.evaluate(action).await.unwrap();
+    page.press("ArrowDown").await.unwrap();
+    page.fill("Bypass for cookies", "session").await.unwrap();
+    page.fill("Cache by cookies", "language").await.unwrap();
+    page.wait_for_text(&["key.cookies"]).await.unwrap();
+    save(&mut page).await;
+
+    let site = saved(control, &token, "api").await;
+    let rule = json!({"path": "/news/", "ttl_override": "10m", "withhold_cookies": true});
+    assert_eq!(site["rule"], json!([before["rule"][0], rule]));
+    let bypass = json!({"paths": ["/page"], "cookies": ["session"]});
+    assert_eq!(site["bypass"], bypass);
+    assert_eq!(site["key"], json!({"cookies": ["language"]}));
+    eventually("the edge applies the lifetime", async || {
+        ensure!(is_hit(edge, "/news/a", "language=en").await);
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert!(!is_hit(edge, "/news/a", "language=de").await);
+    assert!(!is_hit(edge, "/news/a", "language=en; session=1").await);
+    for _ in 0..3 {
+        assert!(!is_hit(edge, "/page", "language=en").await);
+    }
+
+    // The control plane's warnings are shown before saving.
+    page.click("Add a path").await.unwrap();
+    page.type_text("*.css").await.unwrap();
+    page.press("Tab").await.unwrap();
+    page.type_text("1d").await.unwrap();
+    page.wait_for_text(&["has no effect"]).await.unwrap();
+    page.click("Undo all").await.unwrap();
     assert_page_clean(&mut page).await;
     page.close().await.unwrap();
 }
@@ -238,6 +295,11 @@ async fn maintenance_development_mode_and_a_full_purge_apply_without_saving() {
     page.close().await.unwrap();
 }
 
+/// Evaluates to the labels and addresses in the table of DNS records that span several lines.
+const BROKEN_WORDS: &str = "[...document.querySelectorAll('.records code')].flatMap((code) => [...code.childNodes])
+    .filter((node) => { const range = new Range(); range.selectNodeContents(node); return range.getClientRects().length > 1; })
+    .map((node) => node.textContent)";
+
 /// Evaluates to the state of the Save button, without scrolling to it.
 const SAVE: &str = "{ const button = document.querySelector('.save-bar .button');
     const {left, top, width, height} = button.getBoundingClientRect();
@@ -286,6 +348,11 @@ async fn complete(page: &mut Page, name: &str) {
     .await
     .unwrap();
     page.press("Tab").await.unwrap();
+}
+
+async fn is_hit(edge: &Node, path: &str, cookie: &str) -> bool {
+    let response = responds(edge, path, &[("cookie", cookie)], 200).await;
+    response.cache_status().hit
 }
 
 /// Waits until `edge` responds to a request for the site with `status`.
