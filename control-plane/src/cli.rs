@@ -312,6 +312,28 @@ fn host_name() -> String {
         .to_owned()
 }
 
+/// Moves `--api` and its sibling options from before the command to after it, where clap expects them. As global options
+/// of clap, they would also be accepted by commands that connect to nothing, such as `serve`.
+pub fn api_options_last(mut words: Vec<OsString>) -> Vec<OsString> {
+    let api = Api::augment_args(clap::Command::new("api"));
+    let option_words = |word: &OsString| -> Option<usize> {
+        let word = word.to_string_lossy();
+        let name = word.strip_prefix("--")?.split('=').next();
+        let option = api.get_arguments().find(|one| one.get_long() == name)?;
+        Some(1 + usize::from(option.get_action().takes_values() && !word.contains('=')))
+    };
+    let mut command = 1;
+    while let Some(count) = words.get(command).and_then(option_words) {
+        command += count;
+    }
+    let end = words.iter().position(|word| word == "--");
+    let end = end.unwrap_or(words.len());
+    if command < end {
+        words[1..end].rotate_left(command - 1);
+    }
+    words
+}
+
 /// Runs the command, and returns the exit code.
 pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
     let done = match arguments.command {
@@ -480,6 +502,30 @@ mod tests {
             let width = line.chars().count();
             assert!(width <= 80, "{width} {line:?}");
         }
+    }
+
+    #[test]
+    fn api_options_work_before_the_command() {
+        for (given, expected) in [
+            ("--api U nodes", "nodes --api U"),
+            ("--api U nodes drain a", "nodes drain a --api U"),
+            (
+                "--json --api=U --api-ca C --token-file T sites list",
+                "sites list --json --api=U --api-ca C --token-file T",
+            ),
+            ("--api U nodes drain -- a", "nodes drain --api U -- a"),
+            ("doctor --api U", "doctor --api U"),
+        ] {
+            let words = |text: &str| -> Vec<OsString> {
+                let words = std::iter::once("control-plane").chain(text.split(' '));
+                words.map(OsString::from).collect()
+            };
+            let moved = api_options_last(words(given));
+            assert_eq!(moved, words(expected));
+            Arguments::try_parse_from(moved).unwrap();
+        }
+        let incomplete = vec![OsString::from("control-plane"), OsString::from("--api")];
+        assert_eq!(api_options_last(incomplete.clone()), incomplete);
     }
 
     #[test]

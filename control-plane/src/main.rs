@@ -6,5 +6,6 @@ use clap::Parser;
 use control_plane::cli::{self, Arguments};
 
 fn main() -> ExitCode {
-    cli::run(Arguments::parse(), std::env::vars_os())
+    let words = cli::api_options_last(std::env::args_os().collect());
+    cli::run(Arguments::parse_from(words), std::env::vars_os())
 }
