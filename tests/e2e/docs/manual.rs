@@ -240,3 +240,15 @@ fn every_message_in_the_manual_exists_in_a_program() {
     }
     assert!(count > 20, "{count}");
 }
+
+/// systemd 249, in Ubuntu 22.04, knows only `--kill-who`. Later versions accept it as short for `--kill-whom`.
+#[test]
+fn the_upgrade_command_works_with_systemd_249() {
+    for text in [
+        include_str!("../../../docs/upgrading.md"),
+        include_str!("../../../deploy/edge-node.service"),
+        include_str!("../../../deploy/control-plane.service"),
+    ] {
+        assert!(text.contains("systemctl kill -s USR2 --kill-who=main "));
+    }
+}
