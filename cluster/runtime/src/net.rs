@@ -224,11 +224,16 @@ pub(crate) fn quic_socket(at: SocketAddr) -> io::Result<std::net::UdpSocket> {
         if at.ip() == Ipv6Addr::UNSPECIFIED {
             socket.set_only_v6(false)?;
         }
-        socket.set_recv_buffer_size(PACKET_BYTES_MAX)?;
-        socket.set_send_buffer_size(PACKET_BYTES_MAX)?;
         socket.bind(&at.into())?;
-        Ok(socket.into())
+        quic_socket_of(socket)
     })
+}
+
+/// Sets the buffer sizes of a QUIC socket, which may be inherited from another process.
+pub(crate) fn quic_socket_of(socket: Socket) -> io::Result<std::net::UdpSocket> {
+    socket.set_recv_buffer_size(PACKET_BYTES_MAX)?;
+    socket.set_send_buffer_size(PACKET_BYTES_MAX)?;
+    Ok(socket.into())
 }
 
 /// Listens on `at`. `[::]` means all addresses, as in [`open_at`].

@@ -17,6 +17,7 @@ use std::{
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
+use socket2::SockRef;
 
 use crate::{
     net::{self, BoxStream, Datagrams, Listener, Net, SystemNet},
@@ -51,6 +52,13 @@ impl Socket {
     /// of the process.
     fn is_in_data_dir(&self) -> bool {
         matches!(self.for_use, SocketUse::Unix(_))
+    }
+
+    /// Checks whether this is a UDP socket that is bound to `at`.
+    fn is_udp_at(&self, at: SocketAddr) -> bool {
+        let bound = SockRef::from(&self.descriptor).local_addr();
+        matches!(self.for_use, SocketUse::Udp(_))
+            && bound.is_ok_and(|bound| bound.as_socket() == Some(at))
     }
 }
 
@@ -188,8 +196,14 @@ impl Net for Sockets {
     }
 
     async fn packets(&self, at: SocketAddr) -> io::Result<std::net::UdpSocket> {
-        if let Some(descriptor) = self.reuse(&SocketUse::Udp(at))? {
-            return Ok(descriptor.into());
+        // HTTP/3 asks for the address to which the HTTPS listener is bound. With systemd's sockets, that can differ from
+        // the configured address in their label: `[::]:443` for `0.0.0.0:443`.
+        let label = locked(&self.0)
+            .iter()
+            .find(|slot| slot.socket.is_udp_at(at))
+            .map_or(SocketUse::Udp(at), |slot| slot.socket.for_use.clone());
+        if let Some(descriptor) = self.reuse(&label)? {
+            return net::quic_socket_of(descriptor.into());
         }
         let socket = net::quic_socket(at)?;
         self.keep(SocketUse::Udp(at), &socket)?;
@@ -385,6 +399,33 @@ mod tests {
         for name in ["https", "edge.socket"] {
             let rejected = assign(activated(name, "[::]:443"), [("https", None)]).unwrap_err();
             assert!(rejected.to_string().contains("[listen]"), "{rejected}");
+        }
+    }
+
+    #[tokio::test]
+    async fn http3_uses_the_udp_socket_from_systemd() {
+        let unit = include_str!("../../../../deploy/edge-node.socket");
+        assert!(unit.contains("\nListenDatagram=443\n"));
+        for has_http3 in [true, false] {
+            // Like systemd, the test keeps the socket open, so its port cannot be bound again.
+            let held = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            let address = held.local_addr().unwrap();
+            let activated = vec![ActivatedSocket {
+                name: "edge-node.socket".into(),
+                address,
+                socket: Socket {
+                    for_use: SocketUse::Udp(address),
+                    descriptor: held.try_clone().unwrap().into(),
+                },
+            }];
+            let configured = SocketAddr::from(([0, 0, 0, 0], address.port()));
+            let sockets = Sockets::default();
+            sockets.inherit(assign(activated, [("https", Some(configured))]).unwrap());
+            if has_http3 {
+                let socket = sockets.packets(address).await.unwrap();
+                assert_eq!(socket.local_addr().unwrap(), address);
+            }
+            assert_eq!(sockets.close_unused().is_empty(), has_http3);
         }
     }
 
