@@ -316,3 +316,23 @@ impl Access {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ai_stands_for_crawlers_and_agents_but_not_search_engines() {
+        let rule: Access = toml::from_str("action = 'deny'\nagents = ['@ai']").unwrap();
+        let is_listed = |agent: &str| rule.agent_names().any(|name| agent.contains(name));
+        for agent in [
+            "meta-webindexer/1.1",
+            "Amzn-SearchBot/0.1",
+            "Google-Agent",
+            "Gemini-Deep-Research",
+        ] {
+            assert!(is_listed(agent), "{agent}");
+        }
+        assert!(!is_listed("Googlebot/2.1") && !is_listed("facebookexternalhit/1.1"));
+    }
+}
