@@ -312,6 +312,15 @@ pub enum BadSecret {
         /// The line number, starting at 1.
         line: usize,
     },
+    /// Characters that were copied along with a secret count as part of it.
+    #[error(
+        "line {line} has a backtick, a no-break space or a similar character around the secret, which makes it another \
+         secret: delete the character, or put the secret with it in straight quotes if the whole cluster uses it"
+    )]
+    StrayCharacter {
+        /// The line number, starting at 1.
+        line: usize,
+    },
     /// A secret is shorter than [`SECRET_BYTES_MIN`].
     #[error("line {line} is shorter than {SECRET_BYTES_MIN} bytes")]
     TooShort {

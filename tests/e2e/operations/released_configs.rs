@@ -201,3 +201,23 @@ async fn an_invalid_secret_line_stops_a_new_node_but_not_a_running_cluster() {
     assert!(!is_accepted && output.contains(expected), "{output}");
     cluster.settled().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backticks_around_the_secret_stop_a_new_node_but_not_a_running_cluster() {
+    let mut cluster = Plan::new(2, "http://127.0.0.1:9").prepare().await.unwrap();
+    let pasted = format!("`{}`", "1".repeat(32));
+    fs::write(&cluster.secret, &pasted).unwrap();
+    let expected = "line 1 has a backtick";
+    let error = cluster.edges[0].start().await.unwrap_err();
+    assert!(format!("{error:#}").contains(expected), "{error:#}");
+
+    // In quotes, the line gives the keys that earlier releases derive from the file above.
+    fs::write(&cluster.secret, format!("'{pasted}'")).unwrap();
+    cluster.start().await.unwrap();
+    fs::write(&cluster.secret, &pasted).unwrap();
+    let edge = &mut cluster.edges[0];
+    edge.terminate().await.unwrap();
+    edge.start().await.unwrap();
+    edge.log().wait_for(expected).await.unwrap();
+    cluster.settled().await.unwrap();
+}

@@ -79,6 +79,10 @@ pub(super) fn parse(bytes: &[u8]) -> Result<(Vec<Vec<u8>>, Vec<BadSecret>), BadS
 /// Returns the reason why a line is probably not meant as a whole to be a secret. A passphrase looks like a title, so
 /// beside another secret it needs quotes.
 fn doubt(line: usize, written: &[u8], is_alone: bool) -> Option<BadSecret> {
+    let value = assigned_value(written).unwrap_or(written);
+    if quoted(value).is_none() && has_stray_character(value) {
+        return Some(BadSecret::StrayCharacter { line });
+    }
     let text = String::from_utf8_lossy(written);
     let name = text.split_once('=').map_or("", |(name, _)| name.trim());
     if strip_syntax(written) != written {
@@ -101,6 +105,14 @@ fn doubt(line: usize, written: &[u8], is_alone: bool) -> Option<BadSecret> {
     (!is_token && (is_variable || !is_alone)).then_some(BadSecret::NotSecret { line })
 }
 
+/// Checks whether an ASCII secret starts or ends with a character that chat programs and web pages add: a backtick, a
+/// no-break or zero-width space, or a typographic quotation mark.
+fn has_stray_character(secret: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(secret);
+    let inner = text.trim_matches(|c: char| c == '`' || !(c.is_ascii() || c.is_alphanumeric()));
+    inner.is_ascii() && (SECRET_BYTES_MIN..text.len()).contains(&inner.len())
+}
+
 /// Checks whether a line is a comment that starts with `//`, `;` or `--` and a space. Base64 secrets have no spaces.
 /// The caller treats the only line of a file as the secret.
 fn is_comment_line(line: &[u8]) -> bool {
@@ -116,7 +128,7 @@ pub(super) fn line(secret: &[u8]) -> String {
         found.is_ok_and(|found| found == [secret])
     };
     match std::str::from_utf8(secret) {
-        Ok(line) if reads_back(line) => line.to_owned(),
+        Ok(line) if reads_back(line) && !has_stray_character(secret) => line.to_owned(),
         _ => format!("{HEX_PREFIX}{}", HEXLOWER.encode(secret)),
     }
 }
@@ -249,6 +261,27 @@ mod tests {
     }
 
     #[test]
+    fn stray_characters_are_reported_and_stay_part_of_the_secret() {
+        for secret in [
+            format!("`{ONE}`"),
+            format!("{ONE}\u{A0}"),
+            format!("\u{200B}{ONE}"),
+            format!("“{ONE}”"),
+        ] {
+            for (text, is_reported) in [
+                (secret.clone(), true),
+                (format!("SECRET={secret}"), true),
+                (format!("\"{secret}\""), false),
+            ] {
+                let (found, doubts) = parse(text.as_bytes()).unwrap();
+                assert_eq!(found, [secret.as_bytes()], "{text}");
+                let is_stray = matches!(doubts[..], [BadSecret::StrayCharacter { line: 1 }]);
+                assert_eq!(is_stray, is_reported, "{text}");
+            }
+        }
+    }
+
+    #[test]
     fn a_secret_with_arbitrary_bytes_round_trips_through_the_file() {
         let text = "Schl\u{fc}ssel der Knoten".as_bytes();
         for (secret, is_readable) in [
@@ -265,6 +298,7 @@ mod tests {
             ),
             (b"\xFF\xFE\x80 is certainly no text", false),
             (b"secret-in-hex:00", false),
+            (b"`0123456789abcdef`", false),
         ] {
             let line = line(secret);
             let file = format!("# some\n{line}\n{ONE}\n");

@@ -270,7 +270,8 @@ impl StoredSecret {
 
 impl SecretFiles {
     /// Checks that each secret in the operator's file is meant as one. A node that has run before only warns, and uses
-    /// the same keys as the rest of its cluster. A new node does not start with a secret that can be guessed.
+    /// the same keys as the rest of its cluster. A new node does not start with a secret that can be guessed, or
+    /// that was pasted with stray characters.
     fn check_lines(&self) -> Result<(), SecretError> {
         let fail = |reason| SecretError {
             path: self.operator_file.clone(),
@@ -280,6 +281,7 @@ impl SecretFiles {
         let is_new = !self.data_dir.join(VERSION_FILE).exists();
         doubts.into_iter().try_for_each(|doubt| match doubt {
             BadSecret::NotSecret { .. } if is_new && secrets.len() > 1 => Err(fail(doubt)),
+            BadSecret::StrayCharacter { .. } if is_new => Err(fail(doubt)),
             _ => settings::tolerable(Err(fail(doubt))),
         })
     }
