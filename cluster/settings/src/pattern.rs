@@ -253,6 +253,14 @@ pub fn without_invisible(text: &str) -> Cow<'_, str> {
     Cow::Owned(plain.collect())
 }
 
+/// Trims whitespace, and the characters that [`without_invisible`] removes, such as the byte-order marks of concatenated
+/// files.
+pub fn trim_invisible(text: &str) -> &str {
+    text.trim_matches(|c: char| {
+        c.is_whitespace() || without_invisible(c.encode_utf8(&mut [0; 4])).is_empty()
+    })
+}
+
 /// Quotes `text` for an error message, truncating it if it is long.
 pub fn quote_for_error(text: &str) -> String {
     format!("{:?}", truncate(text))

@@ -1,12 +1,14 @@
 //! Users and password hashes in the format of Apache's `htpasswd`. No I/O.
 
 use md5::{Digest, Md5};
-use settings::pattern::quote_for_error;
+use settings::pattern::{quote_for_error, trim_invisible};
 
 const APR1: &str = "$apr1$";
 const BCRYPT: [&str; 3] = ["$2y$", "$2a$", "$2b$"];
 /// Maximum bcrypt cost. Each step doubles the time, and 15 takes about two seconds.
 const COST_MAX: u32 = 15;
+const DAMAGED: &str =
+    "has a hash that is cut off or has extra characters, such as quotes, a comment or a doubled $";
 /// The digits of the Base64 variant in `$apr1$` hashes.
 const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
@@ -17,21 +19,25 @@ const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmn
 /// A line is invalid or has an unsupported hash, or there is no user. The message never has a hash or a password.
 pub fn parse(text: &str) -> Result<Vec<(&str, &str)>, String> {
     let mut users = Vec::new();
-    for (line, number) in text.lines().map(str::trim).zip(1..) {
+    for (line, number) in text.lines().map(trim_invisible).zip(1..) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         // nginx allows a comment after a second colon.
-        let mut fields = line.split(':');
+        let mut fields = line.split(':').map(trim_invisible);
         let (Some(user), Some(hash)) = (fields.next(), fields.next()) else {
             return Err(format!(
                 "line {number}: expected user:hash; add users with `htpasswd -B FILE USER`"
             ));
         };
         if !is_supported(hash) {
+            let is_known = hash.contains(APR1) || BCRYPT.iter().any(|prefix| hash.contains(prefix));
+            let reason = match is_known && hash.parse::<bcrypt::HashParts>().is_err() {
+                true => DAMAGED.to_owned(),
+                false => format!("is not hashed with bcrypt (cost at most {COST_MAX}) or $apr1$"),
+            };
             return Err(format!(
-                "line {number}: the password of {} is not hashed with bcrypt (cost at most {COST_MAX}) or $apr1$; \
-                 set it again with `htpasswd -B FILE USER`",
+                "line {number}: the password of {} {reason}; set it again with `htpasswd -B FILE USER`",
                 quote_for_error(user)
             ));
         }
@@ -143,6 +149,22 @@ mod tests {
                 "{error}"
             );
             assert!(!error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn invisible_characters_are_ignored_and_damaged_hashes_are_named() {
+        let hash = "$apr1$eIcyw4Wp$AxBViI/mUy.JeXQkKId7.0";
+        let text = format!("\u{200B}ann:{hash}\n\u{FEFF}bob : {hash}");
+        assert_eq!(parse(&text).unwrap(), [("ann", hash), ("bob", hash)]);
+        for text in [
+            format!("\"ann:{hash}\""),
+            format!("ann:{hash} # note"),
+            format!("ann:{}", &hash[..30]),
+            format!("ann:{}", hash.replace('$', "$$")),
+        ] {
+            let error = parse(&text).unwrap_err();
+            assert!(error.contains("cut off or has extra"), "{error}");
         }
     }
 }

@@ -1,6 +1,9 @@
 //! The text of a signing key or a bucket's secret, as people write and save it. No I/O.
 
-use settings::{pattern::trim_quotes, text::entries};
+use settings::{
+    pattern::{trim_invisible, trim_quotes},
+    text::entries,
+};
 
 /// The word that is printed in place of a secret.
 pub const HIDDEN: &str = "hidden";
@@ -22,10 +25,15 @@ pub fn parse(text: &str) -> &str {
     let (Some(line), None) = (lines.next(), lines.next()) else {
         return text.trim();
     };
-    let line = line.split(" #").next().unwrap_or_default();
+    let comment = [" #", "\t#"]
+        .iter()
+        .filter_map(|sign| line.find(sign))
+        .min();
+    let line = trim_invisible(&line[..comment.unwrap_or(line.len())]);
     let assignment = line.split_once(": ").or_else(|| line.split_once('='));
     match assignment.filter(|(name, value)| is_assignment(name, value)) {
         Some((_, value)) => trim_quotes(value.trim_end().trim_end_matches(';')),
+        None if line.starts_with(['`', '“']) && line.ends_with(['`', '”']) => trim_quotes(line),
         None => entries(line).next().unwrap_or_default(),
     }
 }
@@ -90,6 +98,10 @@ mod tests {
             "\u{FEFF}KEY=“s3cr+t==”\r\n",
             "KEY=s3cr+t==",
             "s3cr+t== # videos",
+            "s3cr+t==\t# videos",
+            "`s3cr+t==`",
+            "“s3cr+t==”",
+            "\u{200B}s3cr+t==\u{A0}",
             "\"s3cr+t==\" # videos",
             "CDN_V2=\"s3cr+t==\";",
             "key: s3cr+t==",

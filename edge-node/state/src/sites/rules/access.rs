@@ -235,7 +235,8 @@ impl AccessRule {
                 .map(|path| PathPattern::new(path))
                 .collect(),
             agents: (!rule.agents.is_empty()).then(agents),
-            file: rule.addresses_file.as_deref().map(AddressFile::new),
+            file: (rule.addresses_file.as_deref())
+                .map(|path| AddressFile::new(path, rule.action != Action::Allow)),
             is_blank: rule.blank_condition().is_some(),
             written: rule.clone(),
         }

@@ -15,11 +15,14 @@ use runtime::{
     process::replace::{Readers, replace_concurrently},
     sync::locked,
 };
-use settings::{network::Network, text};
+use settings::{network::Network, pattern::trim_invisible, text};
 use tracing::{info, warn};
 
 /// Maximum file size: about two million networks.
 const FILE_BYTES_MAX: u64 = 32 << 20;
+const EMPTIED: &str =
+    "the file is empty, as after a failed download; to clear the list, leave a comment line in it";
+const ONE_PER_LINE: &str = "expected one address or network per line; start a comment with #";
 
 /// The identity of a version of a file: its inode, size and change time. All zero if the file is missing.
 type Stamp = (u64, u64, i64, i64);
@@ -28,6 +31,8 @@ type Stamp = (u64, u64, i64, i64);
 #[derive(Debug)]
 pub struct AddressFile {
     path: PathBuf,
+    /// Whether the rule restricts the listed addresses, so that losing the list would let them in.
+    restricts: bool,
     /// The last valid content.
     ranges: ArcSwapOption<Ranges>,
     /// Why the current file cannot be used.
@@ -41,9 +46,10 @@ pub struct Ranges(Vec<(u128, u128)>);
 
 impl AddressFile {
     /// Creates the list without reading the file.
-    pub(super) fn new(path: &str) -> Self {
+    pub(super) fn new(path: &str, restricts: bool) -> Self {
         Self {
             path: path.into(),
+            restricts,
             ranges: ArcSwapOption::empty(),
             error: ArcSwapOption::empty(),
             last_read: Mutex::default(),
@@ -75,7 +81,17 @@ impl AddressFile {
         }
         let name = blake3::hash(self.path.as_os_str().as_encoded_bytes()).to_hex();
         let copy = data_dir.join(format!("addresses-{}.txt", &name[..16]));
-        match Ranges::read(&self.path) {
+        let saved = || Some(Arc::new(Ranges::read(&copy).ok()?.0));
+        let previous = || self.ranges.load_full().or_else(saved);
+        let read = Ranges::read(&self.path).and_then(|(ranges, text)| {
+            let is_emptied =
+                text.trim().is_empty() && previous().is_some_and(|old| !old.0.is_empty());
+            match self.restricts && is_emptied {
+                true => Err(format!("{}: {EMPTIED}", self.path.display())),
+                false => Ok((ranges, text)),
+            }
+        });
+        match read {
             Ok((ranges, text)) => {
                 info!(file = %self.path.display(), ranges = ranges.0.len(), "address list loaded");
                 self.ranges.store(Some(Arc::new(ranges)));
@@ -85,8 +101,7 @@ impl AddressFile {
                 }
             }
             Err(error) => {
-                let saved = || Some(Arc::new(Ranges::read(&copy).ok()?.0));
-                let previous = self.ranges.load_full().or_else(saved);
+                let previous = previous();
                 let effect = match previous {
                     Some(_) => "keeping the previous one",
                     None => "its rule allows nobody, or restricts everybody",
@@ -111,17 +126,25 @@ impl Ranges {
     fn parse(text: &str) -> Result<Self, String> {
         let mut ranges = Vec::new();
         for (line, number) in text.lines().zip(1..) {
-            let Some(entry) =
-                text::entries(line.split(['#', ';']).next().unwrap_or_default()).next()
-            else {
+            let mut fields = line.split('#').next().unwrap_or_default().split(';');
+            let first = fields.next().unwrap_or_default();
+            let Some(entry) = text::entries(trim_invisible(first)).next() else {
                 continue;
             };
+            // In `a;b`, unlike in `a ; b`, the semicolon separates two addresses.
+            let is_address = |next: &str| next.parse::<Network>().is_ok();
+            if !first.ends_with([' ', '\t']) && fields.next().is_some_and(is_address) {
+                return Err(format!("line {number}: {ONE_PER_LINE}"));
+            }
             let (first, host_bits) = match entry.parse() {
                 Ok(address) => (address, 0),
                 Err(_) => {
-                    let network: Network = entry
-                        .parse()
-                        .map_err(|error| format!("line {number}: {error}"))?;
+                    let network = entry.parse::<Network>().map_err(|error| {
+                        match entry.contains([' ', '\t', ',']) && !entry.contains('-') {
+                            true => format!("line {number}: {ONE_PER_LINE}"),
+                            false => format!("line {number}: {error}"),
+                        }
+                    })?;
                     let bits = if network.first().is_ipv4() { 32 } else { 128 };
                     (network.first(), bits - u32::from(network.prefix()))
                 }
@@ -183,5 +206,37 @@ mod tests {
                 .unwrap_err()
                 .starts_with("line 2: ")
         );
+    }
+
+    #[test]
+    fn several_addresses_on_a_line_are_refused() {
+        for separator in [";", "; ", ",", " "] {
+            let error = Ranges::parse(&format!("192.0.2.1{separator}10.0.0.0/8")).unwrap_err();
+            assert_eq!(error, format!("line 1: {ONE_PER_LINE}"));
+        }
+        let text = "192.0.2.1;office\n\u{FEFF}192.0.2.3 ; 192.0.2.9\n;192.0.2.5;192.0.2.7";
+        assert_eq!(Ranges::parse(text).unwrap().0.len(), 2);
+    }
+
+    #[test]
+    fn an_emptied_file_lets_nobody_in() {
+        let address: IpAddr = "192.0.2.1".parse().unwrap();
+        for restricts in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("list.txt");
+            // The list is created again each time, as after a restart.
+            for (text, is_listed, has_problem) in [
+                ("", false, false),
+                ("192.0.2.1\n", true, false),
+                ("", restricts, restricts),
+                ("# nobody\n", false, false),
+            ] {
+                fs::write(&path, text).unwrap();
+                let file = AddressFile::new(path.to_str().unwrap(), restricts);
+                file.refresh(dir.path());
+                assert_eq!(file.contains(address), Some(is_listed), "{text}");
+                assert_eq!(file.problem().is_some(), has_problem, "{text}");
+            }
+        }
     }
 }
