@@ -131,26 +131,11 @@ impl Ranges {
             let Some(entry) = text::entries(trim_invisible(first)).next() else {
                 continue;
             };
+            ranges.push(range_of(entry).map_err(|error| format!("line {number}: {error}"))?);
             // In `a;b`, unlike in `a ; b`, the semicolon separates two addresses.
-            let is_address = |next: &str| next.parse::<Network>().is_ok();
-            if !first.ends_with([' ', '\t']) && fields.next().is_some_and(is_address) {
-                return Err(format!("line {number}: {ONE_PER_LINE}"));
+            if !first.ends_with([' ', '\t']) {
+                ranges.extend(fields.map_while(|next| range_of(next.trim()).ok()));
             }
-            let (first, host_bits) = match entry.parse() {
-                Ok(address) => (address, 0),
-                Err(_) => {
-                    let network = entry.parse::<Network>().map_err(|error| {
-                        match entry.contains([' ', '\t', ',']) && !entry.contains('-') {
-                            true => format!("line {number}: {ONE_PER_LINE}"),
-                            false => format!("line {number}: {error}"),
-                        }
-                    })?;
-                    let bits = if network.first().is_ipv4() { 32 } else { 128 };
-                    (network.first(), bits - u32::from(network.prefix()))
-                }
-            };
-            let hosts = u128::MAX.checked_shr(128 - host_bits).unwrap_or(0);
-            ranges.push((number_of(first), number_of(first) | hosts));
         }
         ranges.sort_unstable();
         ranges.dedup_by(|next, kept| {
@@ -168,6 +153,24 @@ impl Ranges {
             .last()
             .is_some_and(|(_, last)| address <= *last)
     }
+}
+
+/// Returns the first and the last address of a network, as numbers.
+fn range_of(entry: &str) -> Result<(u128, u128), String> {
+    let (first, host_bits) = match entry.parse() {
+        Ok(address) => (address, 0),
+        Err(_) => {
+            let is_list = entry.contains([' ', '\t', ',']) && !entry.contains('-');
+            let network = entry.parse::<Network>().map_err(|error| match is_list {
+                true => ONE_PER_LINE.to_owned(),
+                false => error.to_string(),
+            })?;
+            let bits = if network.first().is_ipv4() { 32 } else { 128 };
+            (network.first(), bits - u32::from(network.prefix()))
+        }
+    };
+    let hosts = u128::MAX.checked_shr(128 - host_bits).unwrap_or(0);
+    Ok((number_of(first), number_of(first) | hosts))
 }
 
 fn number_of(address: IpAddr) -> u128 {
@@ -209,8 +212,15 @@ mod tests {
     }
 
     #[test]
-    fn several_addresses_on_a_line_are_refused() {
-        for separator in [";", "; ", ",", " "] {
+    fn no_address_of_a_line_is_lost() {
+        assert_eq!(
+            Ranges::parse("192.0.2.1;192.0.2.3; 10.0.0.0/8")
+                .unwrap()
+                .0
+                .len(),
+            3
+        );
+        for separator in [",", " "] {
             let error = Ranges::parse(&format!("192.0.2.1{separator}10.0.0.0/8")).unwrap_err();
             assert_eq!(error, format!("line 1: {ONE_PER_LINE}"));
         }
