@@ -44,6 +44,7 @@ use runtime::{clients, net::Net};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+pub(crate) use self::response::hold_slot;
 use self::{
     credentials::Credentials,
     digest_mismatch::DigestMismatches,

@@ -103,7 +103,7 @@ async fn uncacheable_requests_from_many_clients_are_served_concurrently() {
 }
 
 /// Raises the file descriptor limit of this process and its children, and returns it.
-fn descriptors() -> usize {
+pub(super) fn descriptors() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let most = limit.maximum;
     let raised = setrlimit(

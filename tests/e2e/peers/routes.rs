@@ -20,7 +20,10 @@ use http::Method;
 use serde_json::json;
 
 use super::shield::settled;
-use crate::SECOND;
+use crate::{
+    SECOND,
+    limits::long_lived::{EVENTS, open_idle},
+};
 
 const FRANKFURT: usize = 0;
 const VIRGINIA: usize = 1;
@@ -243,6 +246,15 @@ async fn only_a_safe_request_is_repeated_when_its_relay_fails() {
         .filter(|request| request.method == "POST");
     assert_eq!(posts.count(), 1);
     assert_eq!(source(&post(singapore, "/probe").await), "origin");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_over_a_link_do_not_keep_origin_slots() {
+    let (origin, cluster) =
+        world_with(|plan| plan.site(|site| site.origin_concurrency = Some(2))).await;
+    let open = open_idle(&origin, &cluster.edges[SINGAPORE], [EVENTS; 2], 4).await;
+    let status = open[0].headers()["cache-status"].to_str().unwrap();
+    assert!(status.contains("home:edge-2"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -34,6 +34,18 @@ pub(crate) async fn edge_with_rules(rules: &str) -> (Origin, Cluster) {
     (origin, started(plan).await)
 }
 
+/// Starts three edges with these rules and the default shields, in front of a scripted origin.
+pub(crate) async fn cluster_with_rules(rules: &str) -> (Origin, Cluster) {
+    let origin = Origin::start().await.expect("a free port");
+    let plan = Plan::new(3, &origin.url()).site(|site| {
+        site.shield = None;
+        apply_rules(site, rules);
+    });
+    let cluster = started(plan).await;
+    cluster.settled().await.expect("the cluster forms");
+    (origin, cluster)
+}
+
 /// Replaces the rules in the edge's file and restarts it.
 pub(crate) async fn restart_with_rules(edge: &mut Node, rules: &str) {
     edge.terminate().await.expect("the edge stops");

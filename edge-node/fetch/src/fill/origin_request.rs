@@ -349,6 +349,7 @@ pub fn origin_error(error: OriginError) -> ServeError {
         Fault::TooLarge => Kind::ResponseTooLarge,
         Fault::Framing => Kind::ResponseLength,
         Fault::RequestBody => Kind::RequestBody,
+        Fault::TooManyStreams => Kind::OriginBusy,
     };
     ServeError::new(kind, error)
 }

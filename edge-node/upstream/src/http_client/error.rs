@@ -76,6 +76,9 @@ pub enum Fault {
     /// The target of a followed redirect did not deliver the object.
     #[error("sends a redirect that cannot be followed")]
     Redirect,
+    /// The response is an event stream, and this node has too many of the site's.
+    #[error("has too many open event streams")]
+    TooManyStreams,
 }
 
 impl Fault {
@@ -171,6 +174,7 @@ impl Fault {
             Self::HeadTimeout => "find out why the origin is slow, or raise `first_byte_timeout`",
             Self::Bucket => "check the origin's `s3` settings, and this node's clock",
             Self::Redirect => "check the host that the origin redirects to, and `follow_redirects`",
+            Self::TooManyStreams => "spread the site's visitors over more edges",
             Self::RequestBody => "",
         }
     }

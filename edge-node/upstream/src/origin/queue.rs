@@ -21,6 +21,13 @@ use tokio::{sync::oneshot, time::timeout};
 /// One in this many slots is reserved for other clients. If a site has fewer slots, one client may use them all.
 const RESERVED_ONE_IN: usize = 4;
 
+/// The limits for a site's long-lived responses, such as event streams. They are mostly idle, and cannot wait.
+const LONG_LIVED: Limits = Limits {
+    slots: 16_384,
+    queue: 0,
+    wait: Duration::ZERO,
+};
+
 /// The limits that protect a site's origins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limits {
@@ -164,6 +171,13 @@ impl OriginSlot {
     pub fn held_elsewhere(site: &Site) -> Option<Self> {
         OriginQueue::default().try_acquire(Limits::of(site))
     }
+
+    /// Exchanges the slot for one of the site's long-lived responses. Returns `false` if none is free.
+    pub(super) fn make_long_lived(&mut self) -> bool {
+        let queue = (self.queue.state().long_lived.get_or_insert_default()).clone();
+        let slot = queue.take(LONG_LIVED, self.client);
+        slot.map(|slot| *self = slot).is_some()
+    }
 }
 
 impl Drop for OriginSlot {
@@ -198,6 +212,8 @@ struct QueueState<W> {
     shares: HashMap<IpAddr, usize>,
     waiting: BTreeMap<u64, (Option<IpAddr>, W)>,
     tickets: u64,
+    /// The separate slots of long-lived responses, once there has been one.
+    long_lived: Option<OriginQueue>,
 }
 
 enum Arrival {
@@ -214,6 +230,7 @@ impl<W> Default for QueueState<W> {
             shares: HashMap::new(),
             waiting: BTreeMap::new(),
             tickets: 0,
+            long_lived: None,
         }
     }
 }
@@ -323,6 +340,20 @@ mod tests {
     };
 
     type SlotFuture = Pin<Box<dyn Future<Output = Result<OriginSlot, QueueError>>>>;
+
+    #[test]
+    fn long_lived_responses_have_their_own_limit() {
+        let queue = OriginQueue::default();
+        let open = || {
+            let mut slot = queue.try_acquire(LIMITS).expect("the only slot is free");
+            slot.make_long_lived().then_some(slot)
+        };
+        let mut streams: Vec<_> = std::iter::from_fn(open).collect();
+        assert_eq!(streams.len(), LONG_LIVED.slots);
+        assert_eq!(queue.traffic(), Traffic::default());
+        streams.pop();
+        assert!(open().is_some());
+    }
 
     fn acquiring(queue: &OriginQueue, limits: Limits) -> SlotFuture {
         acquiring_for(queue, limits, None)

@@ -20,6 +20,8 @@ use http::{
 };
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use runtime::timer::Alarm;
+use tokio::time::Instant;
 
 use super::{
     OriginError, Origins,
@@ -39,6 +41,9 @@ use crate::{
 /// A body with a digest is buffered and verified before the headers are forwarded, up to this size. A mismatch is then
 /// an ordinary origin error instead of a truncated response.
 const BUFFERED_VERIFY_BYTES_MAX: u64 = 64 << 10;
+/// The time after which a body of unknown length is a long-lived response. It is less than the default
+/// `origin_queue_timeout`, so that requests in the queue get the slot.
+const LONG_LIVED_AFTER: Duration = Duration::from_secs(3);
 
 impl Origins {
     /// Verifies the digest of a response, and counts its body bytes. A large body is verified later, as it streams.
@@ -149,18 +154,45 @@ pub(super) fn validate_response(
         // A 204 must not have `Content-Length` (RFC 9110 §8.6). HTTP/2 clients would treat the body as missing.
         response.headers_mut().remove(CONTENT_LENGTH);
     }
-    Ok(response.map(|incoming| OriginBody {
-        // Without a body left to stream, free the origin slot now: a follow-up request may need it.
-        slot: matches!(&incoming, IncomingBody::Stream(s) if !s.is_end_stream()).then_some(slot),
+    let is_streaming = matches!(response.body(), IncomingBody::Stream(s) if !s.is_end_stream());
+    let mut response = response.map(|incoming| OriginBody {
         incoming,
         remaining: left,
         _withheld: withheld,
         idle_timer: IdleTimer::new(idle_timer),
         origin: origin.to_owned(),
-        counter: None,
-        verifier: None,
-        forwarded: None,
-    }))
+        ..OriginBody::from_node(Bytes::new())
+    });
+    // Without a body left to stream, free the origin slot now: a follow-up request may need it.
+    if is_streaming {
+        hold_slot(&mut response, slot)?;
+    }
+    Ok(response)
+}
+
+/// Makes the body of `response` keep `slot` until it ends or turns out to be long-lived.
+///
+/// # Errors
+///
+/// The response is an event stream, and the site has too many.
+pub(crate) fn hold_slot(
+    response: &mut Response<OriginBody>,
+    mut slot: OriginSlot,
+) -> Result<(), OriginError> {
+    let is_event_stream = is_event_stream(response.headers());
+    let body = response.body_mut();
+    if is_event_stream && !slot.make_long_lived() {
+        return Err(OriginError {
+            kind: Fault::TooManyStreams,
+            origin: body.origin.clone(),
+            detail: Fault::TooManyStreams.hint().to_owned(),
+        });
+    }
+    if !is_event_stream && body.size_hint().exact().is_none() {
+        body.long_lived_at = Some((Instant::now() + LONG_LIVED_AFTER, Alarm::default()));
+    }
+    body.slot = Some(slot);
+    Ok(())
 }
 
 /// The body of an origin response. Yields an [`OriginError`] if the origin sends nothing for the site's
@@ -172,6 +204,8 @@ pub struct OriginBody {
     remaining: Option<u64>,
     /// The origin slot, until the body ends.
     slot: Option<OriginSlot>,
+    /// The time at which `slot` is exchanged for that of a long-lived response, and the timer for it.
+    long_lived_at: Option<(Instant, Alarm)>,
     /// The unsent request body, if the origin responded without reading it. Dropping it closes the connection.
     _withheld: Option<WithheldBody>,
     idle_timer: IdleTimer,
@@ -226,6 +260,7 @@ impl OriginBody {
             incoming: IncomingBody::Whole(bytes),
             remaining: None,
             slot: None,
+            long_lived_at: None,
             _withheld: None,
             idle_timer: IdleTimer::new(Duration::MAX),
             origin: String::new(),
@@ -320,6 +355,13 @@ impl http_body::Body for OriginBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, OriginError>>> {
+        let is_due = |(at, timer): &mut (Instant, Alarm)| timer.poll_at(*at, cx).is_ready();
+        if self.long_lived_at.take_if(is_due).is_some()
+            && let Some(slot) = &mut self.slot
+        {
+            // If the site has too many, the response keeps its ordinary slot.
+            slot.make_long_lived();
+        }
         if let Some(frames) = &mut self.forwarded {
             let frames = frames.get_mut().unwrap_or_else(PoisonError::into_inner);
             let frame = ready!(frames.poll_next_unpin(cx));

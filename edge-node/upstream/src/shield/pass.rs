@@ -36,7 +36,8 @@ use crate::{
         login::{self, Login},
     },
     origin::{
-        OriginBody, OriginError, OwnUrls, is_event_stream, queue::OriginSlot, wants_event_stream,
+        OriginBody, OriginError, OwnUrls, hold_slot, is_event_stream, queue::OriginSlot,
+        wants_event_stream,
     },
     peers::{BodyReader, PeerError},
 };
@@ -152,7 +153,10 @@ impl Shields {
             error = hang => Err(error.into()),
         };
         let (may_repeat, kind, detail) = match result {
-            Ok((head, frames)) => match response(head, frames, tunnel, slot, replay).await {
+            Ok((head, frames)) => match response(head, frames, tunnel, replay).await {
+                Ok(mut response) if !response.body().is_end_stream() => {
+                    return self.relayed(hold_slot(&mut response, slot).map(|()| response), id);
+                }
                 Ok(response) => return self.relayed(Ok(response), id),
                 Err(error) => {
                     return self.relayed(Err(relay_error(&id, Fault::InvalidHttp, error)), id);
@@ -238,13 +242,11 @@ fn relay_error(relay: &NodeId, kind: Fault, detail: impl ToString) -> OriginErro
     }
 }
 
-/// Builds the origin's response from its `head` and the rest of `frames`. The body keeps `slot` and `replay`
-/// until it is dropped.
+/// Builds the origin's response from its `head` and the rest of `frames`. The body keeps `replay` until it is dropped.
 async fn response(
     head: ResponseHead,
     frames: BodyReader,
     tunnel: Option<Tunnel>,
-    slot: OriginSlot,
     replay: Replay,
 ) -> Result<Response<OriginBody>, PeerError> {
     replay.record_response();
@@ -263,7 +265,7 @@ async fn response(
         tunnel.receive(rest);
         head.extensions_mut().insert(tunnel);
     } else if length != Some(0) {
-        let rest = rest.inspect(move |_| _ = (&slot, &replay));
+        let rest = rest.inspect(move |_| _ = &replay);
         return Ok(head.map(|()| OriginBody::streamed(rest, length)));
     }
     Ok(head.map(|()| OriginBody::from_node(bytes::Bytes::new())))
