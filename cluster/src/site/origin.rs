@@ -181,11 +181,17 @@ impl Origin {
                 return Err(("origins.sni", here(format!("{name:?} {problem}"))));
             }
         }
-        if let Some((bucket, (host, _))) = self.s3.as_ref().zip(self.address()) {
-            let checked = bucket.check(&host);
+        if let Some(bucket) = &self.s3 {
+            let checked = bucket.check(self.bucket_host());
             checked.map_err(|(field, reason)| (field, here(reason)))?;
         }
         Ok(())
+    }
+
+    /// Returns the `Host` of requests to a bucket, which never get the site's.
+    pub fn bucket_host(&self) -> &str {
+        let endpoint = || self.url.split('/').nth(2).unwrap_or_default();
+        self.host.as_deref().unwrap_or_else(endpoint)
     }
 }
 
@@ -332,7 +338,7 @@ impl HealthRule {
     pub(super) fn check_buckets(&self, origins: &[Origin]) -> Result<(), FieldError> {
         let path = self.path.split('?').next().unwrap_or_default();
         let mut buckets = origins.iter().filter_map(|origin| origin.s3.as_ref());
-        if buckets.any(|bucket| bucket.object_path(path).is_none()) {
+        if buckets.any(|bucket| bucket.object_path("", path).is_none()) {
             let reason = format!(
                 "{path:?} is not an object in the bucket; name one, such as \"/index.html\""
             );

@@ -419,7 +419,7 @@ impl Origins {
     ) -> Result<Received, SendError> {
         // The futures of the rarer cases are boxed, so that they do not enlarge that of every request.
         if let Some(bucket) = &origin.s3 {
-            let response = match bucket::object_path(bucket, parts) {
+            let response = match bucket::object_path(origin, bucket, parts) {
                 Ok(path) => {
                     let fetching = self.fetch_from_bucket(site, origin, bucket, &path, parts);
                     let response = Box::pin(fetching).await?;

@@ -13,7 +13,17 @@ const KEY_BYTES_MAX: usize = 1_024;
 /// The region that S3 clients assume, and that servers without regions accept.
 const REGION_DEFAULT: &str = "us-east-1";
 
-/// An S3-compatible bucket. The origin's URL is the S3 endpoint, without the bucket's name.
+/// The domains of services whose regional endpoints do not start with `s3`.
+const SERVICE_DOMAINS: [&str; 6] = [
+    ".r2.cloudflarestorage.com",
+    ".digitaloceanspaces.com",
+    ".linodeobjects.com",
+    ".your-objectstorage.com",
+    ".aliyuncs.com",
+    ".myqcloud.com",
+];
+
+/// An S3-compatible bucket. The origin's URL is the S3 endpoint, or the bucket's own host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
@@ -29,6 +39,9 @@ pub struct Bucket {
     /// The secret access key; absent for a public bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Content>,
+    /// Whether the host starts with the bucket's name, so that paths do not. Well-known services need not set it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_host: bool,
 }
 
 impl Bucket {
@@ -37,19 +50,36 @@ impl Bucket {
         self.region.as_deref().unwrap_or(REGION_DEFAULT)
     }
 
-    /// Returns the path to sign and send for a request's `path`: decoded once, then encoded in the one form that all
-    /// servers read alike.
+    /// Checks whether `host` names the bucket. Its first label alone is no proof: the bucket `files` may be at the
+    /// endpoint `files.example.com`.
+    pub fn is_in(&self, host: &str) -> bool {
+        let is_service = |endpoint: &str| {
+            endpoint.starts_with("s3.")
+                || endpoint.starts_with("s3-")
+                || endpoint == "storage.googleapis.com"
+                || (SERVICE_DOMAINS.iter()).any(|domain| endpoint.ends_with(domain))
+        };
+        let rest = host.strip_prefix(&self.bucket);
+        let endpoint = rest.and_then(|rest| rest.strip_prefix('.'));
+        endpoint.is_some_and(|endpoint| self.virtual_host || is_service(endpoint))
+    }
+
+    /// Returns the path to sign and send to `host` for a request's `path`: decoded once, then encoded in the one form
+    /// that all servers read alike.
     ///
     /// Returns `None` if the path cannot name an object. `/` would list the bucket, `..` could leave it, and some
     /// servers ignore empty segments, which would give an object a second URL that the site's rules do not match.
-    pub fn object_path(&self, path: &str) -> Option<String> {
+    pub fn object_path(&self, host: &str, path: &str) -> Option<String> {
         let key = decoded(path.strip_prefix('/')?)?;
         let is_name = |segment: &str| !matches!(segment, "" | "." | "..");
         if key.len() > KEY_BYTES_MAX || !key.split('/').all(is_name) {
             return None;
         }
         let is_kept = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
-        Some(format!("/{}/{}", self.bucket, encoded(key, is_kept)))
+        Some(match self.is_in(host) {
+            true => format!("/{}", encoded(key, is_kept)),
+            false => format!("/{}/{}", self.bucket, encoded(key, is_kept)),
+        })
     }
 
     /// Removes the whitespace that is often pasted along with a value.
@@ -60,7 +90,7 @@ impl Bucket {
         }
     }
 
-    /// Checks the settings of a bucket whose endpoint has this `host`.
+    /// Checks the settings of a bucket whose requests have this `host`.
     pub(super) fn check(&self, host: &str) -> Result<(), FieldError> {
         let is_name = |text: &str| {
             let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -72,12 +102,11 @@ impl Bucket {
                 format!("{name:?} is not a bucket name; write only the name, such as \"site\"");
             return Err(("origins.s3.bucket", reason));
         }
-        if let Some(endpoint) = host.strip_prefix(&format!("{name}."))
-            && (endpoint.starts_with("s3.") || endpoint.starts_with("s3-"))
-        {
-            let reason =
-                format!("the host includes the bucket's name; use the endpoint {endpoint}");
-            return Err(("origins.s3.bucket", reason));
+        if self.virtual_host && !self.is_in(host) {
+            let reason = format!(
+                "virtual_host needs a host that starts with the bucket's name, such as {name}.{host}"
+            );
+            return Err(("origins.s3", reason));
         }
         if !is_name(region) {
             let reason = format!("{region:?} is not a region such as \"eu-west-1\" or \"auto\"");
@@ -132,7 +161,10 @@ mod tests {
             ("/a%0D%0Ab", "/site/a%0D%0Ab"),
             ("/...", "/site/..."),
         ] {
-            assert_eq!(bucket.object_path(path).as_deref(), Some(expected));
+            assert_eq!(
+                bucket.object_path("s3.test", path).as_deref(),
+                Some(expected)
+            );
         }
     }
 
@@ -142,7 +174,22 @@ mod tests {
         let long = format!("/{}", "a".repeat(KEY_BYTES_MAX + 1));
         let paths = "* / /a/ /a%2F //a /a//b /./a /../other/a /%2e%2e%2Fother/a /a/.. /%FF /100%";
         for path in paths.split(' ').chain([&*long]) {
-            assert_eq!(bucket.object_path(path), None, "{path}");
+            assert_eq!(bucket.object_path("s3.test", path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_bucket_that_is_in_the_host_is_not_in_the_path() {
+        for (more, host, expected) in [
+            ("", "files.s3.eu-west-1.amazonaws.com", "/a"),
+            ("", "files.storage.googleapis.com", "/a"),
+            ("", "files.fra1.digitaloceanspaces.com", "/a"),
+            ("virtual_host = true", "files.minio.test:9000", "/a"),
+            ("", "files.example.com", "/files/a"),
+            ("", "files2.s3.amazonaws.com", "/files/a"),
+        ] {
+            let path = bucket(&format!("bucket = 'files'\n{more}")).object_path(host, "/a");
+            assert_eq!(path.as_deref(), Some(expected), "{host}");
         }
     }
 
@@ -154,7 +201,8 @@ mod tests {
             ("bucket = ''", Some("origins.s3.bucket")),
             ("bucket = '..'", Some("origins.s3.bucket")),
             ("bucket = 's3://a'", Some("origins.s3.bucket")),
-            ("bucket = 'site'", Some("origins.s3.bucket")),
+            ("bucket = 'site'", None),
+            ("bucket = 'a'\nvirtual_host = true", Some("origins.s3")),
             (
                 "bucket = 'a'\nregion = 'EU (Paris)'",
                 Some("origins.s3.region"),

@@ -23,15 +23,22 @@ const OBJECT_HEADERS: [&str; 5] = [
     "expires",
     "x-content-type-options",
 ];
+/// The `Cache-Control` that Google Cloud Storage sends with each object that is not public and has none. It describes
+/// this node's signed request, and not the visitor's.
+const SERVICE_DEFAULT: &str = "private, max-age=0";
 /// Maximum number of characters of a bucket's error code or message in the log.
 const MESSAGE_CHARS_MAX: usize = 200;
 
 /// Returns the bucket's path for `request`, or the status with which the request is refused without being sent.
-pub(super) fn object_path(bucket: &Bucket, request: &Parts) -> Result<String, StatusCode> {
+pub(super) fn object_path(
+    origin: &Origin,
+    bucket: &Bucket,
+    request: &Parts,
+) -> Result<String, StatusCode> {
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
-    let path = bucket.object_path(request.uri.path());
+    let path = bucket.object_path(origin.bucket_host(), request.uri.path());
     path.ok_or(StatusCode::NOT_FOUND)
 }
 
@@ -49,8 +56,7 @@ impl Origins {
         let target = path.parse().map_err(http::Error::from);
         let url = target.and_then(|target| uri_at(&origin.url, Some(&target)));
         let url = url.map_err(unusable)?;
-        let endpoint = url.authority().map_or("", |authority| authority.as_str());
-        let host = origin.host.as_deref().unwrap_or(endpoint);
+        let host = origin.bucket_host();
         let authorize = |method: &Method, headers: &mut HeaderMap| {
             let signed = self.credentials.sign(site, bucket, method, host, path);
             let signed = signed.map_err(|reason| SendError::new(Fault::Credentials, reason))?;
@@ -64,7 +70,11 @@ impl Origins {
         let fetching = self.fetch_object(site, &pool, &url, request, &authorize);
         let (mut head, body) = fetching.await?.into_parts();
         if head.status.is_success() || head.status == StatusCode::NOT_MODIFIED {
-            let all = std::mem::take(&mut head.headers);
+            let mut all = std::mem::take(&mut head.headers);
+            if (all.get(header::CACHE_CONTROL)).is_some_and(|value| value == SERVICE_DEFAULT) {
+                all.remove(header::CACHE_CONTROL);
+                all.remove(header::EXPIRES);
+            }
             copy_headers(&all, &BODY_HEADERS, &mut head.headers);
             copy_headers(&all, &OBJECT_HEADERS, &mut head.headers);
             return Ok(Response::from_parts(head, body));
@@ -95,6 +105,9 @@ fn visitor_status(status: StatusCode, xml: &str) -> Result<StatusCode, String> {
         || lower.starts_with("access denied")
         || lower.contains("not authorized to perform");
     let fix = match (status.as_u16(), code) {
+        (401 | 403, _) if let Some(permission) = missing_permission(xml) => &format!(
+            "give the key the permission {permission:.MESSAGE_CHARS_MAX$}, or remove the policy that denies it"
+        ),
         // AWS responds like this to a missing key, unless the access key may list the bucket.
         (403, "AccessDenied") if is_by_policy => return Ok(StatusCode::NOT_FOUND),
         _ if code == "RequestTimeTooSkewed" || lower.ends_with("date is too old") => {
@@ -113,6 +126,15 @@ fn visitor_status(status: StatusCode, xml: &str) -> Result<StatusCode, String> {
         "{} {code:.MESSAGE_CHARS_MAX$}: {message:.MESSAGE_CHARS_MAX$}; {fix}",
         status.as_u16()
     ))
+}
+
+/// Returns the permission that AWS or Google names in a refusal. One to list the bucket means a missing object.
+fn missing_permission(xml: &str) -> Option<&str> {
+    let mut phrases = ["not authorized to perform: ", "does not have "].into_iter();
+    let (_, rest) = phrases.find_map(|phrase| xml.split_once(phrase))?;
+    let mut words = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != ':' && c != '.');
+    let name = words.next().filter(|name| name.contains([':', '.']))?;
+    (!name.to_ascii_lowercase().contains("list")).then_some(name)
 }
 
 /// Returns the first line of text in the first XML element with this name; empty if there is none.
@@ -159,6 +181,18 @@ mod tests {
                 "`s3.secret`",
             ),
             (403, "", "", "`s3.secret`"),
+            (
+                403,
+                "AccessDenied",
+                "User: a is not authorized to perform: kms:Decrypt on this resource",
+                "permission kms:Decrypt,",
+            ),
+            (
+                403,
+                "AccessDenied",
+                "Access denied.</Message><Details>a does not have storage.objects.get access",
+                "permission storage.objects.get,",
+            ),
             (403, "RequestTimeTooSkewed", "", "clock"),
             (
                 400,

@@ -62,7 +62,8 @@ impl Origins {
             self.credentials.authorize(site, &mut request).await?;
             return status(&self.pool(site, origin), &request, check.rule.timeout.0).await;
         };
-        let path = object_path(bucket, &request).map_err(|_| "the path is not an object")?;
+        let path =
+            object_path(origin, bucket, &request).map_err(|_| "the path is not an object")?;
         request.method = Method::HEAD;
         let fetching = self.fetch_from_bucket(site, origin, bucket, &path, &request);
         Ok(Box::pin(fetching).await?.status().as_u16())

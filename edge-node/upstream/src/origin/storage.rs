@@ -10,7 +10,7 @@ use http::{
     request::Parts,
 };
 use http_body_util::{BodyExt as _, Limited};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Origins, timeouts};
 use crate::http_client::{IncomingBody, Pool, SendError, empty};
@@ -44,6 +44,9 @@ const SMALL_BODY_BYTES_MAX: usize = 16 << 10;
 /// Timeout for such a body, which normally arrives with its headers.
 const SMALL_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The pauses before each retry after an error that storage services expect clients to retry.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
+
 /// A function that completes the headers of each attempt, given its method.
 pub(super) type Authorize<'a> =
     &'a (dyn Fn(&Method, &mut HeaderMap) -> Result<(), SendError> + Sync);
@@ -69,7 +72,14 @@ impl Origins {
                 *request.headers_mut() = headers.clone();
                 Ok::<_, SendError>(request)
             };
-            let sent = pool.send_with_retry(build, timeouts(site)).await?;
+            let mut sent = pool.send_with_retry(&build, timeouts(site)).await?;
+            for pause in RETRY_PAUSES {
+                if matches!(sent.response.status().as_u16(), 429 | 500 | 502..=504) {
+                    small_body(sent.response.into_body()).await;
+                    sleep(pause).await;
+                    sent = pool.send_with_retry(&build, timeouts(site)).await?;
+                }
+            }
             Ok::<_, SendError>(sent.response)
         };
         let mut headers = HeaderMap::new();
@@ -101,7 +111,9 @@ fn ignores_if_range(request: &HeaderMap, status: StatusCode, response: &HeaderMa
         && [header::ETAG, header::LAST_MODIFIED]
             .iter()
             .any(|name| response.get(name) == Some(wanted));
-    matches!(status.as_u16(), 206 | 416) && !is_same
+    let is_range =
+        matches!(status.as_u16(), 206 | 416) || response.contains_key(header::CONTENT_RANGE);
+    is_range && !is_same
 }
 
 /// Appends the headers with these names to `to`.
