@@ -19,6 +19,7 @@ mod commit;
 pub(crate) mod defaults;
 pub(crate) mod diff;
 pub(crate) mod journal_entries;
+mod packed;
 mod seed;
 pub(crate) mod snapshot;
 pub(crate) mod stored;
@@ -412,7 +413,7 @@ impl Sites {
         };
         let item = self.store.get(&history_key(name, version)).await?;
         let record = item
-            .and_then(|item| serde_json::from_slice::<Record>(&item.value).ok())
+            .and_then(|item| Record::from_value(&item.value).ok())
             .ok_or_else(unknown)?
             .normalized();
         let site = record.migrated_site().or(record.site);
@@ -433,7 +434,7 @@ impl Sites {
         let now = self.snapshot();
         let existing = now.record(name);
         let current = existing.map(|record| record.version);
-        let read = |item: &Item| serde_json::from_slice::<Record>(&item.value).ok();
+        let read = |item: &Item| Record::from_value(&item.value).ok();
         let versions: Vec<_> = items
             .iter()
             .rev()

@@ -13,8 +13,8 @@ use crate::crypto::{
     secret::ClusterSecret,
 };
 
-/// Maximum size of a file: enough for 10,000 redirects.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of a file: enough for 10,000 redirects of 400 bytes.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Text, or `{ file = "…" }` with a path relative to the file that holds the site.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -51,7 +51,7 @@ use crate::{
 };
 
 /// Maximum size of a request for one site, in bytes. TOML with comments is longer than the stored site.
-pub(crate) const REQUEST_BYTES_MAX: usize = 2 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 6 << 20;
 /// The header in which the command line sends the author of a change.
 pub(crate) const AUTHOR_HEADER: HeaderName = HeaderName::from_static("cdn-by");
 /// Maximum length of an author's name, in characters.

@@ -19,8 +19,10 @@ use super::{
 
 /// Maximum number of nodes named in an error.
 const NODES_SHOWN_MAX: usize = 10;
-/// Maximum size of a site as JSON. With its author and version, it must fit into one store value.
-pub(crate) const SITE_BYTES_MAX: usize = 1_000 << 10;
+/// Maximum size of a site as JSON, and after [packing](super::packed). With its author and version, it must fit into one
+/// store value.
+const SITE_BYTES_MAX: usize = 5_000 << 10;
+const PACKED_BYTES_MAX: usize = 1_000 << 10;
 /// The only directory on edges whose files a site from the API may name.
 const API_FILES_DIR: &str = "/etc/cdn/api-files";
 
@@ -104,8 +106,8 @@ pub(crate) enum SiteRejection {
     #[error(transparent)]
     Invalid(#[from] BadSite),
     #[error(
-        "site {name:?} is {bytes} bytes of JSON, at most {SITE_BYTES_MAX}; shorten its redirects, error pages or \
-         takedowns, or move some of its hosts to another site"
+        "site {name:?} is {bytes} bytes of JSON, at most {SITE_BYTES_MAX}, and at most {PACKED_BYTES_MAX} when \
+         compressed; shorten its redirects, error pages or takedowns, or move some of its hosts to another site"
     )]
     TooLarge { name: String, bytes: usize },
     #[error("{0} sites, at most {SITES_MAX}")]
@@ -306,8 +308,11 @@ fn check_site(
 
 /// Checks that a site fits into the store.
 pub(crate) fn check_size(site: &Site) -> Result<(), SiteRejection> {
-    let bytes = serde_json::to_vec(site).map_or(0, |json| json.len());
-    if bytes > SITE_BYTES_MAX {
+    let json = serde_json::to_vec(site).unwrap_or_default();
+    let bytes = json.len();
+    if bytes > SITE_BYTES_MAX
+        || bytes > PACKED_BYTES_MAX && super::packed::pack(&json).len() > PACKED_BYTES_MAX
+    {
         let name = site.name.clone();
         return Err(SiteRejection::TooLarge { name, bytes });
     }
@@ -562,9 +567,9 @@ mod tests {
                 ..Default::default()
             })
             .collect();
-        large.access = (0..40)
+        large.access = (0..100)
             .map(|_| {
-                let paths = (0..20).map(|n| format!("/{n}{}", "x".repeat(1_000)));
+                let paths = (0..50).map(|n| format!("/{n}{}", "x".repeat(1_000)));
                 let rule =
                     serde_json::json!({"action": "deny", "paths": paths.collect::<Vec<_>>()});
                 serde_json::from_value(rule).unwrap()

@@ -55,7 +55,7 @@ pub(super) async fn write(
         let prefix = format!("{STAGED_PREFIX}{}/", planned.head.hash);
         let staged = updates
             .iter()
-            .map(|(name, record)| Change::put(format!("{prefix}{name}"), json(record)));
+            .map(|(name, record)| Change::put(format!("{prefix}{name}"), record.to_value()));
         if write_in_batches(store, &conditions, staged.collect()).await? == CommitOutcome::Conflict
         {
             return Ok(false);
@@ -82,13 +82,13 @@ pub(super) async fn complete_pending(store: &Store) -> Result<(), StoreError> {
     let Some(pending) = store.get(PENDING_KEY).await? else {
         return Ok(());
     };
-    let head: SetRecord = parse(&pending)?;
+    let head: SetRecord = parse(&pending, |value| Ok(serde_json::from_slice(value)?))?;
     let prefix = format!("{STAGED_PREFIX}{}/", head.hash);
     let (staged, _) = store.list_all(STAGED_PREFIX).await?;
     let mut records: Vec<(String, Arc<Record>)> = Vec::new();
     for item in &staged {
         if let Some(name) = item.key.strip_prefix(&prefix) {
-            records.push((name.to_owned(), parse(item)?));
+            records.push((name.to_owned(), Arc::new(parse(item, Record::from_value)?)));
         }
     }
     let updates: Vec<_> = records
@@ -134,7 +134,7 @@ fn batch_length(changes: &[Change]) -> usize {
     fitting.count()
 }
 
-fn parse<T: serde::de::DeserializeOwned>(item: &Item) -> Result<T, StoreError> {
-    let parsed = serde_json::from_slice(&item.value);
+fn parse<T>(item: &Item, read: fn(&[u8]) -> std::io::Result<T>) -> Result<T, StoreError> {
+    let parsed = read(&item.value);
     parsed.map_err(|error| StoreError::Failed(format!("{} cannot be read: {error}", item.key)))
 }

@@ -55,7 +55,7 @@ pub(crate) fn entry(site: &str, record: &Record, is_new: bool) -> Entry {
 pub(super) fn history(site: &str, past: &[Item]) -> Vec<Entry> {
     let records = past
         .iter()
-        .filter_map(|item| serde_json::from_slice::<Record>(&item.value).ok());
+        .filter_map(|item| Record::from_value(&item.value).ok());
     // A full history may have been pruned, so its oldest version is not necessarily the site's creation.
     let mut before = (past.len() < HISTORY_MAX - 1).then_some(None);
     let entries = records.map(|record| {

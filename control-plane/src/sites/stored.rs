@@ -11,7 +11,7 @@ use super::{
     change::PlannedChange,
     snapshot::{Record, Records, SetRecord, Snapshot},
 };
-use crate::store::{Change, Item, Store, StoreError, json};
+use crate::store::{Change, Item, Store, StoreError};
 
 pub(super) const KEY_PREFIX: &str = "sites/";
 /// Key of the version and hash of the whole site set.
@@ -53,15 +53,15 @@ impl StoredSites {
     }
 
     fn put(&mut self, key: &str, value: &[u8], revision: u64) -> Result<(), OpenError> {
-        let damaged = |error: serde_json::Error| OpenError::Damaged {
+        let damaged = |error: std::io::Error| OpenError::Damaged {
             key: key.to_owned(),
             reason: error.to_string(),
         };
         if key == SET_KEY {
-            self.head = serde_json::from_slice(value).map_err(damaged)?;
+            self.head = serde_json::from_slice(value).map_err(|error| damaged(error.into()))?;
             self.revision = revision;
         } else if let Some(name) = key.strip_prefix(CURRENT_PREFIX) {
-            let record: Record = serde_json::from_slice(value).map_err(damaged)?;
+            let record = Record::from_value(value).map_err(damaged)?;
             let record = Arc::new(record.normalized());
             Arc::make_mut(&mut self.records).insert(name.to_owned(), record);
         }
@@ -183,7 +183,7 @@ pub(super) async fn changes_of_all(
 /// Returns the store changes that write one version of a site.
 pub(super) fn changes_of(name: &str, record: &Record) -> Vec<Change> {
     let now = format!("{CURRENT_PREFIX}{name}");
-    let value = json(record);
+    let value = record.to_value();
     vec![
         match record.site {
             Some(_) => Change::put(now, value.clone()),

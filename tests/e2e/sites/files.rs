@@ -156,11 +156,11 @@ async fn ten_thousand_redirects_fit_etcd() {
     apply_many_redirects(&started(plan.store(etcd.url())).await, &origin).await;
 }
 
-/// Applies 10,000 lines of 100 bytes, changes one of them, and checks that the reports stay small.
+/// Applies 10,000 lines of 200 bytes, changes one of them, and checks that the reports stay small.
 async fn apply_many_redirects(cluster: &Cluster, origin: &Origin) {
     let control = cluster.control.as_ref().unwrap();
     let file = site_file(&cluster.root, origin, "redirects = { file = '_redirects' }");
-    let from = |n: usize| format!("/old/{n:042}");
+    let from = |n: usize| format!("/old/{n:092}");
     let responds_with = async |path: &str, status: u16| {
         eventually("the edge has the change", async || {
             let found = registry::get(&cluster.edges[0], path).await.status;
@@ -173,13 +173,13 @@ async fn apply_many_redirects(cluster: &Cluster, origin: &Origin) {
     for status in [301, 308] {
         let line = |n| {
             format!(
-                "{} /new/{n:042} {}\n",
+                "{} /new/{n:092} {}\n",
                 from(n),
                 if n == 9_999 { status } else { 301 }
             )
         };
         let lines: String = (0..10_000).map(line).collect();
-        assert_eq!(lines.len(), 1_000_000);
+        assert_eq!(lines.len(), 2_000_000);
         fs::write(cluster.root.join("_redirects"), lines).unwrap();
         let reported = succeeds(control, &["sites", "apply", "-f", &file, "--json"]).await;
         assert!(reported.len() < 2_000, "{} bytes", reported.len());
@@ -197,4 +197,15 @@ async fn apply_many_redirects(cluster: &Cluster, origin: &Origin) {
     .unwrap();
     succeeds(control, &["sites", "maintenance", "api"]).await;
     responds_with(&from(0), 503).await;
+    // The site exceeds a store value, so its history and a backup have it compressed.
+    let history = control.get_admin("/v1/sites/api/history").await.unwrap();
+    assert_eq!(
+        history.json().unwrap()["versions"]
+            .as_array()
+            .unwrap()
+            .len(),
+        2
+    );
+    let backup = cluster.root.join("backup.json");
+    succeeds(control, &["backup", text(&backup)]).await;
 }

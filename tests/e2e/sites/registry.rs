@@ -441,7 +441,7 @@ async fn a_rejected_change_changes_nothing() {
     let text = [("content-type", "text/plain")];
     let text = client.send(Method::PUT, &url, &text, "x".into()).await;
     assert_eq!(text.unwrap().status, 415);
-    let large = Bytes::from(vec![b' '; 3 << 20]);
+    let large = Bytes::from(vec![b' '; 7 << 20]);
     let large = client.send(Method::PUT, &url, &[JSON], large).await;
     // Errors that occur before any handler runs are JSON too.
     let large = large.unwrap();
