@@ -18,6 +18,7 @@ use std::borrow::Cow;
 
 use crate::{
     membership::{
+        node::SITE_KEYS,
         node::{Load, NodeId, NodeInfo},
         view::ClusterView,
     },
@@ -53,8 +54,13 @@ impl ClusterView {
     /// relays.
     pub fn nodes_for<'a>(&'a self, site: &Site) -> impl Iterator<Item = &'a NodeInfo> + use<'a> {
         let nodes = || self.nodes().map(|node| &**node);
-        let suits_all = nodes().all(NodeInfo::knows_required_keys) || site.required_key().is_none();
-        nodes().filter(move |node| suits_all || node.knows_required_keys())
+        let oldest = nodes()
+            .map(|node| node.site_keys)
+            .min()
+            .unwrap_or(SITE_KEYS);
+        let needed = (oldest..SITE_KEYS).find(|known| site.required_key(*known).is_none());
+        let needed = needed.unwrap_or(SITE_KEYS);
+        nodes().filter(move |node| node.site_keys >= needed)
     }
 }
 

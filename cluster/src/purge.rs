@@ -42,6 +42,8 @@ pub const TAG_HEADERS: [&str; 8] = [
 /// The query parameter with a node's idempotency key for a purge request. The node sends the same key to every control
 /// plane that it tries, so that a purge accepted by several of them is logged only once.
 pub const NAME_PARAMETER: &str = "name";
+/// The query parameter with the visitor's request that made a node purge on its own.
+pub const CAUSE_PARAMETER: &str = "cause";
 
 /// A position in the purge log. All positions of a later log sort after those of an earlier log.
 ///

@@ -271,6 +271,10 @@ pub struct Site {
     /// Redirects, in the form of a `_redirects` file or as CSV.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirects: Option<Content>,
+    /// Whether a redirect without `!` also applies where the origin has a page; true when absent. At Netlify it does
+    /// not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redirect_existing: Option<bool>,
     /// Makes edges respond with 503. In a cluster, `control-plane sites maintenance` sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance: Option<Maintenance>,
@@ -405,7 +409,9 @@ impl Site {
     /// A line is invalid.
     pub fn parse_redirects(&self) -> Result<Redirects, String> {
         let text = self.redirects.as_ref().and_then(Content::text);
-        Redirects::parse(text.unwrap_or_default(), |host| self.has_host(host))
+        let is_own = |host: &str| self.has_host(host);
+        let redirects_existing = self.redirect_existing.unwrap_or(true);
+        Redirects::parse(text.unwrap_or_default(), redirects_existing, is_own)
     }
 }
 

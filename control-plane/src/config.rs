@@ -332,7 +332,7 @@ impl ConfigFile {
         for site in sites
             .sites
             .iter()
-            .filter(|site| site.required_key().is_some())
+            .filter(|site| site.required_key(1).is_some())
         {
             check_unset(site).map_err(|e| bad("site", e))?;
             check_size(site).map_err(|e| bad("site", e))?;

@@ -93,7 +93,7 @@ struct ServeArgs {
     /// Origin to cache, for requests to every host: http://host:port or https://host:port.
     #[arg(long, value_name = "URL")]
     origin: Option<String>,
-    /// Settings for a well-known application at --origin: static, wordpress, nextjs or apt.
+    /// Settings for a well-known application at --origin: static, wordpress, nextjs, apt or app.
     #[arg(long, value_name = "NAME", requires = "origin")]
     preset: Option<Preset>,
     #[command(flatten)]

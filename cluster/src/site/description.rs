@@ -49,7 +49,7 @@ impl Site {
         sentences.push(self.describe_freshness());
         sentences.extend(self.describe_rules());
         sentences.extend(self.shadowed_keys());
-        let warnings = self.open_access_rules().into_iter();
+        let warnings = (self.open_access_rules().into_iter()).chain(self.redirect_warnings());
         sentences.extend(warnings.map(|text| format!("warning: {text}")));
         sentences.extend(self.describe_cookies());
         sentences.extend(self.describe_origin_limits());

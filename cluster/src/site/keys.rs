@@ -13,18 +13,25 @@ use serde_json::{Value, json};
 use super::{
     Site,
     access::{Access, Action},
+    content::Content,
     is_default,
     origin::Origin,
+    preset::Preset,
     private_origins::PrivateOrigins,
+    redirects::Redirects,
     rules::{PathRule, Shield},
 };
-use crate::membership::node::{NodeInfo, SITE_KEYS};
+use crate::membership::node::SITE_KEYS;
 
 /// The newest generation of site config keys that this version knows. Nodes of the first preview release send no
 /// generation; that counts as 1.
 pub const KEYS: u32 = SITE_KEYS;
-/// The first generation that knows the required keys.
-pub const REQUIRED_SINCE: u32 = 7;
+/// The generation of 0.2.0, the first with required keys.
+const REQUIRED_SINCE: u32 = 7;
+/// The generation after 0.2.0, which knows more presets, and more forms of redirects and buckets.
+const MORE_FORMS_SINCE: u32 = 8;
+/// Maximum size of the redirects that earlier control planes can store.
+const EARLIER_REDIRECTS_BYTES_MAX: usize = 1_000 << 10;
 
 /// The first generation that knows `shield = "auto"`. Older nodes get no `shield`, and use their own default.
 const AUTO_SHIELD_SINCE: u32 = 6;
@@ -45,6 +52,8 @@ const LATER: &[(&str, u32)] = &[
     ("access_log", 4),
     (STRIP_COOKIES, 5),
     ("server_timing", AUTO_SHIELD_SINCE),
+    ("redirect_existing", MORE_FORMS_SINCE),
+    ("rule.static_files", MORE_FORMS_SINCE),
 ];
 
 /// Required keys of one table, each with a test of whether it is set.
@@ -72,8 +81,36 @@ const IN_ACCESS: Required<Access> = required!("access.":
 const NO_ORIGIN: &str = "http://127.0.0.1:1";
 
 impl Site {
-    /// Returns a key of this site that nodes before [`REQUIRED_SINCE`] do not know and must not ignore.
-    pub fn required_key(&self) -> Option<&'static str> {
+    /// Returns a key of this site that nodes of `generation` do not know and must not ignore.
+    pub fn required_key(&self, generation: u32) -> Option<&'static str> {
+        match generation {
+            ..REQUIRED_SINCE => self.first_required_key().or_else(|| self.newer_form()),
+            REQUIRED_SINCE..MORE_FORMS_SINCE => self.newer_form(),
+            _ => None,
+        }
+    }
+
+    /// Returns a value that nodes before [`MORE_FORMS_SINCE`] would refuse or misread.
+    fn newer_form(&self) -> Option<&'static str> {
+        let has_own_host = |origin: &Origin| {
+            (origin.s3.as_ref()).is_some_and(|bucket| bucket.is_in(origin.bucket_host()))
+        };
+        let redirects = self.redirects.as_ref().and_then(Content::text);
+        let is_long = redirects.is_some_and(|text| text.len() > EARLIER_REDIRECTS_BYTES_MAX);
+        let forms = [
+            (self.preset == Some(Preset::App), "the preset app"),
+            (self.redirect_existing == Some(false), "redirect_existing"),
+            (is_long, "more than 1,000 KiB of redirects"),
+            (
+                self.all_origins().any(has_own_host),
+                "a bucket's name in the host",
+            ),
+        ];
+        (forms.into_iter()).find_map(|(is_used, name)| is_used.then_some(name))
+    }
+
+    /// Returns a key that nodes before [`REQUIRED_SINCE`] do not know and must not ignore.
+    fn first_required_key(&self) -> Option<&'static str> {
         let is_old = |rule: &Access| matches!(rule.action, Action::Allow | Action::Deny);
         first_set(IN_SITE, std::slice::from_ref(self))
             .or_else(|| first_set(IN_ORIGIN, &self.origins))
@@ -85,7 +122,7 @@ impl Site {
 
     /// Returns the site as JSON for nodes that know keys up to `generation`; `None` if they can have it unchanged.
     pub fn json_for(&self, generation: u32) -> Option<Vec<u8>> {
-        if generation >= REQUIRED_SINCE || self.required_key().is_none() {
+        if self.required_key(generation).is_none() {
             return self.json_without_later(generation);
         }
         let placeholder = self.placeholder();
@@ -119,6 +156,12 @@ impl Site {
         if generation < AUTO_SHIELD_SINCE && self.shield == Some(Shield::Auto) {
             is_less |= remove(&mut site, "shield");
         }
+        if let Some(text) = self.redirects.as_ref().and_then(Content::text)
+            && generation < MORE_FORMS_SINCE
+        {
+            site["redirects"] = Redirects::basic_text(text, |host| self.has_host(host)).into();
+            is_less = true;
+        }
         if let Some(Value::Array(rules)) = site.get_mut("rule") {
             // Drop path rules that have only `path` left, because an older node rejects them.
             rules.retain(|rule| rule.as_object().is_some_and(|keys| keys.len() > 1));
@@ -131,13 +174,6 @@ impl Site {
             site["bypass"]["cookies"] = json!(["*"]);
         }
         is_less.then(|| site.to_string().into_bytes())
-    }
-}
-
-impl NodeInfo {
-    /// Checks whether the node can handle a site with a [required key](Site::required_key).
-    pub fn knows_required_keys(&self) -> bool {
-        self.site_keys >= REQUIRED_SINCE
     }
 }
 
@@ -279,6 +315,35 @@ mod tests {
     }
 
     #[test]
+    fn nodes_of_0_2_0_get_forms_that_they_can_read_or_a_placeholder() {
+        let json_for_old = |text: &str| {
+            let site: Site =
+                toml::from_str(&format!("name = 'a'\nhosts = ['a.test']\n{text}")).unwrap();
+            site.check().unwrap();
+            serde_json::from_slice::<Value>(&site.json_for(REQUIRED_SINCE).unwrap()).unwrap()
+        };
+        let old = json_for_old(
+            "origins = ['http://o']\nredirect_existing = true\nrule = [{ path = '/a/', static_files = true }]\n\
+             redirects = \"/a#b /c\\n/gone 410!\\na.test/x y\u{3000}z,/z,302,true,,,\"",
+        );
+        assert_eq!(
+            old["redirects"],
+            "\n/gone /404.html 404!\nhttps://a.test/x%20y%E3%80%80z /z 302"
+        );
+        assert_eq!(
+            (old.get("redirect_existing"), &old["rule"]),
+            (None, &json!([]))
+        );
+        for text in [
+            "origins = ['http://o']\npreset = 'app'",
+            "origins = ['http://o']\nredirect_existing = false",
+            "origins = [{ url = 'https://b.s3.test', s3 = { bucket = 'b' } }]",
+        ] {
+            assert_eq!(json_for_old(text)["origins"], json!([NO_ORIGIN]), "{text}");
+        }
+    }
+
+    #[test]
     fn nested_keys_can_be_removed() {
         let mut site = json!({ "privacy": { "a": 1, "b": 2 }, "rule": [{ "a": 1 }, { "b": 1 }] });
         for (key, was_there) in [
@@ -316,7 +381,7 @@ mod tests {
         ] {
             let known = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']\n";
             let site: Site = toml::from_str(&format!("{known}{text}")).unwrap();
-            assert_eq!(site.required_key(), key, "{text}");
+            assert_eq!(site.required_key(1), key, "{text}");
             assert_eq!(site.json_for(KEYS), None, "{text}");
             for generation in 1..REQUIRED_SINCE {
                 let json = site.json_for(generation);

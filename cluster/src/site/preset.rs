@@ -20,6 +20,8 @@ pub enum Preset {
     Nextjs,
     /// A Debian or Ubuntu package repository.
     Apt,
+    /// An application with a login, such as Gitea, Nextcloud, Jupyter or MediaWiki.
+    App,
 }
 
 /// The keys that a preset stands for.
@@ -32,7 +34,13 @@ pub(super) struct PresetKeys {
 }
 
 impl Preset {
-    const ALL: [Self; 4] = [Self::Static, Self::Wordpress, Self::Nextjs, Self::Apt];
+    const ALL: [Self; 5] = [
+        Self::Static,
+        Self::Wordpress,
+        Self::Nextjs,
+        Self::Apt,
+        Self::App,
+    ];
 
     /// Returns the preset's keys as TOML.
     pub(super) fn text(self) -> &'static str {
@@ -41,6 +49,7 @@ impl Preset {
             Self::Wordpress => include_str!("presets/wordpress.toml"),
             Self::Nextjs => include_str!("presets/nextjs.toml"),
             Self::Apt => include_str!("presets/apt.toml"),
+            Self::App => include_str!("presets/app.toml"),
         }
     }
 
@@ -65,7 +74,7 @@ impl FromStr for Preset {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let named = |preset: &Self| preset.to_string().eq_ignore_ascii_case(name);
         let preset = Self::ALL.into_iter().find(named);
-        preset.ok_or("expected static, wordpress, nextjs or apt")
+        preset.ok_or("expected static, wordpress, nextjs, apt or app")
     }
 }
 

@@ -2,12 +2,16 @@
 
 mod line;
 mod rows;
+mod url;
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use settings::path::decoded_bytes;
 
-use self::line::Line;
+use self::{
+    line::{BadLine, Line},
+    rows::Row,
+};
 use super::path_pattern::DecodedPath;
 
 /// Maximum number of lines without a pattern, which are found by one lookup.
@@ -16,6 +20,8 @@ const EXACT_MAX: usize = 10_000;
 const PATTERNS_MAX: usize = 100;
 /// Maximum number of redirects in a row. Browsers give up after as many.
 const HOPS_MAX: usize = 20;
+/// Maximum number of warnings about single lines.
+const WARNINGS_MAX: usize = 5;
 
 /// A parsed list of redirects.
 #[derive(Debug, Default)]
@@ -24,6 +30,12 @@ pub struct Redirects {
     /// The indexes of the lines without a pattern, by [`lookup_key`].
     exact: HashMap<Vec<u8>, Vec<usize>>,
     patterns: Vec<usize>,
+    /// The reasons why lines were left out, each with its line number.
+    skipped: Vec<String>,
+    /// The number of the first line that Netlify would apply only where no page exists.
+    first_unforced: Option<usize>,
+    /// The number of the first line whose source has a letter and its accent as two characters.
+    first_decomposed: Option<usize>,
 }
 
 /// The parts of a URL that select a redirect.
@@ -46,6 +58,7 @@ pub struct Redirect {
     pub status: u16,
     /// Whether the target is a redirect, a fallback or a rewrite.
     pub kind: RedirectKind,
+    drops_query: bool,
     /// The target, with its placeholders filled in.
     target: String,
     /// The target as it is written.
@@ -57,18 +70,26 @@ pub struct Redirect {
 pub enum RedirectKind {
     /// It sends the visitor there.
     Redirect,
+    /// It sends the visitor there if the origin responds with 404.
+    RedirectIfMissing,
     /// It fetches the target if the origin responds with 404.
     Fallback,
     /// It fetches the target instead of the requested path.
     Rewrite,
 }
 
+impl RedirectKind {
+    fn redirects(self) -> bool {
+        matches!(self, Self::Redirect | Self::RedirectIfMissing)
+    }
+}
+
 impl Redirect {
-    /// Returns the target, with the request's `query` unless it has one.
+    /// Returns the target, with the request's `query` unless it has one or the line drops it.
     pub fn target(&self, query: Option<&str>) -> String {
         let (url, fragment) =
             (self.target).split_at(self.target.find('#').unwrap_or(self.target.len()));
-        match query.filter(|query| !query.is_empty() && !url.contains('?')) {
+        match query.filter(|query| !(query.is_empty() || self.drops_query || url.contains('?'))) {
             Some(query) => format!("{url}?{query}{fragment}"),
             None => self.target.clone(),
         }
@@ -77,28 +98,51 @@ impl Redirect {
     /// Returns the URL that a visitor at `from` requests next, if this is a redirect.
     pub fn next<'a>(&'a self, from: RequestUrl<'a>) -> Option<RequestUrl<'a>> {
         let url = self.target.split(['?', '#']).next()?;
-        let (absolute, path) = line::split_url(url);
+        let (absolute, path) = url::split_url(url);
         let (is_https, host) = absolute.unwrap_or((from.is_https, from.host));
         let next = RequestUrl {
             is_https,
             host,
             path,
         };
-        (self.kind == RedirectKind::Redirect).then_some(next)
+        self.kind.redirects().then_some(next)
     }
 }
 
 impl Redirects {
     /// Parses a list in `_redirects` form or as CSV. `is_own` checks whether a host belongs to the site.
+    /// Unless `redirects_existing` is true, a redirect without `!` applies only instead of a 404.
     ///
     /// # Errors
     ///
     /// A line is invalid, or there are too many. The message has the line number and the fix.
-    pub fn parse(text: &str, is_own: impl Fn(&str) -> bool) -> Result<Self, String> {
-        let mut all = Self::default();
-        for (number, columns) in rows::rows(text) {
-            let at = |reason| format!("line {number}: {reason}");
-            let line = Line::parse(&columns, number, &is_own).map_err(at)?;
+    pub fn parse(
+        text: &str,
+        redirects_existing: bool,
+        is_own: impl Fn(&str) -> bool,
+    ) -> Result<Self, String> {
+        let (mut all, rows) = (Self::default(), rows::rows(text));
+        if !rows.iter().any(Row::is_plausible) && settings::text::entries(text).next().is_some() {
+            let fix = "write lines such as \"/old /new\", or { file = \"_redirects\" }";
+            return Err(format!("has no redirect; {fix}"));
+        }
+        for row in rows {
+            let at = |reason| format!("line {}: {reason}", row.number);
+            let line = match Line::parse(&row, redirects_existing, &is_own) {
+                Ok(line) => line,
+                Err(BadLine::Invalid(reason)) => return Err(at(reason)),
+                Err(BadLine::Useless(reason)) => {
+                    all.skipped.push(at(reason));
+                    continue;
+                }
+            };
+            let is_forced = row.is_in_table || row.columns.iter().any(|text| text.ends_with('!'));
+            if line.kind.redirects() && !is_forced {
+                all.first_unforced.get_or_insert(row.number);
+            }
+            if row.columns[0].contains(|c| matches!(c, '\u{300}'..='\u{36F}')) {
+                all.first_decomposed.get_or_insert(row.number);
+            }
             let index = all.lines.len();
             match line.source.is_literal() {
                 true => {
@@ -114,13 +158,42 @@ impl Redirects {
                 return Err(at(format!("too many redirects; {limits}")));
             }
         }
-        match all.lines.is_empty() && settings::text::entries(text).next().is_some() {
-            true => Err(
-                "has no redirect; write lines such as \"/old /new\", or { file = \"_redirects\" }"
-                    .to_owned(),
-            ),
-            false => Ok(all),
+        Ok(all)
+    }
+
+    /// Returns a valid list in the only form that 0.2.0 reads, with the same line numbers as far as possible.
+    pub(super) fn basic_text(text: &str, is_own: impl Fn(&str) -> bool) -> String {
+        let mut lines = Vec::new();
+        for row in rows::rows(text) {
+            lines.resize(lines.len().max(row.number - 1), String::new());
+            let line = Line::parse(&row, true, &is_own).ok();
+            lines.extend(line.and_then(|line| line.basic_text(&row, &is_own)));
         }
+        lines.join("\n")
+    }
+
+    /// Returns warnings about the lines that were left out, and about redirects that may hide pages unless the owner
+    /// `has_chosen` how they work.
+    pub(super) fn warnings(&self, has_chosen: bool) -> Vec<String> {
+        let skipped = self.skipped.iter().take(WARNINGS_MAX);
+        let mut warnings: Vec<_> = skipped
+            .map(|reason| format!("redirects: skipping {reason}"))
+            .collect();
+        let more = self.skipped.len() - warnings.len();
+        warnings.extend((more > 0).then(|| format!("redirects: skipping {more} more lines")));
+        warnings.extend(self.first_unforced.filter(|_| !has_chosen).map(|line| {
+            format!(
+                "redirects without \"!\", such as line {line}, hide pages that exist, but at Netlify they apply only \
+                 where none does: set redirect_existing = false for that, or true to keep this behaviour"
+            )
+        }));
+        warnings.extend(self.first_decomposed.map(|line| {
+            format!(
+                "redirects: line {line} has an accent as a separate character, as macOS writes file names, which makes \
+                 it another URL: retype the letter, unless the site's links are written so"
+            )
+        }));
+        warnings
     }
 
     /// Returns the number of lines.
@@ -135,7 +208,7 @@ impl Redirects {
 
     /// Returns the targets of the rewrites and fallbacks, as they are written.
     pub(super) fn served_targets(&self) -> Vec<&str> {
-        let is_served = |line: &&Line| line.kind != RedirectKind::Redirect;
+        let is_served = |line: &&Line| !line.kind.redirects();
         let lines = self.lines.iter().filter(is_served);
         lines.map(|line| &*line.target).collect()
     }
@@ -231,7 +304,8 @@ impl Redirects {
                 visited.dedup();
                 let lines: Vec<_> = visited.iter().map(usize::to_string).collect();
                 return Err(format!(
-                    "line {}: {path} is redirected in a loop, by line {}; change a target or remove a line",
+                    "line {}: {path} is redirected in a loop, by line {}; change a target, remove a line, or set redirect_existing = false \
+                     if the page exists and the list is not a table",
                     line.number,
                     lines.join(", ")
                 ));
@@ -242,7 +316,7 @@ impl Redirects {
 
     /// Adds the numbers of the lines that redirect a visitor from `url` on, up to one more than [`HOPS_MAX`].
     fn follow(&self, url: RequestUrl<'_>, is_own: &impl Fn(&str) -> bool, lines: &mut Vec<usize>) {
-        if let Some(redirect) = self.find(url).filter(|_| lines.len() <= HOPS_MAX)
+        if let Some(redirect) = self.find_redirect(url).filter(|_| lines.len() <= HOPS_MAX)
             && let Some(next) = redirect.next(url)
             && (next.host == url.host || is_own(next.host))
         {

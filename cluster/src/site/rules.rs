@@ -112,6 +112,10 @@ pub struct PathRule {
     /// Whether cookies outside the cache key are removed from requests that do not bypass the cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withhold_cookies: Option<bool>,
+    /// Whether the path has static files: `bypass.cookies` does not apply, a guest's cached response is served to
+    /// everybody, and responses to requests with credentials are not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_files: Option<bool>,
     /// Whether a successful write to this path by a visitor with a session purges the site's pages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purge_on_write: Option<bool>,

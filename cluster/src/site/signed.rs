@@ -18,6 +18,13 @@ const TOKEN_PATH: &str = "token_path";
 const IGNORE_PARAMETERS: &str = "token_ignore_params";
 const COUNTRIES: &str = "token_countries";
 const BLOCKED_COUNTRIES: &str = "token_countries_blocked";
+/// The parameter with a player's statistics (CTA-5004). It differs for each request, so it is not forwarded.
+const PLAYER_DATA: &str = "CMCD";
+/// The prefixes of the parameters that players add to the URL of a playlist.
+const PLAYER_PREFIXES: [&str; 2] = ["_HLS_", "_DASH_"];
+/// ASCII in the order of JavaScript's `localeCompare`, by which Bunny's signer for Node sorts parameters.
+const LOCALE_ORDER: &str =
+    " _-,;:!?.'\"()[]{}@*/\\&#%`^+<=>|~$0123456789abcdefghijklmnopqrstuvwxyz";
 /// The signed fields have no separators. With a fixed length of `expires`, no digit can move there from the path.
 const EXPIRES_DIGITS: usize = 10;
 /// Length of a SHA-256 value in unpadded Base64.
@@ -33,6 +40,8 @@ pub struct SignedLink {
     parameters: BTreeMap<String, String>,
     /// Whether a parameter is repeated or could be read as two.
     is_ambiguous: bool,
+    /// The token as it was sent: a path segment with its leading slash, or query parameters.
+    text: String,
 }
 
 /// Why a signed link is refused.
@@ -67,7 +76,7 @@ impl SignedLink {
             path: path.to_owned(),
             ..Self::default()
         };
-        let mut kept = Vec::new();
+        let (mut kept, mut own) = (Vec::new(), Vec::new());
         for pair in in_path
             .split('&')
             .chain(query.split('&'))
@@ -79,16 +88,23 @@ impl SignedLink {
             let (name, value) = (name.unwrap_or_default(), value.unwrap_or_default());
             link.is_ambiguous |= name.contains(|c: char| c.is_control() || matches!(c, '&' | '='))
                 || value.contains("&token_");
+            let is_own =
+                matches!(&*name, "token" | "bcdn_token" | "expires") || name.starts_with("token_");
+            match is_own {
+                true => own.push(pair),
+                false => kept.extend((name != PLAYER_DATA).then_some(pair)),
+            }
             let is_repeated = match &*name {
                 "token" | "bcdn_token" => !std::mem::replace(&mut link.token, value).is_empty(),
                 "expires" => !std::mem::replace(&mut link.expires, value).is_empty(),
-                _ => {
-                    kept.extend((!name.starts_with("token_")).then_some(pair));
-                    link.parameters.insert(name, value).is_some()
-                }
+                _ => link.parameters.insert(name, value).is_some(),
             };
             link.is_ambiguous |= is_repeated;
         }
+        link.text = match in_path {
+            "" => own.join("&"),
+            segment => format!("/{segment}"),
+        };
         let separator = if kept.is_empty() { "" } else { "?" };
         let target = [path, separator, &kept.join("&")].concat();
         (!link.token.is_empty()).then_some((target, link))
@@ -97,6 +113,22 @@ impl SignedLink {
     /// Returns the path prefix that the token is for, if it is not for one path. The caller must check it.
     pub fn token_path(&self) -> Option<&str> {
         self.parameters.get(TOKEN_PATH).map(String::as_str)
+    }
+
+    /// Returns `target` with this token, in the place where it was sent. Returns `None` if the target has a token
+    /// already, or if this one is not for its path.
+    pub fn attach_to(&self, target: &str) -> Option<String> {
+        let (url, fragment) = target.split_at(target.find('#').unwrap_or(target.len()));
+        let path = url.split('?').next()?;
+        let is_covered = match self.token_path() {
+            Some(prefix) => path.starts_with(prefix) || decoded(path)?.starts_with(prefix),
+            None => path == self.path,
+        };
+        let separator = if url.contains('?') { "&" } else { "?" };
+        (is_covered && !has_token(url.as_bytes(), true)).then(|| match self.text.starts_with('/') {
+            true => [&self.text, target].concat(),
+            false => [url, separator, &self.text, fragment].concat(),
+        })
     }
 
     /// Verifies the token. With `legacy`, one of Bunny's older format is accepted too.
@@ -121,9 +153,16 @@ impl SignedLink {
             .map_or([Some(&*self.path), plain.as_deref()], |path| {
                 [Some(path), None]
             });
+        let forms = self.signed_parameters();
         let is_signed = |key: &&str| {
-            let mut paths = paths.into_iter().flatten();
-            paths.any(|path| self.is_signed_by(key, path, legacy, bearer.address))
+            paths.into_iter().flatten().any(|path| {
+                let mut signed = forms.iter().map(|parameters| Signed {
+                    key,
+                    path,
+                    parameters,
+                });
+                signed.any(|signed| self.matches(signed, legacy, bearer.address))
+            })
         };
         let is_valid = !self.is_ambiguous
             && self.expires.len() == EXPIRES_DIGITS
@@ -138,23 +177,35 @@ impl SignedLink {
         }
     }
 
-    fn is_signed_by(&self, key: &str, path: &str, legacy: bool, address: IpAddr) -> bool {
+    fn matches(&self, signed: Signed<'_>, legacy: bool, address: IpAddr) -> bool {
         let equals = |expected: &str| {
             // Comparing hashes takes the same time wherever the tokens differ.
             blake3::hash(expected.as_bytes()) == blake3::hash(self.token.as_bytes())
         };
         if let Some(mac) = self.token.strip_prefix("HS256-") {
-            return equals(&self.token(key, path, (mac.len() > MAC_CHARS).then_some(address)));
+            return equals(&self.token(signed, (mac.len() > MAC_CHARS).then_some(address)));
         }
         let addresses = [String::new(), address.to_canonical().to_string()];
         legacy
             && addresses.iter().any(|address| {
-                let text = [key, path, &self.expires, address, &self.signed_parameters()].concat();
+                let text = [
+                    signed.key,
+                    signed.path,
+                    &self.expires,
+                    address,
+                    signed.parameters,
+                ]
+                .concat();
                 equals(&URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, text.as_bytes())))
             })
     }
 
-    fn token(&self, key: &str, path: &str, address: Option<IpAddr>) -> String {
+    fn token(&self, signed: Signed<'_>, address: Option<IpAddr>) -> String {
+        let Signed {
+            key,
+            path,
+            parameters,
+        } = signed;
         let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()));
         mac.update(path.as_bytes());
         mac.update(self.expires.as_bytes());
@@ -167,23 +218,65 @@ impl SignedLink {
             }
             None => {}
         }
-        mac.update(self.signed_parameters().as_bytes());
+        mac.update(parameters.as_bytes());
         let bound = if address.is_some() { "1-" } else { "" };
         format!("HS256-{bound}{}", URL_SAFE_NO_PAD.encode(mac.sign()))
     }
 
-    fn signed_parameters(&self) -> String {
+    /// Returns the texts that a signer may have made of the parameters, starting with this program's.
+    fn signed_parameters(&self) -> Vec<String> {
         let ignores = self
             .parameters
             .get(IGNORE_PARAMETERS)
             .is_some_and(|value| value == "true");
         let counts = |name: &str| !ignores || [IGNORE_PARAMETERS, TOKEN_PATH].contains(&name);
-        let signed = self.parameters.iter().filter(|(name, _)| counts(name));
-        let pairs: Vec<_> = signed
-            .map(|(name, value)| format!("{name}={value}"))
+        let by_bytes: Vec<_> = self
+            .parameters
+            .iter()
+            .filter(|(name, _)| counts(name))
             .collect();
-        pairs.join("&")
+        let mut by_locale = by_bytes.clone();
+        by_locale.sort_by_cached_key(|(name, _)| locale_key(name));
+        let mut forms = Vec::new();
+        for has_player_parameters in [true, false] {
+            for pairs in [&by_bytes, &by_locale] {
+                let signed = pairs
+                    .iter()
+                    .filter(|(name, _)| has_player_parameters || !is_from_player(name));
+                let signed: Vec<_> = signed
+                    .map(|(name, value)| format!("{name}={value}"))
+                    .collect();
+                forms.push(signed.join("&"));
+            }
+        }
+        forms.dedup();
+        forms
     }
+}
+
+/// The inputs of a signature, besides the expiry time and the address.
+#[derive(Clone, Copy)]
+struct Signed<'a> {
+    key: &'a str,
+    path: &'a str,
+    parameters: &'a str,
+}
+
+fn is_from_player(name: &str) -> bool {
+    name == PLAYER_DATA
+        || PLAYER_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+}
+
+/// Returns a key that sorts names as `localeCompare` does: case only breaks ties, with lower case first.
+fn locale_key(name: &str) -> (Vec<usize>, Vec<bool>) {
+    let rank = |c: char| {
+        LOCALE_ORDER
+            .find(c.to_ascii_lowercase())
+            .unwrap_or(c as usize)
+    };
+    name.chars().map(|c| (rank(c), c.is_uppercase())).unzip()
 }
 
 /// Returns a URL, or a text that ends with one, without the token of a signed link. The token is recognised by its form,
@@ -280,7 +373,12 @@ pub fn sign(key: &str, url: &str, grant: &Grant) -> Result<String, String> {
     if expires.len() != EXPIRES_DIGITS {
         return Err("the expiry time must be between 2002 and 2286".to_owned());
     }
-    let token = link.token(key.trim(), covered, grant.address);
+    let signed = Signed {
+        key: key.trim(),
+        path: covered,
+        parameters: &link.signed_parameters()[0],
+    };
+    let token = link.token(signed, grant.address);
     let base = uri.scheme().zip(uri.authority());
     let base = base
         .map(|(scheme, host)| format!("{scheme}://{host}"))
@@ -336,6 +434,46 @@ mod tests {
         let in_path =
             format!("/bcdn_token={PREFIX}&token_path=%2Fv%2F&w=a%20b&expires=2000000000/v/1.ts");
         assert_eq!(verify(&in_path, "::1", false).unwrap(), "/v/1.ts?w=a%20b");
+    }
+
+    #[test]
+    fn a_player_may_add_its_own_parameters() {
+        for (added, expected) in [
+            (
+                "_HLS_msn=7&_HLS_part=2",
+                Some("/v/a.mp4?_HLS_msn=7&_HLS_part=2"),
+            ),
+            ("CMCD=bl%3D100%2Csid%3D%22a%22", Some("/v/a.mp4")),
+            ("_HLS_msn=7&width=2", None),
+        ] {
+            let target = format!("/v/a.mp4?token={PLAIN}&expires=2000000000&{added}");
+            assert_eq!(verify(&target, "::1", false).ok().as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn parameters_may_be_signed_in_the_order_of_javascript() {
+        let query = "a_b=1&a1=2&b=3&B=4&Width=5";
+        let key = hmac::Key::new(hmac::HMAC_SHA256, b"example-key");
+        let mac =
+            URL_SAFE_NO_PAD.encode(hmac::sign(&key, format!("/a2000000000{query}").as_bytes()));
+        let target = format!("/a?token=HS256-{mac}&expires=2000000000&{query}");
+        assert_eq!(verify(&target, "::1", false), Ok(format!("/a?{query}")));
+    }
+
+    #[test]
+    fn a_token_is_attached_only_to_paths_that_it_covers() {
+        let token = "token=HS256-a&token_path=%2Fv%2F&expires=1";
+        for (sent, target, expected) in [
+            ("/bcdn_@/v/a", "/v/b?c", "/bcdn_@/v/b?c"),
+            ("/v/a?@", "/v/b?c#d", "/v/b?c&@#d"),
+            ("/v/a?@", "/other", ""),
+            ("/v/a?@", "/v/b?token=HS256-b", ""),
+        ] {
+            let (_, link) = SignedLink::split(&sent.replace('@', token)).unwrap();
+            let attached = link.attach_to(target).unwrap_or_default();
+            assert_eq!(attached, expected.replace('@', token));
+        }
     }
 
     #[test]

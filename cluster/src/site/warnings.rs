@@ -28,7 +28,14 @@ impl Site {
         warnings.extend(self.shadowed_keys());
         warnings.extend(self.overrides_with_cookies());
         warnings.extend(self.open_access_rules());
+        warnings.extend(self.redirect_warnings());
         warnings
+    }
+
+    /// Returns warnings about redirects that never apply, or that hide pages.
+    pub(super) fn redirect_warnings(&self) -> Vec<String> {
+        let redirects = self.parse_redirects().unwrap_or_default();
+        redirects.warnings(self.redirect_existing.is_some())
     }
 
     /// Returns warnings about access rules that protect less than they seem to.

@@ -19,7 +19,7 @@ use axum::{
 };
 use cluster::{
     object::key::Key,
-    purge::{NAME_PARAMETER, Position, Purge, SCOPE_BYTES_MAX, SCOPES_MAX},
+    purge::{CAUSE_PARAMETER, NAME_PARAMETER, Position, Purge, SCOPE_BYTES_MAX, SCOPES_MAX},
     wire::{PURGE_PAGE_MAX, PURGES, PurgeRequest, PurgeStatus, PurgeWait},
 };
 use serde::Deserialize;
@@ -41,6 +41,8 @@ use crate::{
 
 /// Maximum request size, in bytes: the maximum number of scopes, plus JSON overhead.
 pub(crate) const REQUEST_BYTES_MAX: usize = SCOPES_MAX * (SCOPE_BYTES_MAX + 16) + (64 << 10);
+/// Maximum number of characters of the request behind an automatic purge in the log.
+const CAUSE_CHARS_MAX: usize = 120;
 
 /// Maximum number of purges in a response with receipts, since each purge has a receipt for every edge.
 pub(super) const RECEIPTS_MAX: usize = 100;
@@ -55,7 +57,7 @@ pub(super) fn routes() -> Router<Arc<App>> {
 
 async fn create(
     State(app): State<Arc<App>>,
-    caller: Caller,
+    mut caller: Caller,
     uri: Uri,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, ApiError> {
@@ -71,19 +73,22 @@ async fn create(
             .filter(|site| caller.check_site(site).is_ok())
             .unwrap_or_default();
     }
-    let name = name_in(&uri).filter(|_| caller.is_node());
+    let of_node = |name| parameter(&uri, name).filter(|_| caller.is_node());
+    let (name, cause) = (of_node(NAME_PARAMETER), of_node(CAUSE_PARAMETER));
+    if let Some(cause) =
+        cause.filter(|cause| !cause.is_empty() && !cause.contains(char::is_control))
+    {
+        caller.name = format!("{} after {cause:.CAUSE_CHARS_MAX$}", caller.name);
+    }
+    let name = name.and_then(|name| name.parse().ok());
     let status = perform(&app, request, &caller, name).await?;
     Ok((location(PURGES, status.seq), Json(status)).into_response())
 }
 
-/// Returns the idempotency key that a node gave its purge, so that the purge is logged once even if several control
-/// planes get it.
-fn name_in(uri: &Uri) -> Option<Key> {
+/// Returns the decoded value of a query parameter.
+fn parameter(uri: &Uri, name: &str) -> Option<String> {
     let mut parameters = uri.query().unwrap_or_default().split('&');
-    parameters.find_map(|one| {
-        let name = one.strip_prefix(NAME_PARAMETER)?.strip_prefix('=')?;
-        name.parse().ok()
-    })
+    parameters.find_map(|one| settings::path::decoded(one.strip_prefix(name)?.strip_prefix('=')?))
 }
 
 fn too_large() -> ApiError {

@@ -427,7 +427,9 @@ fn cluster_members(app: &App) -> Members {
     });
     Members {
         urls: urls.flatten().collect(),
-        older: topology.lacking_site_keys().into_keys().collect(),
+        older: (topology.lacking_site_keys().into_iter())
+            .map(|(node, (_, generation))| (node, generation))
+            .collect(),
     }
 }
 

@@ -40,8 +40,8 @@ pub(crate) struct Facts {
     pub quarantined: Vec<QuarantinedNode>,
     /// Quarantined and revoked nodes. Gossip leaves them out.
     pub untrusted: BTreeSet<NodeId>,
-    /// Live nodes that cannot handle a site with a [required key](Site::required_key).
-    pub lacking_site_keys: BTreeMap<NodeId, Role>,
+    /// Live nodes that may lack a site's [required key](Site::required_key), with their generation of site keys.
+    pub lacking_site_keys: BTreeMap<NodeId, (Role, u32)>,
     /// Nodes that were offline while the cluster secret was rotated.
     pub left_behind: BTreeSet<NodeId>,
     /// Edges that send requests to this control plane, but are missing from gossip, with their start times.

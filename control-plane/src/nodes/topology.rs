@@ -99,11 +99,14 @@ impl Topology {
             .filter(|node| node.role == Role::Edge)
     }
 
-    /// Returns the live nodes that cannot handle a site with a [required key](cluster::site::Site::required_key).
-    pub(crate) fn lacking_site_keys(&self) -> BTreeMap<NodeId, Role> {
+    /// Returns the live nodes that may lack a site's [required key](cluster::site::Site::required_key), with their
+    /// generation of site keys.
+    pub(crate) fn lacking_site_keys(&self) -> BTreeMap<NodeId, (Role, u32)> {
         let nodes = self.live.values().map(|located| &*located.node);
-        let older = nodes.filter(|node| !node.knows_required_keys());
-        older.map(|node| (node.id.clone(), node.role)).collect()
+        let older = nodes.filter(|node| node.site_keys < cluster::site::keys::KEYS);
+        older
+            .map(|node| (node.id.clone(), (node.role, node.site_keys)))
+            .collect()
     }
 
     /// Returns the live edges that are name servers.

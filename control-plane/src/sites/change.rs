@@ -95,8 +95,8 @@ pub(crate) struct ChangeContext {
 pub(crate) struct Members {
     /// Base URLs of all the nodes' listeners: for clients, peers and operators.
     pub urls: Vec<String>,
-    /// The live nodes that cannot handle a site with a [required key](Site::required_key).
-    pub older: Vec<NodeId>,
+    /// The live nodes that may lack a site's [required key](Site::required_key), with their generation of site keys.
+    pub older: Vec<(NodeId, u32)>,
 }
 
 /// The reason a change is rejected.
@@ -246,10 +246,16 @@ fn plan_records(
     let older = &context.members.older;
     for name in changed.keys() {
         // A site that older edges deny already may still change: that takes nothing away from them.
-        if let (None, Some(key)) = (before.required_key(name), after.required_key(name))
-            && !older.is_empty()
-        {
-            let (name, nodes) = (name.clone(), older.clone());
+        let new_key = |generation| {
+            let key = after.required_key(name, generation);
+            key.filter(|_| before.required_key(name, generation).is_none())
+        };
+        let lacking = older
+            .iter()
+            .filter_map(|(node, known)| Some((node.clone(), new_key(*known)?)));
+        let (nodes, keys): (Vec<_>, Vec<_>) = lacking.unzip();
+        if let Some(&key) = keys.first() {
+            let name = name.clone();
             return Err(SiteRejection::OlderNodes { name, key, nodes });
         }
     }

@@ -301,9 +301,9 @@ impl Snapshot {
         record.map_or_else(Switches::default, |record| record.switches.clone())
     }
 
-    /// Returns a key that older nodes must not ignore, if the site called `name` or its switches have one.
-    pub(super) fn required_key(&self, name: &str) -> Option<&'static str> {
-        self.prepared(name)?.site.required_key()
+    /// Returns a key that nodes of `generation` must not ignore, if the site called `name` or its switches have one.
+    pub(super) fn required_key(&self, name: &str, generation: u32) -> Option<&'static str> {
+        self.prepared(name)?.site.required_key(generation)
     }
 
     fn prepared(&self, name: &str) -> Option<&PreparedSite> {

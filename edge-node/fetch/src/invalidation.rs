@@ -2,6 +2,7 @@
 
 mod broadcast;
 mod declared;
+mod on_write;
 pub(crate) mod targets;
 mod withdrawn;
 
@@ -22,6 +23,8 @@ pub(crate) struct Invalidation {
     broadcast_slots: Arc<Semaphore>,
     /// Purges declared by origins that are waiting to be submitted to a control plane.
     declared: Arc<declared::PendingPurges>,
+    /// The rate limits for purges after writes.
+    write_budgets: Arc<on_write::Budgets>,
 }
 
 impl Invalidation {
@@ -30,6 +33,7 @@ impl Invalidation {
             services,
             broadcast_slots: Arc::new(Semaphore::new(BROADCASTS_MAX)),
             declared: Arc::default(),
+            write_budgets: Arc::default(),
         }
     }
 }

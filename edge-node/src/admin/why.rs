@@ -155,6 +155,9 @@ fn describe_bypass(bypass: Bypass<'_>, site: &str) -> String {
         Bypass::Path(path) => (format!("with the path prefix {path}"), "paths"),
         Bypass::Header(name) => (format!("with a header {name}"), "headers"),
         Bypass::Cookie(name) => (format!("with a cookie {name}"), "cookies"),
+        Bypass::Format => {
+            return format!("{bypass}, so the preset of site {site} bypasses the cache");
+        }
     };
     format!("requests {what} go to the origin: bypass.{list} of site {site}")
 }

@@ -393,7 +393,7 @@ async fn write_purges_pages_but_not_images_and_explain_names_the_rule() {
     }
     let rules = edge.explain("/").await.unwrap()["rules"].to_string();
     assert!(
-        rules.contains("preset wordpress (/): responses with status 200-299 are fresh for 10m"),
+        rules.contains("preset wordpress (/): responses with status 200-299 are fresh for 1m"),
         "{rules}"
     );
     assert_eq!(

@@ -1,6 +1,7 @@
 //! Real applications behind a preset, with no other rules.
 
 mod apt;
+mod gitea;
 mod nextjs;
 mod wordpress;
 
@@ -17,9 +18,10 @@ use harness::{
         process::{checkout, eventually, run},
     },
 };
+use settings::quantity::Span;
 use tokio::net::TcpStream;
 
-use crate::{installed, started};
+use crate::{SECOND, installed, started};
 
 /// Starts three edges and a control plane for `host`, once the origin on `port` accepts connections.
 async fn cluster_for(preset: Preset, host: &str, port: u16) -> Cluster {
@@ -29,6 +31,10 @@ async fn cluster_for(preset: Preset, host: &str, port: u16) -> Cluster {
         site.hosts = vec![host.to_owned()];
         site.shield = None;
         site.preset = Some(preset);
+        if preset == Preset::Wordpress {
+            // Longer than any test waits, so that only a purge can change a cached page.
+            site.default_ttl = Span(600 * SECOND);
+        }
     });
     let cluster = started(plan).await;
     cluster.settled().await.unwrap();

@@ -4,17 +4,19 @@ mod redirects;
 mod s3;
 mod servers;
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use bytes::Bytes;
 use cluster::site::Site;
 use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin},
-    nodes::cluster::{HOST, Node},
+    nodes::cluster::{Cluster, HOST, Node},
 };
 use http::Method;
 use toml::Table;
 
-use super::rules::edge_with_rules;
+use super::rules::{cluster_with_rules, edge_with_rules};
 use crate::{
     hit,
     http::applications::credentials::{MEMBERS, file},
@@ -143,5 +145,96 @@ async fn overrides_do_not_pass_on_the_fast_path() {
         };
         let response = edge.get(&format!("{path}{query}")).await.unwrap();
         assert_eq!(response.header("content-type"), Some("image/png"), "{path}");
+    }
+}
+
+/// Starts an edge for the bucket `b` of a scripted server, with these further rules.
+async fn scripted_bucket(rules: &str) -> (Origin, Cluster) {
+    let bucket = Origin::start().await.unwrap();
+    let origins = format!(
+        "origins = [{{ url = '{}', s3 = {{ bucket = 'b', key_id = 'k', secret = 's' }} }}]",
+        bucket.url()
+    );
+    let (_, cluster) = edge_with_rules(&format!("{origins}\n{rules}")).await;
+    (bucket, cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn googles_default_for_private_objects_does_not_prevent_caching() {
+    let (bucket, cluster) = scripted_bucket("rule = [{ ttl = '1h' }]").await;
+    for (path, value) in [("/b/default", "private, max-age=0"), ("/b/own", "private")] {
+        let object = MockResponse::bytes("object").header("cache-control", value);
+        bucket.route(
+            path,
+            object.header("expires", "Thu, 01 Jan 2026 00:00:00 GMT"),
+        );
+    }
+    hit(&cluster.edges[0], "/default", &[]).await;
+    for _ in 0..2 {
+        cluster.edges[0].get("/own").await.unwrap();
+    }
+    assert_eq!(
+        ["/b/default", "/b/own"].map(|path| bucket.received(path).len()),
+        [1, 2]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_permission_is_reported_and_keeps_the_cached_copy() {
+    let (bucket, cluster) = scripted_bucket("stale_if_error = '1h'").await;
+    let edge = &cluster.edges[0];
+    bucket.route(
+        "/b/a",
+        MockResponse::bytes("object")
+            .max_age(0)
+            .header("etag", "\"1\""),
+    );
+    edge.get("/a").await.unwrap();
+    let refusal = "<Error><Code>AccessDenied</Code><Message>User: a is not authorized to perform: s3:GetObject";
+    bucket.route("/b/a", MockResponse::bytes(refusal).with_status(403));
+    for _ in 0..2 {
+        assert_eq!(edge.get("/a").await.unwrap().text(), "object");
+    }
+    edge.log()
+        .wait_for("give the key the permission s3:GetObject")
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_passing_error_of_a_bucket_is_retried_twice() {
+    let (bucket, cluster) = scripted_bucket("").await;
+    for (path, errors, expected) in [("/a", 2, 200), ("/b", 3, 503)] {
+        let count = AtomicUsize::new(0);
+        bucket.route_by(&format!("/b{path}"), move |_| {
+            match count.fetch_add(1, Ordering::Relaxed) {
+                0 => MockResponse::status(500).into(),
+                n if n < errors => MockResponse::status(503).into(),
+                _ => MockResponse::bytes("object").into(),
+            }
+        });
+        assert_eq!(cluster.edges[0].get(path).await.unwrap().status, expected);
+        assert_eq!(bucket.received(&format!("/b{path}")).len(), 3);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_part_with_status_200_is_never_stored_as_the_whole_object() {
+    let (origin, cluster) = cluster_with_rules("").await;
+    let labelled = |body: &'static str| MockResponse::bytes(body).max_age(600).without_ranges();
+    let part = labelled("01").header("content-range", "bytes 0-1/10");
+    origin.route("/always", part.clone());
+    origin.route_by("/film", move |seen| match seen.header("range") {
+        Some(_) => part.clone().into(),
+        None => labelled("0123456789").into(),
+    });
+    let first = cluster.edges[0]
+        .get_with("/film", &[("range", "bytes=0-1")])
+        .await
+        .unwrap();
+    assert_eq!((first.status, &*first.text()), (206, "01"));
+    for edge in cluster.edges.iter().chain(&cluster.edges) {
+        assert_eq!(edge.get("/film").await.unwrap().text(), "0123456789");
+        assert!(!edge.get("/always").await.unwrap().cache_status().hit);
     }
 }

@@ -28,6 +28,9 @@ impl Site {
             redirects
                 .map(|list| format!("the first of {} redirects that matches applies", list.len())),
         );
+        if self.redirect_existing == Some(false) {
+            sentences.push("redirects without \"!\" apply only instead of a 404".to_owned());
+        }
         if self.maintenance.is_some() {
             sentences.push("the site is in maintenance, so visitors get 503".to_owned());
         }
@@ -85,6 +88,10 @@ impl PathRule {
                 }
                 false => "cookies are not withheld".to_owned(),
             }
+        }));
+        sentences.extend(self.static_files.map(|is_static| match is_static {
+            true => "a guest's cached response is served regardless of cookies".to_owned(),
+            false => "responses may depend on cookies".to_owned(),
         }));
         sentences.extend(self.purge_on_write.map(|purges| match purges {
             true => {

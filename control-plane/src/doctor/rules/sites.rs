@@ -18,13 +18,16 @@ const SHOWN_MAX: usize = 3;
 
 /// Finds nodes whose release does not support the settings of a site.
 pub(super) fn older_nodes(facts: &Facts) -> Vec<Finding> {
-    let finding = |(node, role): (&NodeId, &Role)| {
+    let finding = |(node, (role, generation)): (&NodeId, &(Role, u32))| {
         let sites = facts
             .sites
             .iter()
-            .filter(|site| site.required_key().is_some());
+            .filter(|site| site.required_key(*generation).is_some());
         let sites: Vec<_> = sites.collect();
-        let (first, key) = (&sites.first()?.name, sites.first()?.required_key()?);
+        let (first, key) = (
+            &sites.first()?.name,
+            sites.first()?.required_key(*generation)?,
+        );
         let sites = list(sites.iter().map(|site| &site.name), SHOWN_MAX);
         let (summary, or) = match role {
             Role::Edge => (format!("{node} denies all requests for {sites}"), "drain"),

@@ -29,6 +29,8 @@ const ANALYTICS: &[&str] = &[
     "ajs_anonymous_id", "ajs_user_id", "AMP_*", "amplitude_id*", "ph_phc_*", "__qca",
     // Jetpack, WooCommerce's order attribution
     "tk_ai", "tk_or", "tk_r3d", "tk_lr", "sbjs_*",
+    // WordPress's test for cookie support, and the layout of its editor, which both outlast a login
+    "wordpress_test_cookie", "wp-settings-*",
 ];
 
 /// Returns the cookies of a request as names and values, in order. A pair without `=` is a name with an empty value.

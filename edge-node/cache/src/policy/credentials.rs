@@ -84,10 +84,12 @@ pub fn is_unchecked(freshness: &Freshness, headers: &impl HeaderLines, rules: &R
 /// Checks whether a lifetime is neither the origin's nor the owner's permission to share a response.
 pub const fn is_guess(freshness: &Freshness, rules: &Rules) -> bool {
     match freshness.basis {
+        Basis::Nothing => false,
+        _ if rules.is_for_guests => true,
         Basis::Heuristic | Basis::Site => true,
         Basis::Rule => rules.override_is_guess,
         Basis::SMaxage => rules.s_maxage_is_guess,
-        Basis::MaxAge | Basis::Expires | Basis::Nothing => false,
+        Basis::MaxAge | Basis::Expires => false,
     }
 }
 
@@ -99,10 +101,11 @@ pub fn is_for_guests(
     headers: &impl HeaderLines,
     rules: &Rules,
 ) -> bool {
-    let is_file = || {
-        status == StatusCode::OK && headers.has(&header::LAST_MODIFIED) && has_file_type(headers)
-    };
-    is_guess(freshness, rules) && !freshness.basis.is_explicit() && !is_file()
+    let is_file =
+        || rules.static_files || headers.has(&header::LAST_MODIFIED) && has_file_type(headers);
+    is_guess(freshness, rules)
+        && (rules.is_for_guests || !freshness.basis.is_explicit())
+        && !(status == StatusCode::OK && is_file())
 }
 
 /// Checks whether a response is never fresh, and the origin does not say that it is the same for every visitor. Its

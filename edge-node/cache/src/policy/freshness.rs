@@ -73,7 +73,10 @@ impl Freshness {
         let stale_while_revalidate = directives
             .stale_while_revalidate
             .map_or(rules.stale_while_revalidate, secs);
-        let stale_if_error = directives.stale_if_error.map(secs).or(rules.stale_if_error);
+        // A site that allows no lifetime and no stale response wants the origin to decide about every request.
+        let is_strict = rules.ttl_max.is_zero() && rules.stale_if_error == Some(Duration::ZERO);
+        let of_origin = directives.stale_if_error.filter(|_| !is_strict);
+        let stale_if_error = of_origin.map(secs).or(rules.stale_if_error);
         let has_window =
             !stale_while_revalidate.is_zero() || stale_if_error.is_some_and(|w| !w.is_zero());
         Self {

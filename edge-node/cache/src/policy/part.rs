@@ -31,11 +31,32 @@ pub enum Extent {
 impl Extent {
     /// Returns the extent of a response with this status and these headers.
     pub fn of(status: StatusCode, headers: &HeaderMap) -> Self {
-        if status != StatusCode::PARTIAL_CONTENT {
-            return Self::Whole(None);
+        let declared = Part::of(headers).map_or(Self::Unknown, Self::from);
+        match status == StatusCode::PARTIAL_CONTENT {
+            true => declared,
+            // The status says that the body is whole, and the headers do not.
+            false if has_range_headers(headers) && !matches!(declared, Self::Whole(_)) => {
+                Self::Unknown
+            }
+            false => Self::Whole(None),
         }
-        Part::of(headers).map_or(Self::Unknown, Self::from)
     }
+}
+
+/// Checks whether a 200 to a request with `Range` is a 206 with the wrong status, as some storage servers send it.
+pub fn is_mislabelled(status: StatusCode, headers: &HeaderMap) -> bool {
+    status == StatusCode::OK && Part::of(headers).is_some()
+}
+
+/// Checks whether the headers describe byte ranges. APIs use `Content-Range` with other units, for pages of a list.
+fn has_range_headers(headers: &HeaderMap) -> bool {
+    let starts_with = |name, prefix: &[u8]| {
+        let values = headers.get_all(name).into_iter();
+        let mut starts = values.filter_map(|value| value.as_bytes().get(..prefix.len()));
+        starts.any(|start| start.eq_ignore_ascii_case(prefix))
+    };
+    starts_with(header::CONTENT_RANGE, b"bytes")
+        || starts_with(header::CONTENT_TYPE, b"multipart/byteranges")
 }
 
 impl From<Part> for Extent {
@@ -129,6 +150,24 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_200_that_describes_a_part_is_not_the_whole_object() {
+        let multipart = "multipart/byteranges; boundary=a";
+        for (name, value, extent, is_206) in [
+            ("content-range", "bytes 0-1/9", Extent::Unknown, true),
+            ("content-range", "bytes 0-1/2", Extent::Whole(None), true),
+            ("content-range", "bytes 0-0/2", Extent::Unknown, false),
+            ("content-range", "Bytes 0-1/*", Extent::Unknown, false),
+            ("content-range", "items 0-1/9", Extent::Whole(None), false),
+            ("content-type", multipart, Extent::Unknown, false),
+        ] {
+            let mut headers = HeaderMap::from_iter([(header::CONTENT_LENGTH, 2.into())]);
+            headers.insert(name, value.parse().unwrap());
+            assert_eq!(Extent::of(StatusCode::OK, &headers), extent, "{value}");
+            assert_eq!(is_mislabelled(StatusCode::OK, &headers), is_206, "{value}");
+        }
+    }
+
     fn extent(status: u16, content_range: &[&'static str]) -> Extent {
         let mut headers = HeaderMap::new();
         for value in content_range {
@@ -162,7 +201,7 @@ mod tests {
         ] {
             assert_eq!(extent(206, lines), expected, "{lines:?}");
         }
-        assert_eq!(extent(200, &["bytes 0-4/10"]), Extent::Whole(None));
+        assert_eq!(extent(200, &[]), Extent::Whole(None));
     }
 
     #[test]

@@ -52,6 +52,10 @@ pub struct Rules {
     pub override_is_guess: bool,
     /// Whether `s-maxage` is only a guess.
     pub s_maxage_is_guess: bool,
+    /// Whether every lifetime is only a guess, and holds only for guests.
+    pub is_for_guests: bool,
+    /// Whether every 200 is a file, whatever its type.
+    pub static_files: bool,
     /// Which responses are compressed for visitors.
     pub compression: Compression,
 }
@@ -88,6 +92,8 @@ impl Default for Rules {
             replaced_headers: Vec::new(),
             override_is_guess: false,
             s_maxage_is_guess: false,
+            is_for_guests: false,
+            static_files: false,
             compression: Compression::default(),
         }
     }

@@ -1,13 +1,16 @@
 //! The last hop of a request: from this node to the origins of its path, with rewrites, index files and fallbacks.
 
-use cache::policy::{self, credentials::has_file_type};
+use bytes::Bytes;
+use cache::policy::{self, credentials::has_file_type, part};
 use cluster::site::{normal_host, redirects::RequestUrl};
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
+use hyper::ext::ReasonPhrase;
 use state::sites::{
     forward,
     rules::{
         CompiledSite, PAGE_TAG,
-        origin_plan::{FALLBACK, OriginTarget},
+        navigation::{self, is_navigation},
+        origin_plan::{FALLBACK, OriginPlan, OriginTarget, redirect_headers},
     },
 };
 use upstream::{
@@ -24,6 +27,7 @@ pub(crate) async fn fetch(
     slot: OriginSlot,
 ) -> Result<Response<OriginBody>, OriginError> {
     let SiteObject { site, key, host } = object;
+    let has_range = request.headers().contains_key(header::RANGE);
     let mut response = match site.is_plain() {
         true => {
             origins
@@ -32,6 +36,9 @@ pub(crate) async fn fetch(
         }
         false => Box::pin(fetch_by_rules(origins, object, request, slot)).await?,
     };
+    if has_range && part::is_mislabelled(response.status(), response.headers()) {
+        set_status(&mut response, StatusCode::PARTIAL_CONTENT);
+    }
     if response.extensions().get::<Followed>().is_some() {
         policy::limit_to_redirect(response.headers_mut(), site.default_rules());
     }
@@ -49,48 +56,157 @@ async fn fetch_by_rules(
     request: Request<Body>,
     slot: OriginSlot,
 ) -> Result<Response<OriginBody>, OriginError> {
+    let (parts, body) = request.into_parts();
     let url = RequestUrl {
-        is_https: (request.headers().get(forward::X_FORWARDED_PROTO))
+        is_https: (parts.headers.get(forward::X_FORWARDED_PROTO))
             .is_some_and(|scheme| scheme == "https"),
         host: &normal_host(host),
-        path: request.uri().path(),
+        path: parts.uri.path(),
     };
-    let plan = site
-        .origin_plan(url, request.uri().query())
-        .ok_or_else(|| OriginError {
-            kind: http_client::Fault::InvalidHttp,
-            origin: String::new(),
-            detail: "the path is ambiguous under the site's rules".to_owned(),
-        })?;
-    let send = async |mut request: Request<Body>, target: Option<OriginTarget>, slot| {
-        let is_not_found = target.as_ref().is_some_and(|target| target.is_not_found);
-        if is_not_found {
+    let mut plan = (site.origin_plan(url, parts.uri.query()))
+        .ok_or_else(|| invalid("the path is ambiguous under the site's rules"))?;
+    let object = SiteObject {
+        site: &*plan.site.clone(),
+        key,
+        host,
+    };
+    let hop = LastHop {
+        origins,
+        object,
+        parts: &parts,
+    };
+    let is_repeatable = matches!(parts.method, Method::GET | Method::HEAD)
+        && http_body::Body::is_end_stream(&body)
+        && !parts.headers.contains_key(header::UPGRADE);
+    let request = Request::from_parts(parts.clone(), body);
+    let mut response = hop.send(request, plan.target.take(), slot).await?;
+    if response.status() == StatusCode::NOT_FOUND {
+        if !is_repeatable {
+            (plan.page, plan.directory, plan.fallback) = (None, None, None);
+        }
+        return hop.replace_not_found(plan, response).await;
+    }
+    for name in [header::LOCATION, header::CONTENT_LOCATION] {
+        let location = response
+            .headers()
+            .get(&name)
+            .and_then(|url| url.to_str().ok());
+        let reversed = location.and_then(|location| site.reverse_rewrite(url, location));
+        if let Some(Ok(reversed)) = reversed.map(HeaderValue::try_from) {
+            response.headers_mut().insert(name, reversed);
+        }
+    }
+    Ok(response)
+}
+
+/// A visitor's request, and the origins of its path.
+struct LastHop<'a> {
+    origins: &'a Origins,
+    object: SiteObject<'a>,
+    parts: &'a Parts,
+}
+
+impl LastHop<'_> {
+    /// Returns the first substitute that `plan` has for the response `not_found`, or else that response. It holds the
+    /// request's slot meanwhile.
+    async fn replace_not_found(
+        &self,
+        plan: OriginPlan,
+        not_found: Response<OriginBody>,
+    ) -> Result<Response<OriginBody>, OriginError> {
+        let (method, uri) = (&self.parts.method, &self.parts.uri);
+        let moved = |ending| {
+            // Two slashes at the start would name a host.
+            let path = uri.path().trim_start_matches(['/', '\\']);
+            let query = uri.query().map(|query| format!("?{query}"));
+            redirect(301, format!("/{path}{ending}{}", query.unwrap_or_default()))
+        };
+        if let Some(page) = plan.page {
+            let response = self.repeat(method, page).await?;
+            match response.status() {
+                StatusCode::NOT_FOUND => {}
+                _ if plan.is_page_restricted => return moved(".html"),
+                _ => return Ok(response),
+            }
+        }
+        if let Some(index) = plan.directory {
+            let status = self.repeat(&Method::HEAD, index).await?.status();
+            if status.is_success() || status == StatusCode::NOT_MODIFIED {
+                // Relative links in the page need the slash.
+                return moved("/");
+            }
+        }
+        if let Some(line) = plan.redirect {
+            return redirect(line.status, line.target(uri.query()));
+        }
+        let Some(fallback) = plan.fallback else {
+            return Ok(not_found);
+        };
+        let is_for_navigations = fallback.is_for_navigations();
+        let mut response = not_found;
+        if !is_for_navigations || is_navigation(uri.path(), &self.parts.headers) {
+            response = self.repeat(method, fallback).await?;
+            response.headers_mut().insert(FALLBACK, 1.into());
+        }
+        if is_for_navigations {
+            (response.headers_mut()).append(header::VARY, navigation::VARY);
+        }
+        Ok(response)
+    }
+
+    /// Sends the request again, without a body.
+    async fn repeat(
+        &self,
+        method: &Method,
+        target: OriginTarget,
+    ) -> Result<Response<OriginBody>, OriginError> {
+        let slot = OriginSlot::held_elsewhere(self.object.site);
+        let slot = slot.ok_or_else(|| invalid("origin_concurrency is 0"))?;
+        let mut request = Request::from_parts(self.parts.clone(), http_client::empty());
+        *request.method_mut() = method.clone();
+        self.send(request, Some(target), slot).await
+    }
+
+    async fn send(
+        &self,
+        mut request: Request<Body>,
+        target: Option<OriginTarget>,
+        slot: OriginSlot,
+    ) -> Result<Response<OriginBody>, OriginError> {
+        let status = target.as_ref().and_then(|target| target.status);
+        if status.is_some() {
             forward::make_whole(request.headers_mut());
         }
         if let Some(target) = target {
             *request.uri_mut() = target.uri;
         }
-        let mut response = origins.fetch(&plan.site, key, host, request, slot).await?;
-        if is_not_found && response.status() == StatusCode::OK {
-            *response.status_mut() = StatusCode::NOT_FOUND;
+        let SiteObject { site, key, host } = self.object;
+        let mut response = self.origins.fetch(site, key, host, request, slot).await?;
+        if let (Some(status), 200 | 404) = (status, response.status().as_u16()) {
+            set_status(&mut response, status);
         }
         Ok(response)
-    };
-    let is_repeatable = matches!(*request.method(), Method::GET | Method::HEAD)
-        && http_body::Body::is_end_stream(request.body())
-        && !request.headers().contains_key(header::UPGRADE);
-    let (parts, body) = request.into_parts();
-    let second =
-        (plan.fallback.filter(|_| is_repeatable)).map(|fallback| (parts.clone(), fallback));
-    let response = send(Request::from_parts(parts, body), plan.target, slot).await?;
-    match second.filter(|_| response.status() == StatusCode::NOT_FOUND) {
-        Some((parts, fallback)) if let Some(slot) = OriginSlot::held_elsewhere(&plan.site) => {
-            // The first response holds the request's slot until the second has its headers.
-            let request = Request::from_parts(parts, http_client::empty());
-            let mut response = send(request, Some(fallback), slot).await?;
-            response.headers_mut().insert(FALLBACK, 1.into());
-            Ok(response)
-        }
-        _ => Ok(response),
+    }
+}
+
+fn set_status(response: &mut Response<OriginBody>, status: StatusCode) {
+    *response.status_mut() = status;
+    response.extensions_mut().remove::<ReasonPhrase>();
+}
+
+fn redirect(status: u16, location: String) -> Result<Response<OriginBody>, OriginError> {
+    let mut response = Response::new(OriginBody::from_node(Bytes::new()));
+    *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::FOUND);
+    let headers = redirect_headers(response.status(), location);
+    *response.headers_mut() =
+        headers.ok_or_else(|| invalid("the redirect's target is not a URL"))?;
+    Ok(response)
+}
+
+fn invalid(detail: &str) -> OriginError {
+    OriginError {
+        kind: http_client::Fault::InvalidHttp,
+        origin: String::new(),
+        detail: detail.to_owned(),
     }
 }

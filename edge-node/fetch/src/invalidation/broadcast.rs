@@ -53,9 +53,10 @@ impl Invalidation {
             .iter()
             .map(|d| (d.key, d.has_many_objects))
             .collect();
+        let cause = request.purge_cause();
         tokio::join!(
             self.broadcast_change(request, keys, None),
-            self.purge_declared(request, &declared)
+            self.purge_declared(&request.site, &declared, &cause)
         );
     }
 

@@ -14,9 +14,9 @@ use cluster::{
     purge::{SCOPES_MAX, Scope},
     wire::{PurgeRequest, PurgeWait},
 };
-use http::{HeaderMap, StatusCode, Uri, header};
+use http::{HeaderMap, Uri};
 use runtime::sync::locked;
-use state::sites::rules::PAGE_TAG;
+use state::sites::rules::CompiledSite;
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
@@ -39,14 +39,18 @@ const TRIES_MAX: u32 = 6;
 
 /// The pending purge scopes, by site. While a site has an entry, a task is submitting its purges.
 #[derive(Debug, Default)]
-pub(super) struct PendingPurges(Mutex<HashMap<String, BTreeSet<Scope>>>);
+pub(super) struct PendingPurges(Mutex<HashMap<String, Batch>>);
+
+/// The scopes of one purge, and the last request that added to them.
+type Batch = (BTreeSet<Scope>, String);
 
 impl PendingPurges {
     /// Adds purge scopes to the site's pending ones. Returns whether a task must be started to submit them.
-    fn add(&self, site: &str, scopes: impl Iterator<Item = Scope>) -> bool {
+    fn add(&self, site: &str, scopes: impl Iterator<Item = Scope>, cause: &str) -> bool {
         let mut all = locked(&self.0);
         let is_first = !all.contains_key(site);
-        let pending = all.entry(site.to_owned()).or_default();
+        let (pending, last_cause) = all.entry(site.to_owned()).or_default();
+        cause.clone_into(last_cause);
         pending.extend(scopes);
         if pending.len() > SCOPES_MAX {
             *pending = [Scope::All].into();
@@ -55,10 +59,10 @@ impl PendingPurges {
     }
 
     /// Takes the site's next batch of purge scopes. Returns `None` if there are none; the submitting task then ends.
-    fn next(&self, site: &str) -> Option<BTreeSet<Scope>> {
+    fn next(&self, site: &str) -> Option<Batch> {
         let mut all = locked(&self.0);
         let next = all.get_mut(site).map(std::mem::take);
-        let next = next.filter(|scopes| !scopes.is_empty());
+        let next = next.filter(|(scopes, _)| !scopes.is_empty());
         if next.is_none() {
             all.remove(site);
         }
@@ -114,44 +118,31 @@ pub(super) fn paths_in(response_headers: &HeaderMap) -> Vec<Scope> {
     scopes
 }
 
-impl Invalidation {
-    /// Purges the site's pages if `purge_on_write` applies to a request and its response.
-    pub(crate) async fn purge_on_write(
-        &self,
-        request: &SiteRequest,
-        status: StatusCode,
-        response: &HeaderMap,
-    ) {
-        if request.settings.first(|rule| rule.written.purge_on_write) != Some(true) {
-            return;
-        }
-        let has_session =
-            request.is_authorized() || request.site.session_cookie(&request.head.headers).is_some();
-        let is_write = match request.head.method.is_safe() {
-            // Applications also change things through links, and redirect afterwards.
-            true => has_session && matches!(status, StatusCode::FOUND | StatusCode::SEE_OTHER),
-            false => {
-                status.as_u16() < 400 && (has_session || response.contains_key(header::SET_COOKIE))
-            }
-        };
-        if is_write {
-            self.purge_declared(request, &[Scope::Tag(PAGE_TAG.to_owned())])
-                .await;
-        }
+impl SiteRequest {
+    /// Returns the method and the path, which name this request as the cause of a purge.
+    pub(super) fn purge_cause(&self) -> String {
+        format!(
+            "{} {:.PATH_BYTES_MAX$}",
+            self.head.method,
+            self.head.uri.path()
+        )
     }
+}
 
+impl Invalidation {
     /// Invalidates the `paths` that the origin declared changed: here immediately, and on all edges soon after.
-    pub(super) async fn purge_declared(&self, request: &SiteRequest, paths: &[Scope]) {
+    /// `cause` names the request in the purge log.
+    pub(super) async fn purge_declared(&self, site: &CompiledSite, paths: &[Scope], cause: &str) {
         if paths.is_empty() {
             return;
         }
-        let (site, purges) = (&request.site().name, &request.validity.purges);
-        purges.declare_changed(site, &request.site.key, paths);
+        let (key_rules, site, purges) = (&site.key, &site.config.name, &self.services.purges);
+        purges.declare_changed(site, key_rules, paths);
         if !self.services.upstream.control_planes.is_configured() {
             purges.mark_declared().await;
             return;
         }
-        if !self.declared.add(site, paths.iter().cloned()) {
+        if !self.declared.add(site, paths.iter().cloned(), cause) {
             return;
         }
         let (submitter, site) = (self.clone(), site.clone());
@@ -169,7 +160,7 @@ impl Invalidation {
             wait: PurgeWait::None,
             ..PurgeRequest::default()
         };
-        while let Some(scopes) = self.declared.next(site) {
+        while let Some((scopes, cause)) = self.declared.next(site) {
             let mut purge = empty_purge();
             for scope in scopes {
                 match scope {
@@ -180,7 +171,7 @@ impl Invalidation {
                 }
             }
             for tries in 1.. {
-                let reason = match control_planes.submit_purge(&purge).await {
+                let reason = match control_planes.submit_purge(&purge, &cause).await {
                     Ok(_) => break,
                     Err(SubmitPurgeError::Unavailable(_)) if tries < TRIES_MAX => {
                         sleep(retry_after(tries)).await;
@@ -255,13 +246,15 @@ mod tests {
     fn one_task_per_site_batches_pending_purges() {
         let pending = PendingPurges::default();
         let url = |n: usize| Scope::Url(format!("//a.test/{n}"));
-        let add = |site, n| pending.add(site, [url(n)].into_iter());
+        let add = |site, n| pending.add(site, [url(n)].into_iter(), "POST /");
+        let batch =
+            |scopes: &[Scope]| Some((scopes.iter().cloned().collect(), "POST /".to_owned()));
         assert!(add("a", 1) && !add("a", 2) && add("b", 3));
-        assert_eq!(pending.next("a"), Some([url(1), url(2)].into()));
+        assert_eq!(pending.next("a"), batch(&[url(1), url(2)]));
         assert!(!add("a", 4), "the task is still running");
-        assert_eq!(pending.next("a"), Some([url(4)].into()));
+        assert_eq!(pending.next("a"), batch(&[url(4)]));
         assert_eq!(pending.next("a"), None);
-        assert!(pending.add("a", (0..=SCOPES_MAX).map(url)));
-        assert_eq!(pending.next("a"), Some([Scope::All].into()));
+        assert!(pending.add("a", (0..=SCOPES_MAX).map(url), "POST /"));
+        assert_eq!(pending.next("a"), batch(&[Scope::All]));
     }
 }

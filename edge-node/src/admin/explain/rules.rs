@@ -71,10 +71,15 @@ impl KeyedRequest<'_> {
                     plan.target
                         .map(|target| format!("the origin gets {}", target.uri)),
                 );
-                why.extend(
-                    plan.fallback
-                        .map(|target| format!("after a 404, the origin gets {}", target.uri)),
-                );
+                let fallback = plan.fallback.filter(|_| plan.redirect.is_none());
+                let targets = [plan.page, plan.directory, fallback].into_iter().flatten();
+                why.extend(targets.map(|to| format!("after a 404, the origin gets {}", to.uri)));
+                why.extend(plan.redirect.map(|line| {
+                    format!(
+                        "line {} of the redirects applies instead of a 404",
+                        line.line
+                    )
+                }));
                 return Reasons { why, ..cached };
             }
         };

@@ -57,11 +57,12 @@ use super::{
 
 /// Response headers, besides hop-by-hop ones, that prevent storing or serving a response unchanged. A response with one
 /// of them takes the full path, which has the rules for them.
-const FULL_PATH_HEADERS: [&str; 10] = [
+const FULL_PATH_HEADERS: [&str; 11] = [
     "age",
     "cache-status",
     "content-digest",
     "content-encoding",
+    "content-range",
     "refresh",
     "repr-digest",
     "set-cookie",

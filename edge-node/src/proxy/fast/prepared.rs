@@ -29,6 +29,7 @@ use state::sites::{
 };
 
 use super::{FastProxy, hit::Hit, write::write_head};
+use state::sites::rules::origin_plan::FALLBACK;
 
 impl FastProxy {
     /// Returns the hit in the content coding that the visitor accepts, with its prepared headers. Returns `None` if the
@@ -183,7 +184,8 @@ impl FastProxy {
 
 /// Makes the changes to the headers of a hit that depend on its path.
 fn apply_settings(hit: &Hit<'_>, status: StatusCode, headers: &mut HeaderMap) {
-    hit.settings.headers.edit_response(status, headers);
+    let is_fallback = hit.entry.head.headers.contains_key(FALLBACK);
+    (hit.settings.headers).edit_response(status, is_fallback, headers);
     if hit.checks.is_private {
         make_private(headers, &hit.settings.rules.targets);
     }

@@ -189,7 +189,12 @@ impl Proxy {
             age_ms.is_some_and(|age_ms| Duration::from_millis(age_ms) < restart)
         };
         loop {
-            match services.upstream.control_planes.submit_purge(purge).await {
+            match services
+                .upstream
+                .control_planes
+                .submit_purge(purge, "")
+                .await
+            {
                 Err(SubmitPurgeError::Unavailable(_))
                     if Instant::now() < deadline && was_recently_up() =>
                 {

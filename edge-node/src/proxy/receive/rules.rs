@@ -12,17 +12,20 @@ use cluster::site::{
     normal_host,
 };
 use fetch::SiteRequest;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use state::{
     metrics::Outcome,
     sites::{
         public_endpoints::SchemeDecision,
-        rules::access::{Checks, Refusal, Verdict},
+        rules::{
+            access::{Checks, Refusal, Verdict},
+            origin_plan::redirect_headers,
+        },
     },
 };
 
-use super::plain_http::{REDIRECT_CACHE_CONTROL, https_redirect};
+use super::plain_http::https_redirect;
 use crate::proxy::{
     Proxy,
     access::CheckedRequest,
@@ -81,13 +84,9 @@ impl Proxy {
                 false => request.target(),
             };
             let query = target.split_once('?').map(|(_, query)| query);
-            let location = HeaderValue::try_from(line.target(query));
-            let location = location.map_err(|error| ServeError::new(Kind::BadTarget, error))?;
-            let mut headers = HeaderMap::from_iter([(header::LOCATION, location)]);
-            if matches!(line.status, 301 | 308) {
-                headers.insert(header::CACHE_CONTROL, REDIRECT_CACHE_CONTROL);
-            }
             let status = StatusCode::from_u16(line.status).unwrap_or(StatusCode::FOUND);
+            let headers = redirect_headers(status, line.target(query));
+            let headers = headers.ok_or_else(|| ServeError::new(Kind::BadTarget, ""))?;
             return Ok(Some(
                 self.own_response(request, status, headers, "redirect"),
             ));

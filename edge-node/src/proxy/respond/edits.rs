@@ -5,7 +5,8 @@ use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header};
 use runtime::request_error::{Kind, ServeError};
 use state::sites::rules::{
-    access::Refusal, headers::set, origin_plan::FALLBACK, response_edits::make_private,
+    access::Refusal, headers::set, navigation::accepts_html, origin_plan::FALLBACK,
+    response_edits::make_private,
 };
 
 use super::body::Payload;
@@ -35,14 +36,15 @@ impl Proxy {
         self.use_error_page(request, response, error, refusal);
         let (status, rules) = (response.status(), &request.settings.headers);
         let headers = response.headers_mut();
+        let is_fallback = headers.contains_key(FALLBACK);
         let is_private = request.decisions.checks.is_private
-            || request.decisions.fallback.1.is_private && headers.contains_key(FALLBACK);
+            || request.decisions.fallback.1.is_private && is_fallback;
         if request.rules.strip_cookies {
             // The origin saw no cookies, so it may start a new session, which would replace the visitor's.
             headers.remove(header::SET_COOKIE);
         }
         (request.site.edits).apply(headers, request.visited_url(), &self.state.via);
-        rules.edit_response(status, headers);
+        rules.edit_response(status, is_fallback, headers);
         if rules.varies {
             for (name, value) in rules.for_request(&request.head.headers, &request.variables()) {
                 headers.append(name, value);
@@ -54,8 +56,19 @@ impl Proxy {
         if error.is_some() {
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
-        if request.credentials.link.is_some() {
+        if let Some((link, _)) = &request.credentials.link {
             hide_referrer(headers);
+            let location = headers
+                .get(header::LOCATION)
+                .and_then(|url| url.to_str().ok());
+            let signed = location.and_then(|url| {
+                request
+                    .site
+                    .sign_location(link, &request.client.visitor, &request.object.host, url)
+            });
+            if let Some(Ok(signed)) = signed.map(HeaderValue::try_from) {
+                headers.insert(header::LOCATION, signed);
+            }
         }
         let (name, value) = match (refusal, error.map(|error| error.kind)) {
             (Some(Refusal::Limited(wait)), _) => (
@@ -158,25 +171,6 @@ fn page(title: &str, body: &str, footer: &str) -> Bytes {
         .replace("@TITLE@", title)
         .replace("@FOOTER@", footer);
     page.replace("@BODY@", body).into()
-}
-
-/// Checks whether a request names HTML in `Accept`, as browsers do for a page. `*/*` does not count.
-fn accepts_html(request: &HeaderMap) -> bool {
-    let lists = request
-        .get_all(header::ACCEPT)
-        .iter()
-        .filter_map(|list| list.to_str().ok());
-    lists.flat_map(|list| list.split(',')).any(|member| {
-        let mut parts = member.split(';').map(str::trim);
-        let is_refused = |part: &str| {
-            part.strip_prefix("q=")
-                .is_some_and(|weight| weight.parse() == Ok(0.0))
-        };
-        parts
-            .next()
-            .is_some_and(|kind| kind.eq_ignore_ascii_case("text/html"))
-            && !parts.any(is_refused)
-    })
 }
 
 /// Keeps browsers from sending the URL of a response, which has a token, to other hosts.

@@ -4,6 +4,8 @@ pub mod access;
 pub mod by_path;
 pub mod fast_path;
 pub mod headers;
+mod locations;
+pub mod navigation;
 mod nextjs;
 pub mod origin_plan;
 pub mod own_names;
@@ -27,6 +29,7 @@ use cluster::site::{
 };
 use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
+use settings::path::decoded;
 
 use self::{
     access::{AccessList, AccessRequest, Checks, Verdict},
@@ -94,6 +97,7 @@ impl CompiledSite {
                 .any(|rule| rule.written.cors.is_some())
                 .then_some("origin"),
         );
+        read_headers.extend((site.preset == Some(Preset::Wordpress)).then_some("accept"));
         let purges_pages = by_path
             .all()
             .any(|rule| rule.written.purge_on_write == Some(true));
@@ -190,7 +194,12 @@ impl CompiledSite {
         let of_page =
             |path| (self.access).evaluate(AccessRequest { path, ..visit }, None, &country);
         let of_target = self.check_substitute(visit, |plan| plan.target, &country);
-        let others = pages.iter().map(of_page).chain(of_target);
+        let of_page_file = self.check_substitute(visit, |plan| plan.page, &country);
+        let others = pages
+            .iter()
+            .map(of_page)
+            .chain(of_target)
+            .chain(of_page_file);
         others.fold((verdict, checks), |first, (other, more)| match first {
             (Verdict::Serve, checks) => (other, checks.and(more)),
             refused => refused,
@@ -267,10 +276,28 @@ impl CompiledSite {
 
     /// Returns the other paths whose content the application serves at `path`.
     fn pages_behind(&self, path: &PathForms<'_>) -> Vec<PathForms<'static>> {
-        let forms = (path.forms()).filter(|_| self.config.preset == Some(Preset::Nextjs));
-        let forms = forms.map(|form| String::from_utf8_lossy(form.as_bytes()));
-        let pages = forms.flat_map(|form| nextjs::pages_of_data(&form));
+        let behind: fn(&str) -> Vec<String> = match self.config.preset {
+            Some(Preset::Nextjs) => nextjs::pages_of_data,
+            Some(Preset::Static) => |path| origin_plan::page_file(path).into_iter().collect(),
+            _ => return Vec::new(),
+        };
+        let forms = (path.forms()).map(|form| String::from_utf8_lossy(form.as_bytes()));
+        let pages = forms.flat_map(|form| behind(&form));
         pages.map(PathForms::only).collect()
+    }
+
+    /// Checks whether `purge_on_write` applies to a request with this `query`, whose path has these `settings`.
+    pub fn purges_on_write(&self, settings: &PathSettings, query: Option<&str>) -> bool {
+        let is_set = |settings: &PathSettings| {
+            settings.first(|rule| rule.written.purge_on_write) == Some(true)
+        };
+        // With plain permalinks, WordPress has its API at `?rest_route=`.
+        let query = query.filter(|_| self.config.preset == Some(Preset::Wordpress));
+        let mut pairs = query.unwrap_or_default().split('&');
+        match pairs.find_map(|pair| decoded(pair.strip_prefix("rest_route=")?)) {
+            Some(route) => is_set(&self.settings(&PathForms::only(format!("/wp-json{route}")))),
+            None => is_set(settings),
+        }
     }
 
     /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path.
@@ -307,6 +334,16 @@ impl CompiledSite {
         if let Some(pattern) = rule.headers.iter().find(in_headers) {
             return Some(Bypass::Header(pattern));
         }
+        // Without the bypass, withheld cookies would lock members out of protected files.
+        if rules.static_files && !rules.withhold_cookies {
+            return None;
+        }
+        // Plugins send other formats at the URL of a page, often without `Vary`.
+        if self.config.preset == Some(Preset::Wordpress)
+            && navigation::accepts_other_format(headers)
+        {
+            return Some(Bypass::Format);
+        }
         let pattern = self.session_cookie(headers)?;
         // Ignore cookies that the path's rules strip.
         (!rules.strip_cookies).then_some(Bypass::Cookie(pattern))
@@ -322,6 +359,8 @@ pub enum Bypass<'a> {
     Header(&'a Pattern),
     /// A cookie rule.
     Cookie(&'a Pattern),
+    /// The preset's rule for a request that accepts a format that browsers do not.
+    Format,
 }
 
 impl fmt::Display for Bypass<'_> {
@@ -330,6 +369,7 @@ impl fmt::Display for Bypass<'_> {
             Self::Path(path) => write!(f, "bypass.paths has {path}"),
             Self::Header(name) => write!(f, "bypass.headers has {name}"),
             Self::Cookie(name) => write!(f, "bypass.cookies has {name}"),
+            Self::Format => f.write_str("Accept has a format that browsers do not request"),
         }
     }
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::{
     object::key::Key,
-    purge::NAME_PARAMETER,
+    purge::{CAUSE_PARAMETER, NAME_PARAMETER},
     wire::{PURGES, PurgeRequest, PurgeStatus},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{HeaderMap, StatusCode};
+use settings::path::encoded;
 use tokio::time::{Instant, sleep};
 
 use super::{ControlPlanes, ReadLimits, error_message};
@@ -50,7 +51,8 @@ pub enum SubmitPurgeError {
 
 impl ControlPlanes {
     /// Submits a purge to the first control plane that responds, which waits for the nodes' receipts. If it stalls, the
-    /// purge is also sent to the next one. A purge that both accept is logged only once.
+    /// purge is also sent to the next one. A purge that both accept is logged only once. `cause` is the
+    /// visitor's request behind an automatic purge, and otherwise empty.
     ///
     /// # Errors
     ///
@@ -58,9 +60,14 @@ impl ControlPlanes {
     pub async fn submit_purge(
         &self,
         request: &PurgeRequest,
+        cause: &str,
     ) -> Result<PurgeStatus, SubmitPurgeError> {
         let body = Bytes::from(serde_json::to_vec(request).expect("plain data with text keys"));
-        let resource = format!("{PURGES}?{NAME_PARAMETER}={}", Key(rand::random()));
+        let (name, cause) = (
+            Key(rand::random()),
+            encoded(cause, |byte| byte.is_ascii_alphanumeric()),
+        );
+        let resource = format!("{PURGES}?{NAME_PARAMETER}={name}&{CAUSE_PARAMETER}={cause}");
         let mut last = "no control plane is configured on this node".to_owned();
         let (mut pending, mut others) = (FuturesUnordered::new(), self.bases.iter());
         let mut newest = "";
@@ -169,7 +176,7 @@ mod tests {
         let healthy = accepting(Duration::ZERO).await;
         let begun = Instant::now();
         let planes = planes(&[&silent, &healthy], None);
-        let taken = planes.submit_purge(&PurgeRequest::default()).await;
+        let taken = planes.submit_purge(&PurgeRequest::default(), "").await;
         assert_eq!(taken.map(|status| status.seq), Ok(7));
         assert!(begun.elapsed() < TIMEOUTS.head);
     }
@@ -181,7 +188,7 @@ mod tests {
             accepting(Duration::ZERO).await,
         );
         let planes = planes(&[&waiting, &other], None);
-        let taken = planes.submit_purge(&PurgeRequest::default()).await;
+        let taken = planes.submit_purge(&PurgeRequest::default(), "").await;
         assert_eq!(taken.map(|status| status.seq), Ok(7));
         assert_eq!(other.connections(), 0);
     }
@@ -207,7 +214,7 @@ mod tests {
         };
         let (silent, healthy) = (control(false).await, control(true).await);
         let planes = planes(&[&silent, &healthy], None);
-        let refused = planes.submit_purge(&PurgeRequest::default()).await;
+        let refused = planes.submit_purge(&PurgeRequest::default(), "").await;
         assert!(refused.is_err(), "{refused:?}");
         let [first, second] = [(); 2].map(|()| targets.try_recv().unwrap());
         assert_eq!(first, second);

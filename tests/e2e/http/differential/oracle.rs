@@ -483,6 +483,7 @@ impl Oracle<'_> {
         has_explicit_lifetime(response)
             && (self.has_lifetime(exchange) || says("public"))
             && !(self.site == Site::Nextjs && says("s-maxage"))
+            && !(self.site == Site::Wordpress && self.has_lifetime(exchange))
     }
 
     /// Checks whether a credential may have unlocked the response, and only a guess would share it.
@@ -496,7 +497,9 @@ impl Oracle<'_> {
         let is_file = response.status == 200
             && response.headers.has("last-modified")
             && response.headers.get("content-type") == Some("image/png");
-        let is_guessed = self.is_overridden(response) || !has_explicit_lifetime(response);
+        let is_guessed = self.is_overridden(response)
+            || !has_explicit_lifetime(response)
+            || self.site == Site::Wordpress;
         is_guessed && self.has_lifetime(exchange) && !self.has_permission(exchange) && !is_file
     }
 

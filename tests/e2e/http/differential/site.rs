@@ -127,9 +127,8 @@ impl Site {
 
     /// Returns a visitor's request without the cookies that the origin must not get.
     pub(super) fn without_removed_cookies(self, mut request: Request) -> Request {
-        let withholds = matches!(self, Self::WithholdCookies | Self::Wordpress)
-            && request.method != "POST"
-            && !self.bypasses(&request);
+        let withholds =
+            self == Self::WithholdCookies && request.method != "POST" && !self.bypasses(&request);
         if self == Self::StripCookies || withholds {
             let currency = request.headers.cookie("currency");
             let kept = currency.filter(|_| self.has_currency_in_key());

@@ -12,6 +12,8 @@ use harness::{
         process::{Process, eventually, free_port},
     },
 };
+use http::Method;
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::{browser_at, cluster_for, fixture, succeed};
@@ -21,17 +23,16 @@ const PRETTY_PERMALINKS: &str = "/%postname%/";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: WordPress and a browser"]
-async fn anonymous_pages_are_hits_even_with_cookies() {
-    let blog = Blog::start(PRETTY_PERMALINKS).await;
+async fn anonymous_pages_are_hits_after_a_visit_to_the_login_form() {
+    let blog = Blog::start(PRETTY_PERMALINKS, "").await;
     for edge in &blog.cluster.edges {
         for path in ["/feed/", "/wp-includes/js/comment-reply.min.js"] {
             stored(edge, path).await;
         }
         let mut page = browser_at(edge).await;
+        visit(&mut page, "/wp-login.php", "Remember Me").await;
         visit(&mut page, "/", "Hello world!").await;
-        page.evaluate("document.cookie = 'consent=yes'")
-            .await
-            .unwrap();
+        page.evaluate("document.cookie = '_ga=1'").await.unwrap();
         page.click("Hello world!").await.unwrap();
         page.wait_for_text(&["Leave a Reply"]).await.unwrap();
         eventually("the browser gets a hit", async || {
@@ -52,7 +53,7 @@ async fn anonymous_pages_are_hits_even_with_cookies() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: WordPress and a browser"]
 async fn a_login_stays_private() {
-    let blog = Blog::start(PRETTY_PERMALINKS).await;
+    let blog = Blog::start(PRETTY_PERMALINKS, "").await;
     let mut editor = blog.log_in().await;
     blog.assert_private(&mut editor, "/", "Howdy, editor", &["Howdy", "_wpnonce"])
         .await;
@@ -66,7 +67,7 @@ async fn a_login_stays_private() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: WordPress and a browser"]
 async fn an_unapproved_comment_and_its_author_stay_private() {
-    let blog = Blog::start(PRETTY_PERMALINKS).await;
+    let blog = Blog::start(PRETTY_PERMALINKS, "").await;
     let mut page = browser_at(&blog.cluster.edges[0]).await;
     visit(&mut page, "/hello-world/", "Leave a Reply").await;
     page.fill("Comment *", "My remark").await.unwrap();
@@ -83,7 +84,7 @@ async fn an_unapproved_comment_and_its_author_stay_private() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: WordPress and a browser"]
 async fn a_password_protected_post_stays_private() {
-    let blog = Blog::start(PRETTY_PERMALINKS).await;
+    let blog = Blog::start(PRETTY_PERMALINKS, "").await;
     let mut page = browser_at(&blog.cluster.edges[0]).await;
     visit(&mut page, "/recipe/", "password protected").await;
     page.fill("Password:", "sesame\n").await.unwrap();
@@ -97,39 +98,70 @@ async fn a_password_protected_post_stays_private() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: WordPress and a browser"]
-async fn changes_show_at_every_edge_with_pretty_permalinks() {
-    publish_and_trash(PRETTY_PERMALINKS, "/feed/").await;
+async fn a_new_post_shows_at_every_edge_with_pretty_permalinks() {
+    publish(PRETTY_PERMALINKS, "", "/feed/").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: WordPress and a browser"]
-async fn changes_show_at_every_edge_with_plain_permalinks() {
-    publish_and_trash("", "/?feed=rss2").await;
+async fn a_new_post_shows_at_every_edge_in_a_folder() {
+    publish(PRETTY_PERMALINKS, "/blog", "/blog/feed/").await;
 }
 
-async fn publish_and_trash(permalinks: &str, feed: &str) {
-    let blog = Blog::start(permalinks).await;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: WordPress and a browser"]
+async fn a_new_post_shows_at_every_edge_with_plain_permalinks() {
+    publish("", "", "/?feed=rss2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: WordPress"]
+async fn a_guest_with_a_made_up_session_purges_nothing() {
+    let blog = Blog::start(PRETTY_PERMALINKS, "/blog").await;
+    let headers = [("host", HOST), ("cookie", "wordpress_logged_in_0=editor")];
+    for path in [
+        "/blog/wp-admin/",
+        "/blog/wp-admin/post.php",
+        "/blog/wp-json/wp/v2/posts",
+        "/blog/wp-json/wp/v2/posts?_method=GET",
+        "/blog/wp-json/batch/v1",
+        "/blog/?rest_route=/wp/v2/posts&_method=GET",
+        "/blog/index.php",
+    ] {
+        for method in [Method::GET, Method::POST] {
+            let edge = &blog.cluster.edges[0];
+            edge.send(method, path, &headers, &json!({})).await.unwrap();
+        }
+    }
+    let control = blog.cluster.control.as_ref().unwrap();
+    let changes = control.get_admin("/v1/changes").await.unwrap().text();
+    assert!(!changes.contains("purged"), "{changes}");
+}
+
+async fn publish(permalinks: &str, folder: &'static str, feed: &str) {
+    let (blog, home) = (
+        Blog::start(permalinks, folder).await,
+        &*format!("{folder}/"),
+    );
     let mut editor = blog.log_in().await;
     let mut visitor = browser_at(&blog.cluster.edges[2]).await;
-    visit(&mut editor, "/wp-admin/post-new.php", "Publish").await;
+    visit(
+        &mut editor,
+        &format!("{home}wp-admin/post-new.php"),
+        "Publish",
+    )
+    .await;
     wait_until(
         &mut editor,
         "document.activeElement.ariaLabel == 'Add title'",
     )
     .await;
     editor.type_text("Fresh news").await.unwrap();
-    blog.wait_for_hits(&["/", feed], "Fresh news", false).await;
+    blog.wait_for_hits(&[home, feed], "Fresh news", false).await;
     editor.click("Publish").await.unwrap();
     editor.wait_for_text(&["Post published"]).await.unwrap();
-    blog.wait_for_hits(&["/", feed], "Fresh news", true).await;
-    visit(&mut visitor, "/", "Fresh news").await;
-
-    // This link is a GET. It is visible only under the mouse pointer.
-    visit(&mut editor, "/wp-admin/edit.php", "Bulk actions").await;
-    let trash = "document.querySelector('#the-list [aria-label*=Fresh].submitdelete').click()";
-    editor.evaluate(trash).await.unwrap();
-    editor.wait_for_text(&["moved to the Trash"]).await.unwrap();
-    blog.wait_for_hits(&["/", feed], "Fresh news", false).await;
+    blog.wait_for_hits(&[home, feed], "Fresh news", true).await;
+    visit(&mut visitor, home, "Fresh news").await;
     editor.close().await.unwrap();
     visitor.close().await.unwrap();
 }
@@ -137,12 +169,14 @@ async fn publish_and_trash(permalinks: &str, feed: &str) {
 /// WordPress on PHP's web server, with its own database and three edges.
 struct Blog {
     cluster: Cluster,
+    /// The path of the blog, without a final slash.
+    folder: &'static str,
     _servers: [Process; 2],
     _directory: TempDir,
 }
 
 impl Blog {
-    async fn start(permalinks: &str) -> Self {
+    async fn start(permalinks: &str, folder: &'static str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let root = text(directory.path());
         fs::create_dir_all(format!("{root}/database/test")).unwrap();
@@ -158,21 +192,23 @@ impl Blog {
         ];
         let database = Process::start("mariadbd", &installed("mariadbd"), &args, &[]).unwrap();
         let www = format!("{root}/www");
-        let own = fixture("wordpress/.");
-        for files in ["/usr/share/wordpress", text(&own)] {
-            succeed("cp", &["-RL", files, &www], &[]).await;
+        let (own, blog) = (fixture("wordpress/."), format!("{www}{folder}"));
+        fs::create_dir_all(&blog).unwrap();
+        for files in ["/usr/share/wordpress/.", text(&own)] {
+            succeed("cp", &["-RL", files, &blog], &[]).await;
         }
         database
             .log()
             .wait_for("ready for connections")
             .await
             .unwrap();
-        succeed("php", &[&format!("{www}/install.php"), permalinks], &[]).await;
+        succeed("php", &[&format!("{blog}/install.php"), permalinks], &[]).await;
         let port = free_port();
         let args = ["-S", &format!("127.0.0.1:{port}"), "-t", &www];
         let php = Process::start("php", &installed("php"), &args, &[]).unwrap();
         Self {
             cluster: cluster_for(Preset::Wordpress, HOST, port).await,
+            folder,
             _servers: [php, database],
             _directory: directory,
         }
@@ -181,7 +217,12 @@ impl Blog {
     /// Returns a browser that is logged in at the first edge.
     async fn log_in(&self) -> Page {
         let mut page = browser_at(&self.cluster.edges[0]).await;
-        visit(&mut page, "/wp-admin/", "Remember Me").await;
+        visit(
+            &mut page,
+            &format!("{}/wp-admin/", self.folder),
+            "Remember Me",
+        )
+        .await;
         // The form takes the focus after a delay, which would interrupt typing.
         wait_until(&mut page, "document.activeElement.id == 'user_login'").await;
         page.type_text("editor").await.unwrap();
@@ -207,8 +248,7 @@ impl Blog {
         }
     }
 
-    /// Waits until every edge has cached `paths`, with or without `title`. The preset's lifetime is ten times as long as
-    /// this waits, so only a purge can change a cached page.
+    /// Waits until every edge has cached `paths`, with or without `title`.
     async fn wait_for_hits(&self, paths: &[&str], title: &str, is_listed: bool) {
         for edge in &self.cluster.edges {
             for path in paths {

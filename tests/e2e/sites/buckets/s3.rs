@@ -30,6 +30,7 @@ impl S3 {
             ("MINIO_ROOT_USER", KEY_ID),
             ("MINIO_ROOT_PASSWORD", SECRET),
             ("MINIO_BROWSER", "off"),
+            ("MINIO_DOMAIN", "minio.test"),
             ("MINIO_UPDATE", "off"),
         ];
         let server = Self {
@@ -72,6 +73,34 @@ impl S3 {
         ] {
             garage(line).await.unwrap();
         }
+        Self {
+            url: format!("http://{address}"),
+            _process: process,
+            dir,
+        }
+    }
+
+    /// Starts `rclone serve s3` with these objects.
+    pub(super) async fn rclone(objects: &[(&str, &[u8])]) -> Self {
+        let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+        fs::create_dir(dir.path().join("site")).unwrap();
+        for (name, body) in objects {
+            fs::write(dir.path().join("site").join(name), body).unwrap();
+        }
+        let key = format!("{KEY_ID},{SECRET}");
+        let args = [
+            "serve",
+            "s3",
+            text(dir.path()),
+            "--addr",
+            &address,
+            "--auth-key",
+            &key,
+            "--config",
+            "",
+        ];
+        let process = Process::start("rclone", &program("TESTS_RCLONE"), &args, &[]).unwrap();
+        process.log().wait_for("Starting s3 server").await.unwrap();
         Self {
             url: format!("http://{address}"),
             _process: process,

@@ -395,3 +395,50 @@ async fn an_edge_near_the_bucket_signs_the_requests_that_it_relays() {
     .unwrap();
     conditions_hold_without_the_cache(far).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs MinIO")]
+async fn the_name_of_a_bucket_may_be_in_the_host() {
+    let s3 = S3::minio().await;
+    s3.put("/a", "object").await;
+    let mut site = private_site(&s3, &[("s3 = {", "s3 = { virtual_host = true,")]);
+    site.origins[0].host = Some("site.minio.test".to_owned());
+    let cluster = standalone(site, "").await;
+    assert_eq!(cluster.edges[0].get("/a").await.unwrap().text(), "object");
+}
+
+/// rclone responds to a range request with the part, but with status 200.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: rclone"]
+async fn ranges_from_rclone_do_not_truncate_a_file() {
+    let film = Pattern::new(1, 8 * MIB).bytes();
+    let s3 = S3::rclone(&[("whole.mp4", &film), ("parts.mp4", &film)]).await;
+    let rules = "rule = [{ ttl = '1h' }, { path = '/parts.mp4', range_miss = 'part' }]";
+    let cluster = start(
+        Plan::new(3, EXAMPLE_URL),
+        private_site(&s3, &[]),
+        rules,
+        SECRET,
+    )
+    .await;
+    for path in ["/whole.mp4", "/parts.mp4"] {
+        for (edge, first) in cluster.edges.iter().zip([0, 5_000_000, 100]) {
+            let range = format!("bytes={first}-{}", first + 99);
+            let part = edge.get_with(path, &[("range", &range)]).await.unwrap();
+            assert_eq!(part.status, 206);
+            assert!(part.body == film[first..first + 100], "{path} {range}");
+        }
+        for edge in &cluster.edges {
+            assert!(
+                edge.get(path).await.unwrap().body == film,
+                "{path} at {}",
+                edge.id
+            );
+            assert!(
+                hit(edge, path, &[]).await.body == film,
+                "{path} at {}",
+                edge.id
+            );
+        }
+    }
+}

@@ -32,8 +32,9 @@ pub(super) const CASES: &[Case] = &[
     example(
         "Presets",
         r"
-        GET /silent?utm_source=a | cookie: consent=1           | =200  cached  !>cookie
+        GET /silent?utm_source=a | cookie: _ga=1               | =200  cached
         GET /silent              |                             | ; hit
+        GET /silent              | cookie: cart=1              | !; hit  >cookie: cart=1;
         GET /silent              | cookie: wordpress_logged_in_1=a; b=2 | fwd=bypass  >cookie: wordpress_logged_in_1=a; b=2;
         POST /silent             | cookie: consent=1           | >cookie: consent=1;
         GET /wp-admin/a          |                             | fwd=bypass",
@@ -86,6 +87,9 @@ pub(super) const CASES: &[Case] = &[
         GET /app/gone/1  | | =200  cached  main got GET /app/index.html;
         HEAD /app/gone/2 | | =200
         GET /app/a.js    | | cached  main got GET /app/a.js;
+        GET /app/gone.js | accept: text/html | =200  cached  main got GET /app/index.html;
+        GET /app/gone.js | accept: */* | =404  cached
+        GET /app/gone/1  | accept: */* & sec-fetch-dest: empty | =404
         POST /app/gone/1 | | =404
         GET /gone        | | =404",
     ),
@@ -99,6 +103,9 @@ pub(super) const CASES: &[Case] = &[
         GET /docs/../a       | | =400
         GET /shop/gone       | range: bytes=0-1 | =404  main got GET /missing.html;
         GET /shop/a          | | =200  cached  main got GET /shop/a;
+        GET /sale            | | =410  main got GET /missing.html;
+        GET /help/a          | | =200  cached  main got GET /help/a;
+        GET /help/gone?q     | | =301  cached  <location: /support/gone?q;
         GET /gone            | | =200  cached  main got GET /index.html;",
     ),
     example(

@@ -192,6 +192,11 @@ impl AccessList {
             .filter(|rule| rule.written.action == Action::Signed)
     }
 
+    /// Checks whether any rule's paths include only one of two paths.
+    pub(super) fn tells_apart(&self, one: &PathForms<'_>, other: &PathForms<'_>) -> bool {
+        (self.0.iter()).any(|rule| rule.has_path(one) != rule.has_path(other))
+    }
+
     /// Returns the address lists in files.
     pub(crate) fn files(&self) -> impl Iterator<Item = &AddressFile> {
         self.0.iter().filter_map(|rule| rule.file.as_ref())

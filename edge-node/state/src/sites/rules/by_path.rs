@@ -194,6 +194,18 @@ impl PathSettings {
             || overrides.any(|rule| rule.source == RuleSource::Preset);
         // Next.js sends `s-maxage` with every static page, including those that its middleware protects.
         rules.s_maxage_is_guess = site.preset == Some(Preset::Nextjs);
+        // Any plugin may personalise a page by its own cookie, whatever lifetime the web server adds.
+        rules.is_for_guests = site.preset == Some(Preset::Wordpress) || rules.static_files;
+        if site.preset == Some(Preset::App) && rules.ttl_max.is_zero() {
+            // The owner's own lifetime for a path takes precedence over the preset's limit.
+            let own = for_cache
+                .iter()
+                .filter(|rule| rule.source != RuleSource::Preset);
+            let mut lifetimes = own.map(|rule| &rule.written);
+            let lifetime =
+                lifetimes.find_map(|rule| rule.ttl_max.or(rule.ttl_override).or(rule.ttl));
+            rules.ttl_max = lifetime.map_or(rules.ttl_max, |lifetime| lifetime.0);
+        }
         Arc::new(Self {
             rules: Arc::new(rules),
             headers,
@@ -256,6 +268,7 @@ fn cache_rules(site: &Site, rules: &[&PathRule], honour_client: bool) -> Rules {
             .unwrap_or(defaults.fill_whole),
         strip_cookies: flag(|r| r.strip_cookies).unwrap_or(defaults.strip_cookies),
         withhold_cookies: flag(|r| r.withhold_cookies).unwrap_or(defaults.withhold_cookies),
+        static_files: flag(|r| r.static_files).unwrap_or(defaults.static_files),
         compression: site.compression.clone(),
         ..Rules::default()
     }

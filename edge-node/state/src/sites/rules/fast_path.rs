@@ -87,6 +87,7 @@ impl FastPathScope {
             range_miss: _,
             purge_from: _,
             blocked_by: _,
+            redirect_existing: _,
         } = site;
         let has_no_rules = *key == KeyRule::default()
             && *bypass == BypassRule::default()

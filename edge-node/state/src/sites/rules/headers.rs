@@ -97,7 +97,7 @@ impl HeaderRules {
     }
 
     /// Makes the changes to a response that are the same for all requests. Doing so twice changes nothing more.
-    pub fn edit_response(&self, status: StatusCode, headers: &mut HeaderMap) {
+    pub fn edit_response(&self, status: StatusCode, is_fallback: bool, headers: &mut HeaderMap) {
         if !self.cors.is_empty() {
             headers.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
             match self.cors == ["*"] {
@@ -111,8 +111,11 @@ impl HeaderRules {
         }
         for (name, edit) in &self.response {
             match edit {
-                // Browsers must not keep an error as long as the file that it replaces.
+                // Browsers must not keep an error or a fallback as long as the file that it replaces.
                 _ if name == header::CACHE_CONTROL && status.as_u16() >= 400 => {}
+                Edit::Set(_) if name == header::CACHE_CONTROL && is_fallback => {
+                    set(headers, name, HeaderValue::from_static("no-cache"));
+                }
                 Edit::Set(value) => set(headers, name, value.clone()),
                 Edit::Fill(_) if is_additive(name) => {}
                 Edit::Remove | Edit::Fill(_) => drop(headers.remove(name)),

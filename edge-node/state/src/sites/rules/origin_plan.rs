@@ -6,19 +6,35 @@ use std::{net::IpAddr, sync::Arc};
 use cluster::site::{
     Site,
     path_pattern::DecodedPath,
-    redirects::{RedirectKind, RequestUrl},
+    preset::Preset,
+    redirects::{Redirect, RedirectKind, RequestUrl},
 };
-use http::{HeaderName, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 
 use super::{
     CompiledSite,
     access::{AccessRequest, Checks, Substitute, Verdict},
-    by_path::CompiledRule,
+    by_path::{CompiledRule, PathSettings},
+    navigation::has_extension,
     path::PathForms,
 };
 
 /// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
 pub const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
+
+/// The `Cache-Control` of a permanent redirect that an edge makes. Browsers would otherwise keep it for ever,
+/// although the site may change it, or one day have no certificate.
+const PERMANENT_REDIRECT: HeaderValue = HeaderValue::from_static("max-age=3600");
+
+/// Returns the headers of a redirect that an edge makes, or `None` if `location` is not a valid header value.
+pub fn redirect_headers(status: StatusCode, location: String) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::from_iter([(header::LOCATION, location.try_into().ok()?)]);
+    if matches!(status.as_u16(), 301 | 308) {
+        headers.insert(header::CACHE_CONTROL, PERMANENT_REDIRECT);
+    }
+    headers.insert(header::CONTENT_LENGTH, 0.into());
+    Some(headers)
+}
 
 /// How a URL is fetched.
 #[derive(Debug)]
@@ -27,7 +43,18 @@ pub struct OriginPlan {
     pub site: Arc<Site>,
     /// The target to request instead of the visitor's.
     pub target: Option<OriginTarget>,
-    /// The target to request if the origin responds with 404.
+    /// The path after a rewrite, without the index file.
+    pub(super) rewritten: Option<String>,
+    /// The HTML file to request first if the origin responds with 404: `/about.html` for `/about`.
+    pub page: Option<OriginTarget>,
+    /// Whether `page` has access rules of its own. Visitors are then redirected to it, because an edge of 0.2.0 would not
+    /// apply them to a copy under another URL.
+    pub is_page_restricted: bool,
+    /// The index file whose existence then makes the path a directory: `/about/index.html` for `/about`.
+    pub directory: Option<OriginTarget>,
+    /// The redirect that replaces a 404.
+    pub redirect: Option<Redirect>,
+    /// The target to request if the origin has none of these.
     pub fallback: Option<OriginTarget>,
 }
 
@@ -36,8 +63,8 @@ pub struct OriginPlan {
 pub struct OriginTarget {
     /// The path and query.
     pub uri: Uri,
-    /// Whether the page is served with the status 404.
-    pub is_not_found: bool,
+    /// The error status with which the page is served, if any.
+    pub status: Option<StatusCode>,
     /// The target as it is written, with its placeholders; `/` for an index file.
     pub template: Arc<str>,
 }
@@ -45,7 +72,7 @@ pub struct OriginTarget {
 /// An [`OriginTarget`] with its placeholders filled, but without the index file and the visitor's query.
 struct FilledTarget {
     target: String,
-    is_not_found: bool,
+    status: Option<StatusCode>,
     template: Arc<str>,
 }
 
@@ -54,58 +81,76 @@ impl CompiledSite {
     /// rewrites, or if the rewritten path leaves its directory.
     pub fn origin_plan(&self, url: RequestUrl<'_>, query: Option<&str>) -> Option<OriginPlan> {
         let path = self.path_forms(url.path.as_bytes());
-        let agrees = |sets: fn(&CompiledRule) -> bool| {
+        if path.is_too_long || self.is_ambiguous(&path) {
+            return None;
+        }
+        let settings = self.settings(&path);
+        let index = settings.first(|rule| rule.written.index.as_deref());
+        let (index, line) = (index.unwrap_or_default(), self.redirects.find(url));
+        // A line of the redirects comes before the rules.
+        let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
+            let of_line = line.as_ref().filter(|line| line.kind == kind);
+            (of_line.map(FilledTarget::of_line))
+                .or_else(|| FilledTarget::of_rule(&settings, template, url.path))
+        };
+        let rewrite = choose(RedirectKind::Rewrite, |rule| &rule.written.rewrite);
+        let rewritten = rewrite.as_ref().and_then(|to| to.target.split('?').next());
+        let rewritten = rewritten.map(str::to_owned);
+        let target = match rewrite {
+            Some(rewrite) if climbs(&rewrite.target) => return None,
+            None if index.is_empty() || !url.path.ends_with('/') => None,
+            None => Some(FilledTarget::new(url.path.to_owned(), "/").complete(index, query)?),
+            Some(rewrite) => Some(rewrite.complete(index, query)?),
+        };
+        // An API at other origins keeps its 404s.
+        let api = other_origins(&settings, |rule| rule.written.fallback.is_some());
+        let fallback = choose(RedirectKind::Fallback, |rule| &rule.written.fallback).filter(|to| {
+            let path = DecodedPath::new(to.target.as_bytes());
+            !climbs(&to.target) && api.is_none_or(|rule| rule.pattern.matches(&path))
+        });
+        let has_files = self.config.preset == Some(Preset::Static)
+            && !index.is_empty()
+            && other_origins(&settings, |rule| rule.written.index.is_some()).is_none();
+        let at_origin = rewritten.as_deref().unwrap_or(url.path);
+        let page = has_files.then(|| page_file(at_origin)).flatten();
+        let complete = |path: String| FilledTarget::new(path, "/").complete(index, query);
+        let directory = page.as_ref().filter(|_| !url.path.ends_with('/'));
+        Some(OriginPlan {
+            site: (settings.first(|rule| rule.origins.as_ref()))
+                .unwrap_or(&self.config)
+                .clone(),
+            target,
+            directory: directory.and_then(|_| complete(format!("{at_origin}/"))),
+            is_page_restricted: page.is_some()
+                && [url.path, at_origin]
+                    .into_iter()
+                    .any(|path| self.restricts_page(path)),
+            page: page.and_then(complete),
+            rewritten,
+            redirect: line.filter(|line| line.kind == RedirectKind::RedirectIfMissing),
+            fallback: fallback.and_then(|fallback| fallback.complete(index, query)),
+        })
+    }
+
+    /// Checks whether an access rule tells `path` from its HTML file.
+    fn restricts_page(&self, path: &str) -> bool {
+        let page = format!("{path}.html");
+        let [path, page] = [path, &page].map(|path| self.path_forms(path.as_bytes()));
+        self.access.tells_apart(&path, &page)
+    }
+
+    /// Checks whether the forms of a path select different origins or rewrites.
+    fn is_ambiguous(&self, path: &PathForms<'_>) -> bool {
+        let differs = |sets: fn(&CompiledRule) -> bool| {
             let first = |form| {
                 self.by_path
                     .all()
                     .position(|rule| sets(rule) && rule.pattern.matches(form))
             };
             path.others()
-                .all(|form| first(form) == first(path.canonical()))
+                .any(|form| first(form) != first(path.canonical()))
         };
-        if path.is_too_long
-            || !agrees(|rule| rule.origins.is_some())
-            || !agrees(|rule| rule.written.rewrite.is_some())
-        {
-            return None;
-        }
-        let settings = self.settings(&path);
-        let index = settings
-            .first(|rule| rule.written.index.as_deref())
-            .unwrap_or_default();
-        let line = self.redirects.find(url);
-        // A line of the redirects comes before the rules.
-        let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
-            let line = line.as_ref().filter(|line| line.kind == kind);
-            let of_line = line.map(|line| FilledTarget {
-                target: line.target(None),
-                is_not_found: line.status == StatusCode::NOT_FOUND,
-                template: line.template.clone(),
-            });
-            let of_rule = || {
-                let (rule, target) =
-                    settings.first(|rule| Some((rule, template(rule).as_ref()?)))?;
-                // An empty value turns off that of a less specific rule.
-                let filled = rule.pattern.fill(url.path, target)?;
-                (!target.is_empty()).then(|| FilledTarget::new(filled, target))
-            };
-            of_line.or_else(of_rule)
-        };
-        let target = match choose(RedirectKind::Rewrite, |rule| &rule.written.rewrite) {
-            Some(rewritten) if climbs(&rewritten.target) => return None,
-            None if index.is_empty() || !url.path.ends_with('/') => None,
-            None => Some(FilledTarget::new(url.path.to_owned(), "/").complete(index, query)?),
-            Some(rewritten) => Some(rewritten.complete(index, query)?),
-        };
-        let fallback = choose(RedirectKind::Fallback, |rule| &rule.written.fallback);
-        let fallback = fallback.filter(|fallback| !climbs(&fallback.target));
-        Some(OriginPlan {
-            site: (settings.first(|rule| rule.origins.as_ref()))
-                .unwrap_or(&self.config)
-                .clone(),
-            target,
-            fallback: fallback.and_then(|fallback| fallback.complete(index, query)),
-        })
+        differs(|rule| rule.origins.is_some()) || differs(|rule| rule.written.rewrite.is_some())
     }
 
     /// Applies the access rules to the target that `choose` takes from a request's plan, if there is one.
@@ -137,13 +182,44 @@ impl CompiledSite {
     }
 }
 
+impl OriginTarget {
+    /// Checks whether the target is a page with the status 200, which must not take the place of a script or of data.
+    pub fn is_for_navigations(&self) -> bool {
+        let path = self.uri.path();
+        let is_page = [".html", ".htm", ".php"]
+            .iter()
+            .any(|ending| path.ends_with(ending));
+        self.status.is_none() && (is_page || !has_extension(path))
+    }
+}
+
 impl FilledTarget {
     fn new(target: String, template: &str) -> Self {
         Self {
             target,
-            is_not_found: false,
+            status: None,
             template: template.into(),
         }
+    }
+
+    fn of_line(line: &Redirect) -> Self {
+        Self {
+            target: line.target(None),
+            status: (StatusCode::from_u16(line.status).ok()).filter(StatusCode::is_client_error),
+            template: line.template.clone(),
+        }
+    }
+
+    /// Fills the `template` of the first rule that has one with the parts of `path`.
+    fn of_rule(
+        settings: &PathSettings,
+        template: fn(&CompiledRule) -> &Option<String>,
+        path: &str,
+    ) -> Option<Self> {
+        let (rule, target) = settings.first(|rule| Some((rule, template(rule).as_ref()?)))?;
+        // An empty value turns off that of a less specific rule.
+        let filled = rule.pattern.fill(path, target)?;
+        (!target.is_empty()).then(|| Self::new(filled, target))
     }
 
     /// Completes a target with the `index` file of a directory, and with the visitor's `query` unless it has one.
@@ -155,10 +231,24 @@ impl FilledTarget {
         let uri = [path, index, separator, query.unwrap_or_default()].concat();
         Some(OriginTarget {
             uri: uri.parse().ok()?,
-            is_not_found: self.is_not_found,
+            status: self.status,
             template: self.template,
         })
     }
+}
+
+/// Returns the HTML file that static hosts serve at `path`, if it has no extension.
+pub(super) fn page_file(path: &str) -> Option<String> {
+    (!path.ends_with('/') && !has_extension(path)).then(|| format!("{path}.html"))
+}
+
+/// Returns the rule that gives a path other origins, if it takes precedence over every rule that `sets` a key.
+fn other_origins(
+    settings: &PathSettings,
+    sets: fn(&CompiledRule) -> bool,
+) -> Option<&CompiledRule> {
+    let first = settings.first(|rule| (sets(rule) || rule.origins.is_some()).then_some(rule));
+    first.filter(|rule| !sets(rule))
 }
 
 /// Checks whether a server may find a `..` segment in the path of `target`.

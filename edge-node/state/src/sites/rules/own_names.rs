@@ -179,7 +179,7 @@ impl OriginNames {
     }
 
     /// Checks whether a URL names an origin, for a visitor of host `visited`.
-    fn has(&self, url: &Url<'_>, visited: &str) -> bool {
+    pub(super) fn has(&self, url: &Url<'_>, visited: &str) -> bool {
         self.0.iter().any(|own| {
             let is_address =
                 (url.scheme, url.port) == (own.scheme, own.port) && url.has_host(&own.host);

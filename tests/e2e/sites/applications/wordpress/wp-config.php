@@ -1,10 +1,11 @@
 <?php
 // Replaces Debian's wp-config.php, which reads its settings from /etc/wordpress.
-define('DB_HOST', 'localhost:' . dirname(__DIR__) . '/database.sock');
+preg_match('~^(.*)/www(.*)$~', __DIR__, $place);
+define('DB_HOST', "localhost:$place[1]/database.sock");
 define('DB_NAME', 'test');
 define('DB_USER', 'root');
 define('DB_PASSWORD', '');
-define('WP_HOME', 'http://site.test');
+define('WP_HOME', "http://site.test$place[2]");
 define('WP_SITEURL', WP_HOME);
 define('DISABLE_WP_CRON', true);
 $table_prefix = 'wp_';
