@@ -165,7 +165,7 @@ async fn the_form_sets_cache_rules_by_path_and_by_cookie() {
     page.press("ArrowDown").await.unwrap();
     page.fill("Bypass for cookies", "session").await.unwrap();
     page.fill("Cache by cookies", "language").await.unwrap();
-    page.wait_for_text(&["key.cookies"]).await.unwrap();
+    page.wait_for_text(&["cookies language"]).await.unwrap();
     save(&mut page).await;
 
     let site = saved(control, &token, "api").await;
