@@ -198,6 +198,15 @@ fn purged_content_is_not_served_despite_crashes_and_partitions() {
     assert!(happened.iter().all(|count| *count > 0), "{counts:?}");
 }
 
+/// With this seed, an edge that is unsure of its purge state acknowledges a soft purge during a fill. Disk threads run
+/// in real time, so only about every second run gets that far.
+#[test]
+fn a_request_after_a_soft_purge_does_not_join_an_older_fill() {
+    for _ in 0..3 {
+        run(2_334_629_857, ScenarioKind::Any).unwrap_or_else(|error| panic!("{error:?}"));
+    }
+}
+
 #[test]
 fn partitioned_edges_do_not_extend_each_others_purge_limit() {
     let seed = setting("SIM_SEED").unwrap_or_else(|| rand::random_range(0..1 << 32));

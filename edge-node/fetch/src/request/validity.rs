@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use cache::{Cache, PurgeCheck, Validity, entry::Entry, key};
-use cluster::{object::key::Key, timeouts::Timeouts};
+use cluster::{object::key::Key, purge::Verdict, timeouts::Timeouts};
 use http::{HeaderMap, HeaderValue, header};
 use state::{purges::PurgeSubject, sites::rules::CompiledSite};
 
@@ -76,7 +76,12 @@ impl SiteRequest {
 
     /// Checks whether the known purges allow serving `entry`, which was fetched while this request waited.
     pub(crate) fn is_unpurged(&self, entry: &Entry) -> bool {
-        matches!(self.validity(entry), Validity::Good | Validity::Unsure)
+        // A node that may have missed purges is also unsure of an entry that it knows to be soft-purged.
+        let verdict = || (self.validity.purges).combined_verdict(self.url().named(), entry);
+        match self.validity(entry) {
+            Validity::Unsure => verdict() == Verdict::Valid,
+            validity => validity == Validity::Good,
+        }
     }
 }
 
