@@ -252,7 +252,16 @@ async fn bytes_are_counted_by_the_source_of_each_slice() {
     })
     .await
     .unwrap();
-    // The first and third slices are cached.
+    // Slices are stored in the background. Until then a request joins their fill, which counts as the origin.
+    let question = format!("{PATH}&header=Range:bytes=0-{}", 4 * PIECE - 1);
+    eventually("the first and third slices are stored", async || {
+        let here = edge.explain(&question).await?;
+        let stored = |slice: usize| here["slices"][slice]["stored"]["fresh"] == true;
+        ensure!(stored(0) && stored(2), "{here}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     range(edge, 1, 10, 4 * PIECE - 1).await;
     eventually("bytes are counted by source", async || {
         let here = counted("memory").await + counted("disk").await;
