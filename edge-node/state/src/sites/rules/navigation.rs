@@ -1,4 +1,4 @@
-//! What a request asks for, judged by its path and its `Accept`: a page, a file, or another format. No I/O.
+//! Classifies a request as a page, a file or another format by its path and `Accept` header. No I/O.
 
 use http::{HeaderMap, HeaderValue, header};
 
