@@ -11,6 +11,7 @@ mod store_id;
 pub mod top_k;
 mod trust;
 mod usage;
+pub mod visit;
 
 use std::collections::BTreeMap;
 

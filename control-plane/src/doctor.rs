@@ -7,6 +7,7 @@ mod facts;
 mod format;
 mod names;
 mod rules;
+pub(crate) mod visits;
 pub(crate) mod webhook;
 
 use std::{
@@ -26,9 +27,11 @@ use tokio::{
 use self::format::headline;
 pub(crate) use self::{
     facts::{DiskUse, Facts, Health, MissingPurges, NodeFacts, StoreFacts, UncoveredHosts},
-    names::{NameCache, public_hosts},
+    names::NameCache,
 };
 
+/// The `User-Agent` of visits and webhook requests.
+const USER_AGENT: &str = concat!("skerry-doctor/", env!("CARGO_PKG_VERSION"));
 /// Maximum number of problems in a report. The worst come first.
 const PROBLEMS_MAX: usize = 100;
 /// How long a request waits for a new check: less than the CLI's response timeout.
@@ -114,9 +117,17 @@ impl Doctor {
         self.after(0).await
     }
 
-    /// Requests a new check, and waits for its report; `None` on timeout.
+    /// Requests a new check, and waits for its report. On timeout, returns the report of the check that was already
+    /// running, if any.
     pub(crate) async fn check_now(&self) -> Option<Arc<Report>> {
-        self.after(self.clock.unix_ms()).await
+        let reports = self.follow();
+        let new = self.after(self.clock.unix_ms()).await;
+        new.or_else(|| {
+            reports
+                .has_changed()
+                .ok()?
+                .then(|| reports.borrow().clone())
+        })
     }
 
     async fn after(&self, started_ms: u64) -> Option<Arc<Report>> {

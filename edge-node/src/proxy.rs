@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cache::{Filler, Source, deliver::cache_status::Fwd};
+use cluster::wire::visit;
 use fetch::{Fetcher, SiteRequest, add_server_timing};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
@@ -169,6 +170,9 @@ impl Proxy {
         request: Request<RequestBody>,
         connection: &Connection,
     ) -> Response<Payload> {
+        if let Some(is_own) = visit::is_from_cluster(&request, self.state.access.secret.as_ref()) {
+            return Box::pin(self.respond_to_visit(request, connection, is_own)).await;
+        }
         let is_head = request.method() == Method::HEAD;
         let mut in_flight = self.start_accounting(&request, connection);
         let mut response = self.dispatch(request, connection, &mut in_flight).await;

@@ -12,5 +12,6 @@ mod released_configs;
 pub(crate) mod reload;
 mod rolling_upgrade;
 mod usage;
+mod visits;
 mod web;
 mod webhook;

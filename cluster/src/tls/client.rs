@@ -259,7 +259,7 @@ impl ResolvesClientCert for ClientCertResolver {
 }
 
 /// The reason why a handshake with a server failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HandshakeFailure {
     /// The certificate is not signed by a trusted CA; usually it is self-signed.
     UnknownIssuer,

@@ -1,16 +1,17 @@
 //! `GET /v1/problems`: the problems that the last check of the [doctor](crate::doctor) found in the cluster.
 //! `GET /v1/doctor` runs a new check, and also reports what was checked.
 
+mod outside;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
 
 use axum::{Json, extract::State, http::StatusCode};
 use cluster::{
-    certificate::{names::is_public, split_restriction},
+    certificate::split_restriction,
     membership::node::{NodeId, Role},
     site::Site,
     wire::{ALL_ORIGINS, HEALTH, Machine, NodeStatus},
@@ -25,14 +26,13 @@ use crate::{
     certificates::{needs::uncovered, upload::foreign_name},
     doctor::{
         DiskUse, Facts, Health, MissingPurges, NameCache, NodeFacts, Problem, Report, StoreFacts,
-        UncoveredHosts, public_hosts,
+        UncoveredHosts, visits::Rounds,
     },
     nodes::{
         dns::command::Command,
         edge_client::query::{EdgeQuery, QueryError, QueryResult},
         topology::{Topology, reachable_hosts},
     },
-    sites::snapshot::Snapshot,
 };
 
 /// The API path that runs a new check.
@@ -76,14 +76,15 @@ fn timeout_error() -> ApiError {
 
 /// Checks the cluster periodically and on request, until the future is dropped.
 pub(crate) async fn run_checks(app: Arc<App>) {
-    let mut names = NameCache::new(app.edges.net.clone());
+    let mut names = NameCache::new(app.edges.net.clone(), app.dns.clone());
+    let mut rounds = Rounds::default();
     let mut next = Instant::now() + FIRST_CHECK_DELAY;
     loop {
         tokio::select! {
             () = app.doctor.check_requested() => {}
             () = sleep_until(next) => {}
         }
-        let facts = Box::pin(gather_facts(&app, &mut names)).await;
+        let facts = Box::pin(gather_facts(&app, &mut names, &mut rounds)).await;
         let judging = app.clone();
         // With thousands of sites, this would block a runtime thread for too long. It fails only during shutdown.
         let _ = blocking(move || judging.doctor.publish(facts)).await;
@@ -92,19 +93,13 @@ pub(crate) async fn run_checks(app: Arc<App>) {
     }
 }
 
-async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
+async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds) -> Facts {
     let now_ms = app.clock.unix_ms();
     let sites = app.sites.snapshot();
-    let report = app.doctor.follow().borrow().clone();
-    let suspect_names = report.problems.iter();
-    let suspect_names: BTreeSet<_> = suspect_names
-        .filter_map(|problem| problem.id.strip_prefix("dns-"))
-        .collect();
-    let wanted = wanted_names(&sites, &app.topology());
-    let (delegation, healths, addresses) = tokio::join!(
+    let (delegation, healths, (addresses, visits)) = tokio::join!(
         Box::pin(super::dns::check_delegation(app)),
         healths(app),
-        names.find(wanted, |name| suspect_names.contains(name))
+        Box::pin(outside::check(app, names, rounds))
     );
     let certificates = certificates::statuses(app).await;
     let usage = app.usage.clone();
@@ -146,6 +141,7 @@ async fn gather_facts(app: &App, names: &mut NameCache) -> Facts {
         public_api: (app.config.api.public_read).then_some(app.config.listen.http),
         store: store_facts(app),
         addresses,
+        visits,
         zone: zone(app),
         dns_problems: delegation.problems,
         dns_command_error: app.dns.command.as_ref().and_then(Command::error),
@@ -172,23 +168,6 @@ fn any_host(sites: &[Arc<Site>]) -> &str {
     let mut hosts = sites.iter().flat_map(|site| &site.hosts);
     let host = hosts.find(|host| !host.contains('*'));
     host.map_or("", String::as_str)
-}
-
-/// Returns the DNS names to resolve: the public hosts of sites and origins, and the nodes' names for comparison.
-fn wanted_names(sites: &Snapshot, topology: &Topology) -> BTreeSet<String> {
-    let sites = sites.map().sites();
-    let hosts = sites.iter().flat_map(|site| public_hosts(site));
-    let mut wanted: BTreeSet<String> = hosts.cloned().collect();
-    if !wanted.is_empty() {
-        let example = any_host(sites);
-        let nodes = topology.live_nodes();
-        let hosts = nodes.flat_map(|placed| reachable_hosts(placed.node, example));
-        wanted.extend(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
-    }
-    let origins = sites.iter().flat_map(|site| site.all_origins());
-    let origins = origins.filter_map(|origin| Some(origin.address()?.0));
-    wanted.extend(origins.filter(|host| is_public(host)));
-    wanted
 }
 
 fn nodes(

@@ -22,7 +22,7 @@ use cluster::{
         names::AUTO,
     },
     site::normal_host,
-    wire::RankedEdge,
+    wire::{RankedEdge, visit},
 };
 use runtime::forwarded::{self, Scheme};
 use tracing::debug;
@@ -94,6 +94,9 @@ fn redirect(
         return Err(SteeringError::NoSites);
     }
     let selected = map.select(host).ok_or(SteeringError::UnknownHost)?;
+    if visit::is_from_cluster(request, Some(&app.config.secret)) == Some(true) {
+        return Ok([(visit::HEADER, visit::SAME_CLUSTER)].into_response());
+    }
 
     let client = forwarded::read(socket.ip(), request.headers(), &app.config.trust_forwarded);
     let is_https = client

@@ -14,11 +14,17 @@ use cluster::{
     },
 };
 
-use super::format::count;
+use super::{
+    format::{count, list},
+    visits::{Fault, Outcome},
+};
 use crate::{
     nodes::{dns::delegation::DnsProblem, misbehaviour_reports::Reports},
     store::Database,
 };
+
+/// Maximum number of addresses that are named as not visited.
+const UNVISITED_SHOWN_MAX: usize = 3;
 
 /// The state of the cluster at one check.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +69,8 @@ pub(crate) struct Facts {
     pub store: StoreFacts,
     /// The addresses of host names; an empty set if a name does not resolve. Names that are missing here are unknown.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The results of the last round of visits.
+    pub visits: Vec<Outcome>,
     /// The zone that is delegated to the edges.
     pub zone: Option<String>,
     /// The problems with steering by DNS.
@@ -177,6 +185,13 @@ impl Facts {
         }
     }
 
+    /// Returns the addresses of the live nodes with this role.
+    pub(super) fn node_addresses(&self, role: Role) -> BTreeSet<IpAddr> {
+        let nodes = self.nodes.iter().filter(|node| node.status.role == role);
+        let hosts = nodes.flat_map(|node| &node.hosts);
+        hosts.flat_map(|host| self.addresses_of(host)).collect()
+    }
+
     /// Lists what was checked, for a report without problems.
     pub(super) fn checked(&self) -> Vec<String> {
         let edges = self.edges().count();
@@ -215,6 +230,23 @@ impl Facts {
         match resolved.count() {
             0 => {}
             hosts => all.push(format!("the DNS of {}", count(hosts, "host"))),
+        }
+        if !self.visits.is_empty() {
+            all.push(format!(
+                "{} from the outside",
+                count(self.visits.len(), "visit")
+            ));
+        }
+        let unvisited = self
+            .visits
+            .iter()
+            .filter(|one| one.fault == Some(Fault::NoRoute));
+        let unvisited = BTreeSet::from_iter(unvisited.map(|one| one.visit.address));
+        if !unvisited.is_empty() {
+            let addresses = list(unvisited, UNVISITED_SHOWN_MAX);
+            all.push(format!(
+                "not {addresses}, to which this machine has no route"
+            ));
         }
         all
     }

@@ -3,43 +3,50 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
+    io,
     net::IpAddr,
     sync::Arc,
     time::Duration,
 };
 
-use cluster::{certificate::names::is_public, site::Site};
+use cluster::certificate::names::is_public;
 use runtime::net::Net;
+use steering::dns::client::Rtype;
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout_at},
 };
+
+use crate::nodes::dns::Dns;
 
 /// Maximum number of concurrent lookups. A hung lookup keeps its slot until the resolver gives up.
 const LOOKUPS_MAX: usize = 16;
 /// Maximum number of cached names.
 const NAMES_MAX: usize = 20_000;
 /// How long a check waits for lookups.
-const LOOKUP_WAIT: Duration = Duration::from_secs(3);
-/// How long a result is cached. A host with a problem is resolved again at each check, so that a fix is noticed.
+const LOOKUP_WAIT: Duration = Duration::from_secs(2);
+/// How long a result is cached. Hosts are also resolved again before they are visited.
 const TTL: Duration = Duration::from_secs(600);
 
-/// The addresses of a name; empty if it does not resolve.
+/// The addresses of a name; empty if it has none, although the resolver works.
 type Addresses = BTreeSet<IpAddr>;
 
 /// A caching resolver.
 pub(crate) struct NameCache {
     net: Arc<dyn Net>,
-    cached: HashMap<String, (Addresses, Instant)>,
+    dns: Dns,
+    /// The results; `None` for a name of which nothing is known.
+    cached: HashMap<String, (Option<Addresses>, Instant)>,
     pending: HashSet<String>,
-    lookups: JoinSet<(String, Addresses)>,
+    lookups: JoinSet<(String, Option<Addresses>)>,
 }
 
 impl NameCache {
     /// Creates a resolver with an empty cache.
-    pub(crate) fn new(net: Arc<dyn Net>) -> Self {
+    pub(crate) fn new(net: Arc<dyn Net>, dns: Dns) -> Self {
         Self {
             net,
+            dns,
             cached: HashMap::new(),
             pending: HashSet::new(),
             lookups: JoinSet::new(),
@@ -47,7 +54,7 @@ impl NameCache {
     }
 
     /// Returns the addresses of those names that are cached or resolve quickly. Names for which `needs_refresh` returns
-    /// true are resolved again.
+    /// true are resolved again, before all others.
     pub(crate) async fn find(
         &mut self,
         names: BTreeSet<String>,
@@ -60,13 +67,16 @@ impl NameCache {
         };
         let due = names.iter().take(NAMES_MAX).filter(is_due);
         let mut due: VecDeque<String> = due.cloned().collect();
+        due.make_contiguous()
+            .sort_by_cached_key(|name| !needs_refresh(name));
         let until = Instant::now() + LOOKUP_WAIT;
         loop {
             while self.lookups.len() < LOOKUPS_MAX
                 && let Some(name) = due.pop_front()
             {
                 if self.pending.insert(name.clone()) {
-                    self.lookups.spawn(look_up(self.net.clone(), name));
+                    let lookup = look_up(self.net.clone(), self.dns.clone(), name.clone());
+                    self.lookups.spawn(async move { (name, lookup.await) });
                 }
             }
             let Ok(Some(found)) = timeout_at(until, self.lookups.join_next()).await else {
@@ -75,34 +85,60 @@ impl NameCache {
             let (name, addresses) = found.expect("a lookup neither panics nor is aborted");
             self.pending.remove(&name);
             if names.contains(&name) {
+                // A name that once resolved has lost its records, or its name servers.
+                let was_known = matches!(self.cached.get(&name), Some((Some(_), _)));
+                let addresses = addresses.or_else(|| was_known.then(Addresses::new));
                 self.cached.insert(name, (addresses, Instant::now()));
             }
         }
         let cached = self.cached.iter();
-        let cached = cached.map(|(name, (addresses, _))| (name.clone(), addresses.clone()));
+        let cached =
+            cached.filter_map(|(name, (addresses, _))| Some((name.clone(), addresses.clone()?)));
         cached.collect()
     }
 }
 
 runtime::debug_by_name!(NameCache);
 
-async fn look_up(net: Arc<dyn Net>, name: String) -> (String, Addresses) {
-    // The resolver needs a port, but it does not matter which.
-    let found = net.resolve(&format!("{name}:0")).await.unwrap_or_default();
-    let addresses = found.iter().map(|address| address.ip().to_canonical());
-    (name, addresses.collect())
+/// Resolves a name. Returns `None` if the resolver fails, or if the name is made up, as in a trial.
+async fn look_up(net: Arc<dyn Net>, dns: Dns, name: String) -> Option<Addresses> {
+    let found = match dns.has_own_resolver {
+        true => dns.resolver.addresses(&name).await,
+        false => system_addresses(&*net, &name).await,
+    };
+    match found {
+        Ok(addresses) if !addresses.is_empty() => Some(addresses),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Some(Addresses::new()),
+        // The C library's error does not say whether the name or the resolver is at fault.
+        _ => {
+            let zone = dns.resolver.lookup(domain(&name), Rtype::SOA).await.ok()?;
+            let exists = is_public(&name) || !zone.is_empty();
+            (exists && !is_example(&name)).then(Addresses::new)
+        }
+    }
 }
 
-/// Returns the hosts of a site that are public DNS names.
-pub(crate) fn public_hosts(site: &Site) -> impl Iterator<Item = &String> {
-    site.hosts.iter().filter(|host| is_public(host))
+async fn system_addresses(net: &dyn Net, name: &str) -> io::Result<Addresses> {
+    // The resolver needs a port, but it does not matter which.
+    let found = net.resolve(&format!("{name}:0")).await?;
+    Ok(found.iter().map(|at| at.ip().to_canonical()).collect())
+}
+
+/// Returns the last two labels of a name.
+fn domain(name: &str) -> &str {
+    let dot = name.rmatch_indices('.').nth(1);
+    dot.map_or(name, |(at, _)| &name[at + 1..])
+}
+
+/// Checks whether a name is reserved for examples (RFC 2606 §3).
+pub(super) fn is_example(name: &str) -> bool {
+    matches!(domain(name), "example.com" | "example.net" | "example.org")
 }
 
 #[cfg(test)]
 mod tests {
     use std::{
         future::pending,
-        io,
         net::SocketAddr,
         sync::atomic::{AtomicUsize, Ordering::Relaxed},
     };
@@ -143,7 +179,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lookups_are_cached_and_repeated_when_in_doubt() {
         let resolver = Arc::new(Resolver::default());
-        let mut names = NameCache::new(resolver.clone());
+        let mut names = NameCache::new(resolver.clone(), Dns::new(None, &[]));
         let wanted: BTreeSet<String> = (0..40)
             .map(|n| format!("host-{n}"))
             .chain(["none".to_owned(), "slow".to_owned()])

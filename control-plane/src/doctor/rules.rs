@@ -7,6 +7,7 @@ mod misbehaviour_reports;
 mod names;
 mod nodes;
 mod sites;
+mod visits;
 
 use cluster::membership::node::Role;
 
@@ -105,7 +106,9 @@ const RULES: &[Rule] = &[
     sites::address_files,
     sites::origins,
     sites::certificates,
-    names::dns,
+    visits::unresolved,
+    visits::foreign_addresses,
+    visits::failed_visits,
     names::zone,
     names::steering,
 ];

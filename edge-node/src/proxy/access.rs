@@ -41,7 +41,7 @@ const LOGIN_FAILURES: Rate = Rate {
 pub(crate) struct AccessControl {
     limiter: Limiter,
     passwords: Passwords,
-    secret: Option<ClusterSecret>,
+    pub(super) secret: Option<ClusterSecret>,
     /// The key for challenges on a standalone node.
     own_key: [u8; 32],
 }

@@ -9,6 +9,7 @@ mod plain_http;
 pub(super) mod purge_methods;
 mod rules;
 mod untrusted;
+mod visit;
 
 use cache::policy;
 use cluster::{certificate::acme::acme_challenge_token, site::https::PlainHttp};

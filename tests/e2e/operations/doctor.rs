@@ -1,15 +1,10 @@
 //! `doctor` finds nothing in a healthy cluster, and reports each problem with its fix. Also covers the control
 //! plane's event stream, `/v1/explain` and change log.
 
-use std::{fs, io, net::SocketAddr, sync::Arc};
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use async_trait::async_trait;
 use cluster::certificate::authority::Authority;
-use control_plane::{
-    config::ConfigFile,
-    control::{Control, Environment},
-};
 use harness::{
     clients::client::Client,
     doubles::origin::{MockResponse, Origin},
@@ -21,10 +16,7 @@ use harness::{
 use http::Method;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use runtime::{
-    clock::Clock,
-    net::{BoxStream, Datagrams, Listener, Net, SystemNet},
-};
+use runtime::clock::Clock;
 use serde_json::{Value, json};
 use tokio::{
     net::{TcpListener, TcpSocket},
@@ -277,85 +269,6 @@ async fn a_full_disk_is_reported_with_its_fix() {
     })
     .await
     .unwrap();
-}
-
-/// The system network, with a resolver that knows two names.
-struct FixedResolver;
-
-#[async_trait]
-impl Net for FixedResolver {
-    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn Listener>> {
-        SystemNet.listen(at).await
-    }
-
-    async fn connect(&self, to: &str) -> io::Result<BoxStream> {
-        SystemNet.connect(to).await
-    }
-
-    async fn datagrams(&self, at: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
-        SystemNet.datagrams(at).await
-    }
-
-    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        match name {
-            "here.example.com:0" => Ok(vec![([127, 0, 0, 1], 0).into()]),
-            "moved.example.com:0" => Ok(vec![([203, 0, 113, 7], 0).into()]),
-            address => match address.parse() {
-                Ok(address) => Ok(vec![address]),
-                Err(_) => Err(io::ErrorKind::NotFound.into()),
-            },
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_host_name_that_does_not_point_to_an_edge_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let secret = dir.path().join("secret");
-    fs::write(&secret, cluster::crypto::secret::generate()).unwrap();
-    let sites = "
-        [listen]
-        http = '127.0.0.1:0'
-        gossip = '127.0.0.1:0'
-        steer = '127.0.0.1:0'
-        [[site]]
-        name = 'shop'
-        hosts = ['here.example.com', 'moved.example.com']
-        origins = ['http://127.0.0.1:9']";
-    let mut file: ConfigFile = toml::from_str(sites).unwrap();
-    file.node.data_dir = dir.path().join("data");
-    file.cluster.secret_file = Some(secret);
-    let environment = Environment {
-        net: Arc::new(FixedResolver),
-        clock: Clock::system(),
-        timeouts: Default::default(),
-    };
-    let control = Control::build(file.check("control").unwrap(), environment);
-    let control = control.await.unwrap();
-    let doctor = format!("http://{}/v1/doctor", control.http_addr());
-    let running = tokio::spawn(control.run(std::future::pending()));
-    let client = Client::new();
-    eventually("doctor reports both problems", async || {
-        let report = client.get(&doctor).await?.json()?;
-        let problems = report["problems"].as_array().context("no report")?;
-        ensure!(problems.len() == 2, "{report}");
-        ensure!(
-            problems[0]["what"] == "No edge is alive, so no visitors are served",
-            "{report}"
-        );
-        let what = "moved.example.com points to 203.0.113.7, which is not an edge";
-        ensure!(problems[1]["what"] == what, "{report}");
-        ensure!(problems[1]["kind"] == "warn", "{report}");
-        let then = problems[1]["then"].as_str().unwrap_or_default();
-        ensure!(
-            then.starts_with("Point its A and AAAA records to"),
-            "{report}"
-        );
-        Ok(())
-    })
-    .await
-    .unwrap();
-    running.abort();
 }
 
 /// Reads a stream until it has contained all of `expected`.

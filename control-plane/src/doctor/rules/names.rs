@@ -1,14 +1,6 @@
-//! Rules about DNS: where it sends visitors, and whether edges have names to which visitors can be steered. No I/O.
-//!
-//! Edges behind a load balancer may know only their private addresses. So an address counts as foreign only if it is
-//! known how visitors reach the nodes: an edge has a public address, or some site's host resolves to a node.
+//! Rules about steering: the delegated zone, and whether edges have names to which visitors can be redirected. No I/O.
 
-use std::{collections::BTreeSet, net::IpAddr};
-
-use cluster::{
-    membership::node::Role,
-    site::{Site, private_origins::PrivateOrigins},
-};
+use cluster::membership::node::Role;
 
 use super::Finding;
 use crate::{
@@ -16,58 +8,8 @@ use crate::{
     nodes::steer::identifies_site,
 };
 
-/// Maximum number of addresses or edges named in one message.
+/// Maximum number of edges named in one message.
 const SHOWN_MAX: usize = 3;
-
-/// A host of a site, and its addresses.
-type Host<'a> = (&'a Site, &'a str, &'a BTreeSet<IpAddr>);
-
-pub(super) fn dns(facts: &Facts) -> Vec<Finding> {
-    let ours = addresses(facts, |_| true);
-    let edges = addresses(facts, |role| role == Role::Edge);
-    let hosts = hosts(facts);
-    let is_public = |address: &IpAddr| PrivateOrigins::All(false).allow_address(*address).is_ok();
-    let is_judged = |is_ipv6: bool| {
-        let is_same_family = |address: &&IpAddr| address.is_ipv6() == is_ipv6;
-        let targets = hosts.iter().flat_map(|(.., addresses)| *addresses);
-        edges.iter().filter(is_same_family).any(is_public)
-            || targets
-                .filter(is_same_family)
-                .any(|address| ours.contains(address))
-    };
-    let judged = [false, true].map(is_judged);
-    let is_foreign = |address: &&IpAddr| {
-        let is_judged = judged[usize::from(address.is_ipv6())];
-        is_judged && !ours.contains(*address)
-    };
-    let resolves = hosts.iter().any(|(.., addresses)| !addresses.is_empty());
-    let found = hosts.iter().filter_map(|(site, host, addresses)| {
-        let foreign: Vec<_> = addresses.iter().filter(is_foreign).collect();
-        let here: Vec<_> = edges.iter().filter(|address| is_public(address)).collect();
-        let fix = match (&facts.zone, here.is_empty()) {
-            (Some(_), _) => format!("Add the records that `control-plane dns --site {}` prints", site.name),
-            (None, true) => "Point its A and AAAA records to the edges".to_owned(),
-            (None, false) => format!("Point its A and AAAA records to {}", list(here, SHOWN_MAX)),
-        };
-        let (summary, hint) = match foreign.is_empty() {
-            // If nothing resolves, the resolver of this machine is to blame.
-            true if addresses.is_empty() && resolves => (
-                format!("{host} has no address"),
-                format!("{fix}, or remove the host from the site."),
-            ),
-            true => return None,
-            false => (
-                format!("{host} points to {}, which is not an edge", list(foreign, SHOWN_MAX)),
-                format!(
-                    "{fix}. If this is a proxy or a load balancer in front of the edges, ignore this warning."
-                ),
-            ),
-        };
-        let finding = Finding::new(format!("dns-{host}"), Severity::Warn, summary, hint);
-        Some(finding.of_site(&site.name))
-    });
-    found.collect()
-}
 
 /// Reports the problems with the delegated zone, and with the owner's command.
 pub(super) fn zone(facts: &Facts) -> Vec<Finding> {
@@ -92,11 +34,10 @@ pub(super) fn zone(facts: &Facts) -> Vec<Finding> {
 
 /// Finds edges to which visitors cannot be redirected. Applies only if visitors arrive at control planes.
 pub(super) fn steering(facts: &Facts) -> Vec<Finding> {
-    let edges = addresses(facts, |role| role == Role::Edge);
-    let controls = addresses(facts, |role| role == Role::Control);
-    let mut targets = hosts(facts)
-        .into_iter()
-        .flat_map(|(.., addresses)| addresses);
+    let edges = facts.node_addresses(Role::Edge);
+    let controls = facts.node_addresses(Role::Control);
+    let hosts = facts.sites.iter().flat_map(|site| &site.hosts);
+    let mut targets = hosts.filter_map(|host| facts.addresses.get(host)).flatten();
     let points_to_control =
         targets.any(|address| controls.contains(address) && !edges.contains(address));
     if !points_to_control && !facts.lacks_names {
@@ -129,28 +70,11 @@ pub(super) fn steering(facts: &Facts) -> Vec<Finding> {
     }]
 }
 
-/// Returns the addresses of live nodes with these roles.
-fn addresses(facts: &Facts, roles: impl Fn(Role) -> bool) -> BTreeSet<IpAddr> {
-    let nodes = facts.nodes.iter();
-    let nodes = nodes.filter(|node| node.status.alive && roles(node.status.role));
-    let hosts = nodes.flat_map(|node| &node.hosts);
-    hosts.flat_map(|host| facts.addresses_of(host)).collect()
-}
-
-/// Returns the site hosts that were looked up.
-fn hosts(facts: &Facts) -> Vec<Host<'_>> {
-    let sites = facts.sites.iter().map(|site| &**site);
-    let hosts = sites.flat_map(|site| site.hosts.iter().map(move |host| (site, host)));
-    let found = hosts.filter_map(|(site, host)| {
-        let addresses = facts.addresses.get(host)?;
-        Some((site, host.as_str(), addresses))
-    });
-    found.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use cluster::site::Site;
 
     use super::{
         super::tests::{healthy, run_rule},
@@ -172,58 +96,6 @@ mod tests {
             }
         }
         facts
-    }
-
-    #[test]
-    fn a_host_that_points_elsewhere_is_reported_if_the_public_addresses_are_known() {
-        let edge = ("edge-1.example.net", &["198.51.100.1"][..]);
-        let inner = ("edge-1.example.net", &["10.0.0.1"][..]);
-        for (names, expected) in [
-            (&[edge, ("a.example.com", &["198.51.100.1"])][..], &[][..]),
-            (
-                &[edge, ("a.example.com", &["203.0.113.7"])],
-                &["a.example.com points to 203.0.113.7, which is not an edge"],
-            ),
-            // No node has a known IPv6 address, so the site's IPv6 address is not reported.
-            (
-                &[edge, ("a.example.com", &["198.51.100.1", "2001:db8::7"])],
-                &[],
-            ),
-            // The host may resolve to a load balancer, so it is not reported.
-            (&[inner, ("a.example.com", &["203.0.113.7"])], &[]),
-            (
-                &[
-                    inner,
-                    ("a.example.com", &["203.0.113.7"]),
-                    ("b.example.com", &["10.0.0.1"]),
-                ],
-                &["a.example.com points to 203.0.113.7, which is not an edge"],
-            ),
-            // The host may resolve to a load balancer, so it is not reported, even if a control plane has a public
-            // address.
-            (
-                &[
-                    inner,
-                    ("control-1.example.net", &["198.51.100.9"]),
-                    ("a.example.com", &["203.0.113.7"]),
-                ],
-                &[],
-            ),
-            // No name resolves, so the resolver is at fault and no host is reported.
-            (&[("a.example.com", &[]), ("b.example.com", &[])], &[]),
-            (
-                &[
-                    edge,
-                    ("a.example.com", &[]),
-                    ("b.example.com", &["198.51.100.1"]),
-                ],
-                &["a.example.com has no address"],
-            ),
-        ] {
-            let found = dns(&resolved(names));
-            let found: Vec<_> = found.iter().map(|one| &*one.summary).collect();
-            assert_eq!(found, expected, "{names:?}");
-        }
     }
 
     #[test]

@@ -7,12 +7,11 @@ use cache::{headers::number, policy};
 use cluster::{
     membership::node::NodeId,
     site::privacy::{ClientAddress, Privacy},
+    wire::visit::loop_member,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header};
 use serve::visitor::Scheme;
 
-/// This CDN's name in `CDN-Loop` (RFC 8586).
-const CDN_ID: &str = "geo-cdn";
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -84,10 +83,6 @@ pub fn is_loop(headers: &HeaderMap, me: &NodeId) -> bool {
 /// Adds this node to `CDN-Loop`.
 pub fn join_loop(headers: &mut HeaderMap, me: &NodeId) {
     append_to_list(headers, CDN_LOOP, loop_member(me));
-}
-
-fn loop_member(me: &NodeId) -> String {
-    [CDN_ID, "; node=", me.as_str()].concat()
 }
 
 /// Removes the headers that the site hides from its origin; see [`hop_client`] for the client's address.

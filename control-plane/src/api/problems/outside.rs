@@ -1,0 +1,129 @@
+//! Gathers the facts that visitors see: the addresses of the sites' hosts, and the responses from there.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use cluster::{
+    certificate::names::is_public,
+    membership::node::{NodeInfo, Role},
+    tls::client::Connector,
+    wire::visit::cluster_id,
+};
+
+use super::any_host;
+use crate::{
+    api::App,
+    doctor::{
+        NameCache,
+        visits::{Client, Outcome, Rounds, Targets, Visit, visited_name},
+    },
+    nodes::topology::reachable_hosts,
+};
+
+/// The addresses of host names.
+type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
+
+/// Resolves the names of sites, nodes and origins, and visits the hosts whose turn it is.
+pub(super) async fn check(
+    app: &Arc<App>,
+    names: &mut NameCache,
+    rounds: &mut Rounds,
+) -> (Addresses, Vec<Outcome>) {
+    let (snapshot, topology) = (app.sites.snapshot(), app.topology());
+    let sites = snapshot.map().sites();
+    let hosts = sites.iter().flat_map(|site| &site.hosts);
+    let mut wanted: BTreeSet<_> = hosts.filter_map(|host| visited_name(host)).collect();
+    let chosen = rounds.next_hosts(&wanted, topology.live_edges().count());
+    if !wanted.is_empty() {
+        let nodes = topology.live_nodes();
+        let hosts = nodes.flat_map(|placed| reachable_hosts(placed.node, any_host(sites)));
+        wanted.extend(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
+    }
+    let origins = sites.iter().flat_map(|site| site.all_origins());
+    let origins = origins.filter_map(|origin| Some(origin.address()?.0));
+    wanted.extend(origins.filter(|host| is_public(host)));
+    let report = app.doctor.follow().borrow().clone();
+    let reported = report
+        .problems
+        .iter()
+        .filter_map(|one| one.id.strip_prefix("dns-"));
+    let due: BTreeSet<_> = reported.chain(chosen.iter().map(String::as_str)).collect();
+    let addresses = names.find(wanted, |name| due.contains(name)).await;
+    let (app, resolved) = (app.clone(), addresses.clone());
+    let prepare = move || {
+        let visits = targets(&app, resolved).plan(&chosen);
+        (client(&app, &visits), visits)
+    };
+    (addresses, rounds.run(prepare).await)
+}
+
+fn targets(app: &App, addresses: Addresses) -> Targets {
+    let (sites, topology) = (app.sites.snapshot().map().sites().to_vec(), app.topology());
+    let example = any_host(&sites);
+    let with_addresses = |node: &NodeInfo| {
+        let mut hosts = reachable_hosts(node, example);
+        // A URL such as `http://{host}:8081` does not say where the node is.
+        hosts.remove(example);
+        let resolved = hosts
+            .iter()
+            .filter_map(|host| addresses.get(host))
+            .flatten();
+        let literal = hosts.iter().filter_map(|host| host.parse().ok());
+        (
+            Arc::new(node.clone()),
+            literal.chain(resolved.copied()).collect(),
+        )
+    };
+    let nodes = topology.live_nodes().map(|placed| placed.node);
+    let mut nodes: Vec<_> = nodes.map(with_addresses).collect();
+    nodes.sort_by_key(|(node, _)| node.role != Role::Edge);
+    Targets {
+        sites,
+        addresses,
+        nodes,
+        has_zone: app.certificates.snapshot().zone().is_some(),
+        steer_port: app.config.listen.steer.port(),
+    }
+}
+
+/// Creates the client for these visits. Blocks.
+fn client(app: &App, visits: &[Visit]) -> Client {
+    let (certificates, topology) = (app.certificates.snapshot(), app.topology());
+    let root = certificates.internal_ca().map_or("", |ca| &ca.root);
+    let parent = |name: &str| {
+        name.split_once('.')
+            .map(|(_, parent)| format!("*.{parent}"))
+    };
+    let hosts = visits
+        .iter()
+        .filter(|visit| visit.is_https)
+        .map(|visit| &visit.host);
+    let names = hosts
+        .clone()
+        .filter_map(|host| parent(host))
+        .chain(hosts.cloned());
+    let mut own_chains: HashMap<_, _> = names.map(|name| (name, String::new())).collect();
+    // No browser trusts the test CA of Let's Encrypt.
+    for (_, stored) in certificates
+        .all()
+        .filter(|(_, one)| !one.issuer.contains("(STAGING)"))
+    {
+        for name in &stored.names {
+            if let Some(pem) = own_chains.get_mut(name) {
+                pem.extend([&stored.chain, "\n", root, "\n"]);
+            }
+        }
+    }
+    let public = (!own_chains.is_empty()).then(|| Connector::new(None));
+    Client {
+        net: app.edges.net.clone(),
+        cluster_id: cluster_id(&app.config.secret),
+        edges: topology.nodes().map(|(node, _)| node.id.clone()).collect(),
+        public: public.and_then(Result::ok),
+        own_chains,
+        now_s: app.clock.unix_ms() / 1_000,
+    }
+}
