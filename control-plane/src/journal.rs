@@ -18,7 +18,7 @@ use cluster::{
     site::hidden::{HIDDEN, HIDDEN_KEYS},
     wire::SiteDifference,
 };
-use runtime::sync::locked;
+use runtime::{conditions::Condition, sync::locked};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -190,6 +190,7 @@ impl Journal {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {ADD_TIMEOUT:?}"),
         };
+        Condition::Drop.occur("a journal entry", &reason);
         warn!(
             reason,
             "cannot write a journal entry; the change may be missing from the journal"

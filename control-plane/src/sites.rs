@@ -188,6 +188,7 @@ impl Sites {
             Some(own) => Ok(stored.adopt(own)),
             None => stored.compile(&self.private, self.snapshot()).await,
         };
+        runtime::conditions::Condition::Apply.set("the new sites", built.as_ref().err());
         match built {
             Ok(snapshot) => {
                 let (version, count) = (snapshot.version(), snapshot.map().sites().len());

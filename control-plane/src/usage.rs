@@ -24,7 +24,7 @@ use cluster::{
     membership::node::NodeId,
     wire::{Machine, Summaries, SummariesAck, Summary, Traffic},
 };
-use runtime::clock::Clock;
+use runtime::{clock::Clock, conditions::Condition};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 use tracing::{info, warn};
 
@@ -215,7 +215,9 @@ impl Usage {
         loop {
             let into_minute = Duration::from_millis(self.0.clock.unix_ms() % ms_of(1));
             sleep(Duration::from_millis(ms_of(1)) - into_minute + WRITE_DELAY).await;
-            match self.flush(false).await {
+            let written = self.flush(false).await;
+            Condition::Write.set("usage records", written.as_ref().err());
+            match written {
                 Ok(()) if is_logged => {
                     info!("usage records are being written to disk again");
                     is_logged = false;

@@ -22,7 +22,7 @@ use cluster::{
     membership::node::{NodeId, Phase},
     wire::{WarmBatch, WarmState, WarmStatus},
 };
-use runtime::{clock::Clock, sync::locked};
+use runtime::{clock::Clock, conditions::Condition, sync::locked};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
@@ -228,6 +228,7 @@ impl Warming {
         let records: Vec<_> = locked(&self.0.jobs).values().cloned().collect();
         for record in records {
             if let Err(error) = self.save(&record).await {
+                Condition::Write.occur("warming jobs", &error);
                 warn!(id = record.job.id, %error, "cannot save the progress of a warming job");
             }
         }

@@ -133,6 +133,7 @@ impl Admin {
                 .take(HEALTH_PROBLEMS_MAX)
                 .collect(),
             refused_links: self.links.as_ref().map_or_else(Vec::new, Links::refusals),
+            conditions: runtime::conditions::active(),
             stores: self.stores(),
         }
     }

@@ -31,7 +31,7 @@ use cluster::{
     tls::Identity,
     wire::{StoreId, Zone},
 };
-use runtime::{clock::Clock, log_limit::LogLimit, net::Net, sync::locked};
+use runtime::{clock::Clock, conditions::Condition, log_limit::LogLimit, net::Net, sync::locked};
 use serde::{Deserialize, Serialize};
 use state::{metrics::Metrics, sites::Sites};
 use tokio::{
@@ -451,6 +451,8 @@ impl Shared {
         for file in &mut files {
             has_changed |= file.refresh(force);
         }
+        let problem = files.iter().find_map(|file| file.problem(self.now_s()));
+        Condition::Reload.set("a certificate", problem);
         let mut sources = self.sources();
         // A configuration reload may have changed the list of certificate files while they were read.
         let is_same = sources.files.len() == files.len()

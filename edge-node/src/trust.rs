@@ -35,7 +35,7 @@ use cluster::{
     wire::{QuarantinedNode, Trust},
 };
 use futures_util::future::join_all;
-use runtime::{clock::Clock, net::Net, process::json_file};
+use runtime::{clock::Clock, conditions::Condition, net::Net, process::json_file};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
@@ -283,6 +283,7 @@ impl TrustState {
                     "the cluster secret is missing from the data directory and cannot be rewritten"
                 );
             }
+            Condition::Write.set("the cluster secret", reason.as_ref());
             logged = reason;
         }
     }

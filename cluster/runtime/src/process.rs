@@ -24,7 +24,9 @@ use tokio::{
     sync::watch,
 };
 use tracing::{info, warn};
-use tracing_subscriber::{EnvFilter, util::SubscriberInitExt};
+use tracing_subscriber::{EnvFilter, layer::SubscriberExt as _, util::SubscriberInitExt};
+
+use crate::conditions::Conditions;
 
 /// Default log filter for the HTTP/2 library, which warns about individual frames and would let a client flood the log.
 /// A configured filter that names `h2` overrides this.
@@ -54,9 +56,10 @@ pub fn init_telemetry(filter: &str, variable: &str, json: bool) -> Result<(), Te
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal() && allows_color);
     let installed = if json {
-        base.json().flatten_event(true).finish().try_init()
+        let log = base.json().flatten_event(true).finish();
+        log.with(Conditions::default()).try_init()
     } else {
-        base.finish().try_init()
+        base.finish().with(Conditions::default()).try_init()
     };
     installed.map_err(|e| TelemetryError::Installed(e.to_string()))
 }

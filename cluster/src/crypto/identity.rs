@@ -9,7 +9,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Verifier as _, VerifyingKey};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ED25519};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
-use runtime::debug_by_name;
+use runtime::{conditions::Condition, debug_by_name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -154,6 +154,7 @@ impl NodeKey {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         match Self::open(dir) {
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+                Condition::Write.set("the node key", Some(&error));
                 warn!(%error, "cannot save the node key; a new one will be generated at the next start");
                 Ok(Self::generate())
             }

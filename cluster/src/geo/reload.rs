@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use runtime::conditions::Condition;
 use tokio::{task::spawn_blocking, time::sleep};
 use tracing::{info, warn};
 
@@ -20,6 +21,7 @@ pub async fn reload_periodically(
         sleep(CHECK_INTERVAL).await;
         match spawn_blocking(renew.clone()).await {
             Ok(Ok(renewed)) => {
+                Condition::Reload.end("the geo database");
                 (last, logged) = (None, None);
                 if let Some(database) = renewed {
                     info!(database, "geo database reloaded");
@@ -29,6 +31,7 @@ pub async fn reload_periodically(
                 let error = Some(error.to_string());
                 // Warn only when the error repeats: at the first check, the file may still have been incomplete.
                 if error == last && error != logged {
+                    Condition::Reload.set("the geo database", error.as_ref());
                     warn!(
                         error,
                         "the new geo database cannot be used; keeping the previous one"

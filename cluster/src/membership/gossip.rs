@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat,
 };
-use runtime::debug_by_name;
+use runtime::{conditions::Condition, debug_by_name};
 use tokio::time::timeout;
 use tracing::error;
 
@@ -61,6 +61,7 @@ impl Gossip {
     /// Waits until gossip stops, and logs an error if it failed.
     pub(super) async fn log_failure(self) {
         if let Err(reason) = self.0.termination_watcher().await {
+            Condition::Run.set("gossip", Some(&reason));
             error!(%reason, "gossip has stopped; the view of the cluster is frozen");
         }
     }

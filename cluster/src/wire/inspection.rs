@@ -47,6 +47,8 @@ pub struct EdgeHealth {
     pub address_files: Vec<AddressFileProblem>,
     /// The connections with other nodes that the edge refused in the last ten minutes; at most [`HEALTH_PROBLEMS_MAX`].
     pub refused_links: Vec<RefusedLink>,
+    /// The conditions in which the edge keeps old state or drops work.
+    pub conditions: Vec<runtime::conditions::ActiveCondition>,
     /// The stores that the edge's sites, certificates and untrusted nodes come from.
     pub stores: Vec<super::StoreId>,
 }

@@ -174,6 +174,7 @@ impl Keyring {
         let mut next = tokio::time::Instant::now();
         loop {
             if let Err(error) = self.apply_reset(dir).await {
+                runtime::conditions::Condition::Run.occur("the token reset", &error);
                 error!(%error, "cannot apply the token reset; will retry");
             }
             next += RESET_POLL_INTERVAL;

@@ -140,6 +140,7 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
         access_mistakes: sites.iter().filter_map(mistake).collect(),
         public_api: (app.config.api.public_read).then_some(app.config.listen.http),
         store: store_facts(app),
+        conditions: runtime::conditions::active(),
         addresses,
         visits,
         zone: zone(app),

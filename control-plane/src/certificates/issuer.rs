@@ -179,6 +179,7 @@ impl Issuer {
                 match self.account(term).await {
                     Ok(own) => drop(key.send_replace(Some(own))),
                     Err(error) => {
+                        runtime::conditions::Condition::Run.occur("certificate orders", &error);
                         warn!(%error, "cannot order certificates: the ACME account key is not available");
                         sleep(RETRY_DELAY).await;
                         continue;
@@ -330,6 +331,7 @@ impl Issuer {
                 match self.issue_internal(term, &due).await {
                     Ok(()) => continue,
                     Err(error) => {
+                        runtime::conditions::Condition::Run.occur("the internal CA", &error);
                         warn!(%error, "cannot issue certificates from the internal CA");
                         pause = RETRY_DELAY;
                     }

@@ -5,6 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster::crypto::secret::ClusterSecret;
+use runtime::conditions::Condition;
 use tokio::{task::spawn_blocking, time::sleep};
 use tracing::warn;
 
@@ -43,7 +44,9 @@ pub(super) async fn monitor(
         let is_there = renewed.is_ok();
         store.check_files(renewed.err()).await;
         if lacks_files && is_there {
-            match rewrite_files(&warming, &secret).await {
+            let written = rewrite_files(&warming, &secret).await;
+            Condition::Write.set("its new data directory", written.as_ref().err());
+            match written {
                 Ok(()) => (lacks_files, is_logged) = (false, false),
                 // The failure to rewrite the files was already logged; the next check retries.
                 Err(_) if is_logged => {}

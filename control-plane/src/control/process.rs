@@ -8,6 +8,7 @@ use anyhow::Context;
 use cluster::timeouts::Timeouts;
 use runtime::{
     clock::Clock,
+    conditions::{self, Condition},
     process::{
         Shutdown, SignalStream, error_chain,
         handover::Step,
@@ -141,7 +142,7 @@ impl Process {
                 () = self.reloads.next() => {
                     notify::reloading();
                     if let Some(reason) = store.embedded_write_error() {
-                        error!(reason, "reload failed; keeping the current configuration");
+                        reload_failed(&reason);
                     } else if let Some(loaded) = self.reload_file().await {
                         return (ShutdownMode::Replaced, StopReason::Reload(loaded));
                     }
@@ -153,7 +154,9 @@ impl Process {
 
     /// Builds a control plane with the new configuration, and rolls back to the current one if that fails.
     async fn reload(&mut self, (file, mut config): LoadedConfig) -> Result<Control, StartError> {
+        conditions::end_all();
         if config.data_dir != self.config.data_dir {
+            Condition::Restart.set("its configuration", Some("node.data_dir"));
             warn!(key = "node.data_dir", "this change needs a restart");
             config.data_dir.clone_from(&self.config.data_dir);
         }
@@ -165,6 +168,7 @@ impl Process {
                 Ok(control)
             }
             Err(error) => {
+                lifecycle::report_reload(Some(&error.to_string()));
                 error!(%error, "reload failed; keeping the current configuration");
                 self.build(&self.config, RESUME_TRIES).await
             }
@@ -189,8 +193,7 @@ impl Process {
         match read.await {
             Ok(loaded) => Some(loaded),
             Err(error) => {
-                let reason = error_chain(&error);
-                error!(reason, "reload failed; keeping the current configuration");
+                reload_failed(&error_chain(&error));
                 None
             }
         }
@@ -214,6 +217,11 @@ impl Process {
             };
         }
     }
+}
+
+fn reload_failed(reason: &str) {
+    lifecycle::report_reload(Some(reason));
+    error!(reason, "reload failed; keeping the current configuration");
 }
 
 /// Checks that etcd is usable with this configuration. The embedded store is checked by `Store::embedded_write_error`.

@@ -67,6 +67,8 @@ pub(crate) struct Facts {
     /// The address of the API, if reading needs no token.
     pub public_api: Option<SocketAddr>,
     pub store: StoreFacts,
+    /// The conditions in which this control plane keeps old state or drops work.
+    pub conditions: Vec<runtime::conditions::ActiveCondition>,
     /// The addresses of host names; an empty set if a name does not resolve. Names that are missing here are unknown.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The results of the last round of visits.

@@ -1,6 +1,7 @@
 //! The rules of the [doctor](super): each finds one kind of problem. No I/O.
 
 mod access;
+mod conditions;
 mod links;
 mod machines;
 mod misbehaviour_reports;
@@ -89,6 +90,7 @@ const RULES: &[Rule] = &[
     access::public_api,
     access::certificates,
     access::mistakes,
+    conditions::active,
     links::plain,
     links::refused,
     links::left_behind,

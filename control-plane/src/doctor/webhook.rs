@@ -7,14 +7,14 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{anyhow, ensure};
-use axum::http::{Request, header};
+use axum::http::{Request, StatusCode, header};
 use bytes::Bytes;
 use cluster::{
     http_client::{Client, ClientLimits},
     membership::node::{NodeId, Role},
     tls::client::Connector,
 };
-use runtime::{net::Net, process::json_file};
+use runtime::{conditions::Condition, net::Net, process::json_file};
 use serde::Serialize;
 use tokio::{
     sync::watch,
@@ -23,7 +23,7 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{Problem, Report, Severity};
+use super::{Problem, Report, Severity, USER_AGENT};
 use crate::{
     config::{Webhook, WebhookFormat},
     nodes::topology::Topology,
@@ -33,6 +33,12 @@ use crate::{
 pub(crate) const FILE: &str = "webhook.json";
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait after a 429 response, and the wait if the response names no time.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+/// Maximum size of a chat message: Discord's limit.
+const MESSAGE_BYTES_MAX: usize = 2_000;
+/// The subject of the condition that reports failed requests.
+const SUBJECT: &str = "the webhook";
 /// Time after a start in which reports are ignored, because not all nodes are known yet.
 const START_DELAY: Duration = Duration::from_secs(10);
 
@@ -72,20 +78,43 @@ impl Announcer {
         let mut announced: Announced = read.ok().flatten().unwrap_or_default();
         sleep(START_DELAY).await;
         reports.mark_unchanged();
+        let mut failure = None;
         while reports.changed().await.is_ok() {
             let report = reports.borrow_and_update().clone();
-            for event in events(&announced, &report.problems) {
-                if let Err(error) = self.announce(event, &mut announced).await {
-                    warn!(%error, "cannot notify webhook.url; trying again after the next check");
-                    break;
-                }
+            let mut events = events(&announced, &report.problems);
+            // The webhook's own failure is sent only if no other message can show that it works again.
+            if failure.is_none() || events.len() > 1 {
+                events.retain(|one| {
+                    one.status == Status::Resolved || !one.problem.what.ends_with(SUBJECT)
+                });
+            }
+            if !events.is_empty() {
+                failure = self.announce_all(events, &mut announced).await;
+                Condition::Notify.set(SUBJECT, failure.as_ref());
             }
         }
     }
 
+    /// Announces events, and returns the last failure. A refused message does not hold up the others.
+    async fn announce_all(&self, events: Vec<Event>, announced: &mut Announced) -> Option<String> {
+        let mut failure = None;
+        for event in events {
+            let Err(error) = self.announce(event, announced).await else {
+                continue;
+            };
+            warn!(%error, "cannot notify webhook.url; trying again after the next check");
+            failure = Some(error.to_string());
+            let status = error.downcast_ref::<StatusCode>();
+            if status.is_none_or(|status| *status == StatusCode::TOO_MANY_REQUESTS) {
+                break;
+            }
+        }
+        failure
+    }
+
     async fn announce(&self, event: Event, announced: &mut Announced) -> anyhow::Result<()> {
         if self.is_responsible(&event.problem) {
-            timeout(REQUEST_TIMEOUT, self.send(&event)).await??;
+            self.send(&event).await?;
         }
         match event.status {
             Status::Firing => announced.insert(event.problem.id.clone(), event.problem),
@@ -106,6 +135,7 @@ impl Announcer {
         problem.place.as_deref() == Some(self.me.as_str()) || planes.all(|node| node.id >= self.me)
     }
 
+    /// Sends an event, and once more after a 429. If the receiver refuses it, the error is the status code.
     async fn send(&self, event: &Event) -> anyhow::Result<()> {
         let tls = match self.webhook.url.scheme_str() {
             Some("https") => Some(
@@ -116,10 +146,20 @@ impl Announcer {
             _ => None,
         };
         let client = Client::new(self.net.clone(), tls, ClientLimits::default());
-        let response = client.send(request(&self.webhook, event)?).await;
-        let response = response.map_err(|error| anyhow!("{}", error.root_cause()))?;
-        let status = response.status();
-        ensure!(status.is_success(), "it responded with {status}");
+        let post = || async {
+            let sending = client.send(request(&self.webhook, event)?);
+            let response = timeout(REQUEST_TIMEOUT, sending).await?;
+            response.map_err(|error| anyhow!("{}", error.root_cause()))
+        };
+        let mut response = post().await?;
+        if response.status() == StatusCode::TOO_MANY_REQUESTS {
+            let value = response.headers().get(header::RETRY_AFTER);
+            let seconds = value.and_then(|value| value.to_str().ok()?.parse().ok());
+            let wait = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+            sleep(wait.unwrap_or(Duration::MAX).min(RETRY_AFTER_MAX)).await;
+            response = post().await?;
+        }
+        ensure!(response.status().is_success(), response.status());
         Ok(())
     }
 }
@@ -148,17 +188,27 @@ fn request(webhook: &Webhook, event: &Event) -> anyhow::Result<Request<Bytes>> {
         (_, Severity::Warn) => ("CDN warning", "default", format!("{what}.\n{then}")),
         (_, Severity::Bad) => ("CDN problem", "high", format!("{what}.\n{then}")),
     };
-    let request = Request::post(&webhook.url);
+    // A zero-width space keeps chat services from reading `@all` or `<!channel>` as a mention.
+    let mut chat = format!("{title}: {text}").replace('@', "@\u{200b}");
+    let request = Request::post(&webhook.url).header(header::USER_AGENT, USER_AGENT);
     let json = "application/json";
     let (request, content_type, body) = match webhook.format {
-        WebhookFormat::Json => (request, json, serde_json::to_string(event)?),
+        WebhookFormat::Json => {
+            chat = chat.replace("<!", "<\u{200b}!");
+            chat.truncate(chat.floor_char_boundary(MESSAGE_BYTES_MAX));
+            // Discord reads `content`, and Mattermost reads `text`.
+            let mut body = serde_json::to_value(event)?;
+            (body["content"], body["text"]) = (chat.clone().into(), chat.into());
+            body["allowed_mentions"] = serde_json::json!({ "parse": [] });
+            (request, json, body.to_string())
+        }
         WebhookFormat::Slack => {
             // Slack would read `<!channel>` or `<url|text>` as markup.
-            let text = text
+            let text = chat
                 .replace('&', "&amp;")
                 .replace('<', "&lt;")
                 .replace('>', "&gt;");
-            let message = serde_json::json!({ "text": format!("{title}: {text}") });
+            let message = serde_json::json!({ "text": text });
             (request, json, message.to_string())
         }
         WebhookFormat::Ntfy => {
@@ -215,16 +265,30 @@ mod tests {
     }
 
     #[test]
+    fn the_default_format_has_the_problem_and_a_short_chat_message_without_mentions() {
+        let mut problem = problem("a", Severity::Bad);
+        problem.then = format!("@everyone {}", "é".repeat(MESSAGE_BYTES_MAX));
+        let (status, format) = (Status::Firing, WebhookFormat::Json);
+        let url = "http://example.com/".parse().unwrap();
+        let event = Event { status, problem };
+        let request = request(&Webhook { url, format }, &event).unwrap();
+        assert_eq!(request.headers()[header::USER_AGENT], USER_AGENT);
+        let body: serde_json::Value = serde_json::from_slice(request.body()).unwrap();
+        assert!(body["status"] == "firing" && body["then"] == event.problem.then);
+        for key in ["content", "text"] {
+            let text = body[key].as_str().unwrap();
+            assert!(text.contains("is down") && text.len() <= MESSAGE_BYTES_MAX);
+            assert!(!text.contains("@everyone") && !text.contains("<!"));
+        }
+    }
+
+    #[test]
     fn each_webhook_format_escapes_the_message_correctly() {
         let event = Event {
             status: Status::Firing,
             problem: problem("a", Severity::Bad),
         };
         for (format, expected) in [
-            (
-                WebhookFormat::Json,
-                r#"{"status":"firing","id":"a","kind":"bad","#,
-            ),
             (
                 WebhookFormat::Slack,
                 r#"{"text":"CDN problem: &lt;!channel&gt; is down.\nStart it."}"#,

@@ -1,8 +1,9 @@
 //! Keeps an in-memory copy of a key prefix up to date: loads it, watches the store, applies each commit, and starts
 //! again when the watch ends.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
+use runtime::conditions::Condition;
 use tokio::{sync::watch, time::timeout};
 
 use super::{Change, Store, StoreError, Watch, WatchEvent};
@@ -19,7 +20,7 @@ pub(crate) trait Mirror {
     /// Working state that lasts for one watch.
     type State;
     /// An error that ends the watch.
-    type Error: From<StoreError>;
+    type Error: From<StoreError> + Display;
 
     /// Loads the items. Also returns the revision to watch from.
     async fn load(&self) -> Result<(Self::State, u64), Self::Error>;
@@ -52,9 +53,10 @@ pub(crate) trait Mirror {
 }
 
 /// Keeps `mirror` up to date until the future is dropped.
-pub(crate) async fn run(store: Store, mut mirror: impl Mirror) {
+pub(crate) async fn run<M: Mirror>(store: Store, mut mirror: M) {
     loop {
         let error = watch_until_reset(&store, &mirror).await.err();
+        Condition::Fetch.set(M::KEY_PREFIX, error.as_ref());
         mirror.recover(error).await;
     }
 }
@@ -63,6 +65,7 @@ async fn watch_until_reset<M: Mirror>(store: &Store, mirror: &M) -> Result<(), M
     let (mut state, from) = mirror.load().await?;
     let mut watch = store.watch(M::KEY_PREFIX, from).await?;
     mirror.start(&mut state).await?;
+    Condition::Fetch.end(M::KEY_PREFIX);
     loop {
         let WatchEvent::Commit { revision, changes } = mirror.next(&mut state, &mut watch).await?
         else {

@@ -15,6 +15,8 @@ pub(super) struct PemFile {
     /// The state of the files when they were last read, even if that failed.
     stamps: [Option<FileStamp>; 2],
     pub(super) certificate: Certificate,
+    /// The reason why the files could not be used when they were last read.
+    error: Option<String>,
 }
 
 /// File metadata used to detect changes.
@@ -39,6 +41,7 @@ impl PemFile {
             section,
             stamps,
             certificate,
+            error: None,
         })
     }
 
@@ -46,6 +49,13 @@ impl PemFile {
     pub(super) fn warning(&self) -> Option<String> {
         let problem = self.certificate.chain_problem()?;
         Some(format!("{}: {problem}", self.section.cert.display()))
+    }
+
+    /// Returns the reason why the certificate in use is out of date.
+    pub(super) fn problem(&self, now_s: u64) -> Option<String> {
+        let has_expired = self.certificate.not_after_s() <= now_s;
+        let expired = has_expired.then(|| format!("{} has expired", self.section.cert.display()));
+        self.error.clone().or(expired)
     }
 
     /// Logs why clients may reject the chain.
@@ -63,7 +73,9 @@ impl PemFile {
         }
         self.stamps = stamps;
         let cert = self.section.cert.display();
-        match read(&self.section) {
+        let read = read(&self.section);
+        self.error = read.as_ref().err().cloned();
+        match read {
             Ok(new) if new.chain() == self.certificate.chain() => false,
             Ok(new) => {
                 info!(%cert, names = ?new.names(), valid_until_s = new.not_after_s(), "certificate reloaded");

@@ -7,7 +7,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use cluster::{crypto::secret::ClusterSecret, membership::Membership};
-use runtime::process::reload::Changes;
+use runtime::{conditions::Condition, process::reload::Changes};
 use serve::{FloodProtection, visitor::TrustedProxies};
 use state::sites::{Sites, public_endpoints::PublicEndpoints};
 use tokio::task::spawn_blocking;
@@ -156,7 +156,9 @@ impl ReloadHandle {
 pub(crate) async fn apply_secret(used: &ClusterSecret, read: &ClusterSecret, data_dir: &Path) {
     let (used, read, data_dir) = (used.clone(), read.clone(), data_dir.to_owned());
     let taking = spawn_blocking(move || used.reload(&read, &data_dir)).await;
+    Condition::Reload.end("the cluster secret");
     if let Ok(Err(error)) = taking {
+        Condition::Reload.set("the cluster secret", Some(&error));
         warn!(%error, "cannot apply the new cluster secret; keeping the current one");
     }
 }

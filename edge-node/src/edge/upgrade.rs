@@ -4,12 +4,15 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use runtime::process::{
-    Shutdown, SignalStream, error_chain,
-    handover::Step,
-    lifecycle::{self, RESUME_TRIES},
-    notify,
-    sockets::{self, ActivatedSocket, Sockets},
+use runtime::{
+    conditions::Condition,
+    process::{
+        Shutdown, SignalStream, error_chain,
+        handover::Step,
+        lifecycle::{self, RESUME_TRIES},
+        notify,
+        sockets::{self, ActivatedSocket, Sockets},
+    },
 };
 use serve::handover::HandoverListener;
 use tokio::{
@@ -175,7 +178,11 @@ async fn reload(
             Ok(loaded) => {
                 let changed = loaded.changes_since(&current).applied;
                 info!(?changed, "configuration reloaded");
-                for key in loaded.changes_since(&started).needs_restart {
+                lifecycle::report_reload(None);
+                let keys = loaded.changes_since(&started).needs_restart;
+                let pending = (!keys.is_empty()).then(|| keys.join(", "));
+                Condition::Restart.set("its configuration", pending);
+                for key in keys {
                     warn!(
                         key,
                         "this change needs a restart; SIGUSR2 restarts without downtime"
@@ -185,6 +192,7 @@ async fn reload(
             }
             Err(error) => {
                 let reason = error_chain(&error);
+                lifecycle::report_reload(Some(&reason));
                 error!(reason, "reload failed; keeping the current configuration");
             }
         }

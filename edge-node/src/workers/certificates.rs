@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cluster::membership::Membership;
-use runtime::process::write_behind::WriteBehind;
+use runtime::{conditions::Condition, process::write_behind::WriteBehind};
 use tracing::{debug, info, warn};
 use upstream::Upstream;
 
@@ -37,6 +37,7 @@ pub(crate) async fn follow(
         }
         match pulled {
             Ok(version) => {
+                Condition::Fetch.end("the certificates");
                 if version != current_version {
                     info!(version, before = current_version, "certificates applied");
                 }
@@ -48,6 +49,7 @@ pub(crate) async fn follow(
                 follower.pause(version >= newest).await;
             }
             Err(reason) => {
+                Condition::Fetch.occur("the certificates", &reason);
                 let log = |failures| match failures {
                     1 => warn!(reason, "cannot pull certificates; keeping the current ones"),
                     _ => debug!(reason, failures, "cannot pull certificates"),

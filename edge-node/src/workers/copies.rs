@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
-use runtime::process::error_chain;
+use runtime::{conditions::Condition, process::error_chain};
 use state::{purges::Purges, sites::Sites};
 use tokio::{task::spawn_blocking, time::sleep};
 use tracing::warn;
@@ -43,6 +43,7 @@ impl DataDirRestorer {
             let mut logged = String::new();
             while let Err(error) = self.write().await {
                 let reason = error_chain(&error);
+                Condition::Write.occur("its new data directory", &reason);
                 if reason != logged {
                     warn!(
                         reason,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use cluster::membership::{Membership, node::NodeId};
-use runtime::process::json_file;
+use runtime::{conditions::Condition, process::json_file};
 use tokio::{
     task::spawn_blocking,
     time::{Duration, sleep},
@@ -55,10 +55,14 @@ pub(crate) async fn remember(me: NodeId, membership: Arc<Membership>, data_dir: 
         }
         let list = now.clone();
         match spawn_blocking(move || json_file::write(&path, &list)).await {
-            Ok(Ok(())) => (saved, is_logged) = (now, false),
+            Ok(Ok(())) => {
+                Condition::Write.end("the seeds");
+                (saved, is_logged) = (now, false);
+            }
             // The write error was already logged; the next round retries.
             Ok(Err(_)) if is_logged => {}
             Ok(Err(error)) => {
+                Condition::Write.set("the seeds", Some(&error));
                 warn!(%error, "cannot save seeds to disk");
                 is_logged = true;
             }

@@ -9,7 +9,7 @@ use cluster::{
     site::{Site, SiteMap, SiteSet},
     wire::StoredSiteSet,
 };
-use runtime::process::write_behind::WriteBehind;
+use runtime::{conditions::Condition, process::write_behind::WriteBehind};
 use state::sites::{Sites, public_endpoints::PublicEndpoints};
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 use tracing::{info, warn};
@@ -114,6 +114,7 @@ impl SitesWorker {
 
     async fn apply(&self, set: &StoredSiteSet) {
         let own = self.sites.load_full();
+        Condition::Apply.end("the new sites");
         // Every change of a registry gives it a version, so version 0 means a store that is new or was lost. An older
         // version is applied: it means that an operator has restored a backup.
         if set.version == 0 {
@@ -146,6 +147,7 @@ impl SitesWorker {
         let sites = match compiling.await {
             Ok(Ok(sites)) => sites,
             Ok(Err(error)) => {
+                Condition::Apply.set("the new sites", Some(&error));
                 return warn!(%error, version = set.version, "invalid sites rejected; keeping the current ones");
             }
             Err(error) => {

@@ -19,7 +19,7 @@ use cluster::{
     membership::{node::NodeId, view::ClusterView},
     wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary, Traffic},
 };
-use runtime::{clock::Clock, sync::locked};
+use runtime::{clock::Clock, conditions::Condition, sync::locked};
 use state::metrics::Metrics;
 use tokio::{
     sync::watch,
@@ -299,6 +299,7 @@ impl Reports {
             .filter(|(_, plane)| now - plane.last_seen > ABSENCE_MAX);
         let absent: Vec<_> = absent.map(|(id, _)| id.clone()).collect();
         for id in absent {
+            Condition::Drop.occur("usage reports", format!("{id} was absent for a week"));
             warn!(control_plane = %id, "control plane absent for a week; dropping the traffic summaries queued for it");
             state.forget(&id);
             state.planes.remove(&id);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cluster::membership::Membership;
-use runtime::process::write_behind::WriteBehind;
+use runtime::{conditions::Condition, process::write_behind::WriteBehind};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 use upstream::Upstream;
@@ -31,6 +31,7 @@ pub(crate) async fn follow(upstream: Upstream, trust: TrustState, membership: Ar
         let planes = &upstream.control_planes;
         match planes.trust(version_min, current_version).await {
             Ok(list) => {
+                Condition::Fetch.end("the revocations");
                 let version = list.version;
                 if version != current_version {
                     trust.apply(list);
@@ -39,6 +40,7 @@ pub(crate) async fn follow(upstream: Upstream, trust: TrustState, membership: Ar
                 follower.pause(version != current_version).await;
             }
             Err(error) => {
+                Condition::Fetch.occur("the revocations", &error);
                 let log = |failures| match failures {
                     1 => {
                         warn!(%error, "cannot pull the list of untrusted nodes; keeping the current one");

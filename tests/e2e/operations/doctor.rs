@@ -53,6 +53,69 @@ pub(crate) async fn doctor_finds(control: &Node, expected: &[&str]) {
     .unwrap();
 }
 
+/// Waits until `doctor` prints all of `present` and none of `absent`.
+pub(crate) async fn doctor_prints(control: &Node, present: &[&str], absent: &[&str]) {
+    eventually(&format!("{present:?} without {absent:?}"), async || {
+        let (_, output) = run_doctor(control).await?;
+        let has = |words: &&str| output.contains(words);
+        ensure!(has(&"Checked: "), "{output}");
+        ensure!(
+            present.iter().all(has) && !absent.iter().any(has),
+            "{output}"
+        );
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_state_and_failed_writes_are_reported_until_they_end_at_any_log_level() {
+    let origin = Origin::start().await.unwrap();
+    let mut plan = Plan::new(1, &origin.url()).edge_setting("cache", "disk", "64MiB");
+    plan.env = vec![("RUST_LOG".into(), "off".into())];
+    let mut cluster = plan.prepare().await.unwrap();
+    let now = Clock::system().now();
+    let made = Authority::generate("x", now)
+        .issue(&["other.test".to_owned()], now)
+        .unwrap();
+    let (cert, key) = (cluster.root.join("cert"), cluster.root.join("key"));
+    fs::write(&cert, made.chain()).unwrap();
+    fs::write(&key, made.key()).unwrap();
+    let mut config = cluster.edges[0].read_config().unwrap();
+    let files = toml::Value::try_from(json!([{"cert": cert, "key": key}]));
+    config.insert("certificate".into(), files.unwrap());
+    harness::nodes::cluster::set(&mut config, "listen", "https", "127.0.0.1:0");
+    cluster.edges[0].write_config(&config).unwrap();
+    let seeds = cluster.edges[0].data_dir.join("seeds.json");
+    fs::create_dir_all(&seeds).unwrap();
+    cluster.start().await.unwrap();
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &mut cluster.edges[0]);
+
+    edge.configure("cache", "disk", "65MiB").unwrap();
+    let log = toml::Value::try_from(json!({"to": "/dev/full"}));
+    edge.configure("log", "access", log.unwrap()).unwrap();
+    edge.process().signal_reload();
+    doctor_prints(control, &["Restart it for these keys: cache.disk"], &[]).await;
+    edge.get("/").await.unwrap();
+    fs::write(&cert, "half a file").unwrap();
+    edge.configure("cache", "disk", "much").unwrap();
+    edge.process().signal_reload();
+    let expected = [
+        "edge-1 cannot reload its configuration",
+        "edge-1 cannot reload a certificate",
+        "edge-1 cannot write the access log",
+        "edge-1 cannot write the seeds",
+    ];
+    doctor_prints(control, &expected, &[]).await;
+
+    fs::remove_dir(seeds).unwrap();
+    fs::write(&cert, made.chain()).unwrap();
+    edge.write_config(&config).unwrap();
+    edge.process().signal_reload();
+    doctor_prints(control, &["No problems found"], &[]).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_healthy_cluster_has_no_problems() {
     let origin = Origin::start().await.unwrap();

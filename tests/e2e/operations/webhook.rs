@@ -14,7 +14,7 @@ use harness::{
     },
 };
 
-use super::doctor::run_doctor;
+use super::doctor::{doctor_finds, doctor_prints, run_doctor};
 use crate::started;
 
 /// Runs the doctor until `control` has announced all of its findings, and an unresponsive edge is among them or not.
@@ -62,4 +62,33 @@ async fn a_problem_and_its_resolution_are_each_sent_once_despite_a_failed_reques
         .iter()
         .filter(|request| is_end(request.header("title")));
     assert_eq!(2 * ends.count() + 1, requests.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusing_webhook_is_reported_without_its_url_and_blocks_no_other_message() {
+    let receiver = Origin::start().await.unwrap();
+    let is_limited = AtomicBool::new(true);
+    // The worst problem is sent first, and is refused.
+    receiver.route_by("/secret-key", move |request| {
+        match request.header("priority") {
+            Some("high") => MockResponse::status(400).into(),
+            _ if is_limited.swap(false, Ordering::SeqCst) => MockResponse::status(429)
+                .header("retry-after", "0.1")
+                .into(),
+            _ => MockResponse::status(204).into(),
+        }
+    });
+    let plan = Plan::new(0, &receiver.url()).control_setting("webhook", "format", "ntfy");
+    let url = format!("{}/secret-key", receiver.url());
+    let mut cluster = started(plan.control_setting("webhook", "url", url.as_str())).await;
+    let control = cluster.control();
+    control.configure("webhook", "format", url).unwrap();
+    control.process().signal_reload();
+    let refusal = "control cannot notify the webhook";
+    doctor_finds(control, &[refusal, "400 Bad Request"]).await;
+    let saved = std::fs::read_to_string(control.data_dir.join("webhook.json")).unwrap();
+    assert!(saved.contains("cannot reload its configuration"), "{saved}");
+    assert!(!run_doctor(control).await.unwrap().1.contains("secret-key"));
+    receiver.route("/secret-key", MockResponse::status(204));
+    doctor_prints(control, &[], &[refusal]).await;
 }

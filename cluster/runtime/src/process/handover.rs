@@ -41,6 +41,7 @@ use super::{
     SignalStream,
     sockets::{Socket, SocketUse, Sockets, socket_path},
 };
+use crate::conditions::Condition;
 
 /// Name of the socket file in the data directory.
 pub const FILE: &str = "upgrade.sock";
@@ -189,6 +190,7 @@ pub async fn successors(
             Ok(true) => return retired.0.store(true, Ordering::Relaxed),
             Ok(false) => info!("new process exited before taking over; this process keeps serving"),
             Err(error) => {
+                Condition::Run.set("an upgrade", Some(&error));
                 warn!(%error, "new process failed to take over; this process keeps serving");
             }
         }
@@ -267,6 +269,7 @@ pub async fn start_successors(mut signals: SignalStream, retired: Retired) {
     loop {
         signals.next().await;
         if is_init() {
+            Condition::Run.set("an upgrade", Some(INIT_REFUSAL));
             error!(
                 reason = INIT_REFUSAL,
                 "cannot upgrade in place; this process keeps serving"
@@ -289,6 +292,7 @@ pub async fn start_successors(mut signals: SignalStream, retired: Retired) {
         let mut child = match started {
             Ok(child) => child,
             Err(error) => {
+                Condition::Run.set("an upgrade", Some(&error));
                 error!(?program, %error, "cannot start a new process; this process keeps serving");
                 continue;
             }
@@ -303,7 +307,10 @@ pub async fn start_successors(mut signals: SignalStream, retired: Retired) {
                 error!(%status, "new process failed after taking over; exiting, so that the node is restarted");
                 std::process::exit(1);
             }
-            Ok(status) => warn!(%status, "new process exited"),
+            Ok(status) => {
+                Condition::Run.set("an upgrade", Some(status));
+                warn!(%status, "new process exited");
+            }
             Err(error) => warn!(%error, "cannot wait for the new process"),
         }
     }

@@ -12,6 +12,7 @@ use super::{
     notify,
     sockets::Sockets,
 };
+use crate::conditions::Condition;
 
 /// Number of retries to resume serving after a new process has failed. That process may need a moment to release the
 /// data directory.
@@ -85,6 +86,12 @@ pub async fn reload_config<T: Send + 'static>(load: &Load<T>) -> anyhow::Result<
     let load = load.clone();
     let read = spawn_blocking(move || load()).await;
     read.context("reading the configuration").flatten()
+}
+
+/// Reports the result of a reload to the doctor. The error is cut off before any value, which may be a secret.
+pub fn report_reload(error: Option<&str>) {
+    let location = error.and_then(|error| error.split(['=', '"']).next());
+    Condition::Reload.set("its configuration", location.map(str::trim_end));
 }
 
 /// Rebuilds the node after a failed upgrade, on the sockets that this process still has. Passes the error to `log`

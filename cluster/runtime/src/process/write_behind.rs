@@ -5,6 +5,8 @@ use std::{io, time::Duration};
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 use tracing::warn;
 
+use crate::conditions::Condition;
+
 /// Retry delay after a failed write.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -39,7 +41,9 @@ async fn write_loop(
         let mut is_logged = false;
         loop {
             let written = spawn_blocking(write.clone()).await;
-            let Err(error) = written.unwrap_or_else(|error| Err(error.into())) else {
+            let written = written.unwrap_or_else(|error| Err(error.into()));
+            Condition::Write.set(what, written.as_ref().err());
+            let Err(error) = written else {
                 break;
             };
             if !is_logged {

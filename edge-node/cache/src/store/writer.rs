@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use cluster::object::key::Key;
-use runtime::process::directory::LockedDir;
+use runtime::{conditions::Condition, process::directory::LockedDir};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
     time::Instant,
@@ -483,6 +483,7 @@ impl Writer {
             .is_none_or(|at| at.elapsed() >= ERROR_LOG_INTERVAL)
         {
             self.error_logged_at = Some(Instant::now());
+            Condition::Write.occur("the disk cache", error);
             error!(dir = %self.shared.dir.display(), %error, "cannot write to the disk cache; still serving stored objects");
         }
     }

@@ -11,9 +11,12 @@ use std::{
     time::Duration,
 };
 
-use runtime::process::{
-    directory::if_exists,
-    replace::{Readers, replace},
+use runtime::{
+    conditions::Condition,
+    process::{
+        directory::if_exists,
+        replace::{Readers, replace},
+    },
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -83,6 +86,7 @@ impl DirtyMarker {
         };
         let set = timeout(WAIT_MAX, setting).await;
         let set = set.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        Condition::Write.set("invalidations", set.as_ref().err());
         let was_missing = self.is_missing.swap(set.is_err(), Ordering::Relaxed);
         if let Err(error) = set
             && !was_missing

@@ -15,7 +15,7 @@ use cluster::{
     wire::{PurgeRequest, PurgeWait},
 };
 use http::{HeaderMap, Uri};
-use runtime::sync::locked;
+use runtime::{conditions::Condition, sync::locked};
 use state::sites::rules::CompiledSite;
 use tokio::{
     sync::oneshot,
@@ -189,6 +189,7 @@ impl Invalidation {
                         | SubmitPurgeError::Refused { reason, .. },
                     ) => reason,
                 };
+                Condition::Drop.occur("purges", format!("site {site}: {reason}"));
                 warn!(
                     site,
                     reason,

@@ -14,7 +14,10 @@ use cluster::{
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use runtime::request_error::{ERROR_TYPE, Kind, ServeError};
+use runtime::{
+    conditions::Condition,
+    request_error::{ERROR_TYPE, Kind, ServeError},
+};
 use serve::{Connection, body::RequestBody, visitor::VisitorSource};
 use state::{metrics::Outcome, sites::Sites};
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -166,6 +169,7 @@ impl Proxy {
                 Err(PurgeRejection::Message(status, reason))
             }
             Err(SubmitPurgeError::Unavailable(reason)) => {
+                Condition::Drop.occur("purges", &reason);
                 tracing::warn!(%host, %from, reason, "cannot forward purge to a control plane");
                 let text =
                     "No control plane is available to accept the purge; try again.".to_owned();

@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use runtime::process::{directory::if_exists, json_file};
+use runtime::{
+    conditions::Condition,
+    process::{directory::if_exists, json_file},
+};
 use tracing::{debug, warn};
 
 use super::{Reports, outbox::Outbox};
@@ -31,6 +34,7 @@ impl Reports {
         });
         let (old, newest) = found.split_at(found.len().saturating_sub(RUNS_MAX));
         for run in old {
+            Condition::Drop.occur("usage reports", "too many were undelivered");
             warn!(
                 run,
                 "too many files of undelivered traffic summaries; dropping the oldest"
@@ -49,6 +53,7 @@ impl Reports {
                 }
                 Ok(_) => {}
                 Err(error) => {
+                    Condition::Drop.occur("usage reports", &error);
                     warn!(%error, path = %path.display(), "cannot read traffic summaries; renaming the file to \
                      *.damaged");
                     // Rename the damaged file, so that it is not read again.
@@ -95,6 +100,7 @@ impl Reports {
         drop(state);
         for (run, outbox) in left {
             if let Err(error) = json_file::write(&self.file(run), &outbox) {
+                Condition::Write.occur("usage reports", &error);
                 warn!(%error, "cannot save undelivered traffic summaries to disk");
             }
         }

@@ -15,7 +15,10 @@ use std::{
 
 use cache::store::crc;
 use cluster::purge::{LogRange, PurgeTable, Step};
-use runtime::process::directory::{LockedDir, if_exists, refers_to};
+use runtime::{
+    conditions::Condition,
+    process::directory::{LockedDir, if_exists, refers_to},
+};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -200,6 +203,7 @@ impl Journal {
         if self.length > LOG_BYTES_MIN.max(2 * self.snapshot_bytes)
             && let Err(error) = self.compact(&table())
         {
+            Condition::Write.occur("the purge snapshot", &error);
             warn!(%error, "cannot compact the purge log on disk; it keeps growing");
         }
         Ok(())

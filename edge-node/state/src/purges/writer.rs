@@ -12,6 +12,7 @@ use std::{
 };
 
 use cluster::purge::{LogRange, Position, Record, Step};
+use runtime::conditions::Condition;
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -255,6 +256,7 @@ impl Shared {
 
     /// Sends the result to the senders of these batches: the log position reached on disk, or the write error.
     fn report(&self, jobs: Vec<Job>, written: &Result<Position, String>) {
+        Condition::Write.set("purges", written.as_ref().err());
         let was_unwritten = self.is_unwritten.swap(written.is_err(), Ordering::Relaxed);
         // The write is retried once a second, so log only the first failure.
         if let Err(error) = written

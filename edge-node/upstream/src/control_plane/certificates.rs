@@ -7,6 +7,7 @@ use cluster::{
     crypto::{sealed, secret::ClusterSecret},
     wire::{CERTIFICATE_PAGE_BYTES_MAX, CertificatePage, SEALED_CERTIFICATES, SealedCertificate},
 };
+use runtime::conditions::Condition;
 use tracing::error;
 
 use super::{ControlError, ControlPlanes};
@@ -72,6 +73,7 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
     let open = |sealed: SealedCertificate| match decrypt_certificate(&sealed, secret) {
         Ok(certificate) => Some((sealed.id, certificate)),
         Err(reason) => {
+            Condition::Apply.occur("a certificate", format!("{}: {reason}", sealed.id));
             error!(
                 id = sealed.id,
                 reason, "skipping an unusable certificate from the control plane"

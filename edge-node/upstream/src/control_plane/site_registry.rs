@@ -7,6 +7,7 @@ use cluster::{
     site::{SiteMap, SiteSet, keys::KEYS},
     wire::{self, StoredSiteSet},
 };
+use runtime::conditions::Condition;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -87,6 +88,7 @@ impl SiteRegistry {
             let started = Instant::now();
             let sites = match pull(&planes, newest, version_min).await {
                 Err(error) => {
+                    Condition::Fetch.occur("the sites", &error);
                     failures += 1;
                     match failures {
                         1 => {
@@ -98,6 +100,7 @@ impl SiteRegistry {
                     continue;
                 }
                 Ok(set) => {
+                    Condition::Fetch.end("the sites");
                     failures = 0;
                     let sites = set.sites.len();
                     let is_new = set.version != current_version

@@ -15,6 +15,7 @@ use cluster::{
         origin::{HealthRule, Origin},
     },
 };
+use runtime::conditions::Condition;
 use serde::Serialize;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -232,6 +233,7 @@ impl OriginStates {
     /// Sets the current sites, and checks the origins of those with a health rule from now on.
     pub(super) fn watch<'a>(&self, sites: impl Iterator<Item = &'a Site>, now: Instant) {
         let mut checked = locked(&self.health_states);
+        Condition::Drop.end("health checks");
         let mut before = std::mem::take(&mut *checked);
         let mut count = 0;
         for site in sites {
@@ -241,6 +243,7 @@ impl OriginStates {
             let mut own = HashMap::new();
             for origin in &site.origins {
                 if count >= CHECKED_MAX {
+                    Condition::Drop.set("health checks", Some("too many origins have `health`"));
                     warn!(
                         site = site.name,
                         origin = origin.url,

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use runtime::clock::Clock;
+use runtime::{clock::Clock, conditions::Condition};
 use rustix::{fs::OFlags, io::Errno};
 use tracing::warn;
 
@@ -132,7 +132,8 @@ impl LogFile {
             // The file may not exist yet.
             let _ = fs::rename(numbered(n), numbered(n + 1));
         }
-        match fs::rename(&self.path, numbered(1)) {
+        let renamed = fs::rename(&self.path, numbered(1));
+        match renamed.inspect_err(|error| Condition::Run.occur("the log rotation", error)) {
             Ok(()) => self.open = None,
             Err(error) if !self.has_warned => {
                 let path = self.path.display();

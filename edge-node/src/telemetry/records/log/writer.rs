@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::{clock::Clock, log_limit::LogLimit};
+use runtime::{clock::Clock, conditions::Condition, log_limit::LogLimit};
 use state::metrics::Metrics;
 use tokio::time::Instant;
 use tracing::warn;
@@ -155,6 +155,9 @@ impl Writer {
             dropped += lines;
             recycle(&mut self.spare, chunk.bytes);
         }
+        if dropped > 0 {
+            Condition::Drop.occur("access log lines", "`log.access.to` is too slow or fails");
+        }
         self.metrics.log.dropped.inc_by(dropped);
     }
 
@@ -163,12 +166,16 @@ impl Writer {
             let (lines, result) = output.write(&mut self.waiting_bytes, &mut self.spare);
             output.is_behind = !output.waiting.is_empty();
             self.metrics.log.written.inc_by(lines);
-            if let Err(error) = result
-                && self.warning_limit.is_due(&output.name)
-            {
-                let to = &output.name;
+            let (Err(error), to) = (result, &output.name) else {
+                continue;
+            };
+            Condition::Write.set("the access log", Some(format!("{to}: {error}")));
+            if self.warning_limit.is_due(to) {
                 warn!(%to, %error, "cannot write the access log; buffering up to 64 MiB, then dropping lines");
             }
+        }
+        if self.lines.is_ended() || self.outputs.all().all(|output| output.retry_at.is_none()) {
+            Condition::Write.end("the access log");
         }
         self.outputs.close_some();
     }

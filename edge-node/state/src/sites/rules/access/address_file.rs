@@ -12,6 +12,7 @@ use std::{
 use arc_swap::ArcSwapOption;
 use cluster::wire::AddressFileProblem;
 use runtime::{
+    conditions::Condition,
     process::replace::{Readers, replace_concurrently},
     sync::locked,
 };
@@ -97,6 +98,7 @@ impl AddressFile {
                 self.ranges.store(Some(Arc::new(ranges)));
                 self.error.store(None);
                 if let Err(error) = replace_concurrently(&copy, Readers::Umask, text.as_bytes()) {
+                    Condition::Write.occur("the copy of an address list", &error);
                     warn!(%error, file = %copy.display(), "cannot save a copy of the address list");
                 }
             }
