@@ -66,6 +66,7 @@ pub struct Membership {
     view: watch::Receiver<Arc<ClusterView>>,
     departed: DepartedNodes,
     excluded: watch::Sender<BTreeSet<NodeId>>,
+    seeds: watch::Sender<Vec<String>>,
     stats: Arc<GossipStats>,
     gossip: Gossip,
     address: SocketAddr,
@@ -121,7 +122,8 @@ impl Membership {
         };
         let mut tasks = JoinSet::new();
         tasks.spawn(updater.run());
-        let contact = seeds::contact(config.seeds, net, gossip.clone(), view.clone());
+        let seeds = watch::Sender::new(config.seeds);
+        let contact = seeds::contact(seeds.subscribe(), net, gossip.clone(), view.clone());
         tasks.spawn(contact);
         tasks.spawn(gossip.clone().log_failure());
         Ok(Self {
@@ -129,6 +131,7 @@ impl Membership {
             view,
             departed,
             excluded,
+            seeds,
             stats,
             gossip,
             address,
@@ -175,6 +178,14 @@ impl Membership {
             let differs = *excluded != nodes;
             *excluded = nodes;
             differs
+        });
+    }
+
+    /// Contacts another seed, now and periodically. It replaces the last one if there are [`SEEDS_MAX`].
+    pub fn add_seed(&self, seed: String) {
+        self.seeds.send_modify(|seeds| {
+            seeds.truncate(SEEDS_MAX - 1);
+            seeds.push(seed);
         });
     }
 

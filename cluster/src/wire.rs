@@ -36,7 +36,7 @@ pub use self::{
         AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
         MISBEHAVIOUR_REPORTS, MisbehaviourReport,
     },
-    recovery::{COPIES, COPIES_BYTES_MAX, Copies, StoredSiteSet},
+    recovery::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, Copies, StoredSiteSet},
     registry::{
         SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SiteVersion,
         SitesPut, SitesPutResponse,

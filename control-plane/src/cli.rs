@@ -89,7 +89,7 @@ enum Command {
     Check(ServeArguments),
     /// Check the whole cluster, and report problems and how to fix them. Exits with 1 if a problem is rated bad.
     Doctor(Api),
-    /// List all nodes of the cluster; invite, drain, resume, forget, revoke and readmit nodes.
+    /// List all nodes of the cluster; invite, drain, resume, forget, adopt, revoke and readmit nodes.
     Nodes(nodes::Nodes),
     /// Change the secret that all nodes of the cluster share.
     Secret {

@@ -425,8 +425,6 @@ impl LocalState {
         let (membership, view) =
             startup::join(&config, environment, me, boot_ms, &sites, addresses).await?;
         let links = startup::links(&config, key, &view);
-        let (linked, gossip) = (links.as_ref(), membership.as_ref());
-        let trust = startup::trust(&config, environment, linked, gossip, &cache).await;
         addresses.gossip = membership.as_ref().map(|membership| membership.address());
         let upstream = startup::connect(
             &config,
@@ -437,6 +435,8 @@ impl LocalState {
             &certificates,
             &metrics,
         );
+        let (linked, gossip) = (links.as_ref(), membership.as_ref());
+        let trust = startup::trust(&config, environment, linked, gossip, &cache, &upstream).await;
         let front = startup::public_endpoints(&config, addresses, &certificates);
         sites::warn_of_http_conflicts(&sites.load(), &front);
         let counters = metrics.clone();

@@ -188,6 +188,7 @@ impl PeerApi {
             (&Method::POST, wire::PURGES) => self.purge(&from, connection, request).await,
             (&Method::POST, wire::DRAIN) => self.drain(connection, request).await,
             (&Method::POST, wire::SECRET) => self.new_secret(&from, connection, request).await,
+            (&Method::POST, wire::ADOPTION) => Box::pin(self.adopt(connection, request)).await,
             (&Method::POST, wire::AUDIT) => Box::pin(self.audit(connection, request)).await,
             (&Method::POST, wire::PADDING) => padding::discard(request.into_body()).await,
             (&Method::POST, path) if path.starts_with(wire::PASS) => self.pass(request),

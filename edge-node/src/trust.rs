@@ -6,6 +6,7 @@
 //! - Nothing signed by a revoked or quarantined node is served.
 //! - Only listed control planes may send commands, and only their purges are applied immediately.
 
+pub(crate) mod adoption;
 mod authority;
 
 use std::{
@@ -84,11 +85,10 @@ pub(crate) struct TrustParts {
     pub clock: Clock,
     /// The network.
     pub net: Arc<dyn Net>,
-    /// The configured control plane addresses (`host:port`). Empty if there are none, or if they are behind proxies
-    /// that do not pass links through.
-    pub control_planes: Vec<String>,
-    /// Whether any control plane is configured.
-    pub has_control_planes: bool,
+    /// The URLs of the control planes in use.
+    pub control_planes: Arc<ArcSwap<Vec<String>>>,
+    /// The URLs in `cluster.control_plane`.
+    pub configured: Vec<String>,
     /// Whether control planes may connect without TLS, whatever gossip says about their versions.
     pub allows_plaintext: bool,
 }
@@ -115,6 +115,7 @@ impl TrustState {
             parts,
         }));
         trust.enforce(list);
+        trust.resume_adoption().await;
         trust
     }
 
@@ -202,7 +203,7 @@ impl TrustState {
         let parts = &self.0.parts;
         let evidence = self.evidence_for(from, peer.map(|peer| &peer.key));
         let is_plaintext_allowed = peer.is_none() && parts.allows_plaintext;
-        purge_handling(evidence, is_plaintext_allowed, parts.has_control_planes)
+        purge_handling(evidence, is_plaintext_allowed, !parts.configured.is_empty())
     }
 
     fn evidence_for(&self, id: &NodeId, key: Option<&PublicKey>) -> ControlPlaneEvidence {
@@ -215,28 +216,30 @@ impl TrustState {
     /// Returns the trust list used to recognize control planes. If no control plane is configured, nobody updates the
     /// list, so the stored one is ignored: a control plane may have changed its key since.
     fn effective_list(&self) -> Arc<Trust> {
-        match self.0.parts.has_control_planes {
-            true => self.current(),
-            false => Arc::default(),
+        match self.0.parts.configured.is_empty() {
+            true => Arc::default(),
+            false => self.current(),
         }
     }
 
     /// Checks whether `peer` is the node that responds at a configured control plane address.
     pub(crate) async fn is_configured(&self, peer: &LinkPeer) -> bool {
-        let TrustParts {
-            links,
-            net,
-            control_planes,
-            ..
-        } = &self.0.parts;
-        let mut checks = Vec::new();
-        for at in control_planes {
-            checks.push(async move {
-                let found = timeout(KEY_CHECK_TIMEOUT, links.identify(&**net, at)).await;
-                matches!(found, Ok(Ok(found)) if found == *peer)
-            });
-        }
-        checks.is_empty() || join_all(checks).await.contains(&true)
+        // Plaintext is allowed for control planes behind proxies that do not pass links through.
+        let is_unverifiable = self.0.parts.allows_plaintext || self.0.parts.configured.is_empty();
+        let urls = self.0.parts.control_planes.load_full();
+        is_unverifiable || self.identify(&urls).await.contains(peer)
+    }
+
+    /// Returns the nodes that respond at these base URLs.
+    async fn identify(&self, urls: &[String]) -> Vec<LinkPeer> {
+        let TrustParts { links, net, .. } = &self.0.parts;
+        let checks = urls.iter().map(|url| async move {
+            let url = url.parse::<http::Uri>().ok()?;
+            let at = format!("{}:{}", url.host()?, url.port_u16().unwrap_or(80));
+            let found = timeout(KEY_CHECK_TIMEOUT, links.identify(&**net, &at)).await;
+            found.ok()?.ok()
+        });
+        join_all(checks).await.into_iter().flatten().collect()
     }
 
     /// Stores and applies a new cluster secret. The error says why that failed.
@@ -411,8 +414,8 @@ mod tests {
                 me: "edge".parse().unwrap(),
                 clock: Clock::system(),
                 net: Arc::new(SystemNet),
-                control_planes: Vec::new(),
-                has_control_planes,
+                control_planes: Arc::default(),
+                configured: Vec::from_iter(has_control_planes.then(String::new)),
                 allows_plaintext: false,
             };
             let trust = TrustState::open(dir.path(), parts).await;

@@ -169,7 +169,13 @@ impl NodeKey {
         Self::read(pair.serialize_der()).expect("a newly generated key is valid")
     }
 
-    fn read(pkcs8: Vec<u8>) -> Option<Self> {
+    /// Returns the private key as PKCS #8.
+    pub fn pkcs8(&self) -> &[u8] {
+        &self.0.pkcs8
+    }
+
+    /// Parses a private key in PKCS #8.
+    pub fn read(pkcs8: Vec<u8>) -> Option<Self> {
         let signer = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&pkcs8).ok()?;
         let public = PublicKey::from_bytes(signer.public_key().as_ref())?;
         Some(Self(Arc::new(Pair {

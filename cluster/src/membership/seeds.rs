@@ -23,17 +23,18 @@ const ADDRESSES_PER_SEED_MAX: usize = 16;
 
 /// Contacts the seeds for as long as the node is in the cluster.
 pub(super) async fn contact(
-    seeds: Vec<String>,
+    mut seeds: watch::Receiver<Vec<String>>,
     net: Arc<dyn Net>,
     gossip: Gossip,
     view: watch::Receiver<Arc<ClusterView>>,
 ) {
     let mut unresolved = HashSet::new();
     let mut waited = RETRY_JOINED;
-    while !seeds.is_empty() {
+    while let Ok(has_changed) = seeds.has_changed() {
         let alone = view.borrow().len() <= 1;
-        if alone || waited >= RETRY_JOINED {
+        if alone || has_changed || waited >= RETRY_JOINED {
             waited = Duration::ZERO;
+            let seeds = seeds.borrow_and_update().clone();
             contact_all(&seeds, &net, &gossip, &mut unresolved).await;
         }
         sleep(RETRY_ALONE).await;

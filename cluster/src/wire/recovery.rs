@@ -1,9 +1,12 @@
-//! The copies that edges keep of a store's content.
+//! The copies that edges keep of a store's content, and their move to a restored control plane.
 
 use serde::{Deserialize, Serialize};
 
 use super::{SealedCertificate, StoreId, Trust, Zone};
-use crate::site::Site;
+use crate::{
+    crypto::identity::{PublicKey, Signature},
+    site::Site,
+};
 
 /// Peer listener: `GET {COPIES}` returns the edge's [`Copies`]. Earlier versions return 404.
 pub const COPIES: &str = "/v1/copies";
@@ -35,4 +38,26 @@ pub struct Copies {
     pub zone: Option<Zone>,
     /// The untrusted nodes.
     pub trust: Trust,
+}
+
+/// Peer listener: `POST {ADOPTION}?body={hash}` with an [`Adoption`], over a link, points the edge to another control
+/// plane. Control plane: sends that request to all known edges.
+pub const ADOPTION: &str = "/v1/adoption";
+
+/// The addresses of a control plane that replaces the edge's configured ones.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Adoption {
+    /// The base URLs of the control planes.
+    pub urls: Vec<String>,
+    /// The sender's gossip address.
+    pub seed: String,
+    /// The signature of [`Adoption::claim`] by a control plane on the edge's trust list.
+    pub signature: Signature,
+}
+
+impl Adoption {
+    /// Returns the statement that the node with this key succeeds the signer. It is useless without that key.
+    pub fn claim(successor: &PublicKey) -> Vec<u8> {
+        format!("cdn control plane successor {successor}").into_bytes()
+    }
 }

@@ -240,7 +240,8 @@ fn overreaching(app: &App) -> Vec<(String, String)> {
     found.collect()
 }
 
-/// Queries the health of all live edges at their peer addresses. Retries once for those that do not respond.
+/// Queries the health of all live and known edges at their peer addresses. Retries once for live ones that do not
+/// respond.
 async fn healths(app: &App) -> BTreeMap<NodeId, Health> {
     let topology = app.topology();
     let edges = topology.live_nodes().map(|placed| placed.node);
@@ -249,13 +250,16 @@ async fn healths(app: &App) -> BTreeMap<NodeId, Health> {
     let edges: BTreeMap<_, _> = edges
         .map(|node| (node.id.clone(), node.peer.clone()))
         .collect();
-    let (probing, others) = {
+    let (probing, mut others) = {
         let first = rand::random::<u32>() as usize % edges.len().max(1);
         let some = edges.keys().cycle().skip(first);
         let some: BTreeSet<_> = some.take(PROBING_EDGES.min(edges.len())).collect();
         let all = edges.clone().into_iter();
-        all.partition(|(id, _)| some.contains(id))
+        all.partition::<BTreeMap<_, _>, _>(|(id, _)| some.contains(id))
     };
+    let known = app.known_edges.current(&topology).into_iter();
+    let absent = known.filter(|(id, _)| topology.live_node(id).is_none());
+    others.extend(absent.map(|(id, edge)| (id, edge.peer)));
     let with_origins = format!("{HEALTH}?{ALL_ORIGINS}");
     let (mut healths, more) = tokio::join!(
         query_health(app, probing, &with_origins, ORIGIN_PROBE_TIMEOUT),

@@ -4,8 +4,9 @@
 //! - `POST /v1/nodes/{id}/recover` adds what an edge has kept of a lost store. `DELETE /v1/copies` gives that up. After
 //!   either, edges drop everything that the store lacks. Neither is automatic, because any member could pose as an edge
 //!   with copies.
+//! - `POST /v1/adoption` points the known edges to this control plane, after a restore at another address.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
@@ -16,11 +17,13 @@ use axum::{
 };
 use cluster::{
     certificate::Certificate,
-    crypto::sealed,
-    wire::{COPIES, COPIES_BYTES_MAX, Copies, NODES, SealedCertificate},
+    crypto::{identity::NodeKey, sealed},
+    wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, Copies, NODES, SealedCertificate},
 };
+use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use tracing::info;
 
 use super::{ApiError, App, blocking, error::truncated, extract::PathName};
@@ -32,6 +35,11 @@ use crate::{
 
 /// Timeout for an edge to send its copies.
 const COPIES_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for an edge to move to this control plane.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// The item of a backup with the private key of the control plane that made it. Edges know that key, and unlike the
+/// cluster secret, no other member has it.
+const PREDECESSOR_KEY: &str = "recovery/key";
 /// Number of certificates stored per commit. It is small because certificates may be large.
 const CERTIFICATES_PER_COMMIT: usize = 3;
 
@@ -50,12 +58,48 @@ pub(super) fn routes() -> Router<Arc<App>> {
         .route(BACKUP, get(backup))
         .route(&format!("{NODES}/{{id}}/recover"), post(recover))
         .route(COPIES, delete(discard))
+        .route(ADOPTION, post(adopt))
 }
 
 async fn backup(State(app): State<Arc<App>>) -> Result<Response, ApiError> {
-    let backup = app.store.backup().await?;
+    let mut backup = app.store.backup().await?;
+    let key = app.edges.links.key().pkcs8();
+    let key = sealed::seal(&app.config.secret, PREDECESSOR_KEY, key);
+    backup.items.insert(PREDECESSOR_KEY.to_owned(), key);
     let body = blocking(move || json(&backup)).await?;
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// By edge, the reason why it has not moved to this control plane; `None` if it has.
+pub(crate) type Refusals = BTreeMap<String, Option<String>>;
+
+async fn adopt(State(app): State<Arc<App>>) -> Result<Json<Refusals>, ApiError> {
+    let (topology, trust, edges) = (app.topology(), app.trust.snapshot(), &app.edges);
+    let predecessor = app.store.get(PREDECESSOR_KEY).await?.and_then(|item| {
+        let text = String::from_utf8_lossy(&item.value);
+        NodeKey::read(sealed::open(&app.config.secret, PREDECESSOR_KEY, &text).ok()?)
+    });
+    // A control plane that has moved with its data directory still has its key.
+    let key = predecessor.as_ref().unwrap_or_else(|| edges.links.key());
+    let nodes = topology.live_nodes();
+    let planes = nodes.filter(|one| trust.lists_node(one.node));
+    let me = topology.live_node(&app.config.id);
+    let body = &json(&Adoption {
+        urls: planes.map(|one| one.node.http.clone()).collect(),
+        seed: me.map(|me| me.node.gossip.clone()).unwrap_or_default(),
+        signature: key.sign(&Adoption::claim(&edges.links.key().public())),
+    });
+    let known = app.known_edges.current(&topology).into_iter();
+    let requests = known.map(|(id, edge)| async move {
+        let request = async {
+            let mut link = edges.connect(&edge.peer, ADOPTION_TIMEOUT).await?;
+            edges.post(&mut link, &id, ADOPTION, body.clone()).await
+        };
+        let result = timeout(ADOPTION_TIMEOUT, request).await;
+        let result = result.unwrap_or_else(|_| Err(format!("{} does not respond", edge.peer)));
+        (id.to_string(), result.err())
+    });
+    Ok(Json(join_all(requests).await.into_iter().collect()))
 }
 
 async fn recover(

@@ -1,4 +1,4 @@
-//! `control-plane backup` and `control-plane restore`.
+//! `control-plane backup`, `control-plane restore` and `control-plane nodes adopt`.
 
 use std::{ffi::OsString, fs, path::PathBuf, sync::Arc};
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use cluster::{
     membership::node::NodeId,
-    wire::{COPIES, NODES},
+    wire::{ADOPTION, COPIES, NODES},
 };
 use runtime::{
     clock::Clock,
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     access::rights::BACKUP,
-    api::recovery::Recovery,
+    api::recovery::{Recovery, Refusals},
     control::open_store,
     store::{backup::Backup, data_dir::DataDir},
 };
@@ -113,4 +113,22 @@ impl RestoreArgs {
             "restored the store of {dir}; start the control plane, then run `control-plane doctor`\n"
         ))
     }
+}
+
+/// Points the edges to the control plane. Fails unless all have moved.
+pub(super) fn adopt(api: &Api) -> anyhow::Result<()> {
+    let response = api.send(Method::POST, ADOPTION, Bytes::new())?;
+    let line = |(edge, refusal): (String, Option<String>)| match refusal {
+        Some(reason) => format!("{edge} is unchanged: {reason}\n"),
+        None => format!("{edge} uses this control plane\n"),
+    };
+    api.print(&response, |all: Refusals| {
+        all.into_iter().map(line).collect()
+    })?;
+    let all: Refusals = parsed(&response)?;
+    ensure!(
+        !all.is_empty() && all.values().all(Option::is_none),
+        "on each edge that has not moved, set cluster.control_plane and cluster.seeds, and restart it"
+    );
+    Ok(())
 }

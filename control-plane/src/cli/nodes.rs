@@ -70,6 +70,8 @@ enum Change {
         #[command(flatten)]
         api: Api,
     },
+    /// Point all known edges to this control plane, after a restore at another address.
+    Adopt(Api),
     /// Remove a node permanently: all other nodes refuse its connections. They then get a new secret, because this node
     /// knows the old one.
     Revoke {
@@ -110,6 +112,7 @@ impl Nodes {
                     format!("{} is forgotten\n", edge.node)
                 });
             }
+            Some(Change::Adopt(api)) => return super::backup::adopt(&api),
             Some(Change::Revoke { id, yes, api }) => return revoke(&id, yes, &api),
             Some(Change::Readmit { id, api }) => {
                 let path = format!("{NODES}/{id}/readmit");

@@ -184,6 +184,7 @@ mod tests {
                 link: Some(LinkKind::Tls),
             },
             started_at: 0,
+
             capacity_bytes: 100_000_000_000,
             health: match role {
                 Role::Edge => Health::Reported(EdgeHealth {

@@ -38,7 +38,8 @@ pub(crate) struct KnownEdge {
     pub generation: u64,
     /// The `host:port` of the edge's peer listener.
     pub peer: String,
-    /// Whether an operator has forgotten the edge. The record stays while gossip still lists the edge as departed.
+    /// Whether an operator has forgotten the edge. The record stays until the edge returns or the list is full, because
+    /// other nodes may still gossip about the edge to a control plane that has just started.
     pub is_forgotten: bool,
 }
 
@@ -89,7 +90,7 @@ impl KnownEdges {
         known
     }
 
-    /// Checks whether an operator has forgotten this edge recently.
+    /// Checks whether an operator has forgotten this edge.
     pub(crate) fn is_forgotten(&self, id: &NodeId) -> bool {
         self.snapshot()
             .get(id)
@@ -148,13 +149,12 @@ impl KnownEdges {
         let live = serving.chain(joined).filter(|(id, _)| !is_revoked(id));
         let live: BTreeMap<_, _> = live.collect();
         let mut changes = Vec::new();
-        let is_departed = |id: &NodeId| {
-            topology
-                .nodes()
-                .any(|(node, is_alive)| !is_alive && node.id == *id)
+        let stays_forgotten = |id: &NodeId| {
+            let listed = topology.nodes().find(|(node, _)| node.id == *id);
+            listed.map_or(records.len() < NODES_MAX, |(_, is_alive)| !is_alive)
         };
         for (id, edge) in records.iter().filter(|(id, _)| !live.contains_key(*id)) {
-            let is_needed = current.contains_key(id) || (edge.is_forgotten && is_departed(id));
+            let is_needed = current.contains_key(id) || (edge.is_forgotten && stays_forgotten(id));
             if !is_needed || is_revoked(id) {
                 changes.push(Change::delete(format!("{KEY_PREFIX}{id}")));
             }
@@ -200,5 +200,44 @@ impl Mirror for KnownEdges {
             warn!(%error, "cannot watch the known edges in the store");
         }
         sleep(mirror::RETRY_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::membership::{
+        node::{NodeInfo, Role},
+        view::ClusterView,
+    };
+    use runtime::clock::Clock;
+
+    use super::*;
+    use crate::nodes::topology::geolocation::Geolocator;
+
+    #[tokio::test]
+    async fn an_edge_stays_forgotten_after_a_restart_until_it_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::embedded(&dir.path().join("store")).unwrap();
+        let record = br#"{"is_forgotten": true}"#.to_vec();
+        store
+            .commit(Vec::new(), vec![Change::put("edges/fra", record)])
+            .await
+            .unwrap();
+        let known = KnownEdges::open(store).await.unwrap();
+        let edge = NodeInfo::new("fra".parse().unwrap(), Role::Edge);
+        let receipts = Receipts::new(Clock::system(), RECORD_INTERVAL);
+        let places = Geolocator::new(Vec::new(), None);
+        // Right after a start, gossip has not reported the departed edge yet.
+        for (live, departed, changes) in [
+            (vec![], vec![], 0),
+            (vec![], vec![edge.clone()], 0),
+            (vec![edge], vec![], 1),
+        ] {
+            let topology = Topology::new(&ClusterView::new(live), departed, &places, |_| None);
+            assert_eq!(
+                known.changes(&topology, &Trust::default(), &receipts).len(),
+                changes
+            );
+        }
     }
 }

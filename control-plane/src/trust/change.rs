@@ -79,7 +79,7 @@ debug_by_name!(SecretRotation);
 /// The reason a node has not applied a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StepFailure {
-    /// The node is dead.
+    /// The node is dead, or accepts no connections.
     Gone(String),
     /// The node is alive, but did not apply the step in time.
     Unresponsive(String),

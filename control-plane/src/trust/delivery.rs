@@ -36,7 +36,7 @@ use crate::{
 
 /// Timeout for a node to apply a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-/// A node that has been dead for this long is left behind. A node that merely restarts is back sooner.
+/// A node that has been dead or unreachable for this long is left behind. A node that merely restarts is back sooner.
 const GONE_AFTER: Duration = Duration::from_secs(30);
 /// Initial and maximum delay before retrying a node. The delay doubles, because an edge logs every rejection.
 const RETRY_MIN: Duration = Duration::from_millis(500);
@@ -141,7 +141,7 @@ impl Delivery {
                 return None;
             }
             let is_alive = self.topology.borrow().live_node(one.id()).is_some();
-            if is_alive {
+            if is_alive && !self.is_unreachable(one).await {
                 alive_at = Instant::now();
             }
             if alive_at.elapsed() >= GONE_AFTER {
@@ -154,6 +154,19 @@ impl Delivery {
             sleep(delay).await;
             delay = (delay * 2).min(RETRY_MAX);
         }
+    }
+
+    /// Checks whether a live edge accepts no connections, as behind NAT. If most edges lack the step, this control
+    /// plane's own network is more likely at fault.
+    async fn is_unreachable(&self, one: &Recipient) -> bool {
+        let topology = self.topology.borrow().clone();
+        let is_exception = 2 * locked(&self.waits_for).len() <= topology.live_edges().count();
+        let edge = topology.live_edges().find(|edge| edge.id == *one.id());
+        let Some(edge) = edge.filter(|_| is_exception) else {
+            return false;
+        };
+        let connecting = self.edges.connect(&edge.peer, CONNECT_TIMEOUT);
+        connecting.await.is_err()
     }
 
     /// Applies a step on this control plane, and records that in the store for the others.

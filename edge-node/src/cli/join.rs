@@ -263,6 +263,13 @@ impl JoinArgs {
             config.display(),
             node.data_dir.display()
         ));
+        if let Some(external) = external.filter(|external| external.is_behind_nat) {
+            let (at, peer, gossip) = (external.nodes, listen.peer.port(), listen.gossip.port());
+            print_notice(&format!(
+                "warning: this machine is behind NAT. Unless {at} forwards {peer}/tcp, {gossip}/udp and the ports for \
+                 visitors to it, it cannot serve, and a secret rotation locks it out: see `control-plane doctor`"
+            ));
+        }
         let visitors = external.and_then(|external| external.at(external.visitors, listen.http));
         if let Some(at) = visitors.filter(SocketAddr::is_ipv6) {
             print_notice(&format!(

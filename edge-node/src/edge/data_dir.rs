@@ -21,7 +21,7 @@ use crate::{
 pub const SEEDS: &str = seeds::FILE;
 
 /// Names of the cluster's files and directories in the data directory.
-const CLUSTER_FILES: [&str; 11] = [
+const CLUSTER_FILES: [&str; 12] = [
     store::SEGMENTS,
     store::INDEX,
     journal::LOG,
@@ -32,6 +32,7 @@ const CLUSTER_FILES: [&str; 11] = [
     sites::FILE,
     sites::STORE_FILE,
     trust::FILE,
+    trust::adoption::FILE,
     ranking::FILE,
 ];
 

@@ -168,18 +168,9 @@ pub(super) async fn trust(
     links: Option<&Links>,
     membership: Option<&Arc<Membership>>,
     cache: &Cache,
+    upstream: &Upstream,
 ) -> Option<TrustState> {
     let cluster = config.cluster.as_ref()?;
-    let at = |url: &String| {
-        let url = url.parse::<http::Uri>().ok()?;
-        Some(format!("{}:{}", url.host()?, url.port_u16().unwrap_or(80)))
-    };
-    let control_planes = match cluster.plain_links {
-        PlainLinks::Any => Vec::new(),
-        PlainLinks::Never | PlainLinks::Older => {
-            cluster.control_planes.iter().filter_map(at).collect()
-        }
-    };
     let parts = TrustParts {
         me: config.id.clone(),
         links: links?.clone(),
@@ -188,8 +179,8 @@ pub(super) async fn trust(
         secret: cluster.secret.clone(),
         clock: environment.clock.clone(),
         net: environment.net.clone(),
-        control_planes,
-        has_control_planes: !cluster.control_planes.is_empty(),
+        control_planes: upstream.control_planes.bases.clone(),
+        configured: cluster.control_planes.clone(),
         allows_plaintext: cluster.plain_links == PlainLinks::Any,
     };
     Some(TrustState::open(&config.data_dir, parts).await)

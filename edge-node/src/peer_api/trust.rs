@@ -1,4 +1,5 @@
-//! Handlers with which control planes announce a new list of untrusted nodes and deliver new cluster secrets.
+//! Handlers with which control planes announce a new list of untrusted nodes, deliver new cluster secrets, and
+//! announce their new address.
 
 use bytes::Bytes;
 use cluster::{crypto::secret::NewSecret, link::LinkPeer, membership::node::NodeId};
@@ -7,10 +8,10 @@ use hyper::body::Incoming;
 use serve::Connection;
 use tracing::{info, warn};
 
-use super::{PeerApi, PeerBody, response_with, signed_body};
+use super::{PeerApi, PeerBody, purges::json_response, response_with, signed_body};
 
-/// Maximum body size for a new secret: two secrets plus JSON overhead.
-const SECRET_BYTES_MAX: usize = 16 << 10;
+/// Maximum body size: two secrets, or the URLs of the control planes, plus JSON overhead.
+const BODY_BYTES_MAX: usize = 16 << 10;
 
 impl PeerApi {
     /// Handles a control plane's announcement of a new version of the list.
@@ -35,7 +36,7 @@ impl PeerApi {
             warn!(%from, "new cluster secret rejected: it must come from a control plane, over TLS");
             return response_with(StatusCode::FORBIDDEN, PeerBody::Empty);
         };
-        let body = match signed_body(request, SECRET_BYTES_MAX).await {
+        let body = match signed_body(request, BODY_BYTES_MAX).await {
             Ok(body) => body,
             Err(status) => return response_with(status, PeerBody::Empty),
         };
@@ -61,6 +62,24 @@ impl PeerApi {
                 response_with(StatusCode::INTERNAL_SERVER_ERROR, reason)
             }
         }
+    }
+
+    /// Moves this node to the control plane at the other end of the link.
+    pub(super) async fn adopt(
+        &self,
+        connection: &Connection,
+        request: Request<Incoming>,
+    ) -> Response<PeerBody> {
+        let body = signed_body(request, BODY_BYTES_MAX).await.ok();
+        let new = body.and_then(|body| serde_json::from_slice(&body).ok());
+        let (Some(trust), Some(sender), Some(new)) = (&self.trust, &connection.node, new) else {
+            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
+        };
+        let Err(error) = trust.adopt(sender, new).await else {
+            return response_with(StatusCode::OK, PeerBody::Empty);
+        };
+        let body = serde_json::json!({ "error": error.to_string() });
+        json_response(StatusCode::FORBIDDEN, &body)
     }
 
     /// Returns the node at the other end of a link if it is a control plane. A request signature is not enough, because

@@ -284,8 +284,8 @@ impl Reports {
                 (plane.generation, plane.due) = (node.generation, now);
             }
             // Some URLs may be unreachable from here. In containers, each start may bring another address.
-            let bases = self.0.parts.upstream.control_planes.bases().iter();
-            let urls: Vec<_> = [&node.http].into_iter().chain(bases).collect();
+            let bases = self.0.parts.upstream.control_planes.bases();
+            let urls: Vec<_> = [&node.http].into_iter().chain(&*bases).collect();
             plane.urls.retain(|url| urls.contains(&url));
             for url in urls.into_iter().take(URLS_MAX) {
                 if !plane.urls.contains(url) {

@@ -13,6 +13,7 @@ mod trust;
 
 use std::{sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cluster::{
     crypto::{identity::NodeKey, invitation::Exchange, secret::ClusterSecret},
@@ -67,7 +68,8 @@ pub struct ControlPlanes {
     pool: Pool,
     /// Connections without TLS, for [envelopes](envelope).
     plaintext_pool: Pool,
-    bases: Arc<[String]>,
+    /// The base URLs. They are replaced when the control plane moves.
+    pub bases: Arc<ArcSwap<Vec<String>>>,
     secret: Option<ClusterSecret>,
     /// Request signer; some control planes reject unsigned requests.
     pub(crate) signing: Option<(Signer, Clock)>,
@@ -102,7 +104,7 @@ impl ControlPlanes {
         Self {
             plaintext_pool: pool.without_links(),
             pool,
-            bases,
+            bases: Arc::new(ArcSwap::from_pointee(bases)),
             secret,
             signing: None,
             key: None,
@@ -130,9 +132,14 @@ impl ControlPlanes {
         headers.collect()
     }
 
+    /// Returns the base URLs.
+    pub fn bases(&self) -> Arc<Vec<String>> {
+        self.bases.load_full()
+    }
+
     /// Checks whether any control plane is configured.
     pub fn is_configured(&self) -> bool {
-        !self.bases.is_empty()
+        !self.bases.load().is_empty()
     }
 
     /// Fetches the document at `path` (with its query) from the first control plane that has a valid one which passes
@@ -151,7 +158,7 @@ impl ControlPlanes {
             url: String::new(),
             reason: "no control plane configured".into(),
         };
-        for base in &*self.bases {
+        for base in &*self.bases() {
             let url = format!("{base}{path}");
             let checked = self
                 .fetch_bytes(&url, path, bytes_max)

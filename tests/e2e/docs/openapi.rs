@@ -621,6 +621,10 @@ async fn check_recovery(client: &mut SchemaClient<'_>) {
             .request(Method::POST, recover, &path, Value::Null, status)
             .await;
     }
+    let path = "/v1/adoption";
+    client
+        .request(Method::POST, path, path, Value::Null, 200)
+        .await;
     // Recovering needs a lost store, and responds like discarding. The tests of lost stores cover it.
     client.seen.insert("recoverFromEdge".to_owned());
     client

@@ -638,12 +638,16 @@ async fn a_machine_behind_nat_learns_its_public_address() {
     let _nginx = Process::start("nginx", &nginx, &["-c", &file, "-p", &prefix], &[]).unwrap();
     let url = format!("http://127.0.0.1:{port}");
     let token = fixture.invite(&format!(" --uses 9 --url {url}")).await;
-    eventually("a node joins through the proxy", async || {
+    let output = eventually("a node joins through the proxy", async || {
         let joined = fixture.join("ams-1", &token).await;
         joined.map_err(anyhow::Error::msg)
     })
     .await
     .unwrap();
+    assert!(
+        output.contains("behind NAT. Unless 193.0.6.139"),
+        "{output}"
+    );
     let written = fs::read_to_string(fixture.file("ams-1/edge.toml")).unwrap();
     let written: toml::Table = written.parse().unwrap();
     assert_eq!(written["node"]["region"].as_str(), Some("eu"));

@@ -531,3 +531,29 @@ async fn two_control_planes_agree_on_a_secret_although_one_is_killed() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: waits until the edge is left behind"]
+async fn an_edge_that_accepts_no_connections_does_not_block_a_rotation() {
+    let origin = origin_of_paths().await;
+    let mut cluster = Plan::new(2, &origin.url()).prepare().await.unwrap();
+    let closed = format!("127.0.0.1:{}", free_port());
+    cluster.edges[1]
+        .configure("advertise", "peer", closed)
+        .unwrap();
+    cluster.start().await.unwrap();
+    let control = cluster.control.as_ref().unwrap();
+    control.wait_for_edges(2).await.unwrap();
+    let (_, output) = command(control, &["secret", "rotate"], None).await;
+    assert!(
+        output.contains("edge-2") && output.contains("cannot be reached"),
+        "{output}"
+    );
+    let status = control
+        .get_admin("/v1/secret/rotate")
+        .await
+        .unwrap()
+        .json()
+        .unwrap();
+    assert_eq!(status["state"], "done", "{status}");
+}

@@ -8,7 +8,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{Cluster, Node, Plan},
-        process::eventually,
+        process::{eventually, free_port},
     },
 };
 use http::Method;
@@ -16,6 +16,7 @@ use runtime::clock::Clock;
 use serde_json::{Value, json};
 
 use crate::{
+    operations::doctor::doctor_prints,
     security::tokens::{call, command, create_token},
     started, text,
 };
@@ -135,7 +136,7 @@ async fn a_new_store_removes_nothing_and_is_recovered_from_an_edge() {
     control
         .configure("dns", "name_servers", vec!["ns.test"])
         .unwrap();
-    let resolver = format!("127.0.0.1:{}", harness::nodes::process::free_port());
+    let resolver = format!("127.0.0.1:{}", free_port());
     control.configure("dns", "resolver", resolver).unwrap();
     let with_zone = control.read_config().unwrap();
     control.terminate().await.unwrap();
@@ -261,4 +262,67 @@ async fn a_backup_is_restored_and_edges_keep_later_sites_until_they_are_discarde
     assert_eq!(code, 0, "{output}");
     wait_for_site(edge, "later", false).await;
     assert_eq!(status(edge, "shop").await.unwrap(), 200);
+}
+
+/// Restores the backup `file` on an empty disk, and starts the control plane on other ports, without seeds.
+async fn restore_elsewhere(control: &mut Node, file: &str) {
+    lose_disk(control).await;
+    control.http.set_port(free_port());
+    control.admin = control.http;
+    control
+        .configure("listen", "http", control.http.to_string())
+        .unwrap();
+    control
+        .configure("listen", "gossip", format!("127.0.0.1:{}", free_port()))
+        .unwrap();
+    control
+        .configure("cluster", "seeds", Vec::<String>::new())
+        .unwrap();
+    let restore = ["restore", file, "--config", text(&control.config)];
+    assert_eq!(command(control, &restore, None).await.0, 0);
+    control.start().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_owner_of_a_backup_can_point_the_edges_to_a_new_address() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a", MockResponse::bytes("a").max_age(600));
+    let plan = Plan::new(1, &origin.url()).control_setting("origins", "allow_private", true);
+    let mut cluster = started(plan.edge_setting("cache", "disk", "64MiB").short_timeouts()).await;
+    let (control, edge) = (cluster.control.as_mut().unwrap(), &mut cluster.edges[0]);
+    let (file, forged) = (cluster.root.join("backup"), cluster.root.join("forged"));
+    wait_for_file(edge, "trust.json", "\"control\"").await;
+    let backup = eventually("the backup lists the edge", async || {
+        command(control, &["backup", text(&file)], None).await;
+        let backup = fs::read_to_string(&file)?;
+        ensure!(backup.contains("edges/edge-1"));
+        Ok(backup)
+    });
+    // Any member has the cluster secret, and can make up all items but the key.
+    fs::write(
+        &forged,
+        backup
+            .await
+            .unwrap()
+            .replace("recovery/key", "recovery/none"),
+    )
+    .unwrap();
+    restore_elsewhere(control, text(&forged)).await;
+    let advice = ["edge-1 is running, but", "`control-plane nodes adopt`"];
+    doctor_prints(control, &advice, &["no visitors", "--discard"]).await;
+    let (code, output) = command(control, &["nodes", "adopt"], None).await;
+    assert!(code == 1 && output.contains("not a backup"), "{output}");
+
+    restore_elsewhere(control, text(&file)).await;
+    let (code, output) = command(control, &["nodes", "adopt"], None).await;
+    assert_eq!(code, 0, "{output}");
+    add_site(control, &origin, "shop", None).await;
+    wait_for_site(edge, "shop", true).await;
+    edge.terminate().await.unwrap();
+    edge.start().await.unwrap();
+    add_site(control, &origin, "blog", None).await;
+    wait_for_site(edge, "blog", true).await;
+    doctor_prints(control, &["No problems found"], &[]).await;
+    let (code, output) = command(control, &["secret", "rotate"], None).await;
+    assert_eq!(code, 0, "{output}");
 }

@@ -9,7 +9,7 @@ use cluster::{
 
 use super::Finding;
 use crate::doctor::{
-    Facts, Health, Severity,
+    Facts, Health, NodeFacts, Severity,
     format::{list, sentence, span},
 };
 
@@ -25,6 +25,10 @@ const REPORT_GAP_MS_MAX: u64 = 180_000;
 const SAME_OFFSET_S: u64 = 30;
 /// Maximum number of nodes named in one message.
 const NODES_SHOWN_MAX: usize = 4;
+
+/// The advice for edges that may be configured with the address of an earlier control plane.
+const MOVED_HINT: &str = "If the control plane has a new address, run `control-plane nodes adopt`. Otherwise check \
+    `cluster.control_plane`, `cluster.seeds` and the firewall (TCP and UDP).";
 
 /// Returns the nodes with wrong clocks, each with the seconds by which it is ahead of this control plane.
 fn clocks_off(facts: &Facts) -> BTreeMap<&NodeId, i64> {
@@ -79,7 +83,6 @@ pub(super) fn same_ids(facts: &Facts) -> Vec<Finding> {
 /// Finds nodes that disappeared without shutting down cleanly.
 pub(super) fn unresponsive(facts: &Facts) -> Vec<Finding> {
     let off = clocks_off(facts);
-    let nodes = facts.nodes.iter().map(|node| &node.status);
     let has_left = |node: &NodeStatus| node.phase == Phase::Draining && !node.drained;
     // Gossip drops messages from untrusted nodes and from nodes with a wrong clock.
     let is_known = |node: &NodeStatus| {
@@ -87,10 +90,15 @@ pub(super) fn unresponsive(facts: &Facts) -> Vec<Finding> {
             || facts.untrusted.contains(&node.id)
             || facts.without_gossip.contains_key(&node.id)
     };
-    let gone = nodes.filter(|node| !node.alive && !has_left(node) && !is_known(node));
-    let finding = |node: &NodeStatus| {
-        let id = &node.id;
-        let kind = match node.role {
+    let is_gone = |node: &NodeStatus| !node.alive && !has_left(node) && !is_known(node);
+    let gone = facts.nodes.iter().filter(|node| is_gone(&node.status));
+    let finding = |node: &NodeFacts| {
+        let id = &node.status.id;
+        if matches!(node.health, Health::Reported(_)) {
+            let summary = format!("{id} is running, but does not contact this control plane");
+            return Finding::new(format!("silent-{id}"), Severity::Bad, summary, MOVED_HINT).at(id);
+        }
+        let kind = match node.status.role {
             Role::Edge => Severity::Bad,
             Role::Control => Severity::Warn,
         };
@@ -124,7 +132,18 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
     let is_kept = |source: &StoreId| !facts.store_id.may_remove_from(*source);
     let edges = facts.health_reports();
     let edges = edges.filter(|(_, health)| health.stores.iter().any(is_kept));
-    let edges: Vec<_> = edges.map(|(node, _)| &node.status.id).collect();
+    let edges: Vec<_> = edges.map(|(node, _)| &node.status).collect();
+    // Until an edge has fetched this store's sites, it is unknown whether the store lacks anything.
+    let mut nodes = facts.nodes.iter().map(|node| &node.status);
+    let me = nodes.find(|node| node.id.as_str() == facts.me && node.sites_version > 0);
+    let is_behind = |version| me.is_some_and(|me| me.sites_version != version);
+    let behind = edges.iter().filter(|edge| is_behind(edge.sites_version));
+    let behind = list(behind.map(|edge| &edge.id), NODES_SHOWN_MAX);
+    if !behind.is_empty() {
+        let summary = format!("the content of the new store has not reached {behind}");
+        return vec![Finding::new("moved", Severity::Bad, summary, MOVED_HINT)];
+    }
+    let edges: Vec<_> = edges.iter().map(|edge| &edge.id).collect();
     let Some(first) = edges.first() else {
         return Vec::new();
     };
@@ -150,7 +169,7 @@ pub(super) fn unreachable(facts: &Facts) -> Vec<Finding> {
                 format!("{id} is alive, but cannot be reached at its peer address {at}"),
                 format!(
                     "Open this port (TCP) between all nodes, or correct the edge's `advertise.peer`. Until then, it \
-                     gets purges late, and other edges cannot fetch from it. {}",
+                     gets purges late, other edges cannot fetch from it, and a secret rotation locks it out. {}",
                     sentence(why)
                 ),
             ),
@@ -195,14 +214,16 @@ pub(super) fn not_reporting(facts: &Facts) -> Vec<Finding> {
 pub(super) fn no_serving_edge(facts: &Facts) -> Vec<Finding> {
     let phases: Vec<_> = facts.edges().map(|node| node.status.phase).collect();
     let is_served = phases.iter().any(|phase| *phase != Phase::Draining);
-    if is_served || facts.sites.is_empty() {
+    let runs_apart =
+        |node: &NodeFacts| !node.status.alive && matches!(node.health, Health::Reported(_));
+    if is_served || facts.nodes.iter().any(runs_apart) || facts.sites.is_empty() {
         return Vec::new();
     }
     let (summary, hint) = match phases.is_empty() {
         true => (
             "no edge is alive, so no visitors are served",
-            "Start one. If some are running, check that they have the same secret and `cluster.name`, and that UDP \
-             gets through between all nodes.",
+            "Start one. If some are running, check that they have the same secret and `cluster.name`, this control \
+             plane in `cluster.control_plane` and `cluster.seeds`, and that UDP gets through between all nodes.",
         ),
         false => (
             "no edge accepts new visitors: all are drained or shutting down",
@@ -378,6 +399,22 @@ mod tests {
         facts.clocks_off = Vec::new();
         facts.untrusted = ["edge-2".parse().unwrap()].into();
         assert_eq!(run_rule(unresponsive, &facts).len(), 1);
+    }
+
+    #[test]
+    fn discarding_is_not_offered_before_the_edges_have_fetched_the_new_store() {
+        let mut facts = healthy();
+        facts.store_id = StoreId(2);
+        facts.nodes[1].health = Health::Reported(EdgeHealth {
+            stores: vec![StoreId(1)],
+            ..EdgeHealth::default()
+        });
+        for (version, is_lost) in [(1, true), (0, true), (2, false)] {
+            facts.nodes[0].status.sites_version = version;
+            let text = &run_rule(lost_store, &facts)[0].2;
+            assert_eq!(text.contains("--discard"), is_lost, "{text}");
+            assert_eq!(text.contains("nodes adopt"), !is_lost, "{text}");
+        }
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub async fn request_admission(
         ..ControlPlanes::new(pool, token.urls(), Some(keys))
     };
     let (mut reasons, mut has_response) = (Vec::new(), false);
-    for base in &*planes.bases {
+    for base in &*planes.bases() {
         match planes.request_admission_at(base, token, key).await {
             Ok(admitted) => return Ok((base.clone(), admitted)),
             Err(AdmissionError::NoResponse(reason)) => reasons.push(format!("{base}: {reason}")),

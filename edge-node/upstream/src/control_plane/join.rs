@@ -37,7 +37,8 @@ impl ControlPlanes {
         // unreachable from here at the URL that it announces, but reachable at another.
         let mut awaited: BTreeMap<String, Option<NodeId>> = BTreeMap::new();
         let mut furthest = None;
-        let configured = self.bases.iter().map(|base| (None, base.clone()));
+        let bases = self.bases();
+        let configured = bases.iter().map(|base| (None, base.clone()));
         let others = others.into_iter().map(|(id, base)| (Some(id), base));
         let mut next: Vec<_> = configured.chain(others).collect();
         loop {

@@ -77,8 +77,8 @@ impl ControlPlanes {
         reuse: Reuse,
         page_timeouts: PageTimeouts,
     ) -> Result<PurgePage, ControlError> {
-        let path = path_after(after);
-        let requests = self.bases.iter().map(|base| {
+        let (path, bases) = (path_after(after), self.bases());
+        let requests = bases.iter().map(|base| {
             let url = format!("{base}{path}");
             let path = &path;
             Box::pin(async move {

@@ -34,7 +34,7 @@ impl ControlPlanes {
             url: String::new(),
             reason: "no control plane configured".into(),
         };
-        for base in self.bases.iter() {
+        for base in self.bases().iter() {
             let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
             let sending = self.post(base.as_str(), MISBEHAVIOUR_REPORTS, &body, TIMEOUTS, limits);
             let reason = match sending.await {

@@ -69,7 +69,8 @@ impl ControlPlanes {
         );
         let resource = format!("{PURGES}?{NAME_PARAMETER}={name}&{CAUSE_PARAMETER}={cause}");
         let mut last = "no control plane is configured on this node".to_owned();
-        let (mut pending, mut others) = (FuturesUnordered::new(), self.bases.iter());
+        let bases = self.bases();
+        let (mut pending, mut others) = (FuturesUnordered::new(), bases.iter());
         let mut newest = "";
         loop {
             if let Some(base) = others.next() {

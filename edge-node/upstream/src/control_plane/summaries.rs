@@ -32,11 +32,6 @@ pub enum SendSummariesError {
 }
 
 impl ControlPlanes {
-    /// Returns the configured base URLs.
-    pub fn bases(&self) -> &[String] {
-        &self.bases
-    }
-
     /// Sends summaries to the control plane at `base`.
     ///
     /// # Errors
@@ -105,7 +100,7 @@ mod tests {
             after: 7,
             ..Summaries::default()
         };
-        let [new, old] = planes.bases() else {
+        let [new, old] = &planes.bases()[..] else {
             panic!("expected two control planes");
         };
         let taken = planes.send_summaries(new, &summaries).await.unwrap();
