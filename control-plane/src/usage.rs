@@ -304,6 +304,11 @@ impl Usage {
         locked(&self.0.state).recent.pulse(self.0.clock.unix_ms())
     }
 
+    /// Returns the traffic by site since `from_ms`, at most a minute ago.
+    pub(crate) fn sites_since(&self, from_ms: u64) -> BTreeMap<Arc<str>, Traffic> {
+        locked(&self.0.state).recent.sites_since(from_ms)
+    }
+
     /// Returns the last `count` complete minutes, oldest first, covering at most two hours.
     pub(crate) fn minutes(&self, count: usize) -> Vec<Minute> {
         let state = locked(&self.0.state);

@@ -4,9 +4,11 @@
 //! In reading order: [`schedule`]: when each fault occurs; [`world`]: the origin's objects and their versions;
 //! [`verifier`]: response verification; [`judge`]: what purges forbid and faults excuse; [`ledger`]: counts and
 //! findings per minute; `scene`: shared state; `visitors`, `editors` and `stage`: requests, purges and fault injection;
+//! `diagnosis`: what `doctor` says meanwhile;
 //! `bounds`: final checks of counters, memory and disk; [`run`](fn@run): one run.
 
 mod bounds;
+mod diagnosis;
 mod editors;
 pub mod judge;
 pub mod ledger;

@@ -46,6 +46,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(15);
 /// Minimum interval between checks, even requested ones: each check queries all edges.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The period whose traffic is checked for errors: a little more than the time between two checks.
+const TRAFFIC_MS: u64 = 30_000;
 /// Timeout for an edge's health response.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout for the health response of an edge that first probes all origins.
@@ -104,6 +106,8 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
     let certificates = certificates::statuses(app).await;
     let usage = app.usage.clone();
     let reports = blocking(move || (usage.machines(), usage.last_reports())).await;
+    let usage = app.usage.clone();
+    let traffic = blocking(move || usage.sites_since(now_ms.saturating_sub(TRAFFIC_MS))).await;
     let trust = app.trust.snapshot();
     let mut untrusted = BTreeSet::from_iter(trust.revoked.iter().map(|one| one.node.clone()));
     untrusted.extend(trust.quarantined.iter().map(|one| one.node.clone()));
@@ -141,6 +145,7 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
         public_api: (app.config.api.public_read).then_some(app.config.listen.http),
         store: store_facts(app),
         conditions: runtime::conditions::active(),
+        traffic: traffic.unwrap_or_default(),
         addresses,
         visits,
         zone: zone(app),

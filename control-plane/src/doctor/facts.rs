@@ -57,6 +57,8 @@ pub(crate) struct Facts {
     /// The identity of the store.
     pub store_id: cluster::wire::StoreId,
     pub sites: Vec<Arc<Site>>,
+    /// The recent traffic, by site.
+    pub traffic: BTreeMap<Arc<str>, cluster::wire::Traffic>,
     pub certificates: Vec<CertificateStatus>,
     /// Uploaded certificates that do not cover all hosts of a site that names them.
     pub uncovered: Vec<UncoveredHosts>,

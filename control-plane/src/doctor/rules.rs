@@ -107,6 +107,7 @@ const RULES: &[Rule] = &[
     sites::switches,
     sites::address_files,
     sites::origins,
+    sites::errors,
     sites::certificates,
     visits::unresolved,
     visits::foreign_addresses,

@@ -147,6 +147,16 @@ impl Recent {
         }
     }
 
+    /// Returns the traffic by site that was reported since `from_ms`, within the window.
+    pub(super) fn sites_since(&self, from_ms: u64) -> BTreeMap<Arc<str>, Traffic> {
+        let mut sites = BTreeMap::<_, Traffic>::new();
+        let buckets = self.buckets.iter().filter(|one| one.begin_ms >= from_ms);
+        for (name, traffic) in buckets.flat_map(|bucket| &bucket.sites) {
+            sites.entry(name.clone()).or_default().add(traffic);
+        }
+        sites
+    }
+
     /// Returns the current bucket, and drops the buckets that have left the window.
     fn current_bucket(&mut self, now_ms: u64) -> &mut Bucket {
         let begin_ms = now_ms / BUCKET_MS * BUCKET_MS;

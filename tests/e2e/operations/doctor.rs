@@ -220,6 +220,23 @@ async fn an_origin_that_is_down_is_reported_before_a_visitor_needs_it() {
     .unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_origin_that_accepts_connections_but_fails_visitors_is_reported() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/error", MockResponse::status(500));
+    origin.route("/cut", MockResponse::bytes(vec![1; 1_000]).cut_after(10));
+    let cluster = started(Plan::new(1, &origin.url())).await;
+    for path in ["/error", "/error", "/error", "/cut"] {
+        let response = cluster.edges[0].get(path).await;
+        assert!(!response.is_ok_and(|response| response.status == 200));
+    }
+    let expected = [
+        "of the requests for site get a 5xx response",
+        "The origin http://",
+    ];
+    doctor_finds(cluster.control.as_ref().unwrap(), &expected).await;
+}
+
 /// Visitors steered to an edge's own name get its only site. With several sites, the edge cannot know which one
 /// they want.
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use super::{
-    judge::{Exchange, ExpectedCounts, Judge, Verdict},
+    judge::{Exchange, ExchangeOutcome, ExpectedCounts, Judge, Verdict},
     schedule::EDGES,
 };
 
@@ -14,10 +14,19 @@ const FINDINGS_SHOWN: u64 = 50;
 pub struct Ledger {
     /// Decides which responses purges forbid, and which errors faults excuse.
     pub judge: Judge,
+    /// The results by edge since the current faults began.
+    pub(super) tallies: [Tally; EDGES],
     minutes: Vec<Minute>,
     counted: [ExpectedCounts; EDGES],
     findings: u64,
     print: fn(&str),
+}
+
+/// The requests to one edge since the current faults began.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tally {
+    pub(super) requests: u64,
+    pub(super) failures: u64,
 }
 
 #[derive(Default)]
@@ -37,6 +46,7 @@ impl Ledger {
     pub fn new(print: fn(&str)) -> Self {
         Self {
             judge: Judge::default(),
+            tallies: Default::default(),
             minutes: Vec::new(),
             counted: [ExpectedCounts::default(); EDGES],
             findings: 0,
@@ -48,6 +58,9 @@ impl Ledger {
     pub fn record(&mut self, exchange: &Exchange) {
         let verdict = self.judge.record(exchange);
         self.counted[exchange.edge] += exchange.counted;
+        let tally = &mut self.tallies[exchange.edge];
+        tally.requests += 1;
+        tally.failures += u64::from(!matches!(exchange.outcome, ExchangeOutcome::Correct { .. }));
         let minute = self.minute(exchange.begun);
         minute.requests += 1;
         if matches!(verdict, Verdict::Good | Verdict::Slow) {

@@ -17,6 +17,7 @@ use tokio::{
 };
 
 use super::{
+    diagnosis,
     scene::Scene,
     schedule::{EDGES, Fault, OriginFault, SMALL, Step, TIGHT},
 };
@@ -129,7 +130,9 @@ impl Stage {
                 let begun = self.begin(*fault, scene).await;
                 begun.with_context(|| fault.to_string())?;
             }
+            scene.ledger().tallies = Default::default();
             sleep(step.duration).await;
+            diagnosis::check(self.cluster.control(), &faults, scene).await;
             for fault in &faults {
                 let ended = self.end(*fault, scene).await;
                 ended.with_context(|| format!("after this: {fault}"))?;

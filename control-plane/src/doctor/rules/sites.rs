@@ -15,6 +15,9 @@ use crate::doctor::{
 
 /// Maximum number of edges or names named in one message.
 const SHOWN_MAX: usize = 3;
+/// Minimum number and percentage of a site's recent responses that must be 5xx to be reported.
+const ERRORS_MIN: u64 = 3;
+const ERRORS_PERCENT_MIN: u64 = 5;
 
 /// Finds nodes whose release does not support the settings of a site.
 pub(super) fn older_nodes(facts: &Facts) -> Vec<Finding> {
@@ -140,6 +143,21 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
     failing.into_iter().filter_map(finding).collect()
 }
 
+/// Finds sites whose visitors get server errors, whatever the cause.
+pub(super) fn errors(facts: &Facts) -> Vec<Finding> {
+    let sites = facts.sites.iter().filter(|site| site.maintenance.is_none());
+    let found = sites.filter_map(|site| {
+        let (name, traffic) = (&site.name, facts.traffic.get(&*site.name)?);
+        let [.., errors] = traffic.statuses;
+        let percent = errors.saturating_mul(100).checked_div(traffic.requests)?;
+        let summary = format!("{percent}% of the requests for {name} get a 5xx response");
+        let hint = "Check the origin and its log. If an edge generates the errors, their `Cache-Status` has the cause.";
+        let finding = Finding::new(format!("errors-{name}"), Severity::Bad, summary, hint);
+        (errors >= ERRORS_MIN && percent >= ERRORS_PERCENT_MIN).then(|| finding.of_site(name))
+    });
+    found.collect()
+}
+
 /// Finds certificates that sites need and that are missing, or expire without a renewal.
 pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
     let needed = facts
@@ -256,6 +274,18 @@ mod tests {
             origins: vec![trouble],
             ..EdgeHealth::default()
         })
+    }
+
+    #[test]
+    fn server_errors_are_reported_unless_they_are_rare() {
+        let mut facts = healthy();
+        facts.sites = vec![Arc::new(Site::new("shop", &["a.test"], &["http://o"]))];
+        for (requests, failed, count) in [(0, 0, 0), (2, 2, 0), (3, 3, 1), (100, 4, 0), (100, 5, 1)]
+        {
+            let traffic = facts.traffic.entry("shop".into()).or_default();
+            (traffic.requests, traffic.statuses[4]) = (requests, failed);
+            assert_eq!(errors(&facts).len(), count, "{failed} of {requests}");
+        }
     }
 
     #[test]

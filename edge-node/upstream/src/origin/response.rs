@@ -85,6 +85,7 @@ impl Origins {
         }
         let body = response.body_mut();
         body.counter = Some(ByteCounter {
+            failures: self.failures.clone(),
             events: self.events.clone(),
             site: site.name.clone(),
             origin: origin.to_owned(),
@@ -225,6 +226,8 @@ const UNCOUNTED_MAX: u64 = 16 << 20;
 
 /// Origin body bytes that are not yet added to the metrics. Dropping the counter adds them.
 struct ByteCounter {
+    /// The record for a body that ends before its announced length.
+    failures: Arc<super::failures::Failures>,
     events: Arc<dyn Events>,
     site: String,
     origin: String,
@@ -375,7 +378,15 @@ impl http_body::Body for OriginBody {
             return Poll::Ready(frame);
         }
         let Some(mut verifier) = self.verifier.take() else {
-            return self.poll_received(cx);
+            let polled = self.poll_received(cx);
+            // A stream of unknown length often ends with a timeout, which is no fault of the origin.
+            if let (Poll::Ready(Some(Err(error))), Some(counter)) = (&polled, &self.counter)
+                && self.size_hint().exact().is_some()
+            {
+                let (failures, site) = (&counter.failures, &counter.site);
+                failures.record_failure(site, &counter.origin, error.kind, &error.detail);
+            }
+            return polled;
         };
         let polled = verifier.poll(cx, |cx| self.poll_received(cx));
         if !matches!(polled, Poll::Ready(None | Some(Err(_)))) {
