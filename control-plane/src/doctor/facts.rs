@@ -15,16 +15,13 @@ use cluster::{
 };
 
 use super::{
-    format::{count, list},
+    format::count,
     visits::{Fault, Outcome},
 };
 use crate::{
     nodes::{dns::delegation::DnsProblem, misbehaviour_reports::Reports},
     store::Database,
 };
-
-/// Maximum number of addresses that are named as not visited.
-const UNVISITED_SHOWN_MAX: usize = 3;
 
 /// The state of the cluster at one check.
 #[derive(Clone, Debug, Default)]
@@ -235,23 +232,13 @@ impl Facts {
             0 => {}
             hosts => all.push(format!("the DNS of {}", count(hosts, "host"))),
         }
-        if !self.visits.is_empty() {
-            all.push(format!(
-                "{} from the outside",
-                count(self.visits.len(), "visit")
-            ));
-        }
-        let unvisited = self
-            .visits
-            .iter()
-            .filter(|one| one.fault == Some(Fault::NoRoute));
-        let unvisited = BTreeSet::from_iter(unvisited.map(|one| one.visit.address));
-        if !unvisited.is_empty() {
-            let addresses = list(unvisited, UNVISITED_SHOWN_MAX);
-            all.push(format!(
-                "not {addresses}, to which this machine has no route"
-            ));
-        }
+        let faults = self.visits.iter().map(|one| one.fault);
+        let skipped = faults.filter(|one| *one == Some(Fault::NoRoute)).count();
+        let visits = count(self.visits.len() - skipped, "visit");
+        all.push(match skipped {
+            0 => format!("{visits} from the outside"),
+            _ => format!("{visits} from the outside ({skipped} skipped: no route from here)"),
+        });
         all
     }
 }

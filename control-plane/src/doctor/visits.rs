@@ -132,17 +132,10 @@ async fn round(client: Arc<Client>, visits: Vec<Visit>) -> Vec<Outcome> {
         .partition(|visit| endpoints.insert(visit.endpoint()));
     let mut outcomes = visit_all(first, FIRST_VISITS_MAX).await;
     let mut skipped = Vec::new();
-    for Outcome {
-        visit: failed,
-        fault,
-    } in &outcomes
-    {
-        if matches!(fault, Some(Fault::Connect | Fault::NoResponse)) {
-            let same = further.extract_if(.., |visit| visit.endpoint() == failed.endpoint());
-            skipped.extend(same.map(|visit| Outcome {
-                visit,
-                fault: *fault,
-            }));
+    for first in &outcomes {
+        if let fault @ Some(Fault::Connect | Fault::NoResponse) = first.fault {
+            let same = further.extract_if(.., |visit| visit.endpoint() == first.visit.endpoint());
+            skipped.extend(same.map(|visit| Outcome { visit, fault }));
         }
     }
     outcomes.extend(skipped);

@@ -19,7 +19,7 @@ use harness::{
     doubles::origin::Origin,
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{eventually, free_port},
+        process::{Binaries, eventually, free_port},
     },
 };
 use runtime::{
@@ -113,6 +113,27 @@ async fn finds(control: &Node, expected: &[&str]) {
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
+async fn a_visit_ends_at_an_edge_of_an_earlier_release() {
+    let origin = Origin::start().await.unwrap();
+    let (plan, https) = with_https(Plan::new(1, &origin.url()));
+    let mut cluster = plan
+        .site(|site| site.access.clear())
+        .prepare()
+        .await
+        .unwrap();
+    cluster.edges[0].run_with(&Binaries::latest());
+    let internet = Arc::new(Internet::default());
+    internet.forward(&[
+        ("203.0.113.9:80", cluster.edges[0].http),
+        ("203.0.113.9:443", https),
+    ]);
+    start(&mut cluster, internet).await;
+    finds(cluster.control(), &[]).await;
+    assert_eq!(origin.received(cluster::wire::visit::PATH).len(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

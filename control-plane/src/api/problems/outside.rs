@@ -46,10 +46,8 @@ pub(super) async fn check(
     let origins = origins.filter_map(|origin| Some(origin.address()?.0));
     wanted.extend(origins.filter(|host| is_public(host)));
     let report = app.doctor.follow().borrow().clone();
-    let reported = report
-        .problems
-        .iter()
-        .filter_map(|one| one.id.strip_prefix("dns-"));
+    let problems = report.problems.iter();
+    let reported = problems.filter_map(|one| one.id.strip_prefix("dns-"));
     let due: BTreeSet<_> = reported.chain(chosen.iter().map(String::as_str)).collect();
     let addresses = names.find(wanted, |name| due.contains(name)).await;
     let (app, resolved) = (app.clone(), addresses.clone());
@@ -67,15 +65,10 @@ fn targets(app: &App, addresses: Addresses) -> Targets {
         let mut hosts = reachable_hosts(node, example);
         // A URL such as `http://{host}:8081` does not say where the node is.
         hosts.remove(example);
-        let resolved = hosts
-            .iter()
-            .filter_map(|host| addresses.get(host))
-            .flatten();
+        let resolved = hosts.iter().filter_map(|host| addresses.get(host));
         let literal = hosts.iter().filter_map(|host| host.parse().ok());
-        (
-            Arc::new(node.clone()),
-            literal.chain(resolved.copied()).collect(),
-        )
+        let all = literal.chain(resolved.flatten().copied());
+        (Arc::new(node.clone()), all.collect())
     };
     let nodes = topology.live_nodes().map(|placed| placed.node);
     let mut nodes: Vec<_> = nodes.map(with_addresses).collect();
@@ -93,31 +86,19 @@ fn targets(app: &App, addresses: Addresses) -> Targets {
 fn client(app: &App, visits: &[Visit]) -> Client {
     let (certificates, topology) = (app.certificates.snapshot(), app.topology());
     let root = certificates.internal_ca().map_or("", |ca| &ca.root);
-    let parent = |name: &str| {
-        name.split_once('.')
-            .map(|(_, parent)| format!("*.{parent}"))
-    };
-    let hosts = visits
-        .iter()
-        .filter(|visit| visit.is_https)
-        .map(|visit| &visit.host);
-    let names = hosts
-        .clone()
-        .filter_map(|host| parent(host))
-        .chain(hosts.cloned());
-    let mut own_chains: HashMap<_, _> = names.map(|name| (name, String::new())).collect();
+    let secure = visits.iter().filter(|visit| visit.is_https);
+    let hosts: BTreeSet<_> = secure.map(|visit| &visit.host).collect();
+    let is_needed = |name: &&String| name.starts_with('*') || hosts.contains(name);
+    let mut own_chains = HashMap::<_, String>::new();
+    let all = certificates.all().map(|(_, stored)| stored);
     // No browser trusts the test CA of Let's Encrypt.
-    for (_, stored) in certificates
-        .all()
-        .filter(|(_, one)| !one.issuer.contains("(STAGING)"))
-    {
-        for name in &stored.names {
-            if let Some(pem) = own_chains.get_mut(name) {
-                pem.extend([&stored.chain, "\n", root, "\n"]);
-            }
+    for stored in all.filter(|stored| !stored.issuer.contains("(STAGING)")) {
+        for name in stored.names.iter().filter(is_needed) {
+            let pem = own_chains.entry(name.clone()).or_default();
+            pem.extend([&stored.chain, "\n", root, "\n"]);
         }
     }
-    let public = (!own_chains.is_empty()).then(|| Connector::new(None));
+    let public = (!hosts.is_empty()).then(|| Connector::new(None));
     Client {
         net: app.edges.net.clone(),
         cluster_id: cluster_id(&app.config.secret),

@@ -26,10 +26,8 @@ pub(super) fn unresolved(facts: &Facts) -> Vec<Finding> {
     let is_unresolved = |host: &&String| facts.addresses.get(*host).is_some_and(BTreeSet::is_empty);
     for site in &facts.sites {
         found.extend(site.hosts.iter().filter(is_unresolved).map(|host| {
-            let hint = format!(
-                "{}, or remove the host from the site.",
-                records_hint(facts, &site.name)
-            );
+            let fix = records_hint(facts, &site.name);
+            let hint = format!("{fix}, or remove the host from the site.");
             let summary = format!("{host} has no address");
             Finding::new(format!("dns-{host}"), Severity::Warn, summary, hint).of_site(&site.name)
         }));
@@ -41,15 +39,13 @@ pub(super) fn unresolved(facts: &Facts) -> Vec<Finding> {
 pub(super) fn foreign_addresses(facts: &Facts) -> Vec<Finding> {
     let ours = own_addresses(facts);
     let served = |host: &str| {
-        let served = facts.visits.iter().filter(|one| one.fault.is_none());
-        served
-            .map(|one| &one.visit)
-            .find(|visit| visit.host == host)
+        let mut visits = facts.visits.iter();
+        visits.find(|one| one.fault.is_none() && one.visit.host == host)
     };
     let (mut first_hosts, mut groups) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
     for outcome @ Outcome { visit, fault } in &facts.visits {
         // The addresses of a load balancer are unknown, so only a visit can tell.
-        let is_balanced = || served(&visit.host).is_some_and(|served| served.node.is_none());
+        let is_balanced = || served(&visit.host).is_some_and(|one| one.visit.node.is_none());
         let is_unknown = *fault == Some(Fault::NoRoute) && (visit.node.is_some() || is_balanced());
         if !ours.contains(&visit.address) && !is_unknown {
             let host = *first_hosts.entry(visit.address).or_insert(&visit.host);
@@ -58,21 +54,15 @@ pub(super) fn foreign_addresses(facts: &Facts) -> Vec<Finding> {
     }
     let finding = |(host, group): (&String, Vec<&Outcome>)| {
         // Until a host moves to the edges, its old server serves all its visitors.
-        let fails_visitors = group.iter().any(|one| match one.fault {
-            Some(Fault::NoRoute) => false,
-            Some(Fault::OtherServer) => served(&one.visit.host).is_some(),
-            _ => true,
+        let kinds = group.iter().map(|one| match one.fault {
+            Some(Fault::NoRoute) => Severity::Warn,
+            Some(Fault::OtherServer) if served(&one.visit.host).is_none() => Severity::Warn,
+            _ => Severity::Bad,
         });
-        let kind = if fails_visitors {
-            Severity::Bad
-        } else {
-            Severity::Warn
-        };
+        let kind = kinds.min().unwrap_or(Severity::Warn);
         let addresses = BTreeSet::from_iter(group.iter().map(|one| one.visit.address));
-        let summary = format!(
-            "{host} points to {}, which is not an edge",
-            list(addresses, SHOWN_MAX)
-        );
+        let addresses = list(addresses, SHOWN_MAX);
+        let summary = format!("{host} points to {addresses}, which is not an edge");
         let site = &group[0].visit.site.name;
         let hint = format!(
             "{}, and remove its other A and AAAA records. If this is a load balancer, make it forward ports 80 and 443 \
@@ -89,16 +79,10 @@ pub(super) fn foreign_addresses(facts: &Facts) -> Vec<Finding> {
 pub(super) fn failed_visits(facts: &Facts) -> Vec<Finding> {
     let ours = own_addresses(facts);
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for outcome in facts
-        .visits
-        .iter()
-        .filter(|one| ours.contains(&one.visit.address))
-    {
-        if let Some(cause) = outcome.fault.and_then(describe) {
-            groups
-                .entry((outcome.visit.address, cause))
-                .or_default()
-                .push(outcome);
+    for outcome in &facts.visits {
+        let (address, cause) = (outcome.visit.address, outcome.fault.and_then(describe));
+        if let Some(cause) = cause.filter(|_| ours.contains(&address)) {
+            groups.entry((address, cause)).or_default().push(outcome);
         }
     }
     let mut found = Vec::new();
@@ -107,12 +91,8 @@ pub(super) fn failed_visits(facts: &Facts) -> Vec<Finding> {
         let (ports, hosts, first) = (list(ports, SHOWN_MAX), hosts(&group), &group[0].visit);
         let server = edge_of(first).map_or("the server", NodeId::as_str);
         let summary = format!("{server} at {address}, port {ports}, {symptom} for {hosts}");
-        let finding = Finding::new(
-            format!("visit-{address}-{label}"),
-            Severity::Bad,
-            summary,
-            hint,
-        );
+        let id = format!("visit-{address}-{label}");
+        let finding = Finding::new(id, Severity::Bad, summary, hint);
         found.push(match edge_of(first) {
             Some(edge) => finding.at(edge),
             None => finding.of_site(&first.site.name),

@@ -11,6 +11,7 @@ use cluster::{
     tls::client::{Connector, HandshakeFailure, TrustedCerts},
     wire::visit::{HEADER, PATH, SAME_CLUSTER, loop_member},
 };
+use futures_util::future::select_ok;
 use runtime::net::Net;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -19,7 +20,7 @@ use crate::doctor::USER_AGENT;
 
 /// Timeout for one attempt: three round trips around the globe, and a lost packet.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before a failed visit is repeated, once.
+/// Time after which a second attempt begins, unless the first has succeeded.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of edges in `CDN-Loop`, so that load balancers accept the header.
 const LOOP_MEMBERS_MAX: usize = 64;
@@ -58,21 +59,18 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// No port works. Returns the fault of the first.
+    /// No port works. Returns the fault of the attempt that ended last.
     pub(super) async fn visit(&self, visit: &Visit) -> Result<(), Fault> {
-        let mut first = None;
-        for port in &visit.ports {
-            let to = SocketAddr::new(visit.address, *port);
-            if self.attempt(visit, to).await.is_ok() {
-                return Ok(());
-            }
-            sleep(RETRY_DELAY).await;
-            match self.attempt(visit, to).await {
-                Ok(()) => return Ok(()),
-                Err(fault) => first.get_or_insert(fault),
-            };
+        let attempt = |port, delay| async move {
+            sleep(delay).await;
+            self.attempt(visit, (visit.address, port).into()).await
+        };
+        let twice = |port: &u16| [Duration::ZERO, RETRY_DELAY].map(|delay| attempt(*port, delay));
+        let attempts: Vec<_> = visit.ports.iter().flat_map(twice).map(Box::pin).collect();
+        if attempts.is_empty() {
+            return Err(Fault::OtherServer);
         }
-        Err(first.unwrap_or(Fault::OtherServer))
+        select_ok(attempts).await.map(drop)
     }
 
     /// Sends the request, and accepts the cluster's own certificate for the host, or else one from a public CA.
@@ -161,10 +159,7 @@ fn judge(
     let caches = headers.get_all("cache-status").iter();
     let mut names = caches.filter_map(|value| value.to_str().ok()?.split(';').next());
     let is_edge = names.any(|name| edges.iter().any(|id| id.as_str() == name.trim_matches('"')));
-    let is_control = visit
-        .node
-        .as_ref()
-        .is_some_and(|node| node.role == Role::Control);
+    let is_control = visit.node.iter().any(|node| node.role == Role::Control);
     let is_ours = match headers.get(HEADER) {
         Some(cluster) => cluster == SAME_CLUSTER,
         None => is_edge || is_control && status == StatusCode::TEMPORARY_REDIRECT,

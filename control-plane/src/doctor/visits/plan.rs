@@ -32,7 +32,7 @@ pub(crate) struct Visit {
     pub host: String,
     pub address: IpAddr,
     pub is_https: bool,
-    /// The ports to try until one works; none if the server is the site's origin, which gets no request.
+    /// The ports of which one must work; none if the server is the site's origin, which gets no request.
     pub ports: Vec<u16>,
     /// The live node that has this address.
     pub node: Option<Arc<NodeInfo>>,
@@ -154,10 +154,8 @@ impl Targets {
     fn is_origin(&self, site: &Site, address: IpAddr) -> bool {
         let mut origins = site.all_origins().filter_map(|origin| origin.address());
         origins.any(|(host, port)| {
-            let resolves = self
-                .addresses
-                .get(&host)
-                .is_some_and(|all| all.contains(&address));
+            let resolved = self.addresses.get(&host);
+            let resolves = resolved.is_some_and(|all| all.contains(&address));
             matches!(port, 80 | 443) && (resolves || strip_brackets(&host).parse() == Ok(address))
         })
     }
