@@ -237,6 +237,19 @@ async fn an_origin_that_accepts_connections_but_fails_visitors_is_reported() {
     doctor_finds(cluster.control.as_ref().unwrap(), &expected).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_bucket_permission_is_reported() {
+    let bucket = Origin::start().await.unwrap();
+    let refusal =
+        "<Code>AccessDenied</Code><Message>not authorized to perform: kms:Decrypt</Message>";
+    bucket.route("/files/a", MockResponse::bytes(refusal).with_status(403));
+    let s3 = serde_json::from_value(json!({"bucket": "files"})).unwrap();
+    let cluster = started(Plan::new(1, &bucket.url()).site(|site| site.origins[0].s3 = s3)).await;
+    assert_eq!(cluster.edges[0].get("/a").await.unwrap().status, 502);
+    let fix = "give the key the permission kms:Decrypt";
+    doctor_finds(cluster.control.as_ref().unwrap(), &[fix]).await;
+}
+
 /// Visitors steered to an edge's own name get its only site. With several sites, the edge cannot know which one
 /// they want.
 #[tokio::test(flavor = "multi_thread")]
