@@ -18,8 +18,7 @@ use std::borrow::Cow;
 
 use crate::{
     membership::{
-        node::SITE_KEYS,
-        node::{Load, NodeId, NodeInfo},
+        node::{Load, NodeId, NodeInfo, SITE_KEYS, UNREACHABLE_MS},
         view::ClusterView,
     },
     object::key::{Key, mix},
@@ -51,7 +50,7 @@ const BYTES_PER_S_FULL: f64 = 125e6;
 
 impl ClusterView {
     /// Returns the nodes that know the [required keys](Site::required_key) of `site`. Only they can be its shields or
-    /// relays.
+    /// relays. Edges without traffic allowance are left out while another edge reaches the origin.
     pub fn nodes_for<'a>(&'a self, site: &Site) -> impl Iterator<Item = &'a NodeInfo> + use<'a> {
         let nodes = || self.nodes().map(|node| &**node);
         let oldest = nodes()
@@ -60,7 +59,16 @@ impl ClusterView {
             .unwrap_or(SITE_KEYS);
         let needed = (oldest..SITE_KEYS).find(|known| site.required_key(*known).is_none());
         let needed = needed.unwrap_or(SITE_KEYS);
-        nodes().filter(move |node| node.site_keys >= needed)
+        let knowing = move || nodes().filter(move |node| node.site_keys >= needed);
+        let spares_spent = knowing().any(|node| node.steering.is_spent) && {
+            let label = origin_label(site).unwrap_or_default();
+            let reaches = |node: &NodeInfo| {
+                let ms = node.origins_ms.get(&*label);
+                ms.is_none_or(|ms| *ms < UNREACHABLE_MS)
+            };
+            knowing().any(|node| node.serves_peers() && reaches(node))
+        };
+        knowing().filter(move |node| !(spares_spent && node.steering.is_spent))
     }
 }
 
@@ -86,7 +94,7 @@ pub fn cluster_shields<'a>(
 /// Returns the serving nodes that may be cluster-wide shields: those nearest to the origin by their own measurements. A
 /// node without a published measurement counts as near. Every node measures before it serves, so the site must be new,
 /// and this way all nodes agree from the start. A node drops out when it finds the origin far or
-/// [unreachable](crate::membership::node::UNREACHABLE_MS).
+/// [unreachable](UNREACHABLE_MS).
 pub fn near_origin<'a>(
     site: &str,
     nodes: impl IntoIterator<Item = &'a NodeInfo>,
@@ -213,6 +221,22 @@ mod tests {
     fn shields(number: u64, nodes: &[NodeInfo]) -> Vec<&str> {
         let shields = region_shields(key(number), "", nodes);
         shields.iter().map(|node| node.id.as_str()).collect()
+    }
+
+    #[test]
+    fn a_spent_edge_is_a_shield_only_if_no_other_reaches_the_origin() {
+        let site = Site::new("www", &["www.test"], &["http://origin.test"]);
+        let label = origin_label(&site).unwrap().into_owned();
+        for (other_ms, expected) in [(200.0, 1), (UNREACHABLE_MS, 2)] {
+            let view = ClusterView::new([("spent", 1.0), ("other", other_ms)].map(|(id, ms)| {
+                let mut node = NodeInfo::new(id.parse().unwrap(), Role::Edge);
+                node.set_ready();
+                node.steering.is_spent = id == "spent";
+                node.origins_ms.insert(label.clone(), ms);
+                node
+            }));
+            assert_eq!(view.nodes_for(&site).count(), expected);
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub use self::{
         CertificatePage, CertificatePut, CertificatePutResponse, CertificateState,
         CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES, SealedCertificate,
     },
-    dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, acme_challenge_name},
+    dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, ZoneRecord, acme_challenge_name},
     inspection::{
         ALL_ORIGINS, AddressFileProblem, EXPLAIN, EdgeHealth, ExplainResponse, HEALTH,
         HEALTH_PROBLEMS_MAX, OriginProblem, Outage, RefusedLink, StoredObject, origin_id,

@@ -232,7 +232,8 @@ pub struct SteerSection {
 pub struct OriginsSection {
     /// Whether sites created through the API may have origins on this machine or in private networks: `true`, `false`,
     /// or a list of allowed networks. Sites in this file may have any origin.
-    pub allow_private: PrivateOrigins,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allow_private: Option<PrivateOrigins>,
 }
 
 /// `[limits]`
@@ -299,8 +300,8 @@ pub struct Config {
     pub acme: Acme,
     /// Limits on client connections.
     pub limits: LimitsSection,
-    /// The private origins allowed for sites that are created through the API.
-    pub private_origins: PrivateOrigins,
+    /// The private origins allowed for sites that are created through the API, if configured.
+    pub private_origins: Option<PrivateOrigins>,
     /// Where the doctor's findings are sent.
     pub webhook: Option<Webhook>,
     /// The sites of the configuration file.

@@ -107,6 +107,8 @@ pub(crate) struct Sites {
     store: Store,
     snapshots: Arc<watch::Sender<Arc<Snapshot>>>,
     private: PrivateOrigins,
+    /// Whether `private` comes from the store, because the configuration lacks it.
+    is_private_kept: bool,
     secret: ClusterSecret,
     clock: Clock,
     /// Serializes this control plane's changes: one is validated and committed at a time.
@@ -123,8 +125,8 @@ pub(crate) struct SitesParts {
     pub me: NodeId,
     /// The sites in this node's configuration file.
     pub configured: Vec<Site>,
-    /// The private origins allowed for sites created through the API.
-    pub private: PrivateOrigins,
+    /// The private origins allowed for sites created through the API, if configured.
+    pub private: Option<PrivateOrigins>,
     /// The secret that encrypts site secrets, because sites can be read without a token.
     pub secret: ClusterSecret,
     /// The site version last published by the first preview release.
@@ -135,7 +137,8 @@ pub(crate) struct SitesParts {
 impl Sites {
     /// Loads the registry and writes the configured sites to it. Unchanged sites keep their versions.
     pub(crate) async fn open(parts: SitesParts) -> Result<Self, OpenError> {
-        let snapshot = seed::initialize(&parts).await?;
+        let private = seed::private_origins(&parts).await?;
+        let snapshot = seed::initialize(&parts, &private).await?;
         info!(
             version = snapshot.version(),
             sites = snapshot.map().sites().len(),
@@ -153,7 +156,8 @@ impl Sites {
         Ok(Self {
             store: parts.store,
             snapshots: Arc::new(watch::Sender::new(Arc::new(snapshot))),
-            private: parts.private,
+            is_private_kept: parts.private.is_none() && private != PrivateOrigins::default(),
+            private,
             secret: parts.secret,
             clock: parts.clock,
             change_lock: Arc::new(Semaphore::new(1)),
@@ -164,6 +168,28 @@ impl Sites {
     /// Returns the latest snapshot of all sites.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
         self.snapshots.borrow().clone()
+    }
+
+    /// Returns the names of the sites whose configuration file no longer has any.
+    pub(crate) fn orphans(&self) -> Vec<String> {
+        let snapshot = self.snapshot();
+        let orphans = snapshot.records().filter(|record| record.is_orphan);
+        orphans
+            .filter_map(|record| record.name().map(str::to_owned))
+            .collect()
+    }
+
+    /// Checks whether sites keep their private origins although the configuration does not allow them any more.
+    pub(crate) fn is_private_kept(&self) -> bool {
+        self.is_private_kept
+    }
+
+    fn context(&self, members: Members) -> ChangeContext {
+        ChangeContext {
+            private: self.private.clone(),
+            is_private_kept: self.is_private_kept,
+            members,
+        }
     }
 
     /// Subscribes to new snapshots.
@@ -345,10 +371,7 @@ impl Sites {
         edits: &Arc<[ConditionalEdit]>,
         members: &Members,
     ) -> Result<(PlannedChange, Vec<SiteChangeResponse>), ChangeError> {
-        let context = ChangeContext {
-            private: self.private.clone(),
-            members: members.clone(),
-        };
+        let context = self.context(members.clone());
         let (before, edits) = (before.clone(), edits.clone());
         let now_ms = self.clock.unix_ms();
         // With thousands of sites, this would block a runtime thread for too long.
@@ -443,7 +466,7 @@ impl Sites {
             .collect();
         Ok((!versions.is_empty()).then(|| SiteHistory {
             site: name.to_owned(),
-            in_file_of: existing.and_then(|record| record.in_file_of.clone()),
+            in_file_of: existing.and_then(|record| record.file().cloned()),
             versions,
         }))
     }

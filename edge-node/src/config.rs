@@ -25,10 +25,10 @@ use cluster::{
 };
 use runtime::process::directory::to_absolute;
 use serde::{Deserialize, Serialize};
-use serve::{FloodProtectionConfig, config::LimitsSection, visitor::is_private};
+use serve::{FloodProtectionConfig, config::LimitsSection};
 use settings::{
     BadConfig, bad, check_gossip, check_size_unit, directory, host_and_port, listen,
-    network::Network,
+    network::{Network, is_private},
     quantity::{Bytes, Share, Span},
     require, require_range,
 };

@@ -1,12 +1,17 @@
-//! This edge's part in steering by DNS: the [`name_server`], if it is one; the share of visitors that it is [`shedding`];
-//! and the [`sampler`] of its visitors' round-trip times. The decisions are in the [`steering`] crate.
+//! This edge's part in steering by DNS: the addresses that it [announces](announce); the [`name_server`] and its
+//! [`sockets`], if it is one; the share of visitors that it is [`shedding`]; and the [`sampler`] of its visitors'
+//! round-trip times. The decisions are in the [`steering`] crate.
 
+mod announce;
 mod name_server;
 mod sampler;
 mod shedding;
+mod sockets;
 
 use std::{
+    collections::BTreeSet,
     io,
+    net::IpAddr,
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
@@ -15,10 +20,10 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use cluster::{
     geo::{self, Database, GeoDb, GeoError},
-    membership::Membership,
+    membership::{Membership, node::NodeId},
     wire::Zone,
 };
-use runtime::{clock::Clock, net::Net, process::json_file, sync::locked};
+use runtime::{clock::Clock, conditions::Condition, net::Net, process::json_file, sync::locked};
 use serde::{Deserialize, Serialize};
 use state::{
     metrics::{Metrics, as_i64, raise_all},
@@ -26,7 +31,11 @@ use state::{
 };
 use steering::{
     dns::server::NameServer,
-    health::Edge,
+    health::{
+        Edge,
+        monitor::{Monitor, UPDATE_INTERVAL},
+        votes::should_vote,
+    },
     learning::{Measurement, samples::Samples},
     load::meter::Meter,
     table::Table,
@@ -38,13 +47,15 @@ use tokio::{
 use tracing::warn;
 use upstream::Upstream;
 
-pub(crate) use self::name_server::{NameServerSetup, listen_addresses};
+pub(crate) use self::{
+    announce::public_addresses, name_server::NameServerSetup, sockets::NameServerSockets,
+};
 use self::{sampler::VisitQueue, shedding::Usage};
 use crate::{certificates::Certificates, config::Config, trust::TrustState};
 
 /// The file in the data directory with the [`SavedState`].
 const FILE: &str = "steering.json";
-/// Interval between checks whether the cluster has a zone.
+/// Interval between checks whether the cluster has a zone, or needs this edge's votes.
 const ZONE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between saves. A crash loses the traffic of this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -83,6 +94,8 @@ pub(crate) struct DnsParts {
     pub metrics: Arc<Metrics>,
     /// The network, for probes.
     pub net: Arc<dyn Net>,
+    /// The address of the HTTP listener.
+    pub listening: IpAddr,
     /// The wall clock.
     pub clock: Clock,
 }
@@ -140,7 +153,10 @@ impl Dns {
         if let Some(setup) = name_server {
             self.0.geo.store(setup.geo.clone());
             tasks.spawn(name_server::run(self.clone(), membership.clone(), setup));
+        } else {
+            tasks.spawn(self.clone().vote(membership.clone()));
         }
+        tasks.spawn(announce::run(self.clone(), membership.clone()));
         tasks.spawn(shedding::run(self.clone(), membership.clone()));
         tasks.spawn(self.clone().save_periodically());
         let (dns, membership) = (self.clone(), membership.clone());
@@ -150,6 +166,26 @@ impl Dns {
             }
             tokio::join!(dns.follow_geo(), sampler::run(&dns, &membership));
         });
+    }
+
+    /// Probes the edges whenever this edge is among the voters.
+    async fn vote(self, membership: Arc<Membership>) {
+        let (parts, view) = (&self.0.parts, membership.view());
+        let me = parts.config.load().id.clone();
+        loop {
+            let mut monitor = Monitor::new(me.clone(), parts.net.clone(), Vec::new());
+            while should_vote(&me, &view.borrow()) {
+                monitor.update(&membership, &self.untrusted());
+                sleep(UPDATE_INTERVAL).await;
+            }
+            membership.update(|me| (me.steering.probes, me.steering.failing) = (false, Vec::new()));
+            sleep(ZONE_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn untrusted(&self) -> BTreeSet<NodeId> {
+        let trust = self.0.parts.trust.as_ref().map(TrustState::current);
+        trust.unwrap_or_default().untrusted().cloned().collect()
     }
 
     /// Returns the version of the certificate set, and the zone.
@@ -203,6 +239,7 @@ impl Dns {
         let renew = move || shared.renew_geo(&mut locked(&source));
         if let Ok(Err(error)) = spawn_blocking(renew.clone()).await {
             warn!(%error, "cannot load the geo database; visitors' round trips are not measured");
+            Condition::Reload.set("the geo database", Some(error));
         }
         geo::reload_periodically(renew).await;
     }
@@ -215,6 +252,7 @@ impl Dns {
             if let (Err(error), false) = (&saved, has_failed) {
                 warn!(%error, "cannot save the traffic count and the steering state to disk");
             }
+            Condition::Write.set("the steering state", saved.as_ref().err());
             has_failed = saved.is_err();
         }
     }

@@ -450,6 +450,7 @@ impl LocalState {
             trust: trust.clone(),
             upstream: upstream.clone(),
             meter,
+            listening: addresses.http.ip(),
             metrics: metrics.clone(),
             net: environment.net.clone(),
             clock: environment.clock.clone(),

@@ -51,6 +51,7 @@ fn simulate(matrix: &Matrix, size: usize, seed: u64, totals: &mut Totals) {
         addresses: vec![address(*region, 1)],
         up: vec![address(*region, 1)],
         ports: vec![80],
+        serves_https: None,
         phase: Phase::Ready,
         shed_percent: 0,
         is_spent: false,

@@ -70,6 +70,21 @@ impl Network {
     }
 }
 
+/// Checks whether an address is private or loopback.
+pub fn is_private(address: IpAddr) -> bool {
+    match address {
+        // The private, link-local and carrier-grade NAT ranges (RFC 1918, RFC 3927, RFC 6598), and loopback.
+        IpAddr::V4(ip) => {
+            let [first, second, ..] = ip.octets();
+            ip.is_private()
+                || ip.is_loopback()
+                || ip.is_link_local()
+                || first == 100 && second & 0xc0 == 64
+        }
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+    }
+}
+
 /// Returns the address with all but the first `prefix` bits cleared.
 pub fn masked(address: IpAddr, prefix: u8) -> IpAddr {
     match address {

@@ -53,11 +53,14 @@ pub(super) async fn advertised(
 ///
 /// The OS error, most likely that there is no route.
 pub fn outward_address(like: IpAddr) -> io::Result<IpAddr> {
-    let target = match like {
-        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::new(192, 0, 2, 1)),
-        IpAddr::V6(_) => IpAddr::from(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+    let (any, target): (IpAddr, IpAddr) = match like {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into()),
+        IpAddr::V6(_) => (
+            Ipv6Addr::UNSPECIFIED.into(),
+            [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
+        ),
     };
-    let socket = std::net::UdpSocket::bind((like, 0))?;
+    let socket = std::net::UdpSocket::bind((any, 0))?;
     socket.connect((target, 9))?;
     Ok(socket.local_addr()?.ip())
 }

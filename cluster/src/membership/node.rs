@@ -255,6 +255,11 @@ impl NodeInfo {
         self.role == Role::Edge && self.phase == Phase::Ready
     }
 
+    /// Checks whether the node is a serving edge with traffic to spare for other edges.
+    pub fn serves_peers(&self) -> bool {
+        self.is_serving_edge() && !self.steering.is_spent
+    }
+
     /// Returns the HTTPS URL for clients: that of the node's own listener, or of a TLS terminator in front of it.
     pub fn https_url(&self) -> Option<&str> {
         let by_others = Some(&*self.http).filter(|url| url.starts_with("https://"));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of an edge's public addresses, and of its name server's addresses.
 pub const ADDRESSES_MAX: usize = 4;
-/// Maximum number of failing addresses that a name server reports, so that all fits into one gossip value.
+/// Maximum number of failing addresses that a voter reports, so that all fits into one gossip value.
 pub const FAILING_MAX: usize = 10;
 
 /// An edge's addresses, load and name server. Earlier versions announce the default.
@@ -16,6 +16,9 @@ pub struct SteeringInfo {
     /// The addresses at which visitors reach the edge.
     #[serde(skip_serializing_if = "is_default")]
     pub addresses: Vec<IpAddr>,
+    /// Whether the edge serves HTTPS for any site; `None` if unknown, as for earlier versions.
+    #[serde(rename = "tls", skip_serializing_if = "is_default")]
+    pub serves_https: Option<bool>,
     /// The share of its visitors that the edge sheds.
     #[serde(skip_serializing_if = "is_default")]
     pub shed_percent: u8,
@@ -31,7 +34,10 @@ pub struct SteeringInfo {
     /// The version of the certificate set whose zone and challenges the name server serves.
     #[serde(skip_serializing_if = "is_default")]
     pub zone_version: u64,
-    /// The addresses of edges that fail the name server's probes.
+    /// Whether the node probes all edges. Name servers of earlier versions do so without announcing it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub probes: bool,
+    /// The addresses of edges that fail the node's probes.
     #[serde(skip_serializing_if = "is_default")]
     pub failing: Vec<IpAddr>,
 }
@@ -40,6 +46,11 @@ impl SteeringInfo {
     /// Checks whether the edge is a name server.
     pub fn is_name_server(&self) -> bool {
         !self.name_server.is_empty()
+    }
+
+    /// Checks whether the node probes all edges, and so votes on their health.
+    pub fn is_voter(&self) -> bool {
+        self.probes || self.is_name_server()
     }
 
     /// Returns the gossip value; empty for the default.
@@ -72,6 +83,8 @@ mod tests {
         let address = IpAddr::from([0xffff_u16; 8]);
         let info = SteeringInfo {
             addresses: vec![address; ADDRESSES_MAX],
+            serves_https: Some(false),
+            probes: true,
             shed_percent: 100,
             is_spent: true,
             measured: u64::MAX,

@@ -34,6 +34,23 @@ pub struct Zone {
     pub networks: Vec<LocatedNetwork>,
     /// The values of the current DNS-01 challenges, by the host or wildcard whose certificate is ordered.
     pub challenges: BTreeMap<String, String>,
+    /// The owner's records, from `dns.zone_file`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub records: Vec<ZoneRecord>,
+}
+
+/// A record from a zone file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ZoneRecord {
+    /// The record's name, in lower case and without a final dot.
+    pub name: String,
+    /// The number of the record's type.
+    #[serde(rename = "type")]
+    pub kind: u16,
+    /// The record's data in wire format, as hex.
+    pub data: String,
+    /// The TTL in seconds.
+    pub ttl: u32,
 }
 
 /// A network with a configured location.
@@ -79,11 +96,6 @@ impl Zone {
         )?;
         for server in name_servers {
             let server = domain_name(key, server)?;
-            let reason = format!(
-                "{server} is inside the zone, so resolvers could not find it; use a name outside {}",
-                zone.name
-            );
-            require(!zone.contains(&server), key, reason)?;
             require(
                 !zone.name_servers.contains(&server),
                 key,
@@ -98,6 +110,15 @@ impl Zone {
     pub fn contains(&self, host: &str) -> bool {
         host.strip_suffix(&self.name)
             .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    }
+
+    /// Returns the target for the CNAME records of hosts in other zones. An alias of a whole domain would share its mail
+    /// and CAA records, and its addresses need not be those of edges.
+    pub fn alias_target(&self) -> String {
+        match self.records.is_empty() {
+            true => self.name.clone(),
+            false => format!("skerry.{}", self.name),
+        }
     }
 
     /// Returns the name below which the challenges of hosts in other zones are served.
@@ -176,11 +197,6 @@ mod tests {
                 "not a full domain name",
             ),
             ("cdn.example.com", &["192.0.2.1"], "not a full domain name"),
-            (
-                "cdn.example.com",
-                &["ns.cdn.example.com"],
-                "inside the zone",
-            ),
             (
                 "cdn.example.com",
                 &["a.example.com", "A.example.com"],

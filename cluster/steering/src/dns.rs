@@ -3,6 +3,7 @@
 //!
 //! - [`server`]: the sockets; `batch`: their system calls; `rate_limit`: the limit on UDP responses;
 //! - [`response`] (pure): the response to a `query`, from the [`records`] and the steering table;
+//! - [`zone_file`]: the owner's records;
 //! - [`client`]: lookups for the control plane.
 
 mod batch;
@@ -14,3 +15,4 @@ pub mod response;
 pub mod server;
 #[cfg(test)]
 mod tests;
+pub mod zone_file;

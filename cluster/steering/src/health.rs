@@ -1,11 +1,13 @@
-//! The edges that can take visitors, judged by gossip, by this node's probes and by those of the name servers. Pure,
+//! The edges that can take visitors, judged by gossip, by this node's probes and by the [votes] of other edges. Pure,
 //! except for [`monitor`].
 
 mod address;
 mod edge;
 pub mod monitor;
+pub mod selection;
 #[cfg(test)]
 mod tests;
+pub mod votes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +22,11 @@ use cluster::membership::{
 };
 use tokio::time::Instant;
 
-use self::address::AddressHealth;
-pub use self::edge::{Edge, EdgeState, addresses_of, usable};
+use self::{address::AddressHealth, votes::most_fail};
+pub use self::{
+    edge::{Edge, EdgeState, address_in, addresses_of, first_address},
+    selection::usable,
+};
 
 /// How long an edge that left gossip without notice is remembered. Its address may then belong to someone else.
 pub const MEMORY: Duration = Duration::from_secs(3600);
@@ -109,17 +114,15 @@ impl Health {
             .filter(|(_, peer)| peer.absent_since.is_some())
             .count();
         let trusts_probes = 2 * absent > peers.count() || now - self.started < START_GRACE;
-        let others = view
-            .nodes()
-            .filter(|node| node.id != self.me && node.steering.is_name_server());
-        let name_servers: Vec<&NodeInfo> = others.map(|node| &**node).collect();
+        let others = view.peers_of(&self.me).map(|node| &**node);
+        let voters: Vec<_> = others.filter(|node| node.steering.is_voter()).collect();
         for (id, tracked) in &mut self.edges {
             for (address, health) in &mut tracked.addresses {
                 let is_good = match tracked.absent_since {
                     Some(since) => {
                         health.responds() && (trusts_probes || now - since < ABSENCE_GRACE)
                     }
-                    None => !most_fail(id, *address, health.vote(*id == self.me), &name_servers),
+                    None => !most_fail(id, *address, health.vote(*id == self.me), &voters),
                 };
                 health.judge(is_good, now);
             }
@@ -206,30 +209,4 @@ impl Health {
             .map(|tracked| tracked.edge.clone())
             .collect()
     }
-}
-
-/// Checks whether most probers fail to reach an address of `edge`. `own` is this node's vote.
-fn most_fail(
-    edge: &NodeId,
-    address: IpAddr,
-    own: Option<bool>,
-    name_servers: &[&NodeInfo],
-) -> bool {
-    let vote = |server: &&NodeInfo| {
-        let info = &server.steering;
-        if info.failing.contains(&address) {
-            return Some(false);
-        }
-        let has_family = info
-            .addresses
-            .iter()
-            .any(|own| own.is_ipv6() == address.is_ipv6());
-        // A full list may omit the address.
-        (server.id != *edge && has_family && info.failing.len() < FAILING_MAX).then_some(true)
-    };
-    let votes = name_servers.iter().filter_map(vote).chain(own);
-    votes
-        .map(|is_reached| if is_reached { -1 } else { 1 })
-        .sum::<i32>()
-        > 0
 }

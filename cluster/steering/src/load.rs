@@ -3,72 +3,111 @@
 pub mod allowance;
 pub mod meter;
 
-/// Maximum change of the share per [TTL](crate::TTL). Visitors follow a change late, so larger steps would overshoot.
-const STEP_MAX: f64 = 0.1;
+use std::{mem, time::Duration};
+
+/// The interval at which [`Shedder::step`] is called.
+pub const STEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The edge sheds more above this utilization.
 const UTILIZATION_HIGH: f64 = 0.8;
 /// The edge takes visitors back below this utilization. Between the two, nothing changes.
 const UTILIZATION_LOW: f64 = 0.65;
-/// The part of the estimated correction that is made in one step.
-const GAIN: f64 = 0.2;
-/// Above this utilization a resource is saturated, which hides how large the demand is. The edge then sheds this part of
-/// its remaining visitors per step.
-const UTILIZATION_FULL: f64 = 0.98;
-const SATURATED_STEP: f64 = 0.1;
-/// Minimum share from which a correction is computed, so that an edge that sheds everything can recover.
+/// From this utilization on a resource may be saturated, which hides the demand. A full port shows less than 1, because
+/// packet headers are not counted.
+const UTILIZATION_FULL: f64 = 0.93;
+/// The demand that is assumed for a saturated resource.
+const SATURATED_DEMAND: f64 = 1.5;
+/// The part of the remaining visitors that follow a change per step, as cached DNS responses expire.
+const FOLLOW_RATE: f64 = 0.3;
+/// The part of the estimated spare capacity that is taken back per step.
+const RETURN_GAIN: f64 = 1.0 / 45.0;
+/// Maximum change of the share per step without overload: a tenth per [TTL](crate::TTL).
+const STEP_MAX: f64 = 1.0 / 60.0;
+/// Minimum share from which a return is computed, so that an edge that sheds everything can recover.
 const KEPT_MIN: f64 = 0.05;
 
-/// Returns the share to shed for the next TTL. `utilization` is that of the scarcest resource over the last TTL, from 0
-/// to 1, and `floor` is the share that the [allowance] requires.
-pub fn next_share(share: f64, utilization: f64, floor: f64) -> f64 {
-    let aim = f64::midpoint(UTILIZATION_LOW, UTILIZATION_HIGH);
-    let correction = match utilization {
-        UTILIZATION_LOW..=UTILIZATION_HIGH => 0.0,
-        UTILIZATION_FULL.. => SATURATED_STEP,
-        _ => GAIN * (1.0 - aim / utilization.max(0.01)),
-    };
-    let wanted = (share + correction * (1.0 - share).max(KEPT_MIN)).max(floor);
-    wanted
-        .clamp(share - STEP_MAX, share + STEP_MAX)
-        .clamp(0.0, 1.0)
+/// Sheds an overload at once, and takes visitors back slowly.
+#[derive(Clone, Copy, Debug)]
+pub struct Shedder {
+    share: f64,
+    /// The estimated share of visitors that have left so far.
+    followed: f64,
+    last_utilization: f64,
+}
+
+impl Shedder {
+    /// Starts with the share of the last run.
+    pub fn new(share: f64) -> Self {
+        Self {
+            share,
+            followed: share,
+            last_utilization: 0.0,
+        }
+    }
+
+    /// Returns the next share to shed. `utilization` is that of the scarcest resource since the last step, and `floor`
+    /// is the share that the [allowance] requires.
+    pub fn step(&mut self, utilization: f64, floor: f64) -> f64 {
+        let (share, aim) = (self.share, f64::midpoint(UTILIZATION_LOW, UTILIZATION_HIGH));
+        self.followed += FOLLOW_RATE * (share - self.followed);
+        // A single burst moves nobody.
+        let demand = match mem::replace(&mut self.last_utilization, utilization).min(utilization) {
+            sustained @ UTILIZATION_FULL.. => sustained.max(SATURATED_DEMAND),
+            sustained => sustained,
+        };
+        let wanted = if demand > UTILIZATION_HIGH {
+            share.max(1.0 - (1.0 - self.followed) * aim / demand)
+        } else if utilization < UTILIZATION_LOW {
+            let spare = (aim / utilization.max(0.01) - 1.0) * (1.0 - share).max(KEPT_MIN);
+            share - (RETURN_GAIN * spare).min(STEP_MAX)
+        } else {
+            share
+        };
+        self.share = wanted.max(floor.min(share + STEP_MAX)).clamp(0.0, 1.0);
+        self.share
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Simulates an edge whose visitors follow the share late: in each TTL, `follow` of the rest do.
-    fn shares(demand: impl Fn(usize) -> f64, follow: f64) -> Vec<(f64, f64)> {
-        let (mut share, mut followed) = (0.0, 0.0);
-        let step = |ttl| {
-            let load = demand(ttl) * (1.0 - followed);
-            followed += (share - followed) * follow;
-            share = next_share(share, load.min(1.0), 0.0);
-            (share, load)
+    const STEPS_PER_MINUTE: usize = 12;
+
+    /// Simulates an hour of an edge whose visitors keep a DNS response for `lag` steps. Returns each step's share and
+    /// load.
+    fn simulate(demand: impl Fn(usize) -> f64, lag: usize) -> Vec<(f64, f64)> {
+        let (mut shedder, mut cached) = (Shedder::new(0.0), vec![0.0; lag]);
+        let step = |step| {
+            let load = demand(step) * (1.0 - cached.iter().sum::<f64>() / lag as f64);
+            cached[step % lag] = shedder.step(load.min(1.0), 0.0);
+            (cached[step % lag], load)
         };
-        (0..400).map(step).collect()
+        (0..60 * STEPS_PER_MINUTE).map(step).collect()
+    }
+
+    #[test]
+    fn an_overload_ends_within_a_minute() {
+        for demand in [1.2, 2.0, 3.0, 5.0] {
+            let run = simulate(|_| demand, STEPS_PER_MINUTE / 2);
+            let last = run.iter().rposition(|(_, load)| *load > 1.0).unwrap();
+            assert!(last < STEPS_PER_MINUTE, "step {last} at demand {demand}");
+        }
     }
 
     #[test]
     fn shedding_settles_without_oscillating() {
         for demand in [0.5, 0.9, 1.2, 2.0, 5.0] {
-            for follow in [1.0, 0.5, 0.25] {
-                let run = shares(|_| demand, follow);
+            for lag in [1, 6, 12, 24] {
+                let run = simulate(|_| demand, lag);
                 let steps = run.windows(2).map(|pair| pair[1].0 - pair[0].0);
                 let steps: Vec<_> = steps.filter(|step| *step != 0.0).collect();
-                assert!(steps.iter().all(|step| step.abs() <= STEP_MAX + 1e-9));
-                let turns = steps
-                    .windows(2)
-                    .filter(|pair| pair[0] * pair[1] < 0.0)
-                    .count();
+                let turns = steps.windows(2).filter(|pair| pair[0] * pair[1] < 0.0);
+                assert!(turns.count() <= 1, "demand {demand}, lag {lag}");
+                let settled = &run[15 * STEPS_PER_MINUTE..];
+                let (share, load) = settled[0];
                 assert!(
-                    turns <= 1,
-                    "{turns} turns at demand {demand}, follow {follow}"
-                );
-                let (share, load) = run[60];
-                assert!(
-                    run[60..].iter().all(|later| later.0 == share),
-                    "{demand} {follow}"
+                    settled.iter().all(|later| later.0 == share),
+                    "{demand} {lag}"
                 );
                 assert!(
                     load <= UTILIZATION_HIGH && load >= UTILIZATION_LOW.min(demand),
@@ -79,9 +118,11 @@ mod tests {
     }
 
     #[test]
-    fn visitors_return_after_a_peak() {
-        let run = shares(|ttl| if ttl < 100 { 3.0 } else { 0.4 }, 0.5);
+    fn visitors_return_after_a_peak_and_a_burst_moves_none() {
+        let run = simulate(|step| if step < 100 { 3.0 } else { 0.4 }, 6);
         assert!(run[99].0 > 0.7);
-        assert_eq!(run[120].0, 0.0);
+        assert_eq!(run[100 + 10 * STEPS_PER_MINUTE].0, 0.0);
+        let run = simulate(|step| if step % 5 == 0 { 3.0 } else { 0.4 }, 6);
+        assert!(run.iter().all(|(share, _)| *share == 0.0));
     }
 }

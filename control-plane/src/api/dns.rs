@@ -7,19 +7,22 @@ use axum::{Json, extract::State, http::StatusCode};
 use cluster::{
     certificate::names::{AUTO, strip_brackets},
     membership::node::NodeId,
-    wire::{CertificateState, CertificateStatus, STEERING},
+    wire::{CertificateState, CertificateStatus, STEERING, Zone},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use steering::{
-    health::addresses_of,
+    dns::records::Records,
+    health::{Edge, selection::offered},
     table::report::{REPORT_BYTES_MAX, SteeringExplanation, SteeringReport},
 };
 
-use super::{ApiError, App, certificates, extract::Pairs};
+use super::{ApiError, App, blocking, certificates, extract::Pairs};
 use crate::nodes::{
     dns::{
+        changes::{self, DnsChange},
         delegation::{self, Delegation},
+        edges,
         records::{self, DnsRecord, Host},
     },
     edge_client::query::EdgeQuery,
@@ -41,6 +44,9 @@ pub(crate) struct DnsStatus {
     pub zone: Option<String>,
     /// The records to create, in order.
     pub records: Vec<DnsRecord>,
+    /// The records that change when the domain moves; empty without a zone file, and after the move.
+    #[serde(default)]
+    pub changes: Vec<DnsChange>,
     /// The problems with the name servers and the edges, each with how to fix it.
     pub problems: Vec<String>,
     /// The view of a name server; null if none responds.
@@ -58,35 +64,96 @@ pub(super) async fn status(
     let _slot = app.requests.explain_slots.acquire().await;
     let (_, certificates) = certificates::statuses(&app).await?;
     let hosts = hosts(&app, site.as_deref(), &certificates)?;
-    let topology = app.topology();
-    let mut edges: Vec<_> = topology
-        .live_edges()
-        .filter(|edge| edge.is_serving_edge())
-        .collect();
-    edges.sort_by_key(|edge| !edge.steering.is_name_server());
-    let edges: Vec<_> = edges.into_iter().map(addresses_of).collect();
-    let (delegation, mut of_hosts, steering) = tokio::join!(
+    let mut inside = hosts.iter().filter(|host| zone.contains(&host.name));
+    let (uncertified, edges) = (inside.find_map(|host| host.obstacle), public_edges(&app));
+    let changes = async {
+        let comparison = with_records(&app, &zone, |zone, records, hosts| {
+            changes::comparison(zone, records, hosts.iter().copied())
+        });
+        match site {
+            Some(_) => Default::default(),
+            None => changes::look_up(&app.dns.resolver, comparison.await).await,
+        }
+    };
+    let (mut delegation, of_hosts, changes, steering) = tokio::join!(
         Box::pin(check_delegation(&app)),
         Box::pin(records::of_hosts(&app.dns.resolver, &zone, hosts, &edges)),
+        Box::pin(changes),
         Box::pin(query_name_servers(&app, STEERING)),
     );
-    if delegation.problems.iter().any(|problem| problem.is_fatal) {
-        records::hold_back(&mut of_hosts, &zone);
-    }
-    Ok(Json(DnsStatus {
+    let (inside, mut outside): (Vec<_>, Vec<_>) = of_hosts
+        .into_iter()
+        .partition(|record| zone.contains(&record.name));
+    let mut status = DnsStatus {
         zone: Some(zone.name.clone()),
-        records: [
-            records::of_zone(&zone, delegation.listed.as_ref()),
-            of_hosts,
-        ]
-        .concat(),
-        problems: delegation
-            .problems
-            .iter()
-            .map(|one| format!("{}. {}", one.summary, one.hint))
-            .collect(),
+        records: records::glue(&zone, &delegation),
         steering,
-    }))
+        ..DnsStatus::default()
+    };
+    let is_before_move = delegation.is_before_move(&zone);
+    if is_before_move {
+        (status.changes, status.problems) = changes;
+        status.records.extend(inside);
+        delegation.obstacle = delegation.obstacle.or(uncertified);
+    }
+    if is_before_move || delegation.problems.iter().any(|problem| problem.is_fatal) {
+        let aliases = outside
+            .iter_mut()
+            .filter(|record| record.value == zone.alias_target());
+        records::hold_back(aliases, Some("the zone does not resolve yet"));
+    }
+    status.records.extend(records::of_zone(&zone, &delegation));
+    status.records.extend(outside);
+    let problems = delegation.problems.iter();
+    status
+        .problems
+        .extend(problems.map(|one| format!("{}. {}", one.summary, one.hint)));
+    Ok(Json(status))
+}
+
+/// Returns the addresses of each edge that can serve the public, name servers first.
+fn public_edges(app: &App) -> Vec<Vec<IpAddr>> {
+    let topology = app.topology();
+    let mut nodes: Vec<_> = topology.live_edges().collect();
+    nodes.sort_by_key(|edge| !edge.steering.is_name_server());
+    let edges: Vec<_> = nodes.into_iter().map(Edge::of).collect();
+    let offered = offered(&edges);
+    let public = |edge: &Edge| {
+        Vec::from_iter(
+            edge.addresses
+                .iter()
+                .copied()
+                .filter(|one| offered.contains(one)),
+        )
+    };
+    edges
+        .iter()
+        .map(public)
+        .filter(|all| !all.is_empty())
+        .collect()
+}
+
+/// Calls `read` on a blocking thread, with the records that edges serve and the hosts of all sites. Returns the default
+/// without a zone file.
+async fn with_records<T: Default + Send + 'static>(
+    app: &App,
+    zone: &Arc<Zone>,
+    read: fn(&Zone, &Records, &[&str]) -> T,
+) -> T {
+    if zone.records.is_empty() {
+        return T::default();
+    }
+    let (zone, sites) = (zone.clone(), app.sites.snapshot());
+    let found = blocking(move || {
+        let hosts = sites.map().sites().iter().flat_map(|site| &site.hosts);
+        let hosts: Vec<_> = hosts.map(String::as_str).collect();
+        Some(read(
+            &zone,
+            &Records::new(&zone, hosts.iter().copied())?,
+            &hosts,
+        ))
+    });
+    found.await.ok().flatten().unwrap_or_default()
 }
 
 pub(super) async fn explain(
@@ -115,14 +182,30 @@ fn parameter(name: &str, mut pairs: Vec<(String, String)>) -> Result<Option<Stri
     }
 }
 
-/// Checks the delegation of the zone, if there is one.
+/// Checks the zone and its delegation, and the edges that DNS should offer.
 pub(super) async fn check_delegation(app: &App) -> Delegation {
     let (snapshot, topology) = (app.certificates.snapshot(), app.topology());
     let edges: Vec<_> = topology.live_edges().collect();
-    match snapshot.zone() {
-        Some(zone) => delegation::check(&app.dns, zone, &edges).await,
-        None => Delegation::default(),
+    let mut found = Delegation::default();
+    if let Some(zone) = snapshot.zone() {
+        found = delegation::check(&app.dns, zone, &edges).await;
+        let stranded = with_records(app, zone, |zone, records, _| {
+            changes::stranded(zone, records)
+        });
+        for problem in stranded.await {
+            found.obstacle = Some("records in the zone file would stop working");
+            found.problems.push(problem);
+        }
+        found.problems.extend(app.config.dns.kept_key(zone).map(|key| {
+            let summary = format!("{key} is missing from the configuration, so edges serve {} as it was", zone.name);
+            let hint = format!("Put it back into [dns], or set `{key} = \"none\"` to end that. Then reload the control plane.");
+            delegation::problem("kept", summary, hint)
+        }));
     }
+    if snapshot.zone().is_some() || app.dns.command.is_some() {
+        found.problems.extend(edges::problems(&edges));
+    }
+    found
 }
 
 /// Returns the host names of all sites, or of one.

@@ -106,6 +106,7 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
     let certificates = certificates::statuses(app).await;
     let usage = app.usage.clone();
     let reports = blocking(move || (usage.machines(), usage.last_reports())).await;
+    let reports = reports.unwrap_or_default();
     let usage = app.usage.clone();
     let traffic = blocking(move || usage.sites_since(now_ms.saturating_sub(TRAFFIC_MS))).await;
     let trust = app.trust.snapshot();
@@ -120,13 +121,7 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
         now_ms,
         me: app.config.id.to_string(),
         version: env!("CDN_VERSION"),
-        nodes: nodes(
-            app,
-            &topology,
-            healths,
-            reports.unwrap_or_default(),
-            any_host(sites),
-        ),
+        nodes: nodes(app, &topology, healths, reports, any_host(sites)),
         refused: app.edges.links.refusals(),
         clocks_off: app.requests.clocks.skewed(app.clock.unix_ms()),
         same_id: duplicate_ids(&topology),
@@ -153,6 +148,8 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
         dns_command_error: app.dns.command.as_ref().and_then(Command::error),
         lacks_names: app.metrics.lacked_names(),
         sites: sites.to_vec(),
+        orphans: app.sites.orphans(),
+        is_private_kept: app.sites.is_private_kept(),
     }
 }
 

@@ -58,6 +58,7 @@ pub(super) async fn edges(
     let vantage = ClientLocation {
         point: client_location.point(),
         region: &client_location.region,
+        is_public: !settings::network::is_private(client.to_canonical()),
     };
     let edges = rank::edges_for(vantage, app.topology().live_nodes(), limit);
     Ok(Json(EdgesResponse {

@@ -107,6 +107,7 @@ fn redirect(
     let vantage = ClientLocation {
         point: client_location.point(),
         region: &client_location.region,
+        is_public: !settings::network::is_private(client.address.to_canonical()),
     };
     let atlas = app.topology();
     let nodes = atlas.live_nodes();

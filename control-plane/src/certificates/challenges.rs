@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use cluster::{
     certificate::acme::{AcmeChallenges, ChallengeKind, self_check},
     membership::node::NodeInfo,
-    wire::{Zone, acme_challenge_name},
+    wire::acme_challenge_name,
 };
 use runtime::{net::Net, sync::locked};
 use tokio::{
@@ -25,8 +25,12 @@ use super::{
     snapshot::{CHALLENGES_KEY, TOKENS_KEY, ZONE_KEY},
 };
 use crate::{
+    config::DnsConfig,
     nodes::{
-        dns::{Dns, records::is_alias},
+        dns::{
+            Dns,
+            records::{is_alias, is_delegated},
+        },
         topology::Topology,
     },
     store::{Change, Condition, json},
@@ -46,16 +50,12 @@ impl Certificates {
         dns.command.is_some() || self.snapshot().zone().is_some()
     }
 
-    /// Stores the configured zone, if it differs. A shared store keeps a zone that this control plane lacks, because
-    /// removing it would take all sites offline.
-    pub(crate) async fn set_zone(
-        &self,
-        configured: Option<&Zone>,
-    ) -> Result<(), CertificatesError> {
-        let change = match configured {
-            _ if self.snapshot().zone().map(AsRef::as_ref) == configured => return Ok(()),
-            Some(zone) => Change::put(ZONE_KEY, json(zone)),
-            None if self.store.is_shared() => return Ok(()),
+    /// Stores the configured zone, if it differs.
+    pub(crate) async fn set_zone(&self, config: &DnsConfig) -> Result<(), CertificatesError> {
+        let stored = self.snapshot().zone().cloned();
+        let change = match config.zone_after(stored.as_deref()) {
+            zone if zone.as_ref() == stored.as_deref() => return Ok(()),
+            Some(zone) => Change::put(ZONE_KEY, json(&zone)),
             None => Change::delete(ZONE_KEY),
         };
         self.change(Vec::new(), "", None, vec![change], None)
@@ -161,9 +161,17 @@ impl ClusterChallenges {
             .name_servers()
             .any(|server| server.steering.zone_version > 0);
         let (record, target) = (acme_challenge_name(name), zone.acme_challenge_target(name));
+        let resolver = &self.dns.resolver;
         is_served
-            && (zone.contains(name)
-                || is_alias(&self.dns.resolver, &record, &target).await == Some(true))
+            && match zone.contains(name) {
+                // A domain with a zone file is served elsewhere until it moves.
+                true => {
+                    zone.records.is_empty()
+                        || is_delegated(resolver, &zone.name, &zone).await == Some(true)
+                        || is_delegated(resolver, &record, &zone).await == Some(true)
+                }
+                false => is_alias(resolver, &record, &target).await == Some(true),
+            }
     }
 }
 

@@ -1,6 +1,6 @@
 //! `control-plane dns`: the DNS records to create, and the edges that visitors are sent to.
 
-use std::net::IpAddr;
+use std::{iter::repeat, net::IpAddr};
 
 use clap::Args;
 use steering::table::report::{SteeredEdge, SteeringCandidate, SteeringExplanation};
@@ -12,7 +12,10 @@ use super::{
 };
 use crate::{
     api::dns::{DNS, DNS_EXPLAIN, DnsStatus},
-    nodes::dns::records::{DnsRecord, RecordState},
+    nodes::dns::{
+        changes::DnsChange,
+        records::{DnsRecord, RecordState},
+    },
 };
 
 /// The output for a cluster without a zone.
@@ -74,6 +77,10 @@ fn status_text(status: &DnsStatus) -> String {
         .iter()
         .map(|record| record_line(record, width))
         .collect();
+    if !status.changes.is_empty() {
+        text += "\nThese records change when the domain moves:\n";
+        text.extend(status.changes.iter().flat_map(change_lines));
+    }
     if let Some(report) = &status.steering {
         let row = |edge: &SteeredEdge| {
             let address = |address: &IpAddr| {
@@ -107,6 +114,19 @@ fn status_text(status: &DnsStatus) -> String {
         text += &format!("\n{}", wrapped("problem: ", problem));
     }
     text
+}
+
+fn change_lines(change: &DnsChange) -> impl Iterator<Item = String> {
+    let DnsChange {
+        name,
+        kind,
+        now,
+        after,
+    } = change;
+    let removed = now.iter().filter(|value| !after.contains(value));
+    let added = after.iter().filter(|value| !now.contains(value));
+    let lines = repeat('-').zip(removed).chain(repeat('+').zip(added));
+    lines.map(move |(sign, value)| plain(&format!("{sign} {name}.  {kind}  {value}")) + "\n")
 }
 
 fn record_line(record: &DnsRecord, width: usize) -> String {

@@ -246,7 +246,7 @@ impl Registries {
         let keyring = open_keyring(store, &files.data_dir, clock).await?;
         let certificates =
             Certificates::open(store.clone(), config.secret.clone(), clock.clone()).await?;
-        certificates.set_zone(config.dns.zone.as_ref()).await?;
+        certificates.set_zone(&config.dns).await?;
         let sites = open_sites(config, store, files.sites_version, clock).await?;
         Ok(Self {
             trust,

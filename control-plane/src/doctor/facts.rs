@@ -56,6 +56,10 @@ pub(crate) struct Facts {
     pub sites: Vec<Arc<Site>>,
     /// The recent traffic, by site.
     pub traffic: BTreeMap<Arc<str>, cluster::wire::Traffic>,
+    /// The sites of a configuration file that no longer has any.
+    pub orphans: Vec<String>,
+    /// Whether sites keep their private origins although `origins.allow_private` is absent.
+    pub is_private_kept: bool,
     pub certificates: Vec<CertificateStatus>,
     /// Uploaded certificates that do not cover all hosts of a site that names them.
     pub uncovered: Vec<UncoveredHosts>,

@@ -104,6 +104,7 @@ const RULES: &[Rule] = &[
     machines::outages,
     machines::store,
     sites::older_nodes,
+    sites::absent_settings,
     sites::switches,
     sites::address_files,
     sites::origins,

@@ -2,10 +2,14 @@
 //!
 //! - [`records`]: the records that an owner must create, and whether they are in place;
 //! - [`delegation`]: problems with the name servers;
+//! - [`edges`]: edges that get no visitors;
+//! - [`changes`]: what moving a domain with a zone file changes, and breaks;
 //! - [`command`]: the owner's command, for DNS that is hosted elsewhere.
 
+pub(crate) mod changes;
 pub(crate) mod command;
 pub(crate) mod delegation;
+pub(crate) mod edges;
 pub(crate) mod records;
 
 use std::{fs, net::SocketAddr};

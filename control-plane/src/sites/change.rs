@@ -86,7 +86,10 @@ impl Precondition {
 /// The cluster settings that a change is validated against.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChangeContext {
+    /// The private origins that edges may connect to.
     pub private: PrivateOrigins,
+    /// Whether `private` is only kept for existing sites, because the configuration lacks it.
+    pub is_private_kept: bool,
     pub members: Members,
 }
 
@@ -181,7 +184,8 @@ pub(crate) fn plan(
         }
         check_precondition(before, edit, expected)?;
         // Skip unchanged sites, so that the output of `sites show` can always be applied again.
-        if before.site(&edit.name) == edit.site.as_ref() {
+        let is_orphan = before.record(&edit.name).is_some_and(|one| one.is_orphan);
+        if before.site(&edit.name) == edit.site.as_ref() && !is_orphan {
             continue;
         }
         check_site(before, edit, context)?;
@@ -191,6 +195,7 @@ pub(crate) fn plan(
             by: edit.by.clone(),
             action: edit.action,
             in_file_of: None,
+            is_orphan: false,
             defaults: defaults::NEWEST,
             site: edit.site.clone().map(Arc::new),
             switches: before.switches(&edit.name),
@@ -292,7 +297,7 @@ fn check_site(
 ) -> Result<(), SiteRejection> {
     let SiteEdit { name, site, .. } = edit;
     let existing = before.record(name);
-    if let Some(file) = existing.and_then(|record| record.in_file_of.as_ref()) {
+    if let Some(file) = existing.and_then(Record::file) {
         return Err(SiteRejection::InFile {
             name: name.clone(),
             file: file.clone(),
@@ -306,7 +311,10 @@ fn check_site(
             _ => drop(site.validated()?),
         }
         check_size(site)?;
-        check_private_origins(site, &context.private)?;
+        match context.is_private_kept {
+            true => check_private_origins(site, &PrivateOrigins::default())?,
+            false => check_private_origins(site, &context.private)?,
+        }
         check_edge_files(site, before.site(name))?;
     }
     Ok(())
@@ -475,6 +483,7 @@ mod tests {
     fn context(nodes: &[&str]) -> ChangeContext {
         ChangeContext {
             private: PrivateOrigins::All(false),
+            is_private_kept: false,
             members: Members {
                 urls: nodes.iter().map(|&node| node.to_owned()).collect(),
                 older: Vec::new(),
@@ -643,6 +652,7 @@ mod tests {
             by: "file".into(),
             action: SiteAction::File,
             in_file_of: Some("cp-1".into()),
+            is_orphan: false,
             defaults: defaults::NEWEST,
             site: Some(Arc::new(site("a", "http://127.0.0.1"))),
             switches: Switches::default(),
@@ -686,6 +696,7 @@ mod tests {
         );
         let allowed = ChangeContext {
             private: PrivateOrigins::In(vec!["10.0.0.0/8".parse().unwrap()]),
+            is_private_kept: false,
             members: Members::default(),
         };
         let conditional = (inside, Precondition::Anything);

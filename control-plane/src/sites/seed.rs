@@ -25,8 +25,29 @@ use super::{
 };
 use crate::store::{Change, CommitOutcome, Store, json, mirror::wait_until};
 
+/// Store key of the last configured `origins.allow_private`.
+const PRIVATE_ORIGINS_KEY: &str = "origins/allow-private";
+
+/// Returns the private origins that edges may connect to. Without the setting, its last value applies, because sites
+/// would otherwise lose their origins.
+pub(super) async fn private_origins(parts: &SitesParts) -> Result<PrivateOrigins, OpenError> {
+    let stored = parts.store.get(PRIVATE_ORIGINS_KEY).await?;
+    let stored = stored.and_then(|item| serde_json::from_slice(&item.value).ok());
+    match (stored.unwrap_or_default(), &parts.private) {
+        (stored, Some(configured)) if *configured != stored => {
+            let change = Change::put(PRIVATE_ORIGINS_KEY, json(configured));
+            parts.store.commit(Vec::new(), vec![change]).await?;
+            Ok(configured.clone())
+        }
+        (stored, _) => Ok(stored),
+    }
+}
+
 /// Returns the initial snapshot of the sites. It gets a new version if the allowed private origins have changed.
-pub(super) async fn initialize(parts: &SitesParts) -> Result<Snapshot, OpenError> {
+pub(super) async fn initialize(
+    parts: &SitesParts,
+    private: &PrivateOrigins,
+) -> Result<Snapshot, OpenError> {
     let SitesParts { store, secret, .. } = parts;
     let configured: BTreeMap<String, Arc<Site>> = (parts.configured.iter().cloned())
         .map(|site| Ok((site.name.clone(), Arc::new(sealed(site, secret)?))))
@@ -39,7 +60,7 @@ pub(super) async fn initialize(parts: &SitesParts) -> Result<Snapshot, OpenError
         let version = next_version(floor, now_ms / 1000);
         let mut updates = startup_changes(&stored.records, &configured, &parts.me, version, now_ms);
         reseal_records(&stored.records, secret, version, &mut updates);
-        let before = stored.compile(&parts.private, Arc::default()).await;
+        let before = stored.compile(private, Arc::default()).await;
         // A process killed during startup can leave site records without the matching set version.
         let is_consistent = before
             .as_ref()
@@ -50,9 +71,7 @@ pub(super) async fn initialize(parts: &SitesParts) -> Result<Snapshot, OpenError
             _ => {}
         }
         let changed = updates.len();
-        if let Some(committed) =
-            commit_records(store, &stored, updates, version, &parts.private).await?
-        {
+        if let Some(committed) = commit_records(store, &stored, updates, version, private).await? {
             info!(
                 version,
                 changed, "configured sites and new defaults written to the registry"
@@ -120,6 +139,7 @@ impl Sites {
                     by: by.to_owned(),
                     action: SiteAction::Put,
                     in_file_of: None,
+                    is_orphan: false,
                     defaults: defaults::NEWEST,
                     site: Some(Arc::new(site)),
                     switches,
@@ -177,6 +197,7 @@ fn startup_changes(
         by: format!("the configuration file of {me}"),
         action,
         in_file_of: site.is_some().then(|| me.to_string()),
+        is_orphan: false,
         defaults: defaults::NEWEST,
         switches: (site.as_ref())
             .and_then(|site| existing.get(&site.name))
@@ -186,17 +207,24 @@ fn startup_changes(
     let mut updates = Records::new();
     for (name, site) in configured {
         let is_unchanged = existing.get(name).is_some_and(|existing| {
-            existing.site.as_ref() == Some(site) && existing.in_file_of.is_some()
+            existing.site.as_ref() == Some(site) && existing.file().is_some()
         });
         if !is_unchanged {
             let record = record(Some(site.clone()), SiteAction::File);
             updates.insert(name.clone(), Arc::new(record));
         }
     }
-    let is_own = |existing: &Record| existing.in_file_of.as_deref() == Some(me.as_str());
+    let is_own = |existing: &Record| existing.file().is_some_and(|file| file == me.as_str());
     for (name, existing) in existing {
         if is_own(existing) && !configured.contains_key(name) {
-            let record = record(None, SiteAction::Delete);
+            // A file without any site is more likely the wrong file than a decision to serve nothing.
+            let record = match configured.is_empty() {
+                true => Record {
+                    is_orphan: true,
+                    ..record(existing.site.clone(), SiteAction::File)
+                },
+                false => record(None, SiteAction::Delete),
+            };
             updates.insert(name.clone(), Arc::new(record));
         } else if existing.in_file_of.is_none()
             && let Some(site) = existing.migrated_site()

@@ -30,6 +30,9 @@ pub(crate) struct Record {
     /// The control plane whose configuration file defines the site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_file_of: Option<String>,
+    /// Whether that file has since lost all its sites. The site is kept, and the API may change it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_orphan: bool,
     /// The generation of timeout [defaults] that the record was written with.
     #[serde(default)]
     pub defaults: u32,
@@ -50,6 +53,7 @@ impl Record {
             by: String::new(),
             action: SiteAction::Put,
             in_file_of: None,
+            is_orphan: false,
             defaults: defaults::NEWEST,
             site: Some(Arc::new(site)),
             switches: Switches::default(),
@@ -65,6 +69,11 @@ impl Record {
     /// Returns the site with the current [defaults], or `None` if it has no old ones or was deleted.
     pub(super) fn migrated_site(&self) -> Option<Arc<Site>> {
         defaults::migrated(self.site.as_deref()?, self.defaults)
+    }
+
+    /// Returns the control plane in whose file the site must be changed.
+    pub(crate) fn file(&self) -> Option<&String> {
+        self.in_file_of.as_ref().filter(|_| !self.is_orphan)
     }
 
     /// Returns the site's name, or `None` if it was deleted.

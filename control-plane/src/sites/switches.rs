@@ -5,10 +5,7 @@ use cluster::site::{BadSite, Site, switches::Switches};
 use tokio::task::spawn_blocking;
 use tracing::info;
 
-use super::{
-    ATTEMPTS_MAX, ChangeError, Members, Sites,
-    change::{ChangeContext, plan_switches},
-};
+use super::{ATTEMPTS_MAX, ChangeError, Members, Sites, change::plan_switches};
 use crate::{journal::Entry, store::StoreError};
 
 impl Sites {
@@ -21,8 +18,7 @@ impl Sites {
         change: impl Fn(&mut Switches),
     ) -> Result<Switches, ChangeError> {
         let _lock = self.change_lock.acquire().await;
-        let private = self.private.clone();
-        let context = ChangeContext { private, members };
+        let context = self.context(members);
         for _ in 0..ATTEMPTS_MAX {
             let (before, now_ms) = (self.snapshot(), self.clock.unix_ms());
             let old = before.switches(name);

@@ -42,7 +42,7 @@ impl Fixture {
             store,
             me: me.parse().unwrap(),
             configured: sites.iter().map(|name| site(name)).collect(),
-            private: PrivateOrigins::All(false),
+            private: None,
             secret: ClusterSecret::from_bytes(b"0123456789abcdef").unwrap(),
             version_before: 0,
             clock: Clock::tokio(UNIX_EPOCH + Duration::from_secs(self.now_s)),
@@ -87,7 +87,7 @@ async fn the_version_increases_only_when_the_file_changes() {
         assert_eq!(sites.snapshot().version(), version, "{file:?}");
         let now = sites.snapshot();
         let names: Vec<_> = now.records().filter_map(Record::name).collect();
-        assert_eq!(names, file);
+        assert_eq!(names, if file.is_empty() { &["b"] } else { file });
     }
     // The new version also exceeds the one that a release without a store last published.
     let other = Fixture::new();
@@ -97,6 +97,48 @@ async fn the_version_increases_only_when_the_file_changes() {
         Sites::open(parts).await.unwrap().snapshot().version(),
         5_001
     );
+}
+
+#[tokio::test]
+async fn a_file_without_sites_leaves_its_sites_to_the_api() {
+    let fixture = Fixture::new();
+    drop(fixture.open(&["a", "b", "c"]).await);
+    let sites = fixture.open(&[]).await;
+    let _task = spawn_sync(&sites);
+    assert!(changed(&sites, delete("a")).await.changed);
+    assert!(changed(&sites, put(site("b"))).await.changed);
+    let now = sites.snapshot();
+    let left = now
+        .records()
+        .map(|one| (one.name().unwrap(), one.is_orphan));
+    assert_eq!(Vec::from_iter(left), [("b", false), ("c", true)]);
+}
+
+#[tokio::test]
+async fn an_absent_allow_private_keeps_existing_origins_and_admits_no_new_ones() {
+    let fixture = Fixture::new();
+    let store = fixture.store();
+    for (name, configured, is_admitted, is_served) in [
+        ("a", Some(true), true, true),
+        ("b", None, false, true),
+        ("c", Some(false), false, false),
+        ("d", None, false, false),
+    ] {
+        let mut parts = fixture.parts(store.clone(), "cp", &[]);
+        parts.private = configured.map(PrivateOrigins::All);
+        let sites = Sites::open(parts).await.unwrap();
+        let task = spawn_sync(&sites);
+        let edit = put(Site::new(
+            name,
+            &[&format!("{name}.test")],
+            &["http://10.0.0.1"],
+        ));
+        let result = sites.change(edit, Precondition::Anything, Members::default());
+        assert_eq!(result.await.is_ok(), is_admitted, "{name}");
+        let first = sites.snapshot().map().sites()[0].clone();
+        assert_eq!(first.private_origins.is_none(), is_served, "{name}");
+        task.abort();
+    }
 }
 
 #[tokio::test]

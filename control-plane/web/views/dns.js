@@ -5,7 +5,7 @@ import { copy } from '../forms.js';
 import { asSentence, band, coded, count, h, ms, press, put, say, state, table, td } from '../ui.js';
 
 const RECORDS = { in_place: ['good', 'in place'], missing: ['warn', 'add now'], wait: ['wait', 'wait'], unknown: ['off', 'lookup failed'] };
-const EDGES = { serving: ['good', 'serving'], spent: ['warn', 'allowance used up'], draining: ['off', 'draining'], starting: ['wait', 'starting'], down: ['bad', 'down'] };
+const EDGES = { serving: ['good', 'serving'], spent: ['warn', 'allowance used up'], draining: ['off', 'draining'], withheld: ['warn', 'withheld'], starting: ['wait', 'starting'], down: ['bad', 'down'] };
 /** Number of countries that an edge lists before "more". */
 const COUNTRIES_SHOWN = 12;
 const SETUP = '[dns]\nzone = "cdn.example.com"\nname_servers = ["fra.example.com", "nyc.example.com"]';
@@ -27,6 +27,7 @@ export default async function dns({ signal, again }) {
     lookup(signal),
     status.problems.length > 0 && h('section', { class: 'wrap' }, h('div', { class: 'card' }, h('header', h('h2', 'Problems')),
       problemList(status.problems))),
+    status.changes.length > 0 && changes(status.changes),
     records(status.records, again),
     status.steering && edges(status.steering.edges),
   ];
@@ -82,6 +83,14 @@ function records(all, again) {
   const list = recordTable(all);
   return h('section', { class: 'wrap' }, h('div', { class: 'card' },
     h('header', { class: 'apart' }, h('h2', 'Records to create, in this order'), h('p', { class: 'row' }, copy('quiet', 'Copy', zoneFile(all), list), press('quiet', 'Check again', again))), list));
+}
+
+function changes(all) {
+  const values = (list) => (list.length ? list.map((text) => h('div', h('code', text))) : 'none');
+  const row = (change) => h('tr', h('th', { scope: 'row' }, wrappable(`${change.name}.`)), td('Type', '', change.type),
+    td('Now', 'long then', values(change.now)), td('After the move', 'long then', values(change.after)));
+  return h('section', { class: 'wrap' }, h('div', { class: 'card' }, h('header', h('h2', 'Records that change when the domain moves')),
+    table('cards', ['Name', 'Type', 'Now', 'After the move'], all.map(row))));
 }
 
 function edges(all) {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use runtime::forwarded::{self, HeaderSource};
-use settings::network::Network;
+use settings::network::{Network, is_private};
 
 pub use runtime::forwarded::Scheme;
 
@@ -176,21 +176,6 @@ impl VisitorSource {
             && names
                 .iter()
                 .any(|name| headers.values(name).next().is_some())
-    }
-}
-
-/// Checks whether an address is private or loopback.
-pub fn is_private(address: IpAddr) -> bool {
-    match address {
-        // The private, link-local and carrier-grade NAT ranges (RFC 1918, RFC 3927, RFC 6598), and loopback.
-        IpAddr::V4(ip) => {
-            let [first, second, ..] = ip.octets();
-            ip.is_private()
-                || ip.is_loopback()
-                || ip.is_link_local()
-                || first == 100 && second & 0xc0 == 64
-        }
-        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
     }
 }
 

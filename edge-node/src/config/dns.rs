@@ -1,9 +1,11 @@
 //! `[dns]` and `[traffic]`: the settings for steering by DNS.
 
+use std::path::PathBuf;
+
 use cluster::{membership::steering::ADDRESSES_MAX, wire::Zone};
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, check_size_unit, quantity::Bytes, require, require_range};
-use steering::load::allowance::Allowance;
+use steering::{dns::zone_file, load::allowance::Allowance};
 
 use super::ConfigFile;
 
@@ -17,6 +19,9 @@ pub struct DnsSection {
     /// The host names in the zone's NS records.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub name_servers: Vec<String>,
+    /// The file with the zone's other records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone_file: Option<PathBuf>,
 }
 
 /// `[traffic]`: the limits of this machine's network connection. DNS sends visitors elsewhere to keep within them.
@@ -58,7 +63,12 @@ impl TrafficSection {
 
 /// Validates all keys about steering, and returns the zone in the file.
 pub(super) fn check(file: &ConfigFile) -> Result<Option<Zone>, BadConfig> {
-    let zone = Zone::from_config(file.dns.zone.as_deref(), &file.dns.name_servers)?;
+    let dns = &file.dns;
+    let zone = zone_file::load(
+        dns.zone.as_deref(),
+        &dns.name_servers,
+        dns.zone_file.as_deref(),
+    )?;
     let has_control_plane = !file.cluster.control_plane.is_empty();
     let reason = "the control plane distributes the zone; move [dns] to its file";
     require(zone.is_none() || !has_control_plane, "dns.zone", reason)?;

@@ -1,34 +1,27 @@
 //! Runs the name server: keeps its records and its table in step with the sites, gossip, probes and measurements.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use cluster::{
     geo::{Database, GeoDb, GeoError},
     membership::{
         Membership,
         node::{NodeId, NodeInfo},
-        outward_address,
     },
     wire::{self, LocatedNetwork, Zone},
 };
-use futures_util::{StreamExt, future::join_all, stream};
+use futures_util::{StreamExt, stream};
 use state::sites::Sites;
 use steering::{
-    dns::{records::Records, response::Authority, server::DnsSockets},
+    dns::{records::Records, response::Authority},
     health::monitor::{Monitor, UPDATE_INTERVAL},
     learning::{MEASUREMENTS_BYTES_MAX, Measurement, Measurements},
     table::{self, Inputs, Table, atlas::Atlas},
 };
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
-use tracing::{debug, error, info};
+use tracing::debug;
 
-use super::Dns;
+use super::{Dns, NameServerSockets};
 
 /// Interval between fetches of the edges' new measurements, and between checks for a new geo database.
 const PULL_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,14 +34,14 @@ type MeasurementsByEdge = BTreeMap<NodeId, Arc<Measurements>>;
 
 /// The parts of a name server that are prepared while an older process still serves.
 pub(crate) struct NameServerSetup {
-    sockets: Vec<DnsSockets>,
+    sockets: NameServerSockets,
     pub(super) geo: Option<Arc<GeoDb>>,
     atlas: Arc<Atlas>,
 }
 
 impl NameServerSetup {
     /// Reads the whole geo database. Blocks for about a second.
-    pub(crate) fn new(sockets: Vec<DnsSockets>, database: &Database) -> Result<Self, GeoError> {
+    pub(crate) fn new(sockets: NameServerSockets, database: &Database) -> Result<Self, GeoError> {
         let geo = database.open()?.map(Arc::new);
         Ok(Self {
             sockets,
@@ -62,24 +55,6 @@ fn atlas_of(geo: Option<&GeoDb>) -> Arc<Atlas> {
     Arc::new(geo.map(Atlas::of).unwrap_or_default())
 }
 
-/// Replaces a wildcard address by the machine's outward addresses. systemd-resolved has port 53 on a loopback address,
-/// which blocks the wildcard, and a wildcard socket may respond from the wrong address.
-pub(crate) fn listen_addresses(configured: SocketAddr) -> io::Result<Vec<SocketAddr>> {
-    if !configured.ip().is_unspecified() {
-        return Ok(vec![configured]);
-    }
-    let v4 = outward_address(Ipv4Addr::UNSPECIFIED.into());
-    let v6 = Some(configured.ip())
-        .filter(IpAddr::is_ipv6)
-        .and_then(|any| outward_address(any).ok());
-    let v4 = if v6.is_some() { v4.ok() } else { Some(v4?) };
-    Ok(v4
-        .into_iter()
-        .chain(v6)
-        .map(|address| SocketAddr::new(address, configured.port()))
-        .collect())
-}
-
 /// Runs until the future is dropped.
 pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServerSetup) {
     let NameServerSetup {
@@ -87,9 +62,6 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServer
         geo,
         atlas,
     } = setup;
-    let addresses: Vec<_> = sockets.iter().map(DnsSockets::address).collect();
-    info!(?addresses, "serving DNS");
-    membership.update(|me| me.steering.name_server = addresses);
     let (atlases, measurements) = (watch::Sender::new(atlas), watch::Sender::default());
     let (me, remembered) = (
         dns.0.parts.config.load().id.clone(),
@@ -105,11 +77,6 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServer
     };
     // Queries wait in the sockets until the first table is ready, so that an upgrade fails none.
     updater.update(&dns, &membership).await;
-    let serve = async |sockets| {
-        if let Err(error) = dns.0.server.clone().serve(sockets).await {
-            error!(%error, "cannot start the name server");
-        }
-    };
     let update = async {
         loop {
             sleep(UPDATE_INTERVAL).await;
@@ -117,7 +84,7 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServer
         }
     };
     tokio::join!(
-        join_all(sockets.into_iter().map(serve)),
+        sockets.serve(&dns, &membership),
         update,
         follow_geo(&dns, geo, &atlases),
         follow_measurements(&dns, &membership, &measurements),
@@ -138,15 +105,7 @@ impl Updater {
     async fn update(&mut self, dns: &Dns, membership: &Membership) {
         let parts = &dns.0.parts;
         let view = membership.view().borrow().clone();
-        let trust = parts
-            .trust
-            .as_ref()
-            .map(|trust| trust.current())
-            .unwrap_or_default();
-        let edges = self
-            .monitor
-            .update(&view, &trust.untrusted().cloned().collect())
-            .to_vec();
+        let edges = self.monitor.update(membership, &dns.untrusted()).to_vec();
         dns.0.edges.store(Arc::new(edges.clone()));
         let measurements = self.measurements.borrow().clone();
         let config = parts.config.load_full();
@@ -157,7 +116,11 @@ impl Updater {
 
         let ((version, zone), sites) = (dns.zone(), parts.sites.load_full());
         let has_sites = sites.version() != 0 || !sites.is_empty();
-        let authority = match zone.filter(|_| has_sites) {
+        // The owner's records are served before the cluster has its first site.
+        let awaits_sites = |zone: &Zone| {
+            zone.records.is_empty() || view.nodes().any(|node| node.sites_version != 0)
+        };
+        let authority = match zone.filter(|zone| has_sites || !awaits_sites(zone)) {
             Some(zone) => {
                 self.authority(
                     zone,
@@ -174,9 +137,7 @@ impl Updater {
         };
         let version = if authority.is_some() { version } else { 0 };
         dns.0.server.authority.store(authority.map(Arc::new));
-        let failing = self.monitor.failing();
-        membership
-            .update(|me| (me.steering.zone_version, me.steering.failing) = (version, failing));
+        membership.update(|me| me.steering.zone_version = version);
     }
 
     /// Builds the parts whose inputs have changed.

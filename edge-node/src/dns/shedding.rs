@@ -5,7 +5,7 @@ use std::{fs, sync::Arc, thread::available_parallelism, time::Duration};
 use cluster::membership::Membership;
 use runtime::sync::locked;
 use serde::{Deserialize, Serialize};
-use steering::{TTL, load::next_share};
+use steering::load::{STEP_INTERVAL, Shedder};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
@@ -57,13 +57,14 @@ pub(super) fn count(dns: &Dns) -> Usage {
 pub(super) async fn run(dns: Dns, membership: Arc<Membership>) {
     let clock = &dns.0.parts.clock;
     let (mut before, mut was_spent) = (None::<Reading>, false);
+    let mut shedder = Shedder::new(locked(&dns.0.usage).shed_share);
     loop {
         let allowance = dns.0.parts.config.load().traffic.allowance();
         let mut usage = count(&dns);
         if dns.zone().1.is_some()
             && before
                 .as_ref()
-                .is_none_or(|before| before.at.elapsed() >= TTL)
+                .is_none_or(|before| before.at.elapsed() >= STEP_INTERVAL)
         {
             let now = Reading::take(&dns).await;
             if let Some(before) = &before {
@@ -72,7 +73,7 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>) {
                 });
                 let (utilization, percent_before) =
                     (now.utilization(before, &dns), usage.shed_percent());
-                usage.shed_share = next_share(usage.shed_share, utilization, floor);
+                usage.shed_share = shedder.step(utilization, floor);
                 locked(&dns.0.usage).shed_share = usage.shed_share;
                 if (percent_before == 0) != (usage.shed_percent() == 0) {
                     info!(
@@ -87,7 +88,7 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>) {
         if is_spent && !was_spent {
             warn!(
                 bytes = usage.bytes,
-                "traffic.allowance is nearly used up; DNS sends no visitors here until it resets"
+                "traffic.allowance is nearly used up; visitors and peers use other edges until it resets"
             );
         }
         was_spent = is_spent;

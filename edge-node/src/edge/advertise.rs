@@ -7,12 +7,12 @@ use std::{
 };
 
 use cluster::membership::{node::NodeInfo, outward_address};
-use serve::visitor::{Scheme, is_private};
-use settings::host::authority;
+use serve::visitor::Scheme;
+use settings::{host::authority, network::is_private};
 use state::sites::rules::own_names::with_port;
 
 use super::{Addresses, StartError};
-use crate::config::AdvertiseSection;
+use crate::{config::AdvertiseSection, dns::public_addresses};
 
 /// The clients of a listener.
 #[derive(Clone, Copy, Debug)]
@@ -44,38 +44,8 @@ pub(super) fn advertise(
         let nodes = Clients::Nodes { gossip };
         me.peer = address(configured.peer.as_deref(), at, nodes).map_err(unknown("peer"))?;
     }
-    me.steering.addresses = match configured.addresses.is_empty() {
-        true => public_addresses(me, listening.http.ip(), outward_address),
-        false => configured
-            .addresses
-            .iter()
-            .map(IpAddr::to_canonical)
-            .collect(),
-    };
+    me.steering.addresses = public_addresses(me, configured, listening.http.ip(), outward_address);
     Ok(())
-}
-
-/// Returns the addresses that DNS gives to visitors: the advertised one, and those of the other family on which the node
-/// listens, if they are public.
-fn public_addresses(
-    me: &NodeInfo,
-    listening: IpAddr,
-    outward_address: impl Fn(IpAddr) -> io::Result<IpAddr>,
-) -> Vec<IpAddr> {
-    let own = match listening.is_unspecified() {
-        true => [Ipv4Addr::UNSPECIFIED.into(), listening].map(|any| outward_address(any).ok()),
-        false => [Some(listening), None],
-    };
-    let mut addresses = steering::health::addresses_of(me);
-    for address in own.into_iter().flatten() {
-        let is_new_family = addresses
-            .iter()
-            .all(|known| known.is_ipv6() != address.is_ipv6());
-        if addresses.is_empty() || (is_new_family && !is_private(address)) {
-            addresses.push(address);
-        }
-    }
-    addresses
 }
 
 /// Returns the address at which a listener's clients reach it.

@@ -30,7 +30,6 @@ use serve::{
     preamble::Preamble,
 };
 use settings::network::Network;
-use steering::dns::server::DnsSockets;
 use tokio::{
     sync::watch,
     task::{JoinError, JoinHandle, JoinSet, spawn_blocking},
@@ -41,7 +40,7 @@ use crate::{
     admin::{self, Admin},
     certificates::Certificates,
     config::{Config, sites::SitesError},
-    dns::{NameServerSetup, listen_addresses},
+    dns::{NameServerSetup, NameServerSockets},
     peer_api::PeerApi,
     proxy::{FastProxy, LastSite, Proxy, is_purge, respond::body::Payload},
 };
@@ -107,26 +106,15 @@ pub(super) async fn name_server(
     net: &dyn Net,
     config: &Config,
 ) -> Result<Option<NameServerSetup>, StartError> {
-    let failed = |address| {
-        move |error| StartError::Bind {
-            listener: "dns",
-            address,
-            error,
-        }
-    };
-    let mut sockets = Vec::new();
-    for &configured in &config.listen.dns {
-        for address in listen_addresses(configured).map_err(failed(configured))? {
-            sockets.push(
-                DnsSockets::bind(net, address)
-                    .await
-                    .map_err(failed(address))?,
-            );
-        }
-    }
-    if sockets.is_empty() {
+    if config.listen.dns.is_empty() {
         return Ok(None);
     }
+    let sockets = NameServerSockets::bind(net, config).await;
+    let sockets = sockets.map_err(|(address, error)| StartError::Bind {
+        listener: "dns",
+        address,
+        error,
+    })?;
     let database = config.database.clone();
     let setup = spawn_blocking(move || NameServerSetup::new(sockets, &database)).await?;
     Ok(Some(setup.map_err(SitesError::Geo)?))

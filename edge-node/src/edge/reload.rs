@@ -186,6 +186,7 @@ mod tests {
         "listen.dns",
         "dns.name_servers",
         "dns.zone",
+        "dns.zone_file",
         "advertise.addresses",
         "advertise.http",
         "advertise.https",

@@ -42,7 +42,11 @@ pub(crate) async fn follow(
                     info!(version, before = current_version, "certificates applied");
                 }
                 (current_version, since, last_pulled) = (version, version, version);
-                membership.update(|me| me.certificates_version = current_version);
+                membership.update(|me| {
+                    me.certificates_version = current_version;
+                    // A lack of certificates may have ended; steering checks again within a second.
+                    (me.steering.serves_https).take_if(|serves| !*serves && !me.https.is_empty());
+                });
                 if version > newest {
                     follower.wait_for_gossip(version).await;
                 }

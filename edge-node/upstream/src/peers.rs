@@ -221,8 +221,11 @@ impl Peers {
     pub fn edges_without(&self, key: Key, region: &str) -> Vec<(NodeId, String)> {
         let digests = self.digests();
         let view = self.view();
-        let lacking = view.serving_edges().filter(|node| {
-            node.region == region && node.id != self.0.me && !advertises(&digests, &node.id, key)
+        let lacking = view.nodes().filter(|node| {
+            node.serves_peers()
+                && node.region == region
+                && node.id != self.0.me
+                && !advertises(&digests, &node.id, key)
         });
         lacking
             .map(|node| (node.id.clone(), self.address(node).to_owned()))
@@ -234,8 +237,8 @@ impl Peers {
     pub fn edges_far_from_copies(&self, key: Key, holders: &[&NodeId]) -> Vec<(NodeId, String)> {
         let (digests, view) = (self.digests(), self.view());
         let known = view
-            .serving_edges()
-            .filter(|node| digests.contains_key(&node.id));
+            .nodes()
+            .filter(|node| node.serves_peers() && digests.contains_key(&node.id));
         let (mut covered, mut lacking): (Vec<_>, Vec<_>) = known
             .partition(|node| holders.contains(&&node.id) || advertises(&digests, &node.id, key));
         self.0.health.with_distances(|distance| {

@@ -95,16 +95,24 @@ impl Resolver {
     ///
     /// No resolver has a result.
     pub async fn lookup_at_parent(&self, name: &str, rtype: Rtype) -> io::Result<Values> {
-        let direct = async {
-            let server = self.parent_server(name).await?;
-            query(SocketAddr::new(server, PORT), Protocol::Udp, name, rtype)
-                .await
-                .ok()
-        };
-        match tokio::join!(direct, self.lookup(name, rtype)) {
-            (Some(values), _) => Ok(values),
+        match tokio::join!(self.ask_parent(name, rtype), self.lookup(name, rtype)) {
+            (Some(response), _) => Ok(values(&response, Some(name), rtype)),
             (None, resolved) => resolved,
         }
+    }
+
+    /// Returns the addresses that the parent of `zone` has for one of its name servers; `None` if the lookup fails.
+    pub async fn glue(&self, zone: &str, server: &str) -> Option<Values> {
+        let referral = self.ask_parent(zone, Rtype::NS).await?;
+        let all = [Rtype::A, Rtype::AAAA].map(|rtype| values(&referral, Some(server), rtype));
+        Some(all.into_iter().flatten().collect())
+    }
+
+    async fn ask_parent(&self, name: &str, rtype: Rtype) -> Option<Message<Vec<u8>>> {
+        let server = SocketAddr::new(self.parent_server(name).await?, PORT);
+        exchange(server, Protocol::Udp, name, rtype, false)
+            .await
+            .ok()
     }
 
     async fn parent_server(&self, mut name: &str) -> Option<IpAddr> {
@@ -207,8 +215,8 @@ async fn over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Returns the values of the records with this type, and with this owner if there is one.
 fn values(response: &Message<Vec<u8>>, owner: Option<&str>, rtype: Rtype) -> Values {
-    let text = |shown: String| shown.trim_end_matches('.').to_ascii_lowercase();
-    let sections = [response.answer(), response.authority()]
+    let glue = owner.and_then(|_| response.additional().ok());
+    let sections = [response.answer().ok(), response.authority().ok(), glue]
         .into_iter()
         .flatten();
     let records = sections.flat_map(|section| {
@@ -218,9 +226,17 @@ fn values(response: &Message<Vec<u8>>, owner: Option<&str>, rtype: Rtype) -> Val
     });
     let matching = records.filter(|record| {
         record.rtype() == rtype
-            && owner.is_none_or(|owner| text(record.owner().to_string()) == owner)
+            && owner.is_none_or(|owner| record.owner().to_string().eq_ignore_ascii_case(owner))
     });
     matching
-        .map(|record| text(record.data().to_string()))
+        .map(|record| value_text(rtype, record.data()))
         .collect()
+}
+
+/// Formats record data so that equal values have equal texts. Providers split long texts in different places.
+pub(super) fn value_text(rtype: Rtype, data: &impl ToString) -> String {
+    match rtype {
+        Rtype::TXT => data.to_string().replace("\" \"", ""),
+        _ => data.to_string().trim_end_matches('.').to_ascii_lowercase(),
+    }
 }

@@ -6,7 +6,7 @@ use domain::{
     base::{
         CharStr, Message, MessageBuilder, Name, Rtype, StaticCompressor, Ttl,
         iana::{Class, OptRcode, OptionCode},
-        message_builder::{AdditionalBuilder, AnswerBuilder, PushError},
+        message_builder::{AdditionalBuilder, AnswerBuilder, PushError, RecordSectionBuilder},
         opt::UnknownOptData,
     },
     rdata::{A, Aaaa, Hinfo},
@@ -14,7 +14,7 @@ use domain::{
 
 use super::{
     query::{Edns, Query, SCOPE_AT},
-    records::Records,
+    records::{Lookup, RecordSet, Records},
 };
 use crate::{
     TTL,
@@ -86,16 +86,13 @@ impl Outcome {
 }
 
 /// The records for a valid query.
-enum Answer<'a> {
-    Addresses(Choice),
-    Soa,
-    NameServers,
-    AcmeChallenges(&'a [domain::rdata::Txt<Vec<u8>>]),
-    /// The minimal response to a query for all types (RFC 8482).
-    Any,
-    /// The name has no such record. It is never reported as missing, because resolvers that minimise their queries would
-    /// then skip the names below it.
-    Empty,
+struct Answer<'a> {
+    records: &'a Records,
+    /// The CNAME records that lead to `found`.
+    aliases: Vec<&'a RecordSet>,
+    found: Lookup<'a>,
+    /// The edges, if `found` calls for them.
+    choice: Option<Choice>,
 }
 
 /// Replaces `response` with the response to `message` from the resolver `from`. Leaves it empty if there is none.
@@ -136,7 +133,7 @@ pub fn respond(
         return Outcome::Truncated;
     }
     match found {
-        Ok((_, Answer::Empty)) => Outcome::Empty,
+        Ok(answer) if matches!(answer.found, Lookup::Empty | Lookup::Missing) => Outcome::Empty,
         Ok(_) => Outcome::Answered,
         Err(OptRcode::REFUSED) => Outcome::Refused,
         Err(OptRcode::SERVFAIL) => Outcome::NotReady,
@@ -148,7 +145,7 @@ fn find<'a>(
     authority: Option<&'a Authority>,
     query: &Query<'_>,
     from: IpAddr,
-) -> Result<(&'a Records, Answer<'a>), OptRcode> {
+) -> Result<Answer<'a>, OptRcode> {
     let question = query.question.as_ref().ok_or(OptRcode::FORMERR)?;
     let rtype = question.qtype();
     if question.qclass() != Class::IN || matches!(rtype, Rtype::AXFR | Rtype::IXFR) {
@@ -160,44 +157,43 @@ fn find<'a>(
     if !records.contains(&name) {
         return Err(OptRcode::REFUSED);
     }
-    let is_apex = name == records.apex.as_slice();
-    let answer = match rtype {
-        Rtype::A | Rtype::AAAA if records.is_host(&name) => {
-            if table.is_empty() {
-                return Err(OptRcode::SERVFAIL);
-            }
-            let subnet = query.edns.and_then(|edns| edns.subnet);
-            table
-                .choose(rtype == Rtype::AAAA, subnet, from)
-                .map_or(Answer::Empty, Answer::Addresses)
+    let ((aliases, mut found), mut choice) = (records.resolve(&name, rtype), None);
+    if matches!(found, Lookup::Edges) {
+        if table.is_empty() {
+            return Err(OptRcode::SERVFAIL);
         }
-        Rtype::SOA if is_apex => Answer::Soa,
-        Rtype::NS if is_apex => Answer::NameServers,
-        Rtype::TXT if !records.challenges(&name).is_empty() => {
-            Answer::AcmeChallenges(records.challenges(&name))
+        let subnet = query.edns.and_then(|edns| edns.subnet);
+        choice = table.choose(rtype == Rtype::AAAA, subnet, from);
+        if choice.is_none() {
+            found = Lookup::Empty;
         }
-        Rtype::ANY if records.is_host(&name) || !records.challenges(&name).is_empty() => {
-            Answer::Any
-        }
-        _ => Answer::Empty,
-    };
-    Ok((records, answer))
+    }
+    Ok(Answer {
+        records,
+        aliases,
+        found,
+        choice,
+    })
 }
 
 fn write(
     buffer: Vec<u8>,
     message: Message<&[u8]>,
     query: &Query<'_>,
-    found: &Result<(&Records, Answer<'_>), OptRcode>,
+    found: &Result<Answer<'_>, OptRcode>,
     is_truncated: bool,
 ) -> Result<Vec<u8>, PushError> {
-    let rcode = found.as_ref().err().copied().unwrap_or(OptRcode::NOERROR);
+    let (rcode, is_authoritative) = match found.as_ref().map(|answer| &answer.found) {
+        Ok(Lookup::Missing) => (OptRcode::NXDOMAIN, true),
+        Ok(found) => (OptRcode::NOERROR, !matches!(found, Lookup::Referral(..))),
+        Err(rcode) => (*rcode, false),
+    };
     let Ok(mut builder) = MessageBuilder::from_target(StaticCompressor::new(buffer));
     let (asked, header) = (message.header(), builder.header_mut());
     header.set_id(asked.id());
     header.set_qr(true);
     header.set_opcode(asked.opcode());
-    header.set_aa(found.is_ok());
+    header.set_aa(is_authoritative);
     header.set_tc(is_truncated);
     header.set_rd(asked.rd());
     header.set_cd(asked.cd());
@@ -207,59 +203,99 @@ fn write(
         builder.push(question)?;
     }
     let mut additional = match (found, &query.question) {
-        (Ok((records, answer)), Some(question)) if !is_truncated => {
-            write_records(builder.answer(), question.qname(), records, answer)?
+        (Ok(answer), Some(question)) if !is_truncated => {
+            write_records(builder.answer(), question.qname().for_slice(), answer)?
         }
         _ => builder.additional(),
     };
     if let Some(edns) = query.edns {
-        let scope = match found {
-            Ok((_, Answer::Addresses(choice))) => choice.scope,
-            _ => 0,
-        };
+        let choice = found
+            .as_ref()
+            .ok()
+            .and_then(|answer| answer.choice.as_ref());
+        let scope = choice.map_or(0, |choice| choice.scope);
         write_edns(&mut additional, edns, rcode, scope)?;
     }
     Ok(additional.finish().into_target())
 }
 
-fn write_records(
+fn write_records<'a>(
     mut section: AnswerBuilder<Buffer>,
-    name: &Name<&[u8]>,
-    records: &Records,
-    answer: &Answer<'_>,
+    mut name: &'a Name<[u8]>,
+    answer: &Answer<'a>,
 ) -> Result<AdditionalBuilder<Buffer>, PushError> {
-    match answer {
-        Answer::Addresses(choice) => {
-            for address in &choice.addresses {
+    let records = answer.records;
+    for alias in &answer.aliases {
+        write_set(&mut section, name, alias)?;
+        name = name_of(alias.data[0].data())?;
+    }
+    match answer.found {
+        Lookup::Edges => {
+            for address in answer.choice.iter().flat_map(|choice| &choice.addresses) {
                 match *address {
                     IpAddr::V4(address) => section.push((name, ADDRESS_TTL, A::new(address)))?,
                     IpAddr::V6(address) => section.push((name, ADDRESS_TTL, Aaaa::new(address)))?,
                 }
             }
         }
-        Answer::Soa => section.push((name, DELEGATION_TTL, &records.soa))?,
-        Answer::NameServers => {
+        Lookup::Soa => section.push((name, DELEGATION_TTL, &records.soa))?,
+        Lookup::NameServers => {
             for server in &records.name_servers {
                 section.push((name, DELEGATION_TTL, server))?;
             }
+            let names = records
+                .name_servers
+                .iter()
+                .map(|ns| ns.nsdname().as_slice());
+            return write_glue(section.additional(), records, names);
         }
-        Answer::AcmeChallenges(values) => {
-            for value in *values {
-                section.push((name, Ttl::ZERO, value))?;
-            }
+        Lookup::Set(set) | Lookup::Alias(set) => write_set(&mut section, name, set)?,
+        Lookup::Referral(subdomain, servers) => {
+            let mut authority = section.authority();
+            write_set(&mut authority, name_of(subdomain)?, servers)?;
+            let names = servers.data.iter().map(|ns| ns.data().as_slice());
+            return write_glue(authority.additional(), records, names);
         }
-        Answer::Any => {
+        Lookup::Any => {
             let text =
                 |text: &'static [u8]| CharStr::from_octets(text).expect("the texts are short");
             section.push((name, ADDRESS_TTL, Hinfo::new(text(b"RFC8482"), text(b""))))?;
         }
-        Answer::Empty => {
+        Lookup::Empty | Lookup::Missing => {
             let mut authority = section.authority();
             authority.push((&records.apex, ADDRESS_TTL, &records.soa))?;
             return Ok(authority.additional());
         }
     }
     Ok(section.additional())
+}
+
+fn write_glue<'a>(
+    mut section: AdditionalBuilder<Buffer>,
+    records: &Records,
+    servers: impl Iterator<Item = &'a [u8]>,
+) -> Result<AdditionalBuilder<Buffer>, PushError> {
+    for server in servers {
+        for set in records.glue(server) {
+            write_set(&mut section, name_of(server)?, set)?;
+        }
+    }
+    Ok(section)
+}
+
+fn write_set(
+    section: &mut impl RecordSectionBuilder<Buffer>,
+    name: &Name<[u8]>,
+    set: &RecordSet,
+) -> Result<(), PushError> {
+    set.data
+        .iter()
+        .try_for_each(|data| section.push((name, set.ttl, data)))
+}
+
+/// Returns the name in a record's data, which was validated when the zone file was read.
+fn name_of(data: &[u8]) -> Result<&Name<[u8]>, PushError> {
+    Name::from_slice(data).map_err(|_| PushError::ShortBuf)
 }
 
 fn write_edns(

@@ -101,6 +101,75 @@ fn only_the_apex_and_the_hosts_of_sites_have_addresses() {
 }
 
 #[test]
+fn a_zone_file_is_served_as_written_except_for_the_addresses_of_hosts() {
+    let file = "@ A 192.0.2.80\n@ MX 1 mail\n@ HTTPS 1 . ipv4hint=192.0.2.80\nns A 192.0.2.53\nwww CNAME old.test.
+mail A 192.0.2.25\nsmtp CNAME Mail\nftp CNAME @\nout CNAME old.test.\nloop CNAME loop\ngone CNAME nothing
+k._domainkey TXT k\n*.any A 192.0.2.9\nown.any TXT a\n*.w A 192.0.2.80\nown.w A 192.0.2.9\ncdn NS ns
+sub NS ns.sub\nsub DS 1 13 2 00\nns.sub A 192.0.2.54\n_acme-challenge CNAME old.test.";
+    let mut zone = Zone::from_config(Some("a.test"), &["ns.a.test".to_owned()])
+        .unwrap()
+        .unwrap();
+    zone.records = super::zone_file::parse(file, &zone).unwrap();
+    zone.challenges.insert("a.test".to_owned(), "v".to_owned());
+    let mut authority = authority(0);
+    let edge = authority.table.edges()[0].addresses[0].to_string();
+    let hosts = [
+        "a.test",
+        "www.a.test",
+        "x.y.a.test",
+        "*.w.a.test",
+        "ns.a.test",
+    ];
+    authority.records = Arc::new(Records::new(&zone, hosts.into_iter()).unwrap());
+    for (name, rtype, expected) in [
+        ("", Rtype::A, "NOERROR edge"),
+        ("", Rtype::MX, "NOERROR 1 mail.a.test."),
+        ("", Rtype::HTTPS, "NOERROR"),
+        ("", Rtype::NS, "NOERROR ns.a.test. 192.0.2.53"),
+        ("ns.", Rtype::A, "NOERROR 192.0.2.53"),
+        ("www.", Rtype::A, "NOERROR edge"),
+        ("www.", Rtype::TXT, "NOERROR"),
+        ("SMTP.", Rtype::A, "NOERROR Mail.a.test. 192.0.2.25"),
+        ("ftp.", Rtype::A, "NOERROR a.test. edge"),
+        ("out.", Rtype::A, "NOERROR old.test."),
+        ("loop.", Rtype::A, "NOERROR loop.a.test."),
+        ("gone.", Rtype::A, "NXDOMAIN nothing.a.test."),
+        ("_domainkey.", Rtype::A, "NOERROR"),
+        ("y.", Rtype::A, "NOERROR"),
+        ("other.", Rtype::A, "NXDOMAIN"),
+        ("x.y.any.", Rtype::A, "NOERROR 192.0.2.9"),
+        ("own.any.", Rtype::A, "NOERROR"),
+        ("x.own.any.", Rtype::A, "NXDOMAIN"),
+        ("x.w.", Rtype::A, "NOERROR edge"),
+        ("own.w.", Rtype::A, "NOERROR 192.0.2.9"),
+        ("cdn.", Rtype::A, "NOERROR edge"),
+        ("skerry.", Rtype::A, "NOERROR edge"),
+        ("x.sub.", Rtype::A, "referral ns.sub.a.test. 192.0.2.54"),
+        ("sub.", Rtype::DS, "NOERROR 1 13 2 00"),
+        ("_acme-challenge.", Rtype::TXT, "NOERROR \"v\""),
+    ] {
+        let query = query(&format!("{name}a.test"), rtype, &[]);
+        let response =
+            Message::from_octets(ask(Some(&authority), &query, Transport::Udp).1).unwrap();
+        let mut found = vec![match response.header().aa() {
+            true => response.header().rcode().to_string(),
+            false => "referral".to_owned(),
+        }];
+        let records = response.iter().map(|record| record.unwrap().0);
+        for record in records.filter(|record| record.rtype() != Rtype::SOA) {
+            let record = record
+                .to_any_record::<domain::rdata::AllRecordData<_, _>>()
+                .unwrap();
+            found.push(record.data().to_string().replace(&edge, "edge"));
+        }
+        found.dedup();
+        assert_eq!(found.join(" "), expected, "{name} {rtype}");
+    }
+    let without_site = Records::new(&zone, [].into_iter()).unwrap();
+    assert!(!without_site.is_steered("a.test"));
+}
+
+#[test]
 fn malformed_client_subnets_get_formerr() {
     let (authority, valid) = (authority(0), [0, 8, 0, 7, 0, 1, 24, 0, 20, 1, 2]);
     let cases: [(&[&[u8]], _); 10] = [

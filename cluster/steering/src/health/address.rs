@@ -100,7 +100,7 @@ impl AddressHealth {
 
     /// Applies the current verdict.
     pub(super) fn judge(&mut self, is_good: bool, now: Instant) {
-        // One more probe than a vote takes gives the other name servers time to vote too.
+        // One more probe than a vote takes gives the other voters time to vote too.
         let is_probed = self.has_succeeded || self.failures > FAILURES_MAX;
         self.state = match (self.state, is_good) {
             (State::New, true) if is_probed => State::Up(now),

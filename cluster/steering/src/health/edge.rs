@@ -1,4 +1,4 @@
-//! An edge as steering sees it, and the choice of the edges that get visitors. Pure.
+//! An edge as steering sees it. Pure.
 
 use std::net::IpAddr;
 
@@ -23,6 +23,9 @@ pub struct Edge {
     pub up: Vec<IpAddr>,
     /// The ports for visitors, that of plain HTTP first.
     pub ports: Vec<u16>,
+    /// Whether the edge serves HTTPS for any site; `None` if unknown, as for earlier versions.
+    #[serde(default)]
+    pub serves_https: Option<bool>,
     /// The lifecycle phase.
     pub phase: Phase,
     /// The share of its visitors that the edge sheds.
@@ -44,6 +47,8 @@ pub enum EdgeState {
     Spent,
     /// Drained, or shutting down.
     Draining,
+    /// Running, but without a public address, a standard port or a certificate that other edges have.
+    Withheld,
     /// Not ready yet.
     Starting,
     /// Dead or unreachable, or waiting to return after that.
@@ -57,6 +62,7 @@ impl EdgeState {
             Self::Serving => "serving",
             Self::Spent => "spent",
             Self::Draining => "draining",
+            Self::Withheld => "withheld",
             Self::Starting => "starting",
             Self::Down => "down",
         }
@@ -68,6 +74,7 @@ impl EdgeState {
             Self::Serving => "is serving",
             Self::Spent => "has used up its traffic allowance",
             Self::Draining => "is draining",
+            Self::Withheld => "cannot serve the public; `control-plane doctor` says why",
             Self::Starting => "is starting",
             Self::Down => "is down",
         }
@@ -75,16 +82,18 @@ impl EdgeState {
 }
 
 impl Edge {
-    pub(super) fn of(node: &NodeInfo) -> Self {
+    /// Describes an edge from gossip alone, with all its addresses up.
+    pub fn of(node: &NodeInfo) -> Self {
         Self {
             id: node.id.clone(),
             location: node.location,
             addresses: addresses_of(node),
-            up: Vec::new(),
+            up: addresses_of(node),
             ports: [&node.http, &node.https]
                 .into_iter()
                 .filter_map(|url| port_of(url))
                 .collect(),
+            serves_https: node.steering.serves_https,
             phase: node.phase,
             shed_percent: node.steering.shed_percent.min(100),
             is_spent: node.steering.is_spent,
@@ -103,38 +112,23 @@ impl Edge {
     }
 }
 
-/// Returns the edges that get the visitors of one address family, each with its addresses. If all edges seem to be down,
-/// the probes are more likely wrong, so all are returned. IPv6 is used only if every edge has it, because resolvers share
-/// an empty response among all their clients.
-pub fn usable(edges: &[Edge], is_ipv6: bool) -> Vec<(&Edge, Vec<IpAddr>)> {
-    let in_family = |address: &IpAddr| address.is_ipv6() == is_ipv6;
-    let has_family = |edge: &&Edge| edge.addresses.iter().any(in_family);
-    let candidates = edges.iter().filter(has_family);
-    if is_ipv6 && candidates.clone().count() < edges.len() {
-        return Vec::new();
+/// Returns the public addresses of an edge. Earlier versions announce none, so their [`first_address`] is used.
+pub fn addresses_of(node: &NodeInfo) -> Vec<IpAddr> {
+    match node.steering.addresses.is_empty() {
+        true => first_address(node).into_iter().collect(),
+        false => node.steering.addresses.clone(),
     }
-    let best = candidates.clone().map(|edge| edge.state(in_family)).min();
-    let chosen = candidates.filter(|edge| Some(edge.state(in_family)) == best);
-    let addresses = |edge: &Edge| {
-        let offered = if best == Some(EdgeState::Down) {
-            &edge.addresses
-        } else {
-            &edge.up
-        };
-        offered.iter().copied().filter(in_family).collect()
-    };
-    chosen.map(|edge| (edge, addresses(edge))).collect()
 }
 
-/// Returns the public addresses of an edge. Earlier versions announce none, so the first IP address at which visitors or
-/// nodes reach them is used.
-pub fn addresses_of(node: &NodeInfo) -> Vec<IpAddr> {
-    if !node.steering.addresses.is_empty() {
-        return node.steering.addresses.clone();
-    }
-    let literal = |url: &String| strip_brackets(without_port(authority(url))).parse().ok();
+/// Returns the first IP address at which visitors or nodes reach a node.
+pub fn first_address(node: &NodeInfo) -> Option<IpAddr> {
     let urls = [&node.http, &node.https, &node.peer, &node.gossip];
-    urls.into_iter().find_map(literal).into_iter().collect()
+    urls.into_iter().find_map(|url| address_in(url))
+}
+
+/// Returns the host of a URL or of `host:port`, if it is an IP address.
+pub fn address_in(url: &str) -> Option<IpAddr> {
+    strip_brackets(without_port(authority(url))).parse().ok()
 }
 
 fn port_of(url: &str) -> Option<u16> {

@@ -1,14 +1,8 @@
 //! Probes the public addresses of all edges, and keeps their [health](super) up to date.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::membership::{node::NodeId, view::ClusterView};
+use cluster::membership::{Membership, node::NodeId, outward_address};
 use runtime::net::{BoxStream, Net};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -51,14 +45,18 @@ impl Monitor {
         }
     }
 
-    /// Applies the view and the finished probes, and starts the probes that are due. Returns all known edges.
-    pub fn update(&mut self, view: &ClusterView, untrusted: &BTreeSet<NodeId>) -> &[Edge] {
+    /// Applies gossip and the finished probes, announces this node's votes, and starts the probes that are due. Returns
+    /// all known edges.
+    pub fn update(&mut self, membership: &Membership, untrusted: &BTreeSet<NodeId>) -> &[Edge] {
         while let Some(finished) = self.probes.try_join_next() {
             let (probe, succeeded) = finished.expect("a probe neither panics nor is aborted");
             self.health.record(&probe, succeeded);
         }
         let now = Instant::now();
-        self.health.update(view, untrusted, now);
+        let view = membership.view().borrow().clone();
+        self.health.update(&view, untrusted, now);
+        let failing = self.health.failing();
+        membership.update(|me| (me.steering.probes, me.steering.failing) = (true, failing));
         for probe in self.health.due_probes(PROBES_MAX - self.probes.len(), now) {
             self.probes.spawn(run(self.net.clone(), probe));
         }
@@ -66,11 +64,6 @@ impl Monitor {
         log_changes(&self.edges, &edges);
         self.edges = edges;
         &self.edges
-    }
-
-    /// Returns the addresses of live edges that fail this node's probes.
-    pub fn failing(&self) -> Vec<IpAddr> {
-        self.health.failing()
     }
 }
 
@@ -110,8 +103,9 @@ async fn run(net: Arc<dyn Net>, probe: Probe) -> (Probe, Option<bool>) {
     let succeeded = match timeout(PROBE_TIMEOUT, check).await {
         Ok(Ok(succeeded)) => Some(succeeded),
         Ok(Err(error)) => match error.kind() {
-            io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => None,
-            _ => Some(false),
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => Some(false),
+            // A router's "network unreachable" counts as a failure, but this machine's own does not.
+            _ => outward_address(probe.address).is_ok().then_some(false),
         },
         Err(_) => Some(false),
     };

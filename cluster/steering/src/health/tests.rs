@@ -116,15 +116,11 @@ fn a_restarted_name_server_keeps_using_the_edges_that_it_knew() {
 }
 
 #[test]
-fn ipv6_is_offered_only_if_every_edge_has_it() {
+fn other_edges_outvote_a_name_server_and_can_remove_the_last_one() {
     let mut scene = Scene::new();
-    for index in 0..4 {
-        assert!(usable(&scene.health.edges(), true).is_empty());
-        scene.nodes[index]
-            .steering
-            .addresses
-            .push(format!("2001:db8::{index}").parse().unwrap());
-        scene.after(1);
-    }
-    assert_eq!(usable(&scene.health.edges(), true).len(), 4);
+    scene.nodes[2].steering.probes = true;
+    scene.unreachable.insert("b");
+    assert_eq!(scene.after(10), "abcd");
+    scene.nodes[2].steering.failing = vec![[192, 0, 2, 1].into()];
+    assert_eq!(scene.after(1), "bcd");
 }

@@ -57,7 +57,7 @@ impl Allowance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::next_share;
+    use crate::load::Shedder;
 
     /// 2026-01-01.
     const NEW_YEAR_MS: u64 = 20_454 * DAY_MS;
@@ -88,17 +88,17 @@ mod tests {
             bytes: 1 << 40,
             reset_day: 1,
         };
-        let steps = 31 * 2_880;
+        let steps = 31 * 17_280;
         for demand in [0.7, 1.5, 4.0, 20.0] {
-            let (mut used, mut share) = (0, 0.0);
+            let (mut used, mut share, mut shedder) = (0, 0.0, Shedder::new(0.0));
             for step in 0..steps {
-                let now_ms = NEW_YEAR_MS + step * 30_000;
-                let daily = 1.0 + 0.8 * (step as f64 / 2_880.0 * std::f64::consts::TAU).sin();
+                let now_ms = NEW_YEAR_MS + step * 5_000;
+                let daily = 1.0 + 0.8 * (step as f64 / 17_280.0 * std::f64::consts::TAU).sin();
                 used +=
                     (allowance.bytes as f64 / steps as f64 * demand * daily * (1.0 - share)) as u64;
-                share = next_share(share, 0.1, allowance.share_to_shed(used, now_ms));
+                share = shedder.step(0.1, allowance.share_to_shed(used, now_ms));
                 assert!(
-                    !allowance.is_spent(used) || step > steps - 20,
+                    !allowance.is_spent(used) || step > steps - 120,
                     "spent at step {step}"
                 );
                 assert!(demand > 1.0 || share == 0.0);

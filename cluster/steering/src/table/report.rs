@@ -98,7 +98,7 @@ impl Table {
         let mut countries = self.countries();
         let describe = |edge: &Edge| SteeredEdge {
             id: edge.id.clone(),
-            state: edge.state(|_| true),
+            state: self.state_of(edge),
             addresses: edge.addresses.clone(),
             down: edge
                 .addresses
@@ -116,6 +116,15 @@ impl Table {
         };
         SteeringReport {
             edges: self.inputs.edges.iter().map(describe).collect(),
+        }
+    }
+
+    fn state_of(&self, edge: &Edge) -> EdgeState {
+        let state = edge.state(|_| true);
+        let mut targets = self.families.iter().flatten().flat_map(|one| &one.targets);
+        match state == EdgeState::Serving && targets.all(|target| target.id != edge.id) {
+            true => EdgeState::Withheld,
+            false => state,
         }
     }
 
@@ -201,7 +210,7 @@ impl Table {
         };
         SteeringCandidate {
             id: edge.id.clone(),
-            state: edge.state(|_| true),
+            state: self.state_of(edge),
             distance_km: points.map(|(visitor, edge)| visitor.distance_km(edge).round()),
             measured_ms: measured(Some(network)).or_else(|| measured(None)),
             shed_percent: edge.shed_percent,
@@ -220,8 +229,12 @@ impl Table {
         let is_unused =
             |candidate: &&SteeringCandidate| targets.iter().all(|target| target.id != candidate.id);
         let skipped = candidates.iter().take_while(is_unused);
+        let reason = |state| match state {
+            EdgeState::Serving => "has no usable address of this family",
+            _ => state.describe(),
+        };
         let mut why: Vec<_> = skipped
-            .map(|edge| format!("{} is nearer, but {}", edge.id, edge.state.describe()))
+            .map(|edge| format!("{} is nearer, but {}", edge.id, reason(edge.state)))
             .collect();
         let preferred = preference(targets, place.point, Some(network), Some(self.inputs.draw));
         for target in preferred.first(targets) {

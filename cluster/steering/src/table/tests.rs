@@ -21,6 +21,7 @@ pub(crate) fn edges(places: &[(f64, f64)]) -> Vec<Edge> {
         addresses: vec![[192, 0, 2, last].into()],
         up: vec![[192, 0, 2, last].into()],
         ports: vec![80],
+        serves_https: None,
         phase: Phase::Ready,
         shed_percent: 0,
         is_spent: false,

@@ -47,7 +47,7 @@ impl<'a> BriefList<'a> {
                 version: record.version,
                 changed_at: record.at_ms,
                 changed_by: &record.by,
-                in_file_of: record.in_file_of.as_deref(),
+                in_file_of: record.file().map(String::as_str),
                 switches: Some(&record.switches).filter(|switches| !switches.is_off()),
             })
         });

@@ -19,6 +19,23 @@ const SHOWN_MAX: usize = 3;
 const ERRORS_MIN: u64 = 3;
 const ERRORS_PERCENT_MIN: u64 = 5;
 
+/// Finds what is kept although the configuration file lacks it.
+pub(super) fn absent_settings(facts: &Facts) -> Vec<Finding> {
+    let orphans = (!facts.orphans.is_empty()).then(|| {
+        let names = list(&facts.orphans, SHOWN_MAX);
+        let summary = format!("edges still serve {names}, although the configuration file had no [[site]] at a start");
+        let hint = "Put the sites back into the file, and reload the control plane. Or keep them with \
+            `control-plane sites apply`, or end them with `control-plane sites delete`.";
+        Finding::new("kept-sites", Severity::Warn, summary, hint)
+    });
+    let private = facts.is_private_kept.then(|| {
+        let summary = "origins.allow_private is missing from the configuration, so sites keep their private origins";
+        let hint = "Put it back, or set it to false to cut them off. Then reload the control plane.";
+        Finding::new("kept-origins", Severity::Warn, summary.to_owned(), hint)
+    });
+    orphans.into_iter().chain(private).collect()
+}
+
 /// Finds nodes whose release does not support the settings of a site.
 pub(super) fn older_nodes(facts: &Facts) -> Vec<Finding> {
     let finding = |(node, (role, generation)): (&NodeId, &(Role, u32))| {

@@ -12,7 +12,7 @@ use cluster::{
     site::{Site, https::PlainHttp, private_origins::PrivateOrigins},
 };
 use settings::host::{strip_brackets, without_port};
-use steering::health::addresses_of;
+use steering::health::{Edge, addresses_of, selection::offered};
 
 use crate::doctor::names::is_example;
 
@@ -141,6 +141,9 @@ impl Targets {
     fn offered(&self, has_https: bool) -> Vec<IpAddr> {
         let nodes = self.nodes.iter().map(|(node, _)| &**node);
         let edges = nodes.filter(|node| node.is_serving_edge() && !node.steering.is_spent);
+        if self.has_zone {
+            return Vec::from_iter(offered(&Vec::from_iter(edges.map(Edge::of))));
+        }
         let edges = edges.filter(|edge| !has_https || edge.https_url().is_some());
         edges.flat_map(addresses_of).collect()
     }

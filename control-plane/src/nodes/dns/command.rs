@@ -5,7 +5,7 @@
 //! - `COMMAND challenge NAME VALUE…`: the TXT values of a name; none to delete them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     process::Stdio,
     sync::{Arc, Mutex},
     time::Duration,
@@ -21,7 +21,7 @@ use runtime::{
 };
 use steering::health::{
     monitor::{Monitor, UPDATE_INTERVAL},
-    usable,
+    selection::offered,
 };
 use tokio::{
     io::{self, AsyncReadExt},
@@ -127,13 +127,8 @@ impl Command {
         let mut monitor = Monitor::new(me, net, Vec::new());
         let probing = async {
             loop {
-                let view = membership.view().borrow().clone();
                 let untrusted = trust.borrow().untrusted().cloned().collect();
-                let edges = monitor.update(&view, &untrusted);
-                let offered = [false, true]
-                    .into_iter()
-                    .flat_map(|is_ipv6| usable(edges, is_ipv6));
-                let addresses: BTreeSet<_> = offered.flat_map(|(_, addresses)| addresses).collect();
+                let addresses = offered(monitor.update(&membership, &untrusted));
                 publish(
                     &healthy,
                     addresses.iter().map(ToString::to_string).collect(),

@@ -1,6 +1,7 @@
-//! Checks that resolvers can find and reach the name servers, and that edges can take visitors.
+//! Checks that resolvers can find and reach the name servers.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -9,7 +10,10 @@ use std::{
 use cluster::{certificate::names::is_public, membership::node::NodeInfo, wire::Zone};
 use futures_util::future::join_all;
 use steering::{
-    dns::client::{self, Protocol, Rtype, Values},
+    dns::{
+        client::{self, Protocol, Rtype, Values},
+        zone_file,
+    },
     health::addresses_of,
 };
 use tokio::time::timeout;
@@ -25,7 +29,7 @@ const ADDRESSES_MAX: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DnsProblem {
     pub id: String,
-    /// Whether no visitor can be steered.
+    /// Whether lookups fail, or would after the zone is delegated.
     pub is_fatal: bool,
     pub summary: String,
     pub hint: String,
@@ -36,10 +40,26 @@ pub(crate) struct DnsProblem {
 pub(crate) struct Delegation {
     /// The name servers that the parent zone lists; `None` if the lookup failed.
     pub listed: Option<Values>,
+    /// The addresses that the parent zone has for each name server inside the zone, unless the lookup failed.
+    pub glue: BTreeMap<String, Values>,
+    /// The reason why the zone must not be delegated yet.
+    pub obstacle: Option<&'static str>,
     pub problems: Vec<DnsProblem>,
 }
 
-fn problem(id: impl std::fmt::Display, summary: String, hint: impl Into<String>) -> DnsProblem {
+impl Delegation {
+    /// Checks whether the zone is a domain that other name servers may still serve.
+    pub(crate) fn is_before_move(&self, zone: &Zone) -> bool {
+        let mut listed = self.listed.iter().flatten();
+        !zone.records.is_empty() && !listed.any(|server| zone.name_servers.contains(server))
+    }
+}
+
+pub(crate) fn problem(
+    id: impl std::fmt::Display,
+    summary: String,
+    hint: impl Into<String>,
+) -> DnsProblem {
     DnsProblem {
         id: format!("zone-{id}"),
         is_fatal: false,
@@ -48,32 +68,101 @@ fn problem(id: impl std::fmt::Display, summary: String, hint: impl Into<String>)
     }
 }
 
+impl DnsProblem {
+    fn fatal_if(self, is_fatal: bool) -> Self {
+        Self { is_fatal, ..self }
+    }
+}
+
 /// Checks the delegation of `zone` to the live `edges`.
 pub(crate) async fn check(dns: &Dns, zone: &Zone, edges: &[&NodeInfo]) -> Delegation {
-    let lookup = timeout(
-        LOOKUP_TIMEOUT,
-        dns.resolver.lookup_at_parent(&zone.name, Rtype::NS),
+    let at_parent = async |rtype| {
+        timeout(
+            LOOKUP_TIMEOUT,
+            Box::pin(dns.resolver.lookup_at_parent(&zone.name, rtype)),
+        )
+        .await?
+    };
+    let names = || zone.name_servers.iter();
+    let (listed, keys, glue, servers) = tokio::join!(
+        at_parent(Rtype::NS),
+        at_parent(Rtype::DS),
+        join_all(names().map(|name| glue_of(dns, zone, name))),
+        join_all(names().map(|name| check_server(dns, zone, name, edges))),
     );
-    let servers = join_all(
-        zone.name_servers
-            .iter()
-            .map(|name| check_server(dns, zone, name, edges)),
+    let mut found = Delegation {
+        listed: listed.as_ref().ok().cloned(),
+        glue: glue.into_iter().flatten().collect(),
+        obstacle: None,
+        problems: server_problems(zone, edges),
+    };
+    let (is_before_move, is_listed) = (
+        found.is_before_move(zone),
+        listed.as_ref().is_ok_and(|listed| !listed.is_empty()),
     );
-    let (listed, servers) = tokio::join!(lookup, servers);
-    let listed = listed.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let mut problems = edge_problems(zone, edges);
     // Nobody delegates the private zone of a trial.
-    if is_public(&zone.name)
-        || dns.has_own_resolver
-        || listed.as_ref().is_ok_and(|listed| !listed.is_empty())
-    {
-        problems.extend(record_problems(zone, &listed));
-        problems.extend(servers.into_iter().flatten());
+    if !is_public(&zone.name) && !dns.has_own_resolver && !is_listed {
+        return found;
     }
-    Delegation {
-        listed: listed.ok(),
-        problems,
+    found.problems.extend(servers.into_iter().flatten());
+    if is_before_move && !found.problems.is_empty() {
+        found.obstacle = Some("the name servers are not ready");
     }
+    if keys.is_ok_and(|keys| !keys.is_empty()) {
+        found.obstacle = Some("the parent zone has a DS record");
+        let summary = format!(
+            "the parent zone has a DS record for {}, but edges do not sign with DNSSEC",
+            zone.name
+        );
+        let hint = "Validating resolvers reject all their responses. Remove the DS record (turn DNSSEC off at the registrar), and wait for its TTL before you change the name servers.";
+        found
+            .problems
+            .push(problem("ds", summary, hint).fatal_if(!is_before_move));
+    }
+    if is_before_move && is_listed {
+        let hint =
+            "`control-plane dns` shows the records that will change, and the steps of the move.";
+        let summary = format!("{} is still delegated to other name servers", zone.name);
+        found.problems.push(problem("unmoved", summary, hint));
+    } else {
+        found.problems.extend(record_problems(zone, &listed));
+        found.problems.extend(glue_problems(zone, &found));
+    }
+    found
+}
+
+async fn glue_of(dns: &Dns, zone: &Zone, server: &str) -> Option<(String, Values)> {
+    let lookup = zone
+        .contains(server)
+        .then(|| dns.resolver.glue(&zone.name, server))?;
+    Some((
+        server.to_owned(),
+        timeout(LOOKUP_TIMEOUT, lookup).await.ok()??,
+    ))
+}
+
+/// Compares the parent's glue records with the zone file. Pure.
+fn glue_problems(zone: &Zone, found: &Delegation) -> Vec<DnsProblem> {
+    let check = |server: &String| {
+        let own: Values = zone_file::addresses(zone, server)
+            .iter()
+            .map(IpAddr::to_string)
+            .collect();
+        let glue = found
+            .glue
+            .get(server)
+            .filter(|glue| glue.is_empty() || !glue.is_subset(&own))?;
+        let summary = match glue.difference(&own).next() {
+            Some(wrong) => format!("the glue record of {server} has the wrong address {wrong}"),
+            None => format!("the name server {server} has no glue record"),
+        };
+        let hint = format!(
+            "Set its addresses at the registrar to {}.",
+            Vec::from_iter(own).join(" and ")
+        );
+        Some(problem(format!("glue-{server}"), summary, hint))
+    };
+    found.listed.iter().flatten().filter_map(check).collect()
 }
 
 /// Compares the parent's NS records with the configured ones. Pure.
@@ -94,13 +183,10 @@ fn record_problems(zone: &Zone, listed: &io::Result<Values>) -> Vec<DnsProblem> 
         .name_servers
         .iter()
         .filter(|server| !listed.contains(*server))
-        .map(|server| DnsProblem {
-            is_fatal: listed.is_empty(),
-            ..problem(
-                format!("missing-{server}"),
-                format!("{name} is not delegated to {server}"),
-                format!("Add the record `{name}. NS {server}.` to the parent zone."),
-            )
+        .map(|server| {
+            let summary = format!("{name} is not delegated to {server}");
+            let hint = format!("Add the record `{name}. NS {server}.` to the parent zone.");
+            problem(format!("missing-{server}"), summary, hint).fatal_if(listed.is_empty())
         });
     let unknown = listed
         .iter()
@@ -118,51 +204,34 @@ fn record_problems(zone: &Zone, listed: &io::Result<Values>) -> Vec<DnsProblem> 
     missing.chain(unknown).chain(single).collect()
 }
 
-/// Finds the problems that gossip shows. Pure.
-fn edge_problems(zone: &Zone, edges: &[&NodeInfo]) -> Vec<DnsProblem> {
-    let mut problems = Vec::new();
+/// Finds the problems of name servers that gossip shows. Pure.
+fn server_problems(zone: &Zone, edges: &[&NodeInfo]) -> Vec<DnsProblem> {
     let servers = edges.iter().filter(|edge| edge.steering.is_name_server());
     if servers.clone().next().is_none() {
         let hint =
             "Set `listen.dns = \":53\"` on the edges in `dns.name_servers`, and restart them.";
-        problems.push(DnsProblem {
-            is_fatal: true,
-            ..problem(
-                "unserved",
-                format!("no edge serves the zone {}", zone.name),
-                hint,
-            )
-        });
+        let summary = format!("no edge serves the zone {}", zone.name);
+        return vec![problem("unserved", summary, hint).fatal_if(true)];
     }
-    for edge in edges.iter().filter(|edge| edge.is_serving_edge()) {
-        for address in addresses_of(edge) {
-            if let Some(server) = servers
-                .clone()
-                .find(|server| server.steering.failing.contains(&address))
-            {
-                let summary = format!(
-                    "{} is not reachable at {address} from the name server {}",
-                    edge.id, server.id
-                );
-                let hint = "Open its HTTP and HTTPS ports, or correct its `advertise.addresses`. An address that most name servers cannot reach gets no visitors.";
-                problems.push(problem(format!("address-{address}"), summary, hint));
-            }
-        }
-        if edge.steering.is_spent {
-            let hint = "It gets no visitors until `traffic.reset_day`, unless it is the last edge. Raise `traffic.allowance` if the provider allows more.";
-            problems.push(problem(
-                format!("spent-{}", edge.id),
-                format!("{} has used up its traffic allowance", edge.id),
-                hint,
-            ));
-        }
-    }
-    problems
+    // Name servers that know zone files also announce their probes.
+    let older = servers.filter(|server| !zone.records.is_empty() && !server.steering.probes);
+    let report = |server: &&NodeInfo| {
+        let summary = format!(
+            "the name server {} is too old to serve the records in dns.zone_file",
+            server.id
+        );
+        problem(format!("older-{}", server.id), summary, "Upgrade it.").fatal_if(true)
+    };
+    older.map(report).collect()
 }
 
 /// Checks that each address of a name server's name is an edge that responds over UDP and TCP.
 async fn check_server(dns: &Dns, zone: &Zone, name: &str, edges: &[&NodeInfo]) -> Vec<DnsProblem> {
-    let Ok(addresses) = dns.resolver.addresses(name).await else {
+    let addresses = match zone.contains(name) {
+        true => Ok(zone_file::addresses(zone, name)),
+        false => dns.resolver.addresses(name).await.map(Vec::from_iter),
+    };
+    let Ok(addresses) = addresses else {
         return Vec::new();
     };
     if addresses.is_empty() {

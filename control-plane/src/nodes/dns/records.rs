@@ -6,13 +6,18 @@ use cluster::wire::{Zone, acme_challenge_name};
 use futures_util::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use steering::dns::client::{Resolver, Rtype, Values};
+use steering::dns::{
+    client::{Resolver, Rtype},
+    zone_file,
+};
 use tokio::time::{Instant, timeout_at};
 
+use super::delegation::Delegation;
+
 /// Maximum number of hosts that are looked up concurrently.
-const LOOKUPS_MAX: usize = 32;
+pub(super) const LOOKUPS_MAX: usize = 32;
 /// Timeout for the lookups of all hosts. The rest are reported as unknown.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 /// Number of edges whose addresses an apex gets.
 const APEX_EDGES: usize = 2;
 
@@ -68,20 +73,38 @@ struct Lookups {
     apex: Option<BTreeSet<IpAddr>>,
 }
 
-/// Returns the NS records. `listed` are the name servers in the parent zone.
-pub(crate) fn of_zone(zone: &Zone, listed: Option<&Values>) -> Vec<DnsRecord> {
-    let ns = |server: &String| {
-        record(
-            &zone.name,
-            "NS",
-            server,
-            listed.map(|listed| listed.contains(server)),
-        )
-    };
-    zone.name_servers.iter().map(ns).collect()
+/// Returns the glue records of the name servers inside the zone.
+pub(crate) fn glue(zone: &Zone, delegation: &Delegation) -> Vec<DnsRecord> {
+    let mut records = Vec::new();
+    for server in &zone.name_servers {
+        for address in zone_file::addresses(zone, server) {
+            let exists = delegation
+                .glue
+                .get(server)
+                .map(|glue| glue.contains(&address.to_string()));
+            let note = "as glue at the registrar, and at the old DNS provider";
+            records.push(address_record(server, address, exists, note));
+        }
+    }
+    records
 }
 
-/// Returns the records of the hosts outside the zone. `edges` has the addresses of each edge, the most reliable first.
+/// Returns the NS records.
+pub(crate) fn of_zone(zone: &Zone, delegation: &Delegation) -> Vec<DnsRecord> {
+    let ns = |server: &String| {
+        let exists = delegation
+            .listed
+            .as_ref()
+            .map(|listed| listed.contains(server));
+        record(&zone.name, "NS", server, exists)
+    };
+    let mut records: Vec<_> = zone.name_servers.iter().map(ns).collect();
+    hold_back(&mut records, delegation.obstacle);
+    records
+}
+
+/// Returns the records of the hosts. `edges` has the addresses of each edge, the most reliable first. Hosts inside the
+/// zone need theirs only before the domain has moved.
 pub(crate) async fn of_hosts(
     resolver: &Resolver,
     zone: &Zone,
@@ -90,14 +113,14 @@ pub(crate) async fn of_hosts(
 ) -> Vec<DnsRecord> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
     let mut checks = Vec::new();
-    for host in hosts.into_iter().filter(|host| !zone.contains(&host.name)) {
+    let may_need_records =
+        |host: &Host| !zone.contains(&host.name) || (host.is_ordered && !zone.records.is_empty());
+    for host in hosts.into_iter().filter(may_need_records) {
         checks.push(async move {
-            let found = match Instant::now() < deadline {
-                true => timeout_at(deadline, Box::pin(look_up(resolver, zone, &host)))
-                    .await
-                    .ok(),
-                false => None,
-            };
+            if zone.contains(&host.name) {
+                return challenge_delegation(resolver, zone, &host, deadline).await;
+            }
+            let found = until(deadline, look_up(resolver, zone, &host)).await;
             of_host(zone, &host, &found.unwrap_or_default(), edges)
         });
     }
@@ -108,17 +131,51 @@ pub(crate) async fn of_hosts(
     records
 }
 
-/// Marks the missing aliases of the zone as unsafe, because the zone does not resolve.
-pub(crate) fn hold_back(records: &mut [DnsRecord], zone: &Zone) {
-    for record in records
-        .iter_mut()
-        .filter(|record| record.value == zone.name && record.state != RecordState::InPlace)
-    {
-        (record.state, record.note) = (
-            RecordState::Wait,
-            Some("the zone does not resolve yet".to_owned()),
-        );
+/// Runs a lookup, unless the deadline passes or has passed.
+pub(super) async fn until<T>(deadline: Instant, lookup: impl Future<Output = T>) -> Option<T> {
+    let lookup = (Instant::now() < deadline).then(|| Box::pin(lookup))?;
+    timeout_at(deadline, lookup).await.ok()
+}
+
+/// Marks the missing records as unsafe, if there is an obstacle.
+pub(crate) fn hold_back<'a>(
+    records: impl IntoIterator<Item = &'a mut DnsRecord>,
+    obstacle: Option<&str>,
+) {
+    for record in records {
+        if obstacle.is_some() && record.state != RecordState::InPlace {
+            (record.state, record.note) = (RecordState::Wait, obstacle.map(str::to_owned));
+        }
     }
+}
+
+/// Returns the records that bring a host inside the zone its certificate while the old provider serves the domain.
+async fn challenge_delegation(
+    resolver: &Resolver,
+    zone: &Zone,
+    host: &Host,
+    deadline: Instant,
+) -> Vec<DnsRecord> {
+    let name = acme_challenge_name(&host.name);
+    let exists = until(deadline, is_delegated(resolver, &name, zone))
+        .await
+        .flatten();
+    let ns = |server: &String| DnsRecord {
+        site: Some(host.site.clone()),
+        note: Some("at the old DNS provider".to_owned()),
+        ..record(&name, "NS", server, exists)
+    };
+    zone.name_servers.iter().map(ns).collect()
+}
+
+/// Checks whether `name` is delegated to a name server of the zone; `None` if the lookup fails.
+pub(crate) async fn is_delegated(resolver: &Resolver, name: &str, zone: &Zone) -> Option<bool> {
+    let listed = resolver.lookup_at_parent(name, Rtype::NS).await.ok()?;
+    Some(
+        zone.name_servers
+            .iter()
+            .any(|server| listed.contains(server)),
+    )
 }
 
 /// Checks whether `name` is a CNAME to `target`; `None` if the lookup fails.
@@ -140,6 +197,7 @@ async fn look_up(resolver: &Resolver, zone: &Zone, host: &Host) -> Lookups {
         acme_challenge_name(&host.name),
         zone.acme_challenge_target(&host.name),
     );
+    let alias = zone.alias_target();
     let apex = async {
         let soa = resolver.lookup(&host.name, Rtype::SOA).await;
         match soa.map_or_else(|_| host.name.split('.').count() <= 2, |soa| !soa.is_empty()) {
@@ -149,7 +207,7 @@ async fn look_up(resolver: &Resolver, zone: &Zone, host: &Host) -> Lookups {
     };
     let (has_acme_alias, has_alias, apex) = tokio::join!(
         is_alias(resolver, &challenge, &target),
-        is_alias(resolver, &host.name, &zone.name),
+        is_alias(resolver, &host.name, &alias),
         apex
     );
     Lookups {
@@ -163,35 +221,20 @@ async fn look_up(resolver: &Resolver, zone: &Zone, host: &Host) -> Lookups {
 fn of_host(zone: &Zone, host: &Host, found: &Lookups, edges: &[Vec<IpAddr>]) -> Vec<DnsRecord> {
     let name = &host.name;
     let mut records = match &found.apex {
-        None => vec![record(name, "CNAME", &zone.name, found.has_alias)],
+        None => vec![record(name, "CNAME", &zone.alias_target(), found.has_alias)],
         Some(present) => {
             let mut edges = edges.to_vec();
             edges.sort_by_key(|addresses| {
                 !addresses.iter().any(|address| present.contains(address))
             });
-            let fixed = |address: &IpAddr| DnsRecord {
-                note: Some(
-                    "an apex cannot be a CNAME, so it is not steered; redirect it to www"
-                        .to_owned(),
-                ),
-                ..record(
-                    name,
-                    if address.is_ipv4() { "A" } else { "AAAA" },
-                    &address.to_string(),
-                    Some(present.contains(address)),
-                )
+            let note = "an apex cannot be a CNAME, so it is not steered; redirect it to www, or move the domain with dns.zone_file";
+            let fixed = |address: &IpAddr| {
+                address_record(name, *address, Some(present.contains(address)), note)
             };
             edges.iter().take(APEX_EDGES).flatten().map(fixed).collect()
         }
     };
-    for record in records
-        .iter_mut()
-        .filter(|record| record.state != RecordState::InPlace)
-    {
-        if let Some(obstacle) = host.obstacle {
-            (record.state, record.note) = (RecordState::Wait, Some(obstacle.to_owned()));
-        }
-    }
+    hold_back(&mut records, host.obstacle);
     if host.is_ordered {
         records.insert(
             0,
@@ -207,6 +250,14 @@ fn of_host(zone: &Zone, host: &Host, found: &Lookups, edges: &[Vec<IpAddr>]) -> 
         .iter_mut()
         .for_each(|record| record.site = Some(host.site.clone()));
     records
+}
+
+fn address_record(name: &str, address: IpAddr, exists: Option<bool>, note: &str) -> DnsRecord {
+    let kind = if address.is_ipv4() { "A" } else { "AAAA" };
+    DnsRecord {
+        note: Some(note.to_owned()),
+        ..record(name, kind, &address.to_string(), exists)
+    }
 }
 
 fn record(name: &str, kind: &str, value: &str, exists: Option<bool>) -> DnsRecord {

@@ -9,6 +9,8 @@ use cluster::{
     },
     wire::{RankedEdge, RankedPeer},
 };
+use settings::network::is_private;
+use steering::health::{address_in, selection::remove_unless_all};
 
 /// A node and its location.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +30,8 @@ pub(crate) struct ClientLocation<'a> {
     pub point: Option<GeoPoint>,
     /// The client's region; empty if unknown.
     pub region: &'a str,
+    /// Whether the client has a public address, and so cannot reach a private one.
+    pub is_public: bool,
 }
 
 /// Returns up to `limit` peers of `me` that accept requests, best first.
@@ -64,24 +68,29 @@ pub(crate) fn edges_for<'a>(
     nodes: impl Iterator<Item = PlacedNode<'a>>,
     limit: usize,
 ) -> Vec<RankedEdge> {
-    let edges = nodes
+    let mut nodes: Vec<_> = nodes
         .filter(|placed| placed.node.is_serving_edge() && placed.node.http.contains("://"))
-        .map(|placed| {
-            let path = NetworkPath {
-                distance_km: distance_km(client.point, placed.point),
-                same_region: same_region(client.region, placed.region),
-                ..NetworkPath::default()
-            };
-            RankedEdge {
-                id: placed.node.id.clone(),
-                region: placed.region.to_owned(),
-                http: placed.node.http.clone(),
-                https: placed.node.https_url().unwrap_or_default().to_owned(),
-                distance_km: path.distance_km,
-                load: placed.node.load,
-                score: path.cost().0 * (1.0 + load_factor(placed.node.load)),
-            }
-        });
+        .collect();
+    remove_unless_all(&mut nodes, |placed| {
+        client.is_public && address_in(&placed.node.http).is_some_and(is_private)
+    });
+    remove_unless_all(&mut nodes, |placed| placed.node.steering.is_spent);
+    let edges = nodes.into_iter().map(|placed| {
+        let path = NetworkPath {
+            distance_km: distance_km(client.point, placed.point),
+            same_region: same_region(client.region, placed.region),
+            ..NetworkPath::default()
+        };
+        RankedEdge {
+            id: placed.node.id.clone(),
+            region: placed.region.to_owned(),
+            http: placed.node.http.clone(),
+            https: placed.node.https_url().unwrap_or_default().to_owned(),
+            distance_km: path.distance_km,
+            load: placed.node.load,
+            score: path.cost().0 * (1.0 + load_factor(placed.node.load)),
+        }
+    });
     best_first(edges.collect(), limit, |edge| (edge.score, &edge.id))
 }
 
@@ -235,6 +244,28 @@ mod tests {
     }
 
     #[test]
+    fn clients_are_not_redirected_to_spent_or_unreachable_edges() {
+        let [good, mut private, mut spent] = ["good", "private", "spent"].map(edge);
+        private.http = "http://10.0.0.1:80".to_owned();
+        spent.steering.is_spent = true;
+        for (nodes, is_public, expected) in [
+            (&[&good, &private, &spent][..], true, &["good"][..]),
+            (&[&good, &private, &spent], false, &["good", "private"]),
+            (&[&private, &spent], true, &["spent"]),
+        ] {
+            let client = ClientLocation {
+                is_public,
+                ..ClientLocation::default()
+            };
+            let ranked = edges_for(client, nodes.iter().map(|node| placed(node, None)), 9);
+            assert_eq!(
+                Vec::from_iter(ranked.iter().map(|edge| edge.id.as_str())),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn clients_get_the_nearest_edge() {
         let nodes = ["fra", "iad", "sin"].map(edge);
         let places = [FRANKFURT, VIRGINIA, SINGAPORE];
@@ -251,7 +282,7 @@ mod tests {
         ] {
             let client = ClientLocation {
                 point: GeoPoint::new(lat, lon),
-                region: "",
+                ..ClientLocation::default()
             };
             let ranked = edges_for(client, placed_nodes.iter().copied(), 9);
             assert_eq!(ranked[0].id.as_str(), first);

@@ -203,7 +203,7 @@ fn is_same_family(one: IpAddr, other: IpAddr) -> bool {
 }
 
 fn is_private(address: IpAddr) -> bool {
-    serve::visitor::is_private(address) && !address.is_loopback()
+    settings::network::is_private(address) && !address.is_loopback()
 }
 
 #[cfg(test)]

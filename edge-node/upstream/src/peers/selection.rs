@@ -85,7 +85,7 @@ impl Claim<'_> {
 pub fn choose(claims: &[Claim<'_>], bytes: f64, rng: &mut impl Rng) -> Vec<Candidate> {
     let mut ranked: Vec<(f64, &Claim<'_>)> = claims
         .iter()
-        .filter(|c| c.state != PeerState::Ejected && c.distance.node.is_serving_edge())
+        .filter(|c| c.state != PeerState::Ejected && c.distance.node.serves_peers())
         .map(|c| (c.score(bytes), c))
         .collect();
     ranked.sort_by(|a, b| {
