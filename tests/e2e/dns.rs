@@ -2,6 +2,7 @@
 
 mod delegation;
 mod health;
+mod mistakes;
 mod responses;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
