@@ -17,7 +17,7 @@ const OCCURRENCE_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of characters of a reason.
 const REASON_CHARS_MAX: usize = 400;
 
-/// What a node fails to do with a subject, such as "the geo database". Subjects are constants, which bounds their number.
+/// The kind of failure for a subject, such as "the geo database". Subjects are constants, which bounds their number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Condition {

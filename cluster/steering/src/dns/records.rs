@@ -49,7 +49,7 @@ pub struct Records {
     parents: Option<HashSet<Vec<u8>>>,
 }
 
-/// What the zone has for a name and type.
+/// The result of looking up a name and type.
 pub(super) enum Lookup<'a> {
     /// The addresses of the visitor's edges.
     Edges,

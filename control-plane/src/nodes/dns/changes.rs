@@ -1,4 +1,4 @@
-//! What moving a domain to the edges changes: compares the records that they serve with those in DNS now, and finds
+//! Preview of a domain move: compares the records that edges will serve with those in DNS now, and finds
 //! the records that depend on a host's old address.
 
 use std::collections::{BTreeMap, BTreeSet};
