@@ -3,7 +3,6 @@
 After each, visitors are still served, or `doctor` names the cause and the fix. Most rows demand both.
 """
 
-import signal
 import sys
 import time
 from pathlib import Path
@@ -12,7 +11,7 @@ sys.dont_write_bytecode = True
 sys.path.append(str(Path(__file__).resolve().parents[1] / "docs"))
 import domain_move
 from internet import HEALTHY, ORIGIN, RESOLVER, Internet, WebServer, dig, eventually, expect, shell
-from namespaces import isolate
+from namespaces import freeze, isolate
 
 SERVED, FAILING = True, False
 SCENARIOS = {"a_domain_with_mail_moves_from_an_exported_zone_file": domain_move.run}
@@ -110,7 +109,7 @@ def floating_address_arrives_after_the_start(net):
 
 @row(SERVED, "sin", "nodes forget")
 def edge_is_frozen(net):
-    net.sin.process.send_signal(signal.SIGSTOP)
+    freeze(net.sin.process.pid)
     return avoids_singapore(net)
 
 
