@@ -413,6 +413,8 @@ async fn a_new_secret_is_applied_without_a_restart() {
         for edge in &mut cluster.edges {
             reload(edge).await;
         }
+        // A datagram from before this step must not wait in the socket until its secret is gone.
+        gossip_is_read(cluster.control()).await;
     }
     for edge in &cluster.edges {
         let restarts = edge.log().matching("needs a restart");
@@ -428,6 +430,21 @@ async fn a_new_secret_is_applied_without_a_restart() {
     assert_eq!(origin.received("/a").len(), 1);
     let refused = cluster.control().log().matching("another secret");
     assert!(refused.is_empty(), "{refused:?}");
+}
+
+/// Waits until no datagram is queued in the node's gossip socket.
+async fn gossip_is_read(node: &Node) {
+    let port = format!(":{:04X}", node.gossip.unwrap().port());
+    eventually("the gossip socket is empty", async || {
+        let sockets = std::fs::read_to_string("/proc/net/udp")?;
+        let mut rows = sockets
+            .lines()
+            .map(|line| Vec::from_iter(line.split_whitespace()));
+        ensure!(rows.any(|row| row[1].ends_with(&port) && row[4].ends_with(":00000000")));
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
 /// Starts a program as systemd does: with listening sockets from descriptor 3 on, and a notification socket.

@@ -30,9 +30,9 @@ pub(super) async fn run(
     let (pausing, others): (Vec<_>, Vec<_>) = cases.partition(|(_, case)| case.has_pause());
     let (client, mut results) = (Client::new(), Vec::new());
     for batch in others.chunks(BATCH_MAX).chain(pausing.chunks(BATCH_MAX)) {
-        let runs = batch
-            .iter()
-            .map(|(number, case)| CaseRun::new(case, *number, origin));
+        let runs = batch.iter().map(|(number, case)| {
+            CaseRun::new(case, *number, origin, cluster.edges.len() as u64 - 1)
+        });
         let mut runs: Vec<_> = runs.collect();
         run_batch(&mut runs, &client, cluster).await;
         results.extend(runs.into_iter().map(CaseRun::into_result));

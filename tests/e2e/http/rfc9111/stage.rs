@@ -119,6 +119,10 @@ pub(super) struct CaseRun {
     clock: TestClock,
     /// When the case began, in seconds of real time.
     began_s: u64,
+    /// The most links between edges that a response can cross.
+    hops: u64,
+    /// The real time of all requests so far. Each hop adds its round trip to the age once more (RFC 9111 §4.2.3).
+    requests_ms: u64,
     /// The number of exchanges that have run.
     done: usize,
     /// How far the clock has moved since the last exchange.
@@ -130,17 +134,17 @@ pub(super) struct CaseRun {
 struct Context<'a> {
     base: &'a str,
     now: SystemTime,
-    /// Real time since the case began, in seconds. It adds to every age.
+    /// Real time since the case began, and the round trips between edges, in seconds. It adds to every age.
     elapsed_s: i64,
 }
 
-fn real_time_s() -> u64 {
-    Clock::system().unix_ms() / 1000
+fn real_time_ms() -> u64 {
+    Clock::system().unix_ms()
 }
 
 impl CaseRun {
     /// Prepares `case` to run on the path for `number`.
-    pub(super) fn new(case: &Case, number: usize, origin: &Origin) -> Self {
+    pub(super) fn new(case: &Case, number: usize, origin: &Origin, hops: u64) -> Self {
         let is_partial =
             |e: &Exchange| matches!(e.origin, OriginAction::Responds { status: 206, .. });
         let prefix = match case.exchanges.iter().any(is_partial) {
@@ -151,7 +155,9 @@ impl CaseRun {
             case: case.scaled(),
             origin: CaseOrigin::new(origin, format!("{prefix}/row-{number}"), case),
             clock: origin.clock().clone(),
-            began_s: real_time_s(),
+            began_s: real_time_ms() / 1000,
+            hops,
+            requests_ms: 0,
             done: 0,
             paused: Duration::ZERO,
             failure: None,
@@ -184,11 +190,14 @@ impl CaseRun {
         (self.case.title(), self.failure)
     }
 
-    async fn exchange(&self, number: usize, client: &Client, edge: &str) -> Result<(), String> {
+    async fn exchange(&mut self, number: usize, client: &Client, edge: &str) -> Result<(), String> {
         let (exchange, base) = (&self.case.exchanges[number - 1], &self.origin.base);
         self.origin.set(exchange, number);
         let before = self.origin.seen().len();
+        let sent_ms = real_time_ms();
         let response = exchange.send(client, edge, base, self.clock.now()).await;
+        self.requests_ms += real_time_ms().saturating_sub(sent_ms);
+        let aged_until_s = (real_time_ms() + self.hops * self.requests_ms) / 1000;
         let response = match (response, exchange.fails) {
             (Ok(response), false) => response,
             (Err(_), true) => return Ok(()),
@@ -199,7 +208,7 @@ impl CaseRun {
         let context = Context {
             base,
             now: self.clock.now(),
-            elapsed_s: real_time_s().saturating_sub(self.began_s).cast_signed(),
+            elapsed_s: aged_until_s.saturating_sub(self.began_s).cast_signed(),
         };
         if exchange.forwarding == Forwarding::Background {
             self.origin.more_than(before).await;
