@@ -3,6 +3,7 @@
 pub(crate) mod address_files;
 pub(crate) mod certificates;
 pub(crate) mod checks;
+pub(crate) mod cleanup;
 pub(crate) mod copies;
 mod follow;
 pub(crate) mod geo;

@@ -17,7 +17,7 @@ impl Admin {
         let (metrics, sites) = (&self.metrics, self.sites.load());
         let version = &metrics.cluster.sites_version;
         version.set(as_i64(sites.version()));
-        metrics.origins(&self.upstream.origins.traffic(|site| sites.serves(site)));
+        metrics.origins(&self.upstream.origins.traffic());
         metrics.origins_health(&self.upstream.origins.health());
     }
 

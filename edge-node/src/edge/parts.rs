@@ -172,6 +172,12 @@ impl Parts {
         let data_dir = self.config.load().data_dir.clone();
         tasks.spawn(workers::address_files::follow(sites.clone(), data_dir));
         tasks.spawn(workers::geo::follow(sites.clone()));
+        tasks.spawn(workers::cleanup::run(
+            sites.clone(),
+            upstream.clone(),
+            self.metrics.clone(),
+            self.reports.is_some(),
+        ));
         tasks.spawn(self.floods.clone().run_logger());
         if let Some(membership) = membership {
             self.spawn_cluster_workers(membership, &mut tasks);

@@ -17,7 +17,7 @@ use std::{
 
 use cluster::{
     membership::{node::NodeId, view::ClusterView},
-    wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary, Traffic},
+    wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary},
 };
 use runtime::{clock::Clock, conditions::Condition, sync::locked};
 use state::metrics::Metrics;
@@ -85,8 +85,7 @@ struct Inner {
 }
 
 struct State {
-    /// The last reading of the metrics, by site, and its time in Unix milliseconds.
-    counted: BTreeMap<String, Traffic>,
+    /// The time of the last reading of the metrics, in Unix milliseconds.
     counted_ms: u64,
     cpu_times: CpuTimes,
     /// The outboxes by process start time; the last is this process's.
@@ -115,7 +114,6 @@ impl Reports {
         parts.samples.enable();
         let run = parts.run;
         let state = State {
-            counted: BTreeMap::new(),
             counted_ms: run,
             cpu_times: CpuTimes::default(),
             outboxes: BTreeMap::from([(run, Outbox::new(run))]),
@@ -226,16 +224,6 @@ impl Reports {
         let now_ms = parts.clock.unix_ms();
         let mut state = self.state();
         state.cpu_times = cpu_times;
-        // Read the traffic counters under the lock, so that concurrent calls do not count the same traffic twice.
-        let counted = parts.metrics.traffic();
-        let delta = counted.iter().filter_map(|(site, traffic)| {
-            let delta = match state.counted.get(site) {
-                Some(before) => traffic.since(before),
-                None => traffic.clone(),
-            };
-            (!delta.is_empty()).then(|| (site.clone(), delta))
-        });
-        let delta = delta.collect();
         let from_ms = state.counted_ms.min(now_ms);
         let summary = Summary {
             node: parts.me.clone(),
@@ -244,10 +232,12 @@ impl Reports {
             from_ms,
             to_ms: now_ms,
             machine,
-            sites: parts.samples.summarise(delta),
+            sites: parts
+                .samples
+                .summarise(parts.metrics.take_traffic().into_iter().collect()),
             transfers: parts.metrics.take_transfers(),
         };
-        (state.counted, state.counted_ms) = (counted, now_ms);
+        state.counted_ms = now_ms;
         if let Some(own) = state.outboxes.get_mut(&parts.run) {
             own.push(summary);
         }
@@ -466,7 +456,6 @@ mod tests {
             last_seen: now + Duration::from_secs(n as u64),
         };
         let mut state = State {
-            counted: BTreeMap::new(),
             counted_ms: 0,
             cpu_times: CpuTimes::default(),
             outboxes: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! All metrics of this node: a table for each part, and the functions that update them.
 
 mod labels;
+mod removal;
 mod responses;
 mod traffic;
 mod transfers;
@@ -19,13 +20,14 @@ use cluster::{
     membership::{NODES_MAX, node::NodeId},
     site::compression::Coding,
     tls::stream::SessionInfo,
-    wire::origin_id,
+    wire::{self, origin_id},
 };
 use http::StatusCode;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry, TextEncoder, core::Collector,
 };
+use runtime::sync::locked;
 use serve::{
     connection::{country::Country, protocol::ProtocolVersions},
     floods::Flood,
@@ -317,6 +319,8 @@ pub struct SiteMetrics {
     bytes: [IntCounter; Source::ALL.len()],
     /// Request counts by status class and time to first byte.
     first_byte: FirstByteCounts,
+    /// The part of the counters that is in traffic summaries.
+    reported: Mutex<wire::Traffic>,
     /// Requests sent to the site's origins.
     pub origin_requests: IntCounter,
     /// Body bytes received from the site's origins.
@@ -382,8 +386,7 @@ impl Metrics {
 
     /// Returns the metrics of `site`, creating all of them on the first call.
     pub fn site(&self, site: &str) -> Arc<SiteMetrics> {
-        let sites = self.sites.lock();
-        let mut sites = sites.expect("no code panics while it holds this lock");
+        let mut sites = locked(&self.sites);
         if let Some(metrics) = sites.get(site) {
             return metrics.clone();
         }
@@ -393,6 +396,7 @@ impl Metrics {
             requests: Outcome::ALL.map(|o| requests.answered.with_label_values(&[site, o.label()])),
             bytes: Source::ALL.map(|s| requests.sent_bytes.with_label_values(&[site, s.label()])),
             first_byte: FirstByteCounts::default(),
+            reported: Mutex::default(),
             origin_requests: origins.requests.with_label_values(&[site]),
             origin_bytes: origins.response_bytes.with_label_values(&[site]),
             stale_on_error: requests.stale_on_error.with_label_values(&[site]),

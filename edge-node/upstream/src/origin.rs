@@ -181,10 +181,14 @@ impl Origins {
         is_idle.then(|| queue.try_acquire(limits))?
     }
 
-    /// Returns the active and waiting requests of each site. Forgets sites that are no longer `served`.
-    pub fn traffic(&self, served: impl Fn(&str) -> bool) -> Vec<(String, Traffic)> {
-        let mut queues = locked(&self.queues);
-        queues.retain(|site, _| served(site));
+    /// Forgets the queues of sites that are no longer `served`.
+    pub fn retain_sites(&self, served: impl Fn(&str) -> bool) {
+        locked(&self.queues).retain(|site, _| served(site));
+    }
+
+    /// Returns the active and waiting requests of each site.
+    pub fn traffic(&self) -> Vec<(String, Traffic)> {
+        let queues = locked(&self.queues);
         let traffic = |(site, queue): (&String, &OriginQueue)| (site.clone(), queue.traffic());
         queues.iter().map(traffic).collect()
     }

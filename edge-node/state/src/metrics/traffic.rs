@@ -13,6 +13,7 @@ use std::{
 use cache::Source;
 use cluster::wire::{LatencyHistogram, Traffic};
 use http::StatusCode;
+use runtime::sync::locked;
 
 use super::{Metrics, Outcome, SiteMetrics, as_i64};
 
@@ -35,12 +36,15 @@ impl FirstByteCounts {
 }
 
 impl Metrics {
-    /// Returns the traffic of each site since startup.
-    pub fn traffic(&self) -> BTreeMap<String, Traffic> {
-        let sites = self.sites.lock();
-        let sites = sites.expect("no code panics while it holds this lock");
-        let traffic = |(name, site): (&String, &Arc<SiteMetrics>)| (name.clone(), site.traffic());
-        sites.iter().map(traffic).collect()
+    /// Returns the traffic since the last call, for the sites that had any.
+    pub fn take_traffic(&self) -> BTreeMap<String, Traffic> {
+        let take = |site: &Arc<SiteMetrics>| {
+            let (total, mut reported) = (site.traffic(), locked(&site.reported));
+            let new = total.since(&reported);
+            *reported = total;
+            (!new.is_empty()).then(|| (site.name.clone(), new))
+        };
+        locked(&self.sites).values().filter_map(take).collect()
     }
 
     /// Counts a traffic report by result, such as `taken` if a control plane accepted it.
@@ -55,6 +59,11 @@ impl Metrics {
 }
 
 impl SiteMetrics {
+    /// Checks whether [`Metrics::take_traffic`] has returned all of the site's traffic.
+    pub fn is_reported(&self) -> bool {
+        self.traffic().since(&locked(&self.reported)).is_empty()
+    }
+
     fn traffic(&self) -> Traffic {
         let requests = |outcome: Outcome| self.requests[outcome as usize].get();
         let bytes = |source: Source| self.bytes[source as usize].get();
@@ -109,7 +118,7 @@ mod tests {
         site.bytes(Source::Memory, 10);
         site.bytes(Source::Origin, 5);
         site.origin_bytes.inc_by(7);
-        let all = metrics.traffic();
+        let all = metrics.take_traffic();
         let traffic = &all["a"];
         assert_eq!((traffic.requests, traffic.hits), (5, 2));
         assert_eq!(traffic.statuses, [0, 2, 1, 1, 1]);
@@ -117,5 +126,9 @@ mod tests {
         assert_eq!(traffic.waits.total(), 5);
         assert_eq!(traffic.waits.0[LatencyHistogram::BUCKETS - 1], 1);
         assert!(traffic.since(traffic).is_empty());
+        assert!(site.is_reported() && metrics.take_traffic().is_empty());
+        site.bytes(Source::Disk, 3);
+        assert!(!site.is_reported());
+        assert_eq!(metrics.take_traffic()["a"].bytes(), 3);
     }
 }
