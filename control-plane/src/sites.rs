@@ -20,6 +20,7 @@ pub(crate) mod defaults;
 pub(crate) mod diff;
 pub(crate) mod journal_entries;
 mod packed;
+mod recent;
 mod seed;
 pub(crate) mod snapshot;
 pub(crate) mod stored;

@@ -1,5 +1,7 @@
 //! The copies that edges keep of a store's content, and their move to a restored control plane.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::{SealedCertificate, StoreId, Trust, Zone};
@@ -13,7 +15,7 @@ pub const COPIES: &str = "/v1/copies";
 /// Maximum size of [`Copies`]: all sites, and ten thousand certificates.
 pub const COPIES_BYTES_MAX: usize = 256 << 20;
 
-/// The response to `GET /v1/sites?identity=true`.
+/// The response to `GET /v1/sites?identity=true&since=HASH`.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct StoredSiteSet {
     /// The store that the sites come from.
@@ -21,8 +23,27 @@ pub struct StoredSiteSet {
     pub store: StoreId,
     /// The version of the set.
     pub version: u64,
-    /// The sites.
+    /// The sites, sorted by name.
     pub sites: Vec<Site>,
+    /// The hash of the set, for the next request; empty from earlier versions.
+    #[serde(default)]
+    pub hash: String,
+    /// The names of the sites that differ from the set `HASH`, if `sites` lacks all others.
+    #[serde(default)]
+    pub changed: Option<BTreeSet<String>>,
+}
+
+impl StoredSiteSet {
+    /// Adds the unchanged sites from the set `before`, if the response left them out.
+    #[must_use]
+    pub fn completed(mut self, before: &[Site]) -> Self {
+        if let Some(changed) = self.changed.take() {
+            let unchanged = before.iter().filter(|site| !changed.contains(&site.name));
+            self.sites.extend(unchanged.cloned());
+            self.sites.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        self
+    }
 }
 
 /// Everything that an edge has received from control planes, except purges.

@@ -87,6 +87,7 @@ async fn list(
         keys,
         brief,
         identity,
+        since,
     }) = query.map_err(|e| ApiError::parameter("keys", e))?;
     // Read the identity first: a recovery removes it only after it has added the sites.
     let store = app.trust.snapshot().store;
@@ -124,15 +125,34 @@ async fn list(
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         // Computing the MAC over thousands of sites would block a runtime thread for too long.
-        let body = move || match sites.strip_prefix(b"{").filter(|_| identity) {
-            Some(rest) => [format!("{{\"store\":{},", store.0).as_bytes(), rest]
-                .concat()
-                .into(),
-            None => sites.clone(),
+        let body = move || {
+            let (mut sites, mut members) = (sites, serde_json::Map::new());
+            if identity {
+                members.insert("store".into(), store.0.into());
+            }
+            if let Some(since) = since {
+                members.insert("hash".into(), now.head().hash.into());
+                if let Some((names, changed)) = now.changes(&since, generation.unwrap_or(KEYS)) {
+                    members.insert("changed".into(), Value::from_iter(names));
+                    sites = changed;
+                }
+            }
+            with_members(&members, sites)
         };
         blocking(move || app.signed_response(&uri, body())).await?
     };
     Ok(([(ETAG, etag)], [(CACHE_CONTROL, "no-cache")], response).into_response())
+}
+
+/// Adds members to a JSON object that already has some, without parsing it.
+fn with_members(members: &serde_json::Map<String, Value>, object: Bytes) -> Bytes {
+    if members.is_empty() {
+        return object;
+    }
+    let first = json(members);
+    [&first[..first.len() - 1], b",", &object[1..]]
+        .concat()
+        .into()
 }
 
 /// Responds with sites that have hidden values. An edge must never apply them, so the response has no MAC.
@@ -165,6 +185,9 @@ struct ListQuery {
     /// Whether to add the store's identity, a key that earlier versions reject.
     #[serde(default)]
     identity: bool,
+    /// The hash of the set that a node has, or empty if it has none. It gets a [`StoredSiteSet`](cluster::wire::StoredSiteSet)
+    /// with the new hash, and if possible with only the changes.
+    since: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -156,7 +156,7 @@ pub(crate) enum SiteRejection {
 pub(crate) struct PlannedChange {
     /// All sites.
     pub after: Snapshot,
-    /// The store record for the whole set. Computed here because it hashes all sites, which can be megabytes.
+    /// The store record for the whole set.
     pub head: SetRecord,
     /// The changed sites; empty if the change has no effect.
     pub changed: Records,

@@ -1,7 +1,7 @@
 //! An immutable snapshot of all sites at one version, each with its [`Record`]. No I/O.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
 };
 
@@ -15,7 +15,7 @@ use cluster::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::defaults;
+use super::{defaults, recent::RecentChanges};
 
 /// One version of a site, as stored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -114,6 +114,9 @@ pub(crate) struct Snapshot {
     sites: Arc<Vec<Arc<PreparedSite>>>,
     map: Arc<SiteMap>,
     json: Bytes,
+    /// The hash of `json`.
+    hash: String,
+    recent: RecentChanges,
     /// The JSON for nodes that support only older site settings, by generation, if any site uses newer ones. Built on
     /// first request.
     legacy_json: Arc<OnceLock<BTreeMap<u32, Bytes>>>,
@@ -256,8 +259,9 @@ impl Snapshot {
         private: &PrivateOrigins,
     ) -> Result<Self, BadSite> {
         let mut sites = Vec::clone(&self.sites);
-        let (mut gone, mut new) = (Vec::new(), Vec::new());
+        let (mut gone, mut new, mut names) = (Vec::new(), Vec::new(), Vec::new());
         for (name, record) in updates {
+            names.push(name.to_owned());
             let index = sites.binary_search_by(|site| site.name().cmp(name));
             if let Ok(index) = index {
                 gone.push(sites.remove(index).site.clone());
@@ -273,10 +277,13 @@ impl Snapshot {
         }
         let all = sites.iter().map(|site| site.site.clone()).collect();
         let map = self.map.with_changes(version, all, &gone, &new)?;
+        let json = set_json(version, sites.iter().map(|site| &site.json[..]));
         Ok(Self {
             revision,
             map: Arc::new(map),
-            json: set_json(version, sites.iter().map(|site| &site.json[..])),
+            hash: hash_in_hex(&content_hash_of(&json)),
+            json,
+            recent: self.recent.with(self.hash.clone(), names),
             legacy_json: Arc::default(),
             sites: Arc::new(sites),
         })
@@ -365,11 +372,23 @@ impl Snapshot {
         before.get(&generation.max(1)).cloned()
     }
 
+    /// Returns the names of the sites that were added, changed or deleted since the set had the [hash](SetRecord::hash)
+    /// `since`, and the JSON of a set with those that exist now. Returns `None` if these changes are not known.
+    pub(crate) fn changes(&self, since: &str, generation: u32) -> Option<(BTreeSet<&str>, Bytes)> {
+        let names = match since == self.hash {
+            true => BTreeSet::new(),
+            false => self.recent.since(since)?,
+        };
+        let sites = names.iter().filter_map(|name| self.prepared(name));
+        let json = set_json(self.version(), sites.map(|site| site.json_for(generation)));
+        Some((names, json))
+    }
+
     /// Returns the store record for the whole set.
     pub(crate) fn head(&self) -> SetRecord {
         SetRecord {
             version: self.version(),
-            hash: hash_in_hex(&content_hash_of(&self.json)),
+            hash: self.hash.clone(),
         }
     }
 }

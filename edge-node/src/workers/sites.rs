@@ -236,6 +236,7 @@ mod tests {
             store: StoreId(store),
             version,
             sites: names.iter().map(site).collect(),
+            ..StoredSiteSet::default()
         };
         worker.apply(&set).await;
         let sites = worker.sites.load_full();

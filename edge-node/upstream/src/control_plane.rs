@@ -143,7 +143,7 @@ impl ControlPlanes {
     }
 
     /// Fetches the document at `path` (with its query) from the first control plane that has a valid one which passes
-    /// `accept`.
+    /// `accept`, and returns the result of that.
     ///
     /// # Errors
     ///
@@ -152,7 +152,7 @@ impl ControlPlanes {
         &self,
         path: &str,
         bytes_max: usize,
-        accept: impl Fn(&T) -> Result<(), String>,
+        accept: impl Fn(T) -> Result<T, String>,
     ) -> Result<T, ControlError> {
         let mut last = ControlError {
             url: String::new(),
@@ -165,8 +165,7 @@ impl ControlPlanes {
                 .await
                 .and_then(|bytes| {
                     let document = serde_json::from_slice(&bytes);
-                    let document = document.map_err(|e| format!("invalid document: {e}"))?;
-                    accept(&document).map(|()| document)
+                    accept(document.map_err(|e| format!("invalid document: {e}"))?)
                 });
             match checked {
                 Ok(document) => return Ok(document),
@@ -384,7 +383,7 @@ mod tests {
     }
 
     async fn sites(planes: &ControlPlanes) -> Result<SiteSet, ControlError> {
-        let accept = |set: &SiteSet| SiteMap::new(set).map(drop).map_err(|e| e.to_string());
+        let accept = |set| SiteMap::new(&set).map(|_| set).map_err(|e| e.to_string());
         planes
             .document(wire::SITES, wire::SITES_BYTES_MAX, accept)
             .await
@@ -431,12 +430,12 @@ mod tests {
         );
         assert_eq!(sites(&planes).await.unwrap().version, 2);
         let cut = planes
-            .document::<SiteSet>(wire::SITES, 50, |_| Ok(()))
+            .document::<SiteSet>(wire::SITES, 50, Ok)
             .await
             .unwrap_err();
         assert!(cut.reason.contains("over 50 bytes"), "{cut}");
         let none = planes
-            .document::<SiteSet>("/v1/none", 5000, |_| Ok(()))
+            .document::<SiteSet>("/v1/none", 5000, Ok)
             .await
             .unwrap_err();
         assert!(none.reason.contains("404"), "{none}");

@@ -44,13 +44,13 @@ impl ControlPlanes {
         version_min: u64,
     ) -> Result<CertificateUpdate, ControlError> {
         let path = format!("{SEALED_CERTIFICATES}?since={since}");
-        let validate = |page: &CertificatePage| match page.version < version_min {
+        let validate = |page: CertificatePage| match page.version < version_min {
             true => Err(format!("only has version {}", page.version)),
             // Reject a page that does not advance the version, or the same page would be requested forever.
             false if page.through <= since && page.through != page.version => {
                 Err("the certificate page does not advance the version".to_owned())
             }
-            false => Ok(()),
+            false => Ok(page),
         };
         let page = self.document(&path, CERTIFICATE_PAGE_BYTES_MAX, validate);
         let page = page.await?;

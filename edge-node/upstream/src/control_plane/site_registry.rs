@@ -86,7 +86,8 @@ impl SiteRegistry {
                 0
             };
             let started = Instant::now();
-            let sites = match pull(&planes, newest, version_min).await {
+            let before = self.newest.borrow().clone().unwrap_or_default();
+            let sites = match pull(&planes, &before, newest, version_min).await {
                 Err(error) => {
                     Condition::Fetch.occur("the sites", &error);
                     failures += 1;
@@ -104,7 +105,8 @@ impl SiteRegistry {
                     failures = 0;
                     let sites = set.sites.len();
                     let is_new = set.version != current_version
-                        || self.newest.borrow().as_ref().map(|last| last.store) != Some(set.store);
+                        || self.newest.borrow().is_none()
+                        || (set.store, &set.hash) != (before.store, &before.hash);
                     unchanged_pulls = match is_new || newest == current_version {
                         true => 0,
                         false => unchanged_pulls + 1,
@@ -160,35 +162,39 @@ async fn wait_for_new_version(
     }
 }
 
-/// Pulls version `newest` or newer if available, otherwise version `version_min` or newer.
+/// Pulls version `newest` or newer if available, otherwise version `version_min` or newer. Sites that are the same as
+/// in `before` are not transferred again.
 async fn pull(
     planes: &ControlPlanes,
+    before: &StoredSiteSet,
     newest: u64,
     version_min: u64,
 ) -> Result<StoredSiteSet, ControlError> {
-    let mut pulled = pull_since(planes, newest.max(version_min)).await;
+    let mut pulled = pull_since(planes, before, newest.max(version_min)).await;
     if pulled.is_err() && newest > version_min {
-        pulled = pull_since(planes, version_min).await;
+        pulled = pull_since(planes, before, version_min).await;
     }
     pulled
 }
 
 async fn pull_since(
     planes: &ControlPlanes,
+    before: &StoredSiteSet,
     version_min: u64,
 ) -> Result<StoredSiteSet, ControlError> {
-    let validate = |set: &StoredSiteSet| {
+    let validate = |set: StoredSiteSet| {
         if set.version < version_min {
             return Err(format!("only has version {}", set.version));
         }
+        let set = set.completed(&before.sites);
         let (version, sites) = (set.version, set.sites.clone());
-        SiteMap::new(&SiteSet { version, sites })
-            .map(drop)
-            .map_err(|e| e.to_string())
+        SiteMap::new(&SiteSet { version, sites }).map_err(|e| e.to_string())?;
+        Ok(set)
     };
     // Without `keys`, a control plane assumes that this node runs the first preview release. Control planes of that
-    // release ignore the parameter, and all earlier ones ignore `identity`.
-    let path = format!("{}?keys={KEYS}&identity=true", wire::SITES);
+    // release ignore the parameter, and all earlier ones ignore `identity` and `since`.
+    let since = &before.hash;
+    let path = format!("{}?keys={KEYS}&identity=true&since={since}", wire::SITES);
     planes
         .document(&path, wire::SITES_BYTES_MAX, validate)
         .await
@@ -258,7 +264,7 @@ mod tests {
         );
         let planes = planes(&[&behind, &ahead], None);
         let pulled = async |newest, version_min| {
-            pull(&planes, newest, version_min)
+            pull(&planes, &StoredSiteSet::default(), newest, version_min)
                 .await
                 .map(|set| set.version)
         };

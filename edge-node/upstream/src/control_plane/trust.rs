@@ -25,9 +25,9 @@ impl ControlPlanes {
     }
 
     async fn trust_since(&self, version_min: u64) -> Result<Trust, ControlError> {
-        let validate = |list: &Trust| match list.version < version_min {
+        let validate = |list: Trust| match list.version < version_min {
             true => Err(format!("only has version {}", list.version)),
-            false => Ok(()),
+            false => Ok(list),
         };
         self.document(TRUST, TRUST_BYTES_MAX, validate).await
     }

@@ -148,8 +148,8 @@ pub(super) async fn follow_ranking(
     let path = format!("{}?node={me}", wire::PEERS);
     let mut failures = 0;
     loop {
-        let accept = |response: &PeersResponse| match response.node == me {
-            true => Ok(()),
+        let accept = |response: PeersResponse| match response.node == me {
+            true => Ok(response),
             false => Err(format!(
                 "received the ranking for another node, {}",
                 response.node
