@@ -9,6 +9,7 @@
 //!
 //! - [`snapshot`] (pure): the stored form of a certificate, and a snapshot of all certificates;
 //! - [`needs`] (pure): the certificates that sites need, and those that no CA can issue;
+//! - [`unused`] (pure): the certificates that no site needs any more;
 //! - [`status`] (pure): the status of each certificate, with advice for the operator;
 //! - [`upload`] (pure): validation of uploaded certificates;
 //! - [`lease`]: elects the control plane that orders; [`issuer`]: orders certificates;
@@ -26,6 +27,7 @@ pub(crate) mod needs;
 mod sealing;
 mod snapshot;
 pub(crate) mod status;
+mod unused;
 pub(crate) mod upload;
 
 use std::sync::Arc;

@@ -38,6 +38,7 @@ use super::{
         certificate_key, order_key, renewal_key,
     },
     unreadable,
+    unused::UnusedCertificates,
 };
 use crate::{
     nodes::{dns::Dns, topology::Topology},
@@ -51,8 +52,8 @@ const INTERNAL_BATCH_SIZE: usize = 50;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Maximum interval between checks for due work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// How long failed orders are kept for a host that no longer belongs to any site.
-const ORDER_RETENTION_S: u64 = 86_400;
+/// Interval between checks for unused certificates.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The author (`by`) recorded for certificates that were ordered over ACME.
 const BY_ORDER: &str = "ACME";
 /// The author (`by`) recorded for certificates issued by the internal CA.
@@ -125,16 +126,16 @@ impl Issuer {
         NeededCertificates::of(sites, &context).within_limit(&self.certificates.snapshot())
     }
 
-    /// Waits until a certificate is needed, or a key must be re-encrypted.
+    /// Waits until a certificate is needed or may have to be deleted, or a key must be re-encrypted.
     async fn until_needed(&self) {
         let (mut sites, mut snapshot) = (self.sites.clone(), self.certificates.subscribe());
         loop {
             sites.borrow_and_update();
-            let is_sealed = snapshot
-                .borrow_and_update()
-                .all()
-                .all(|(_, stored)| sealed::is_current(&self.certificates.secret, &stored.key));
-            if !self.wanted().ids.is_empty() || !is_sealed {
+            let has_work = snapshot.borrow_and_update().all().any(|(id, stored)| {
+                !matches!(CertificateKind::id(id), CertificateKind::Uploaded(_))
+                    || !sealed::is_current(&self.certificates.secret, &stored.key)
+            });
+            if has_work || !self.wanted().ids.is_empty() {
                 return;
             }
             tokio::select! {
@@ -146,13 +147,14 @@ impl Issuer {
     }
 
     async fn issue(&self, term: &Condition) {
-        let wanted = watch::Sender::new(Arc::new(NeededCertificates::default()));
+        let wanted = watch::Sender::new(Arc::new(self.wanted()));
         let orders = watch::Sender::new(Arc::new(BTreeSet::new()));
         let key = watch::Sender::new(None);
         tokio::join!(
             self.watch_sites(term, &wanted, &orders, &key),
             self.order(term, orders.subscribe(), key.subscribe()),
             self.run_internal_ca(term, wanted.subscribe()),
+            self.reseal(term),
             self.clean_up(term, wanted.subscribe()),
         );
     }
@@ -399,36 +401,35 @@ impl Issuer {
         Ok(new)
     }
 
-    /// Deletes old certificates and orders, and re-encrypts keys that are still encrypted with the old cluster secret.
-    async fn clean_up(
-        &self,
-        term: &Condition,
-        mut wanted: watch::Receiver<Arc<NeededCertificates>>,
-    ) {
-        // Delete nothing until it is known which certificates the sites need.
-        let _ = wanted.changed().await;
+    /// Re-encrypts keys that are still encrypted with the old cluster secret.
+    async fn reseal(&self, term: &Condition) {
         loop {
             if let Err(error) = self.certificates.reseal(Some(term)).await {
                 warn!(%error, "some keys are still encrypted with the old cluster secret; keep its line in the secret \
                     file");
             }
-            let now_s = self.clock.unix_ms() / 1000;
-            let (ids, orders) = obsolete(&self.certificates.snapshot(), &wanted.borrow(), now_s);
-            if !ids.is_empty() || !orders.is_empty() {
-                let replacements = ids.into_iter().map(|id| (id, None)).collect();
-                let with = orders.iter().map(|host| Change::delete(order_key(host)));
-                let removed = self.certificates.change(
-                    replacements,
-                    "tidying up",
-                    None,
-                    with.collect(),
-                    Some(term),
-                );
-                if let Err(error) = removed.await {
-                    warn!(%error, "cannot remove expired certificates");
-                }
-            }
             sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Deletes the certificates and order records that no site needs any more.
+    async fn clean_up(&self, term: &Condition, wanted: watch::Receiver<Arc<NeededCertificates>>) {
+        let mut unused = UnusedCertificates::default();
+        loop {
+            sleep(CLEANUP_INTERVAL).await;
+            let (snapshot, now_s) = (self.certificates.snapshot(), self.clock.unix_ms() / 1000);
+            let (ids, orders) = unused.obsolete(&snapshot, &wanted.borrow(), now_s);
+            if ids.is_empty() && orders.is_empty() {
+                continue;
+            }
+            let replacements = ids.into_iter().map(|id| (id, None)).collect();
+            let with = orders.iter().map(|host| Change::delete(order_key(host)));
+            let (certificates, by) = (&self.certificates, "tidying up");
+            let removed = certificates.change(replacements, by, None, with.collect(), Some(term));
+            if let Err(error) = removed.await {
+                warn!(%error, "cannot remove unused certificates");
+                sleep(RETRY_DELAY).await;
+            }
         }
     }
 }
@@ -456,37 +457,6 @@ fn internal_due(snapshot: &Snapshot, hosts: &BTreeSet<String>, now_s: u64) -> (V
     });
     (due.cloned().collect(), next_s)
 }
-
-/// Returns the expired certificates that no site needs, and the hosts with outdated order records. Pure.
-fn obsolete(
-    snapshot: &Snapshot,
-    wanted: &NeededCertificates,
-    now_s: u64,
-) -> (Vec<String>, Vec<String>) {
-    let is_old = |(id, stored): &(&String, &Arc<StoredCertificate>)| {
-        let is_made = !matches!(CertificateKind::id(id), CertificateKind::Uploaded(_));
-        is_made && stored.not_after_s < now_s && !wanted.ids.contains_key(*id)
-    };
-    let ids: BTreeMap<_, _> = snapshot
-        .all()
-        .filter(is_old)
-        .take(DELETE_BATCH_SIZE)
-        .collect();
-    let hosts = snapshot.ordered_hosts().filter(|host| {
-        let id = CertificateKind::Auto(host).to_string();
-        let failures = snapshot
-            .order(host)
-            .map_or(&[][..], |order| &order.failures);
-        let last_s = failures.iter().map(|failed| failed.at_s).max().unwrap_or(0);
-        let is_kept = snapshot.get(&id).is_some() && !ids.contains_key(&id);
-        !wanted.ids.contains_key(&id) && !is_kept && last_s + ORDER_RETENTION_S < now_s
-    });
-    let hosts = hosts.take(DELETE_BATCH_SIZE).cloned().collect();
-    (ids.into_keys().cloned().collect(), hosts)
-}
-
-/// Maximum number of certificates, and of order records, deleted at once, so that both fit into one commit.
-const DELETE_BATCH_SIZE: usize = 50;
 
 /// Storage for ACME orders: keeps each host's certificate and order record in the store.
 struct OrderStorage {

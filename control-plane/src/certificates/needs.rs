@@ -89,6 +89,11 @@ impl NeededCertificates {
         wanted
     }
 
+    /// Checks whether a site needs the certificate with this ID, even if it cannot be issued now.
+    pub(super) fn contains(&self, id: &str) -> bool {
+        self.ids.contains_key(id) || self.impossible.contains_key(id)
+    }
+
     /// Marks the missing certificates for which `snapshot` has no room as impossible.
     pub(crate) fn within_limit(mut self, snapshot: &Snapshot) -> Self {
         let room = CERTIFICATES_MAX.saturating_sub(snapshot.len());
