@@ -17,11 +17,12 @@ use std::{
     io::{self, IoSliceMut},
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
 use cluster::object::key::Key;
-use runtime::process::directory::refers_to;
+use runtime::sync::locked;
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::buffers::Buffers;
@@ -37,6 +38,8 @@ const MAGIC: [u8; 4] = *b"CDNr";
 const CHECK_AT: usize = 44;
 /// Read size when scanning a segment file: enough for a record with a small body; large bodies are skipped.
 const SCAN_BYTES: usize = 32 << 10;
+/// Maximum number of segment files of a disk that are kept open: the newest. A large disk has tens of thousands.
+pub(super) const OPEN_FILES_MAX: usize = 640;
 
 /// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -208,13 +211,16 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     out
 }
 
-/// One segment file, open. It can be read through this handle even after it was unlinked.
+/// One segment file. While it is open, it can be read through this handle even after it was unlinked.
 #[derive(Debug)]
 pub(super) struct Segment {
     /// The segment number; later segments have higher numbers, and no number is used twice.
     pub id: u32,
     path: PathBuf,
-    file: File,
+    /// The file's device and inode number.
+    inode: (u64, u64),
+    /// The open file. Without it, each read opens the file.
+    file: Mutex<Option<Arc<File>>>,
 }
 
 /// How the scan of a segment file ended.
@@ -241,16 +247,26 @@ impl Segment {
             .write(true)
             .create_new(true)
             .open(&path)?;
-        Ok(Self { id, path, file })
+        Self::new(id, path, file)
     }
 
-    /// Opens every segment in `dir`, lowest number first. Files with other names are left alone.
+    fn new(id: u32, path: PathBuf, file: File) -> io::Result<Self> {
+        Ok(Self {
+            id,
+            path,
+            inode: inode(&file.metadata()?),
+            file: Mutex::new(Some(Arc::new(file))),
+        })
+    }
+
+    /// Returns every segment in `dir`, lowest number first, the last [`OPEN_FILES_MAX`] open. Files with other names
+    /// are left alone.
     ///
     /// # Errors
     ///
     /// Any I/O error.
     pub(super) fn open_all(dir: &Path) -> io::Result<Vec<Self>> {
-        let mut segments = Vec::new();
+        let mut files = Vec::new();
         for found in fs::read_dir(dir)? {
             let path = found?.path();
             let id = path
@@ -259,12 +275,36 @@ impl Segment {
                 .filter(|stem| stem.len() >= 8 && stem.bytes().all(|b| b.is_ascii_digit()))
                 .and_then(|stem| stem.parse().ok());
             if let (Some(id), true) = (id, path.is_file()) {
-                let file = OpenOptions::new().read(true).write(true).open(&path)?;
-                segments.push(Self { id, path, file });
+                files.push((id, path));
             }
         }
-        segments.sort_by_key(|segment| segment.id);
-        Ok(segments)
+        files.sort();
+        let closed = files.len().saturating_sub(OPEN_FILES_MAX);
+        let segments = files.into_iter().enumerate().map(|(n, (id, path))| {
+            let file = open(&path)?;
+            let segment = Self::new(id, path, file)?;
+            if n < closed {
+                segment.close();
+            }
+            Ok(segment)
+        });
+        segments.collect()
+    }
+
+    /// Closes the file.
+    pub(super) fn close(&self) {
+        *locked(&self.file) = None;
+    }
+
+    /// Checks whether the file is open.
+    pub(super) fn is_open(&self) -> bool {
+        locked(&self.file).is_some()
+    }
+
+    /// Returns the open file, or opens it for one use.
+    fn file(&self) -> io::Result<Arc<File>> {
+        let kept = locked(&self.file).clone();
+        kept.map_or_else(|| open(&self.path).map(Arc::new), Ok)
     }
 
     /// Returns the length of the file.
@@ -273,19 +313,20 @@ impl Segment {
     ///
     /// Any I/O error.
     pub(super) fn file_len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        Ok(self.file()?.metadata()?.len())
     }
 
     /// Checks whether the file or its directory was removed. It then stays readable while it is open, and is lost when
     /// the process exits.
     pub(super) fn is_gone(&self) -> bool {
-        let is_unlinked = self.file.metadata().is_ok_and(|file| file.nlink() == 0);
+        let metadata = self.file().and_then(|file| file.metadata());
+        let is_unlinked = metadata.is_ok_and(|file| file.nlink() == 0);
         is_unlinked || matches!(self.path.try_exists(), Ok(false))
     }
 
     /// Checks whether the segment's path still refers to this file, so that the next startup finds it.
     pub(super) fn is_in_place(&self) -> bool {
-        refers_to(&self.path, &self.file)
+        fs::metadata(&self.path).is_ok_and(|found| inode(&found) == self.inode)
     }
 
     /// Reads `len` bytes at `offset`. Blocks.
@@ -295,20 +336,21 @@ impl Segment {
     /// Any I/O error; `UnexpectedEof` if the file is too short.
     pub(super) fn read(&self, offset: u32, len: u32) -> io::Result<Bytes> {
         let mut bytes = vec![0; len as usize];
-        self.file.read_exact_at(&mut bytes, u64::from(offset))?;
+        self.file()?.read_exact_at(&mut bytes, u64::from(offset))?;
         Ok(Bytes::from(bytes))
     }
 
-    /// Reads `len` bytes at `offset` if all of them are in the page cache. Does not block.
+    /// Reads `len` bytes at `offset` if the file is open and all of them are in the page cache. Does not block.
     pub(super) fn read_nonblocking(
         &self,
         offset: u32,
         len: u32,
         buffers: &Buffers,
     ) -> Option<Bytes> {
+        let file = locked(&self.file).clone()?;
         buffers.filled(len as usize, |bytes| {
             let (mut into, flags) = ([IoSliceMut::new(bytes)], ReadWriteFlags::NOWAIT);
-            let read = preadv2(&self.file, &mut into, u64::from(offset), flags);
+            let read = preadv2(&*file, &mut into, u64::from(offset), flags);
             // Any other failure, such as a file system without non-blocking reads, is left to the blocking read.
             read.is_ok_and(|read| read == len as usize)
         })
@@ -317,7 +359,8 @@ impl Segment {
     /// Reads up to `len` bytes at `offset` into the page cache. Blocks.
     pub(super) fn warm(&self, offset: u32, len: usize) {
         // Ignore read-ahead errors: a request that needs these bytes will report them.
-        let _ = self.file.read_at(&mut vec![0; len], u64::from(offset));
+        let read = |file: Arc<File>| file.read_at(&mut vec![0; len], u64::from(offset));
+        let _ = self.file().and_then(read);
     }
 
     /// Writes `bytes` at `offset`. Truncates a partial write, so that only complete records precede a later one.
@@ -326,7 +369,7 @@ impl Segment {
     ///
     /// Any I/O error.
     pub(super) fn write(&self, offset: u32, bytes: &[u8]) -> io::Result<()> {
-        self.file
+        self.file()?
             .write_all_at(bytes, u64::from(offset))
             .inspect_err(|_| {
                 if let Err(error) = self.truncate(offset) {
@@ -341,7 +384,7 @@ impl Segment {
     ///
     /// Any I/O error.
     pub(super) fn truncate(&self, len: u32) -> io::Result<()> {
-        self.file.set_len(u64::from(len))
+        self.file()?.set_len(u64::from(len))
     }
 
     /// Waits until all written bytes are on the disk itself.
@@ -350,15 +393,17 @@ impl Segment {
     ///
     /// Any I/O error.
     pub(super) fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.file()?.sync_data()
     }
 
-    /// Removes the file. Open handles can still read it.
+    /// Removes the file. This handle can still read it.
     ///
     /// # Errors
     ///
     /// Any I/O error.
     pub(super) fn unlink(&self) -> io::Result<()> {
+        let file = self.file().ok();
+        *locked(&self.file) = file;
         fs::remove_file(&self.path)
     }
 
@@ -382,9 +427,10 @@ impl Segment {
         offset: u32,
         mut visit: impl FnMut(u32, Entry),
     ) -> io::Result<ScanEnd> {
-        let file_len = self.file_len()?;
+        let file = self.file()?;
+        let file_len = file.metadata()?.len();
         let mut window = Window {
-            file: &self.file,
+            file: &file,
             file_len,
             start: 0,
             bytes: Vec::new(),
@@ -420,6 +466,14 @@ impl Segment {
         }
         Ok(ScanEnd::Clean)
     }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).open(path)
+}
+
+fn inode(file: &fs::Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
 }
 
 /// A part of a file in memory, moved forward as the scan goes.

@@ -9,7 +9,7 @@ use std::{
     collections::HashMap,
     hash::{BuildHasher, Hash, Hasher},
     num::NonZeroU32,
-    ops::Range,
+    ops::{Range, RangeInclusive},
     sync::{Mutex, MutexGuard},
 };
 
@@ -98,6 +98,9 @@ struct Pieces {
     /// The object's key and piece count; `None` while it is being filled.
     head: Option<(Key, u32)>,
     spans: Vec<Option<Span>>,
+    /// The segment of the first piece that was written. No piece is in an older one, so most objects of a large disk need
+    /// no search when a segment is evicted.
+    first_segment: u32,
 }
 
 impl Pieces {
@@ -107,8 +110,11 @@ impl Pieces {
             .is_some_and(|spans| spans.iter().all(Option::is_some))
     }
 
-    fn any_in(&self, segment: u32) -> bool {
-        self.spans.iter().flatten().any(|s| s.at.segment == segment)
+    /// Returns the pieces that are in these segments.
+    fn spans_in(&self, segments: RangeInclusive<u32>) -> impl Iterator<Item = Span> {
+        let spans = (self.first_segment <= *segments.end()).then_some(&self.spans);
+        let spans = spans.into_iter().flatten().flatten().copied();
+        spans.filter(move |span| segments.contains(&span.at.segment))
     }
 }
 
@@ -174,8 +180,11 @@ impl ObjectTable {
             Kind::Object => self.install(span, entry),
             Kind::Piece if entry.index < PIECES_MAX => {
                 let mut large = self.large();
-                let spans = &mut large.objects.entry(entry.object).or_default().spans;
-                let index = entry.index as usize;
+                let pieces = large.objects.entry(entry.object).or_default();
+                if pieces.spans.is_empty() {
+                    pieces.first_segment = at.segment;
+                }
+                let (spans, index) = (&mut pieces.spans, entry.index as usize);
                 if spans.len() <= index {
                     spans.resize(index + 1, None);
                 }
@@ -275,14 +284,8 @@ impl ObjectTable {
         for (key, head) in large_heads {
             let pieces = large.of_key.get(&key).and_then(|o| large.objects.get(o));
             let Some(pieces) = pieces else { continue };
-            let spans: Vec<_> = pieces
-                .spans
-                .iter()
-                .flatten()
-                .copied()
-                .chain([head])
-                .filter(|span| span.at.segment == segment)
-                .collect();
+            let head = Some(head).filter(|head| head.at.segment == segment);
+            let spans: Vec<_> = pieces.spans_in(segment..=segment).chain(head).collect();
             if !spans.is_empty() {
                 hot.push(HotObject {
                     bytes: spans.iter().map(|s| u64::from(s.len.get())).sum(),
@@ -294,10 +297,11 @@ impl ObjectTable {
         hot
     }
 
-    /// Removes every object that has any record in `segment`, and returns their keys.
-    pub(super) fn evict(&self, segment: u32) -> Vec<Key> {
-        let mut evicted = self.retain(|span| span.at.segment != segment);
-        self.evict_large(|pieces| pieces.any_in(segment), &mut evicted);
+    /// Removes every object that has any record in `segments`, and returns their keys.
+    pub(super) fn evict(&self, segments: RangeInclusive<u32>) -> Vec<Key> {
+        let mut evicted = self.retain(|span| !segments.contains(&span.at.segment));
+        let is_affected = |pieces: &Pieces| pieces.spans_in(segments.clone()).next().is_some();
+        self.evict_large(is_affected, &mut evicted);
         evicted
     }
 
@@ -463,11 +467,11 @@ mod tests {
         for segment in [1, 2] {
             let table = large();
             assert_eq!(table.pieces(7, 0..2).unwrap().len(), 2);
-            assert_eq!(table.evict(segment), [Key(1)]);
+            assert_eq!(table.evict(segment..=segment), [Key(1)]);
             assert_eq!((table.len(), table.pieces(7, 0..1)), (0, None));
         }
         let table = large();
-        assert_eq!(table.evict(3), []);
+        assert_eq!(table.evict(3..=3), []);
         table.touch(Key(1));
         assert_eq!(table.hot(1)[0].spans.len(), 1);
         assert_eq!(table.hot(2)[0].bytes, 200);

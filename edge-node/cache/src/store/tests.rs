@@ -5,6 +5,7 @@ mod crash;
 mod damage;
 mod data_dir_loss;
 mod model;
+mod large_disk;
 mod objects;
 mod restart;
 
@@ -21,7 +22,7 @@ use super::{
     directory::segments_dir,
     segment::{Entry, HEADER_BYTES, encode_record},
     table::locked,
-    writer::SEGMENT_FILES_MAX,
+    writer::segment_files_max,
     *,
 };
 

@@ -33,7 +33,7 @@ use super::{
     index::Index,
     index_writer::IndexWriter,
     recovery::SealedSegment,
-    segment::{Entry, Kind, Segment, encode_record, record_len},
+    segment::{Entry, Kind, OPEN_FILES_MAX, Segment, encode_record, record_len},
     shared::{AppendError, OnEvicted, PieceRef, StoreState},
     table::{Location, Span},
 };
@@ -46,11 +46,11 @@ const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 const SEGMENT_BYTES_MAX: u64 = 1 << 31;
 /// A small budget is cut into this many segments, so that reclaiming one is a small loss.
 const SEGMENTS_MIN: u64 = 16;
-/// A large budget is cut into this many segments: each is an open file, and the usual limit per process is 1024.
+/// A large budget is cut into this many segments, unless they would be too large: each eviction walks the whole table.
 const SEGMENTS_MAX: u64 = 512;
-/// Maximum number of segment files; beyond it the oldest are evicted, full or not. Every startup creates a segment,
-/// however little the previous process wrote.
-pub(super) const SEGMENT_FILES_MAX: usize = 640;
+/// Number of segment files beyond those that fill the budget, after which the oldest are evicted, full or not. Every
+/// startup creates a segment, however little the previous process wrote.
+const SPARE_SEGMENTS: u64 = 128;
 
 /// Batch size of one write: large enough that system call overhead is negligible.
 const WRITE_BATCH_BYTES: usize = 4 << 20;
@@ -460,6 +460,9 @@ impl Writer {
                 len: u64::from(active.end),
                 created: Some(active.created),
             });
+            if let Some(old) = self.sealed.iter().nth_back(OPEN_FILES_MAX) {
+                old.segment.close();
+            }
         }
     }
 
@@ -487,6 +490,12 @@ impl Writer {
             error!(dir = %self.shared.dir.display(), %error, "cannot write to the disk cache; still serving stored objects");
         }
     }
+}
+
+/// Returns the maximum number of segment files for a budget.
+pub(super) fn segment_files_max(budget: u64) -> usize {
+    let full = (budget / SEGMENT_BYTES_MAX).max(SEGMENTS_MAX);
+    usize::try_from(full + SPARE_SEGMENTS).unwrap_or(usize::MAX)
 }
 
 /// Returns the segment size for a budget.

@@ -117,7 +117,7 @@ fn an_unusable_or_foreign_directory_is_rejected() {
 async fn many_restarts_do_not_accumulate_segment_files() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path(), 64 * MIB).close().await;
-    let most = u32::try_from(SEGMENT_FILES_MAX).unwrap();
+    let most = u32::try_from(segment_files_max(64 * MIB)).unwrap();
     for id in 1..=most + 50 {
         let mut record = Vec::new();
         let entry = Entry {
@@ -134,7 +134,7 @@ async fn many_restarts_do_not_accumulate_segment_files() {
     }
     let store = open(dir.path(), 64 * MIB);
     put(&store, 0, 0, 10).await.unwrap();
-    assert!(segment_files(dir.path()).len() <= SEGMENT_FILES_MAX);
+    assert!(segment_files(dir.path()).len() <= most as usize);
     assert!(!store.contains(key(1)) && store.contains(key(u64::from(most + 50))));
 }
 

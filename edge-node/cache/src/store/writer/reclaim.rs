@@ -12,12 +12,13 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{
-    AfterWrite, PendingRecord, SEGMENT_FILES_MAX, WRITE_BATCH_BYTES, Writer, encode_record,
+    AfterWrite, PendingRecord, WRITE_BATCH_BYTES, Writer, encode_record, segment_files_max,
     segment_size, u32_len,
 };
 use crate::store::{
     admission,
     directory::segments_dir,
+    recovery::SealedSegment,
     segment::{Record, Segment},
     table::Span,
 };
@@ -53,7 +54,7 @@ impl Writer {
                 + counters.index_bytes.load(Relaxed)
                 + counters.aside_bytes.load(Relaxed);
             let files = self.sealed.len() + 1;
-            if used <= self.budget.limit() && files <= SEGMENT_FILES_MAX {
+            if used <= self.budget.limit() && files <= segment_files_max(self.budget.configured()) {
                 return;
             }
             if self.index.compact() {
@@ -66,7 +67,7 @@ impl Writer {
                 self.full = true;
                 self.warn_of_low_space();
             }
-            self.reclaim(&oldest.segment, oldest.len);
+            self.reclaim(oldest);
         }
     }
 
@@ -133,47 +134,53 @@ impl Writer {
             && let Some(oldest) = self.sealed.pop_front()
         {
             // The disk is full, so evict the segment without copying its popular objects.
-            self.evict(&oldest.segment, oldest.len);
+            self.evict(&[oldest]);
             done = work();
         }
         done
     }
 
     /// Copies a segment's objects that are in use to the active segment, then evicts it.
-    pub(super) fn reclaim(&mut self, segment: &Arc<Segment>, len: u64) {
+    pub(super) fn reclaim(&mut self, sealed: SealedSegment) {
         self.write_out();
-        for hot in self.shared.table.hot(segment.id) {
+        for hot in self.shared.table.hot(sealed.segment.id) {
             let available = self.reinsert_bytes.min(u64::from(self.free_bytes()));
             if hot.bytes > available {
                 break;
             }
             for span in hot.spans {
-                self.copy(segment, span);
+                self.copy(&sealed.segment, span);
             }
             self.reinsert_bytes -= hot.bytes;
         }
         self.write_out();
-        self.evict(segment, len);
+        self.evict(&[sealed]);
     }
 
-    /// Evicts the objects in a segment, and removes its file.
-    fn evict(&mut self, segment: &Arc<Segment>, len: u64) {
-        // Objects that were copied to a newer segment are no longer listed in this one, so they are not evicted.
-        let evicted = self.shared.table.evict(segment.id);
+    /// Evicts the objects in consecutive segments, and removes their files.
+    pub(super) fn evict(&mut self, segments: &[SealedSegment]) {
+        let Some((first, last)) = segments.first().zip(segments.last()) else {
+            return;
+        };
+        // Objects that were copied to a newer segment are no longer listed in these, so they are not evicted.
+        let evicted = self.shared.table.evict(first.segment.id..=last.segment.id);
         if !evicted.is_empty() {
             (self.on_evicted)(&evicted);
         }
-        self.shared.segments_mut().remove(&segment.id);
-        if let Err(error) = if_exists(segment.unlink()) {
-            self.report_error(&Arc::new(error));
-        }
-        let counters = &self.shared.counters;
-        counters.segment_bytes.fetch_sub(len, Relaxed);
-        counters
+        let count = evicted.len() as u64;
+        self.shared
+            .counters
             .evicted_objects
-            .fetch_add(evicted.len() as u64, Relaxed);
-        self.index.drop_segment(segment.id);
-        self.lingering.add(segment, len);
+            .fetch_add(count, Relaxed);
+        for SealedSegment { segment, len, .. } in segments {
+            self.shared.segments_mut().remove(&segment.id);
+            if let Err(error) = if_exists(segment.unlink()) {
+                self.report_error(&Arc::new(error));
+            }
+            self.shared.counters.segment_bytes.fetch_sub(*len, Relaxed);
+            self.index.drop_segment(segment.id);
+            self.lingering.add(segment, *len);
+        }
     }
 
     fn copy(&mut self, from: &Segment, span: Span) {

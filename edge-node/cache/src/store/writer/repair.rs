@@ -2,7 +2,7 @@
 //! stay readable while the files are open, and those in use are written again.
 
 use std::{
-    fs, io,
+    fs, io, iter,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
@@ -11,6 +11,7 @@ use tracing::{error, info, warn};
 use super::Writer;
 use crate::store::{
     directory::{lock_directory, segments_dir},
+    recovery::SealedSegment,
     segment::Segment,
 };
 
@@ -55,6 +56,14 @@ impl Writer {
             self.report_error(&Arc::new(error));
         }
         self.index.recreate();
+        // Segments that were not open are unreadable now. They are the oldest.
+        let is_lost = |sealed: &mut SealedSegment| {
+            !sealed.segment.is_open() && !sealed.segment.is_in_place()
+        };
+        let lost: Vec<_> = iter::from_fn(|| self.sealed.pop_front_if(is_lost)).collect();
+        self.evict(&lost);
+        let counters = &self.shared.counters;
+        counters.lost_segments.fetch_add(lost.len() as u64, Relaxed);
         self.shared.recreations.send_modify(|count| *count += 1);
     }
 
@@ -97,7 +106,7 @@ impl Writer {
         {
             self.report_error(&error);
         }
-        self.reclaim(&lost.segment, lost.len);
+        self.reclaim(lost);
         // Increment the lost-segment counter last: once it changes, all objects counted as stored are in files that
         // exist.
         self.shared.counters.lost_segments.fetch_add(1, Relaxed);
