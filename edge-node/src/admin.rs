@@ -29,6 +29,7 @@ use cluster::{
 };
 use fetch::Forgeries;
 use runtime::clock::Clock;
+use runtime::conditions::Condition;
 use state::{
     metrics::Metrics,
     purges::Purges,
@@ -115,6 +116,7 @@ impl Admin {
     /// Returns this node's health report for control planes.
     pub(crate) fn health(&self) -> EdgeHealth {
         let disk = self.cache.disk_stats();
+        Condition::Write.set("a cache volume", self.cache.store().problem());
         EdgeHealth {
             version: env!("CDN_VERSION").to_owned(),
             not_ready: match &*self.ready.borrow() {

@@ -1,6 +1,7 @@
 //! The configuration file ([`ConfigFile`]), and the validated configuration ([`Config`]) that all other parts use.
 
 mod advertise;
+mod cache;
 mod dns;
 mod log;
 pub(crate) mod sites;
@@ -8,7 +9,6 @@ pub(crate) mod sites;
 use std::{
     collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
-    ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -27,7 +27,7 @@ use runtime::process::directory::to_absolute;
 use serde::{Deserialize, Serialize};
 use serve::{FloodProtectionConfig, config::LimitsSection};
 use settings::{
-    BadConfig, bad, check_gossip, check_size_unit, directory, host_and_port, listen,
+    BadConfig, bad, check_gossip, directory, host_and_port, listen,
     network::{Network, is_private},
     quantity::{Bytes, Share, Span},
     require, require_range,
@@ -35,16 +35,11 @@ use settings::{
 
 pub use self::{
     advertise::AdvertiseSection,
+    cache::{CacheSection, DISK_BYTES_MIN, PURGE_SCOPES},
     dns::{DnsSection, TrafficSection},
     log::{AccessLogSection, LogSection},
 };
 use crate::telemetry::records::log::AccessLogConfig;
-
-/// Minimum size of the disk tier: enough for a few segments.
-pub const DISK_BYTES_MIN: u64 = 32 << 20;
-
-/// Range of `cache.purge_scopes`: the largest value takes some GiB of memory.
-pub const PURGE_SCOPES: RangeInclusive<usize> = 1_000..=50_000_000;
 
 /// The configuration file, as written. Every key can also come from the environment
 /// (`EDGE_CACHE__MEMORY=64MiB`).
@@ -243,38 +238,6 @@ impl Default for ClusterSection {
     }
 }
 
-/// `[cache]`
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct CacheSection {
-    /// Memory for hot objects.
-    pub memory: Bytes,
-    /// Disk for all objects, index included.
-    pub disk: Bytes,
-    /// Largest body that is stored.
-    pub object_max: Bytes,
-    /// Threads that read from disk.
-    pub disk_threads: usize,
-    /// Number of purged URLs, tags and prefixes to remember, at about 64 bytes of memory each. Beyond that, the site
-    /// with the most loses its oldest ones, and refetches objects cached before those purges.
-    pub purge_scopes: usize,
-    /// Whether a client's `Cache-Control: no-cache` or `max-age` makes this cache contact the origin.
-    pub honour_client_reload: bool,
-}
-
-impl Default for CacheSection {
-    fn default() -> Self {
-        Self {
-            memory: Bytes(256 << 20),
-            disk: Bytes(10 << 30),
-            object_max: Bytes(20 << 30),
-            disk_threads: 8,
-            purge_scopes: 1_000_000,
-            honour_client_reload: true,
-        }
-    }
-}
-
 /// `[peer]`
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -410,7 +373,7 @@ impl ConfigFile {
         let region = &self.node.region;
         let is_label = region.len() <= 64 && !region.chars().any(char::is_control);
         require(is_label, "node.region", "at most 64 printable characters")?;
-        self.cache.check()?;
+        self.cache.check(&self.node.data_dir)?;
         require(
             !self.listen.http3 || self.listen.https.is_some(),
             "listen.http3",
@@ -479,20 +442,6 @@ impl Config {
             limits: self.limits.clone(),
             trusted_proxies: self.listen.trusted_proxies.clone(),
         }
-    }
-}
-
-impl CacheSection {
-    fn check(&self) -> Result<(), BadConfig> {
-        let min = Bytes(DISK_BYTES_MIN);
-        let reason = format!("{} is less than {min}", self.disk);
-        require(self.disk.0 >= DISK_BYTES_MIN, "cache.disk", reason)?;
-        let is_some = self.object_max.0 > 0;
-        require(is_some, "cache.object_max", "0B would store nothing")?;
-        check_size_unit("cache.object_max", self.object_max)?;
-        check_size_unit("cache.memory", self.memory)?;
-        require_range("cache.disk_threads", 1..=256, self.disk_threads)?;
-        require_range("cache.purge_scopes", PURGE_SCOPES, self.purge_scopes)
     }
 }
 

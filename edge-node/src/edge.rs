@@ -373,7 +373,7 @@ impl LocalState {
         let cache = startup::cache(config, &environment.timeouts, boot_ms).await?;
         let sites = startup::sites(config).await?;
         let records = startup::records(config, &sites, clock, &metrics).await?;
-        let held = cache.store().directory_lock();
+        let held = cache.store().data_dir().directory_lock();
         let (purges, checks) = startup::purges(config, held, &sites, clock).await?;
         purges.follow_distrust(cache.distrusted(), config.id.clone());
         let certificates = startup::certificates(config, &sites, environment, &metrics).await?;

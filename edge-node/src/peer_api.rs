@@ -339,7 +339,7 @@ impl PeerApi {
             })
         });
         let cache = self.cache.clone();
-        let pool = self.cache.store().pool();
+        let pool = self.cache.pool();
         let encoded = pool.run(move || cache.digest().encoded(since)).await;
         self.metrics.count_peer_response("digest");
         match encoded {

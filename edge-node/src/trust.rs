@@ -245,7 +245,7 @@ impl TrustState {
     /// Stores and applies a new cluster secret. The error says why that failed.
     pub(crate) async fn apply_secret(&self, new: NewSecret) -> Result<(), String> {
         let TrustParts { secret, cache, .. } = &self.0.parts;
-        let (secret, held) = (secret.clone(), cache.store().directory_lock());
+        let (secret, held) = (secret.clone(), cache.store().data_dir().directory_lock());
         let taking = move || {
             held.check().map_err(|error| error.to_string())?;
             secret
@@ -263,7 +263,7 @@ impl TrustState {
         let mut logged = None;
         loop {
             sleep(SECRET_CHECK_INTERVAL).await;
-            let (secret, held) = (secret.clone(), cache.store().directory_lock());
+            let (secret, held) = (secret.clone(), cache.store().data_dir().directory_lock());
             let checks = move || {
                 let is_gone = held.check().is_ok() && secret.is_file_missing();
                 is_gone.then(|| secret.restore_files())

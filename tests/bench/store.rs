@@ -75,7 +75,7 @@ async fn fill(dir: &Path, objects: u64) -> Result<()> {
     stream::iter(0..objects)
         .map(|n| {
             let key = Key::of(&[b"bench", &n.to_le_bytes()]);
-            let (id, body) = (store.next_object_id(), Body::Inline(body.clone()));
+            let (id, body) = (cache::store::new_object_id(), Body::Inline(body.clone()));
             store.append_object(key, id, IN_DIGEST, meta.clone(), body)
         })
         .buffer_unordered(APPENDS)

@@ -122,6 +122,7 @@ impl Filler {
         self.cache.digest().list(self.primary, &fresh.head);
         if let (Some(manifest), Some(body)) = (fresh.manifest(), stored_body(&fresh.body)) {
             let claimed = fresh.key == self.primary && fresh.head.part.is_none();
+            let store = store.target(fresh.key, 0);
             let flags = store
                 .flags(fresh.key)
                 .unwrap_or(if claimed { IN_DIGEST } else { 0 });
@@ -240,7 +241,7 @@ impl Filler {
             _ => match self.variants.as_ref().filter(|_| self.is_current()) {
                 Some(known) => (**known).clone(),
                 None => Variants {
-                    salt: self.cache.shared.store.next_object_id(),
+                    salt: store::new_object_id(),
                     specs: Vec::new(),
                     known: Vec::new(),
                 },
@@ -250,9 +251,9 @@ impl Filler {
 
     /// Writes the list of variants to disk, and removes the variants that no longer fit.
     pub(super) async fn store_marker(&mut self) -> Result<(), store::AppendError> {
-        let store = &self.cache.shared.store;
+        let store = self.cache.shared.store.target(self.primary, 0);
         if let Some(meta) = Meta::encode_variants(&self.newest_variants()) {
-            let (marker, empty) = (store.next_object_id(), store::Body::Inline(Bytes::new()));
+            let (marker, empty) = (store::new_object_id(), store::Body::Inline(Bytes::new()));
             store
                 .append_object(self.primary, marker, IN_DIGEST, meta, empty)
                 .await?;

@@ -5,7 +5,8 @@
 //!
 //! 1. Pure rules: access to [`headers`]; the [`key`] of a request and its variants ([`vary`]); what may be stored and
 //!    reused ([`policy`]).
-//! 2. [`store`] is the disk tier, which holds records and knows nothing about HTTP. [`usage`] has types for statistics.
+//! 2. [`store`] is the disk tier, which holds records and knows nothing about HTTP; [`disks`] has one for each
+//!    disk. [`usage`] has types for statistics.
 //! 3. An [`entry`] is a cached response.
 //! 4. The [`memory`] tier holds entries, and pieces of large bodies.
 //! 5. [`tiers`] is the state of the cache: both tiers, and the fills in progress.
@@ -21,6 +22,7 @@ pub mod key;
 pub mod policy;
 pub mod vary;
 
+pub mod disks;
 pub mod store;
 
 pub mod entry;

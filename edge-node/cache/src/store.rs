@@ -68,7 +68,7 @@ pub use self::shared::Body;
 use self::{
     buffers::Buffers,
     directory::{index_dir, lock_directory, prune_aside, warn_if_too_large},
-    pool::{Pool, PoolClosed},
+    pool::PoolClosed,
     recovery::recover,
     segment::{Entry, Kind, RECORD_BYTES_MAX, Record, Segment, record_len},
     shared::{Counters, StoreState},
@@ -78,6 +78,7 @@ use self::{
 pub use self::{
     checksums::crc,
     directory::{DISK_BYTES_MIN, INDEX, OpenError, SEGMENTS},
+    pool::Pool,
     shared::{AppendError, OnEvicted, PieceRef, StoreStats},
 };
 
@@ -127,6 +128,7 @@ pub struct StoreConfig {
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<StoreState>,
+    configured_bytes: u64,
     queue: mpsc::SyncSender<Job>,
     /// The writer thread, which processes the write queue.
     writer: Thread,
@@ -190,6 +192,24 @@ impl Store {
         self.shared.counters.limit_bytes.load(Relaxed)
     }
 
+    /// Returns the configured size.
+    pub(super) fn configured_bytes(&self) -> u64 {
+        self.configured_bytes
+    }
+
+    /// Returns the maximum size of a body. A larger one would evict itself and everything else while it is written.
+    pub(super) fn object_bytes_max(&self) -> u64 {
+        self.limit_bytes().max(DISK_BYTES_MIN) / 4 * 3
+    }
+
+    /// Checks whether the disk is mounted, and neither stalled nor failing.
+    pub(super) fn is_usable(&self) -> bool {
+        let counters = &self.shared.counters;
+        !counters.is_absent.load(Relaxed)
+            && !counters.is_failing.load(Relaxed)
+            && !self.shared.progress.is_stalled()
+    }
+
     /// Opens the store in `config.dir`, or creates it, and fills the table from disk. Blocks, for as long as the index
     /// takes to read (seconds for millions of objects) or, without an index, the segments.
     ///
@@ -243,6 +263,7 @@ impl Store {
         );
         Ok(Self {
             shared,
+            configured_bytes: disk_bytes_max,
             queue,
             writer: writer.start(jobs).map_err(no_thread)?,
             queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
@@ -296,7 +317,7 @@ impl Store {
 
     /// Returns the keys of all objects with [`IN_DIGEST`] set.
     pub fn digest_keys(&self) -> Vec<Key> {
-        self.shared.table.keys_with(IN_DIGEST)
+        self.shared.table.keys(|_, slot| slot.flags & IN_DIGEST != 0)
     }
 
     /// Reads an object: its metadata, and its body if that is inline. `decode` runs on the reading thread; it is the
@@ -397,6 +418,11 @@ impl Store {
             .collect()
     }
 
+    /// Checks whether a piece is from this store.
+    pub(super) fn owns(&self, piece: &PieceRef) -> bool {
+        piece.segment.dir().and_then(Path::parent) == Some(self.dir())
+    }
+
     /// Reads a piece and verifies it against its BLAKE3 hash, on a reading thread.
     ///
     /// # Errors
@@ -444,15 +470,12 @@ impl Store {
             ReadError::Io(e) if e.kind() == io::ErrorKind::UnexpectedEof => ReadError::Corrupt,
             other => other,
         });
-        if matches!(read, Err(ReadError::Corrupt)) {
-            counters.checksum_failures.fetch_add(1, Relaxed);
+        match read {
+            Err(ReadError::Corrupt) => drop(counters.checksum_failures.fetch_add(1, Relaxed)),
+            Err(ReadError::Io(_)) => counters.is_failing.store(true, Relaxed),
+            _ => {}
         }
         read
-    }
-
-    /// Returns an ID for a new object: random, so that it is also unique across restarts.
-    pub fn next_object_id(&self) -> u64 {
-        rand::random()
     }
 
     /// Stores piece `index` of `object`, which the object's own record must follow; otherwise call
@@ -560,7 +583,7 @@ impl Store {
     pub fn remove(
         &self,
         key: Key,
-    ) -> impl Future<Output = Result<(), AppendError>> + Send + 'static {
+    ) -> impl Future<Output = Result<(), AppendError>> + Send + use<> {
         self.shared.table.remove(key);
         let store = self.clone();
         async move {
@@ -569,6 +592,19 @@ impl Store {
             store
                 .append(entry, none.clone(), none, AfterWrite::Removed)
                 .await
+        }
+    }
+
+    /// Makes the object under `key` invisible until the next start.
+    pub(super) fn forget(&self, key: Key) {
+        self.shared.table.remove(key);
+    }
+
+    /// Makes both stores [forget](Self::forget) the keys that they have in common.
+    pub(super) fn forget_common(&self, other: &Self) {
+        for key in self.shared.table.keys(|key, _| other.contains(key)) {
+            self.forget(key);
+            other.forget(key);
         }
     }
 
@@ -586,6 +622,11 @@ impl Store {
         {
             let _ = closed.await;
         }
+    }
+
+    /// [Closes](Self::close) the store, but does not wait for a stalled disk.
+    pub(super) async fn close_unless_stalled(&self) {
+        self.shared.progress.wait(self.close()).await;
     }
 
     /// Returns the store's statistics.
@@ -637,6 +678,11 @@ impl Store {
         self.writer.unpark();
         Ok(receiver)
     }
+}
+
+/// Returns an ID for a new object: random, so that it is also unique across disks and restarts.
+pub fn new_object_id() -> u64 {
+    rand::random()
 }
 
 /// Decodes the object in `record`, if the record belongs to `key`.

@@ -1,6 +1,7 @@
 //! Tests of the cache as a whole, by subject.
 
 mod admission;
+mod disks;
 mod fills;
 mod from_disk;
 mod pieces;

@@ -55,10 +55,11 @@ use self::{
     stalls::StallDetector,
 };
 use super::{
+    disks::Disks,
     entry::{Body, Entry},
     locked,
     memory::{Item, Memory, RecentKeys},
-    store::{DISK_BYTES_MIN, Store, StoreStats},
+    store::{Pool, StoreStats},
 };
 use crate::{TierUsage, entry::growing::GrowingBody};
 
@@ -86,7 +87,7 @@ pub struct Cache {
 /// The state behind the handle.
 pub(super) struct CacheState {
     pub(super) memory: Memory,
-    pub(super) store: Store,
+    pub(super) store: Disks,
     pub(super) fills: Mutex<KeyMap<Arc<Fill>>>,
     pub(super) hit_for_pass: Mutex<HitForPass>,
     cacheable: RecentKeys,
@@ -106,15 +107,16 @@ impl Cache {
     /// evictions to it.
     pub fn new(
         memory: Memory,
-        store: Store,
+        store: impl Into<Disks>,
         holdings: Arc<Mutex<Holdings>>,
         object_bytes_max: u64,
         timeouts: &Timeouts,
     ) -> Self {
+        let store = store.into();
         Self {
             shared: Arc::new(CacheState {
                 memory,
-                changes: Changes::open(store.dir()),
+                changes: Changes::open(store.data_dir().dir()),
                 digest: Digest::new(holdings, store.digest_keys()),
                 distrust: Distrust::default(),
                 store,
@@ -280,8 +282,13 @@ impl Cache {
     }
 
     /// Returns the disk tier.
-    pub fn store(&self) -> &Store {
+    pub fn store(&self) -> &Disks {
         &self.shared.store
+    }
+
+    /// Returns a pool of threads for work that blocks.
+    pub fn pool(&self) -> &Pool {
+        self.shared.store.data_dir().pool()
     }
 
     /// Returns this node's digest.
@@ -310,10 +317,9 @@ impl Cache {
         self.shared.held_back.load(Ordering::Relaxed)
     }
 
-    /// Returns the maximum size of a stored body. On a disk with less space than configured, a larger one would evict
-    /// itself while it is written.
+    /// Returns the maximum size of a stored body.
     pub fn object_bytes_max(&self) -> u64 {
-        let fits = self.shared.store.limit_bytes().max(DISK_BYTES_MIN) / 4 * 3;
+        let fits = self.shared.store.object_bytes_max();
         self.shared.object_bytes_max.min(fits)
     }
 
@@ -338,7 +344,7 @@ impl Cache {
             return hash(&bytes);
         }
         let hashed = bytes.clone();
-        let hashing = self.shared.store.pool().run(move || hash(&hashed));
+        let hashing = self.pool().run(move || hash(&hashed));
         if let Ok(Ok(done)) = timeout(HASH_WAIT_MAX, hashing).await {
             return done;
         }

@@ -334,7 +334,7 @@ impl Auditor {
             .await?;
         let author = entry.head.author.as_deref().cloned();
         // Building the manifest of a small object hashes its body, so run it on the store's thread pool.
-        let hashed = cache.store().pool().run(move || entry.manifest()).await;
+        let hashed = cache.pool().run(move || entry.manifest()).await;
         let manifest = hashed.ok()??;
         Some(SignedManifest { manifest, author })
     }

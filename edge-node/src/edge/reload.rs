@@ -204,6 +204,7 @@ mod tests {
         "cache.object_max",
         "cache.disk_threads",
         "cache.purge_scopes",
+        "cache.volume",
         "limits.connections",
         "limits.fills",
         "limits.head",

@@ -1,12 +1,16 @@
 //! Construction of a node's parts from its configuration and data directory.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    path::Path,
+    sync::{Arc, Mutex},
+};
 
 use arc_swap::ArcSwap;
 use cache::{
     Cache,
+    disks::Disks,
     memory::Memory,
-    store::{OnEvicted, Store, StoreConfig},
+    store::{OnEvicted, StoreConfig},
 };
 use cluster::{
     crypto::identity::NodeKey,
@@ -20,6 +24,7 @@ use cluster::{
     timeouts::Timeouts,
 };
 use runtime::{clock::Clock, process::directory::LockedDir};
+use settings::quantity::Bytes;
 use state::{
     metrics::Metrics,
     purges::{Checks, Purges},
@@ -54,20 +59,20 @@ pub(super) async fn cache(
             held.remove(*key);
         });
     });
-    let store = StoreConfig {
-        dir: config.data_dir.clone(),
-        disk_bytes_max: config.cache.disk.0,
+    let store = |dir: &Path, size: Bytes| StoreConfig {
+        dir: dir.to_owned(),
+        disk_bytes_max: size.0,
         read_threads: config.cache.disk_threads,
     };
-    let store = spawn_blocking(move || Store::open(&store, on_evicted)).await??;
-    let memory = Memory::new(config.cache.memory.0);
-    // A body near the size of the disk would evict itself and everything else while it is written.
-    let object_bytes_max = config.cache.object_max.0.min(config.cache.disk.0 / 4 * 3);
+    let data_dir = store(&config.data_dir, config.cache.disk);
+    let volumes = config.cache.volume.iter();
+    let volumes: Vec<_> = volumes.map(|one| store(&one.dir, one.size)).collect();
+    let disks = spawn_blocking(move || Disks::open(&data_dir, &volumes, &on_evicted)).await??;
     Ok(Cache::new(
-        memory,
-        store,
+        Memory::new(config.cache.memory.0),
+        disks,
         holdings,
-        object_bytes_max,
+        config.cache.object_max.0,
         timeouts,
     ))
 }
@@ -203,7 +208,7 @@ pub(super) fn node_info(
             false => Phase::Starting,
         },
         sites_version: sites.load().version(),
-        capacity_bytes: config.cache.disk.0,
+        capacity_bytes: config.cache.disk_bytes(),
         digest: Some(cache.digest().version()),
         purged: purges.applied(),
         ..NodeInfo::new(config.id.clone(), Role::Edge)

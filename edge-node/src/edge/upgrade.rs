@@ -97,7 +97,7 @@ async fn serve_until_done(
         let config = live.borrow().config();
         let build = || Edge::build(Config::clone(&config), environment());
         let log = |error: &StartError| warn!(%error, "cannot resume service yet");
-        edge = lifecycle::rebuild(&sockets, RESUME_TRIES, log, build).await?;
+        edge = Box::pin(lifecycle::rebuild(&sockets, RESUME_TRIES, log, build)).await?;
         live.send_replace(edge.live());
     }
     while retired.join_next().await.is_some() {}

@@ -38,7 +38,7 @@ pub(crate) struct DataDirRestorer {
 impl DataDirRestorer {
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
-        let mut renewals = self.cache.store().recreations();
+        let mut renewals = self.cache.store().data_dir().recreations();
         while renewals.changed().await.is_ok() {
             let mut logged = String::new();
             while let Err(error) = self.write().await {

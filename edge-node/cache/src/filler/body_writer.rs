@@ -21,8 +21,8 @@ use crate::{
         meta::Meta,
     },
     memory::Item,
-    store::IN_DIGEST,
-    tiers::{CacheState, fill::Outcome},
+    store::{IN_DIGEST, Store, new_object_id},
+    tiers::fill::Outcome,
 };
 
 /// Maximum bytes that are checked against a digest inline; more go to a blocking thread.
@@ -35,6 +35,8 @@ pub struct BodyWriter {
     entry: Arc<Entry>,
     growing: Arc<GrowingBody>,
     hashes: Vec<PieceHash>,
+    /// The disk that has the pieces, once there are any.
+    disk: Option<Store>,
     unwritten: Arc<Semaphore>,
     storing: bool,
     /// Set once the last piece is closed; holds the body if that is its only piece.
@@ -53,7 +55,7 @@ impl Filler {
     /// variant's key.
     pub fn share(mut self, head: Head, from: Provenance) -> BodyWriter {
         let growing = GrowingBody::new(self.body_reach);
-        let object = self.cache.shared.store.next_object_id();
+        let object = new_object_id();
         let key = self.storage_key(&head);
         let body = Body::Growing(growing.clone());
         let entry = Arc::new(Entry::new(key, object, head, body, from));
@@ -71,6 +73,7 @@ impl Filler {
             entry,
             growing,
             hashes: Vec::new(),
+            disk: None,
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_PIECES_MAX)),
             storing: true,
             closed: None,
@@ -223,8 +226,9 @@ impl BodyWriter {
         if self.check.is_some() {
             self.add_to_check(vec![bytes.clone()]).await;
         }
-        let cache = self.filler.cache.clone();
-        if self.storing && self.growing.length() > cache.object_bytes_max() {
+        let (cache, store) = (self.filler.cache.clone(), self.disk());
+        let bytes_max = cache.object_bytes_max().min(store.object_bytes_max());
+        if self.storing && self.growing.length() > bytes_max {
             self.stop_storing();
         }
         if !self.storing {
@@ -233,7 +237,7 @@ impl BodyWriter {
                 false => Err(BodyError::Abandoned),
             };
         }
-        let (store, growing) = (cache.shared.store.clone(), self.growing.clone());
+        let growing = self.growing.clone();
         // A failed write closes this semaphore, and so does a stalled disk.
         let slot = self.unwritten.clone().acquire_owned();
         let slot = store.wait_for_readers(slot).await;
@@ -258,6 +262,17 @@ impl BodyWriter {
             }
         });
         Ok(())
+    }
+
+    /// Returns the disk for the body. It is chosen once, so that all pieces are on one.
+    fn disk(&mut self) -> Store {
+        let (disks, entry) = (&self.filler.cache.shared.store, &self.entry);
+        let choose = || {
+            disks
+                .target(entry.key, entry.head.length.unwrap_or(0))
+                .clone()
+        };
+        self.disk.get_or_insert_with(choose).clone()
     }
 
     fn stop_storing(&mut self) {
@@ -369,7 +384,7 @@ impl BodyWriter {
     /// Writes `entry`, which is a variant, large or in pieces, to disk, and waits for that.
     async fn store(&mut self, entry: Arc<Entry>, meta: Bytes) {
         let cache = self.filler.cache.clone();
-        let CacheState { memory, store, .. } = &*cache.shared;
+        let (memory, store) = (&cache.shared.memory, self.disk());
         let (key, primary) = (entry.key, self.filler.primary);
         let is_part = entry.head.part.is_some();
         let is_whole = matches!(entry.body, Body::Whole(_));

@@ -11,8 +11,8 @@ use super::Filler;
 use crate::{
     entry::{Body, Entry, Head, Provenance, meta::SmallObject},
     memory::Item,
-    store::{self, IN_DIGEST, QueueSlot},
-    tiers::{CacheState, fill::Outcome},
+    store::{self, IN_DIGEST, QueueSlot, Store},
+    tiers::fill::Outcome,
     vary::{self, Vary},
 };
 
@@ -81,7 +81,7 @@ impl Filler {
             true => None,
             false => {
                 let bytes = meta.len() + body.len();
-                let Some(slot) = self.cache.shared.store.try_reserve(bytes) else {
+                let Some(slot) = self.disk(entry.key).try_reserve(bytes) else {
                     return Some(Box::pin(self.store_small(entry, Some(meta), body)));
                 };
                 Some(slot)
@@ -96,7 +96,7 @@ impl Filler {
     }
 
     fn entry_of(&self, head: Head, body: Bytes, from: Provenance) -> Entry {
-        let object = self.cache.shared.store.next_object_id();
+        let object = store::new_object_id();
         Entry::new(self.primary, object, head, Body::Whole(body), from)
     }
 
@@ -120,17 +120,19 @@ impl Filler {
     ) -> RemainingWork {
         let slot = match self.holds_back(&entry) {
             true => None,
-            false => {
-                let store = &self.cache.shared.store;
-                store.reserve(meta.len() + bytes.len()).await
-            }
+            false => self.disk(entry.key).reserve(meta.len() + bytes.len()).await,
         };
         self.store_with_slot(&entry, slot, meta, bytes)
     }
 
+    /// Returns the disk for a small object.
+    fn disk(&self, key: Key) -> &Store {
+        self.cache.shared.store.target(key, 0)
+    }
+
     /// Decides whether an entry is held back from disk until its second request, and marks it if so.
     fn holds_back(&self, entry: &Entry) -> bool {
-        let store = &self.cache.shared.store;
+        let store = self.disk(entry.key);
         let holds = entry.head.part.is_none() && store.holds_back() && !store.contains(entry.key);
         if holds {
             entry.held_back.store(true, Ordering::Relaxed);
@@ -146,9 +148,7 @@ impl Filler {
         meta: Bytes,
         bytes: Bytes,
     ) -> RemainingWork {
-        let CacheState {
-            store, held_back, ..
-        } = &*self.cache.shared;
+        let (store, held_back) = (self.disk(entry.key), &self.cache.shared.held_back);
         let (key, object) = (entry.key, entry.object);
         let is_part = entry.head.part.is_some();
         let is_kept = self.insert_if_current(key, Item::Entry(entry.clone()));
@@ -189,7 +189,7 @@ impl Filler {
             RemainingWork::Done => {}
             RemainingWork::Invalid(key) => self.cache.forget(key).await,
             RemainingWork::Replace(entry, flags, meta, bytes) => {
-                let store = &self.cache.shared.store;
+                let store = self.disk(entry.key);
                 let (key, object) = (entry.key, entry.object);
                 let body = store::Body::Inline(bytes);
                 if let Err(error) = store.append_object(key, object, flags, meta, body).await {

@@ -291,6 +291,11 @@ impl Segment {
         segments.collect()
     }
 
+    /// Returns the directory of the file.
+    pub(super) fn dir(&self) -> Option<&Path> {
+        self.path.parent()
+    }
+
     /// Closes the file.
     pub(super) fn close(&self) {
         *locked(&self.file) = None;

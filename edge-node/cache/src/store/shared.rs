@@ -107,6 +107,8 @@ impl StoreState {
 pub(super) struct Counters {
     pub(super) limit_bytes: AtomicU64,
     pub(super) is_absent: AtomicBool,
+    /// Whether a read or a write has failed, and no test write has succeeded since.
+    pub(super) is_failing: AtomicBool,
     pub(super) segment_bytes: AtomicU64,
     pub(super) index_bytes: AtomicU64,
     pub(super) aside_bytes: AtomicU64,
@@ -161,6 +163,26 @@ pub struct StoreStats {
     pub read_bytes_total: u64,
     /// Read-aheads after a small object that was not in the page cache.
     pub read_aheads_total: u64,
+}
+
+impl StoreStats {
+    /// Adds the amounts of another disk.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.disk_bytes += other.disk_bytes;
+        self.index_bytes += other.index_bytes;
+        self.objects += other.objects;
+        self.segments += other.segments;
+        self.evicted_objects_total += other.evicted_objects_total;
+        self.reinserted_total += other.reinserted_total;
+        self.rebuilds_total += other.rebuilds_total;
+        self.lost_segments_total += other.lost_segments_total;
+        self.checksum_failures_total += other.checksum_failures_total;
+        self.write_errors_total += other.write_errors_total;
+        self.lost_background_writes_total += other.lost_background_writes_total;
+        self.appended_bytes_total += other.appended_bytes_total;
+        self.read_bytes_total += other.read_bytes_total;
+        self.read_aheads_total += other.read_aheads_total;
+    }
 }
 
 /// The body of an object.

@@ -374,12 +374,14 @@ impl ObjectTable {
         self.shards.iter().map(|shard| locked(shard).len()).sum()
     }
 
-    /// The keys of objects with all of `bits` in their flags.
-    pub(super) fn keys_with(&self, bits: u8) -> Vec<Key> {
+    /// Returns the keys of the objects that match.
+    pub(super) fn keys(&self, matches: impl Fn(Key, &Slot) -> bool) -> Vec<Key> {
         let mut keys = Vec::new();
         for shard in &self.shards {
             let shard = locked(shard);
-            let with = shard.iter().filter(|(_, slot)| slot.flags & bits == bits);
+            let with = shard
+                .iter()
+                .filter(|(key, slot)| matches(key_of(**key), slot));
             keys.extend(with.map(|(key, _)| key_of(*key)));
         }
         keys

@@ -73,7 +73,7 @@ fn pause() {
 async fn put(store: &Store, n: u64, seed: u64, len: usize) -> Result<(), AppendError> {
     let body = bytes_of(seed, len);
     let meta = Bytes::copy_from_slice(blake3::hash(&body).as_bytes());
-    let id = store.next_object_id();
+    let id = new_object_id();
     store
         .append_object(key(n), id, IN_DIGEST, meta, Body::Inline(body))
         .await
@@ -87,7 +87,7 @@ async fn put_large(
     count: u32,
     len: usize,
 ) -> Result<(), AppendError> {
-    let id = store.next_object_id();
+    let id = new_object_id();
     let mut meta = Vec::new();
     for index in 0..count {
         let body = bytes_of(seed + u64::from(index), len);

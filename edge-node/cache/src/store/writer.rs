@@ -252,6 +252,7 @@ impl Writer {
                 if self.ensure_directory().is_ok() {
                     self.index.write_all(true);
                     self.drop_lost_segments();
+                    self.check_recovery();
                 }
                 self.free_space();
                 self.lingering.limit(self.budget.limit());
@@ -481,6 +482,9 @@ impl Writer {
 
     fn report_error(&mut self, error: &Arc<io::Error>) {
         self.shared.counters.write_errors.fetch_add(1, Relaxed);
+        if let AppendError::Io(_) = error.into() {
+            self.shared.counters.is_failing.store(true, Relaxed);
+        }
         if self
             .error_logged_at
             .is_none_or(|at| at.elapsed() >= ERROR_LOG_INTERVAL)

@@ -23,11 +23,13 @@ async fn under_pressure(dir: &Path) -> Cache {
     for n in 0..64 {
         let store = cache.store();
         let body = store::Body::Inline(body.clone());
-        let (key, id) = (Key::of(&[b"churn", &[n]]), store.next_object_id());
-        let append = store.append_object(key, id, 0, Bytes::new(), body);
+        let (key, id) = (Key::of(&[b"churn", &[n]]), store::new_object_id());
+        let append = store
+            .data_dir()
+            .append_object(key, id, 0, Bytes::new(), body);
         append.await.unwrap();
     }
-    assert!(cache.store().holds_back());
+    assert!(cache.store().data_dir().holds_back());
     cache
 }
 

@@ -50,7 +50,10 @@ async fn on_disk_only(dir: &Path) -> (Cache, Vec<u8>) {
     tokio::time::timeout(deadline, written).await.unwrap();
     cache.shared.memory.remove(KEY);
     fill_memory(&cache);
-    let read = cache.store().read_object_nonblocking(KEY, |_| true);
+    let read = cache
+        .store()
+        .data_dir()
+        .read_object_nonblocking(KEY, |_| true);
     assert!(
         read.is_some(),
         "the file system does not support RWF_NOWAIT"
@@ -132,11 +135,11 @@ async fn a_hit_counts_once_on_disk() {
     cache.store().close().await;
     drop(cache);
     let cache = open(dir.path(), 1 << 30);
-    assert_eq!(cache.store().hits(KEY), Some(0));
+    assert_eq!(cache.store().data_dir().hits(KEY), Some(0));
     fresh(&cache).await;
-    assert_eq!(cache.store().hits(KEY), Some(1));
+    assert_eq!(cache.store().data_dir().hits(KEY), Some(1));
     assert!(hot(&cache).is_some());
-    assert_eq!(cache.store().hits(KEY), Some(2));
+    assert_eq!(cache.store().data_dir().hits(KEY), Some(2));
 }
 
 /// A head in memory is served only with its own body, even if another object has taken its key on disk.
@@ -151,9 +154,9 @@ async fn a_disk_backed_body_is_not_taken_for_that_of_another_object() {
         .unwrap();
     assert!(matches!(entry.body, Body::DiskBacked(_)));
     let store = cache.store();
-    let other = store.next_object_id();
+    let other = store::new_object_id();
     let (meta, body) = (Bytes::new(), store::Body::Inline(Bytes::from_static(b"x")));
-    let append = store.append_object(KEY, other, 0, meta, body);
+    let append = store.data_dir().append_object(KEY, other, 0, meta, body);
     append.await.unwrap();
     assert!(cache.body(&entry).is_none());
 }

@@ -44,7 +44,7 @@ async fn large_body_reaches_its_readers_while_the_disk_is_stalled() {
         writing.commit().await;
         assert!(reading.await.unwrap().unwrap() == body);
     };
-    let stall = cache.store().stall();
+    let stall = cache.store().data_dir().stall();
     for _ in 0..2 {
         fetch().await;
         assert!(!cache.store().contains(KEY));
@@ -62,7 +62,7 @@ async fn large_body_reaches_its_readers_while_the_disk_is_stalled() {
 async fn removal_does_not_wait_for_a_stalled_disk() {
     let dir = tempfile::tempdir().unwrap();
     let cache = cache_with(dir.path(), 16 << 20, b"old").await;
-    let stall = cache.store().stall();
+    let stall = cache.store().data_dir().stall();
     let removed = tokio::time::timeout(Duration::from_secs(2), cache.forget(KEY));
     removed.await.unwrap();
     assert!(matches!(
@@ -82,7 +82,7 @@ async fn a_removal_blocks_when_the_background_removal_limit_is_reached() {
     let cache = cache_with(dir.path(), 16 << 20, b"old").await;
     let all = u32::try_from(BACKGROUND_REMOVALS_MAX).unwrap();
     let others = cache.shared.removal_slots.acquire_many(all).await.unwrap();
-    let stall = cache.store().stall();
+    let stall = cache.store().data_dir().stall();
     let removed = tokio::time::timeout(Duration::from_secs(1), cache.forget(KEY));
     assert!(removed.await.is_err());
     drop((stall, others));

@@ -248,8 +248,8 @@ impl Cache {
         };
         let cache = self.clone();
         runtime.spawn(async move {
-            let (pool, store) = (cache.store().pool(), cache.store().clone());
-            let Ok(keys) = pool.run(move || store.digest_keys()).await else {
+            let (pool, own) = (cache.pool(), cache.clone());
+            let Ok(keys) = pool.run(move || own.store().digest_keys()).await else {
                 return;
             };
             for keys in keys.chunks(KEYS_PER_JOB) {

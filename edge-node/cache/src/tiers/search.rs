@@ -60,10 +60,8 @@ impl Cache {
             Body::DiskBacked(disk_backed) => disk_backed,
             Body::Pieces { .. } | Body::Growing(_) => return None,
         };
-        let stored = self
-            .shared
-            .store
-            .read_object_nonblocking(entry.key, is_intact)?;
+        let disk = self.shared.store.holder(entry.key);
+        let stored = disk.read_object_nonblocking(entry.key, is_intact)?;
         let bytes = match stored.body {
             store::Body::Inline(bytes) if stored.object == entry.object => bytes,
             _ => return None,
@@ -146,12 +144,18 @@ impl Cache {
     /// Returns the item under `key`. Does not block, count a use, or load the item into the memory tier.
     pub(super) fn peek(&self, key: Key) -> Option<Item> {
         let CacheState { memory, store, .. } = &*self.shared;
-        let read = || item_of(key, store.read_object_nonblocking(key, is_intact)?);
+        let read = || {
+            item_of(
+                key,
+                store.holder(key).read_object_nonblocking(key, is_intact)?,
+            )
+        };
         memory.peek(key).or_else(read)
     }
 
     fn read_nonblocking(&self, key: Key) -> Option<Item> {
-        let stored = self.shared.store.read_object_nonblocking(key, is_intact)?;
+        let disk = self.shared.store.holder(key);
+        let stored = disk.read_object_nonblocking(key, is_intact)?;
         let item = item_of(key, stored)?;
         self.promote(key, item.clone(), false);
         Some(item)
@@ -219,7 +223,7 @@ impl Cache {
             return Some(item);
         }
         let prove = move |stored| is_intact(&stored).then(|| item_of(key, stored))?;
-        let item = match store.read_object(key, prove).await {
+        let item = match store.holder(key).read_object(key, prove).await {
             Ok(item) => item?,
             Err(error) => {
                 warn!(%key, %error, "cannot read object from disk; dropping it");
@@ -256,6 +260,7 @@ impl Cache {
             let CacheState { memory, store, .. } = &*cache.shared;
             let (key, body) = (entry.key, store::Body::Inline(bytes.clone()));
             let written = store
+                .target(key, 0)
                 .append_object(key, entry.object, IN_DIGEST, meta, body)
                 .await;
             // An entry that was invalidated or replaced while it was written must not come back. (If memory has evicted

@@ -92,7 +92,7 @@ impl Cache {
         // Check only that the read finishes in time; the cache lookup decides whether the object is usable.
         is_here
             || self
-                .read_with_timeout(store.read_object(key, Some))
+                .read_with_timeout(store.holder(key).read_object(key, Some))
                 .await
                 .is_some()
     }

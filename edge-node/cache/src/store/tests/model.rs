@@ -83,7 +83,7 @@ async fn behaves_like_a_map(ops: Vec<Op>) {
             }
             Op::Touch(n) => store.touch(key(n)),
             Op::AbandonFill => {
-                let id = store.next_object_id();
+                let id = new_object_id();
                 for index in 0..3 {
                     let body = bytes_of(seed, 100_000);
                     store.append_piece(id, index, body).await.unwrap();

@@ -71,7 +71,7 @@ async fn cold_read_of_a_small_object_triggers_read_ahead() {
 async fn updating_metadata_keeps_the_pieces() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), 64 * MIB);
-    let id = store.next_object_id();
+    let id = new_object_id();
     let piece = store.append_piece(id, 0, bytes_of(1, 100)).await.unwrap();
     for meta in ["first", "second"] {
         store
@@ -93,7 +93,7 @@ async fn updating_metadata_keeps_the_pieces() {
 async fn failed_appends_report_their_reason() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), 64 * MIB);
-    let id = store.next_object_id();
+    let id = new_object_id();
     let torn = |count| store.append_object(key(1), id, 0, Bytes::new(), Body::Pieces(count));
     assert!(matches!(torn(1).await, Err(AppendError::Torn)));
     assert!(matches!(torn(0).await, Err(AppendError::Torn)));

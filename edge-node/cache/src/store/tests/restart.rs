@@ -6,7 +6,7 @@ use super::*;
 async fn the_cache_is_warm_after_a_close_a_drop_or_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), 64 * MIB);
-    let headless = store.next_object_id();
+    let headless = new_object_id();
     for round in 0..4 {
         for n in 0..200 {
             put(&store, n, n + round, 2000).await.unwrap();

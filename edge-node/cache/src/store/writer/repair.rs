@@ -48,6 +48,20 @@ impl Writer {
         }
     }
 
+    /// Ends the failure of a disk if it can be written again.
+    pub(super) fn check_recovery(&self) {
+        let is_failing = &self.shared.counters.is_failing;
+        let test = || {
+            let path = self.shared.dir.join("write-test");
+            fs::write(&path, b"test")?;
+            fs::File::open(&path)?.sync_all()?;
+            fs::remove_file(&path)
+        };
+        if is_failing.load(Relaxed) && test().is_ok() {
+            is_failing.store(false, Relaxed);
+        }
+    }
+
     /// Initializes a directory that was just recreated.
     fn init_directory(&mut self) {
         let dir = self.shared.dir.display();
@@ -57,9 +71,8 @@ impl Writer {
         }
         self.index.recreate();
         // Segments that were not open are unreadable now. They are the oldest.
-        let is_lost = |sealed: &mut SealedSegment| {
-            !sealed.segment.is_open() && !sealed.segment.is_in_place()
-        };
+        let is_lost =
+            |sealed: &mut SealedSegment| !sealed.segment.is_open() && !sealed.segment.is_in_place();
         let lost: Vec<_> = iter::from_fn(|| self.sealed.pop_front_if(is_lost)).collect();
         self.evict(&lost);
         let counters = &self.shared.counters;

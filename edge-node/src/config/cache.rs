@@ -1,0 +1,99 @@
+//! The `[cache]` section.
+
+use std::{
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+};
+
+use runtime::process::directory::to_absolute;
+use serde::{Deserialize, Serialize};
+use settings::{BadConfig, check_size_unit, quantity::Bytes, require, require_range};
+
+/// Minimum size of the cache on a disk: enough for a few segments.
+pub const DISK_BYTES_MIN: u64 = 32 << 20;
+/// Range of `cache.purge_scopes`: the largest value takes some GiB of memory.
+pub const PURGE_SCOPES: RangeInclusive<usize> = 1_000..=50_000_000;
+/// Maximum number of volumes. Each lookup checks them all.
+const VOLUMES_MAX: usize = 64;
+
+/// `[cache]`
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct CacheSection {
+    /// Memory for hot objects.
+    pub memory: Bytes,
+    /// Disk space for objects in the data directory, index included.
+    pub disk: Bytes,
+    /// Largest body that is stored.
+    pub object_max: Bytes,
+    /// Threads that read from each disk.
+    pub disk_threads: usize,
+    /// Number of purged URLs, tags and prefixes to remember, at about 64 bytes of memory each. Beyond that, the site
+    /// with the most loses its oldest ones, and refetches objects cached before those purges.
+    pub purge_scopes: usize,
+    /// Whether a client's `Cache-Control: no-cache` or `max-age` makes this cache contact the origin.
+    pub honour_client_reload: bool,
+    /// Further disks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volume: Vec<VolumeSection>,
+}
+
+/// `[[cache.volume]]`
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeSection {
+    /// A directory on the disk.
+    pub dir: PathBuf,
+    /// Disk space for objects, index included.
+    pub size: Bytes,
+}
+
+impl Default for CacheSection {
+    fn default() -> Self {
+        Self {
+            memory: Bytes(256 << 20),
+            disk: Bytes(10 << 30),
+            object_max: Bytes(20 << 30),
+            disk_threads: 8,
+            purge_scopes: 1_000_000,
+            honour_client_reload: true,
+            volume: Vec::new(),
+        }
+    }
+}
+
+impl CacheSection {
+    pub(super) fn check(&self, data_dir: &Path) -> Result<(), BadConfig> {
+        check_disk_size("cache.disk", self.disk)?;
+        let is_some = self.object_max.0 > 0;
+        require(is_some, "cache.object_max", "0B would store nothing")?;
+        check_size_unit("cache.object_max", self.object_max)?;
+        check_size_unit("cache.memory", self.memory)?;
+        require_range("cache.disk_threads", 1..=256, self.disk_threads)?;
+        require_range("cache.purge_scopes", PURGE_SCOPES, self.purge_scopes)?;
+        let count = self.volume.len();
+        let reason = format!("{count} volumes, at most {VOLUMES_MAX}");
+        require(count <= VOLUMES_MAX, "cache.volume", reason)?;
+        let mut used = vec![to_absolute(data_dir.to_owned())];
+        for VolumeSection { dir, size } in &self.volume {
+            let reason = format!("{dir:?} is not an absolute path");
+            require(dir.is_absolute(), "cache.volume.dir", reason)?;
+            let reason = format!("{dir:?} is already node.data_dir or another volume");
+            require(!used.contains(dir), "cache.volume.dir", reason)?;
+            check_disk_size("cache.volume.size", *size)?;
+            used.push(dir.clone());
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the cache on all disks.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        let sizes = self.volume.iter().map(|volume| volume.size.0);
+        sizes.fold(self.disk.0, u64::saturating_add)
+    }
+}
+
+fn check_disk_size(key: &'static str, size: Bytes) -> Result<(), BadConfig> {
+    let reason = format!("{size} is less than {}", Bytes(DISK_BYTES_MIN));
+    require(size.0 >= DISK_BYTES_MIN, key, reason)
+}
