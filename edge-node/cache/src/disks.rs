@@ -5,14 +5,11 @@
 
 use std::{future::Future, ops::Range, panic::resume_unwind, sync::Arc, thread};
 
-use bytes::Bytes;
 use cluster::object::key::Key;
 use futures_util::future::join_all;
 use tracing::error;
 
-use crate::store::{
-    AppendError, OnEvicted, OpenError, PieceRef, ReadError, Store, StoreConfig, StoreStats,
-};
+use crate::store::{AppendError, OnEvicted, OpenError, PieceRef, Store, StoreConfig, StoreStats};
 
 /// All disks of the cache.
 pub struct Disks {
@@ -81,7 +78,9 @@ impl Disks {
     fn usable(&self) -> impl Iterator<Item = &Store> + Clone {
         let is_alone = self.stores.len() == 1 || !self.stores.iter().any(Store::is_usable);
         let stores = &self.stores[..if is_alone { 1 } else { self.stores.len() }];
-        stores.iter().filter(move |store| is_alone || store.is_usable())
+        stores
+            .iter()
+            .filter(move |store| is_alone || store.is_usable())
     }
 
     /// Returns the disk that has the object under `key`, or any other one in use if none has it.
@@ -137,15 +136,10 @@ impl Disks {
             .find_map(|store| store.pieces(object, numbers.clone()))
     }
 
-    /// Reads and verifies a piece.
-    ///
-    /// # Errors
-    ///
-    /// See [`Store::read_piece`].
-    pub async fn read_piece(&self, piece: &PieceRef, hash: &[u8; 32]) -> Result<Bytes, ReadError> {
+    /// Returns the disk that a piece is on.
+    pub(crate) fn owner(&self, piece: &PieceRef) -> &Store {
         let store = self.stores.iter().find(|store| store.owns(piece));
-        let store = store.unwrap_or_else(|| self.data_dir());
-        store.read_piece(piece, hash).await
+        store.unwrap_or_else(|| self.data_dir())
     }
 
     /// Discards the pieces of an object that will not be committed.

@@ -5,6 +5,8 @@
 //! probation and is promoted by a second use: a scan of a file larger than the tier evicts its own pieces, not hot
 //! objects.
 
+pub mod budget;
+
 use std::{
     sync::{
         Arc,
@@ -17,6 +19,7 @@ use bytes::Bytes;
 use cluster::object::{key::Key, manifest::PIECE_BYTES};
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync};
 
+use self::budget::Budget;
 use super::entry::{Body, Entry};
 use crate::{TierUsage, entry::variants::Variants};
 
@@ -55,6 +58,8 @@ pub struct Memory {
     items: Arc<sync::Cache<TierKey, Value, ByteWeighter, DefaultHashBuilder, Counts>>,
     counts: Counts,
     item_bytes_max: u64,
+    /// The memory besides the tier; at first in proportion to it.
+    pub budget: Budget,
 }
 
 /// The internal key of an item. Object IDs are never reused, so a piece that outlives its object is never found.
@@ -101,6 +106,7 @@ impl Memory {
             items: Arc::new(items),
             counts,
             item_bytes_max: (bytes_max / ITEM_SHARE).min(PIECE_BYTES as u64),
+            budget: Budget::new(bytes_max),
         }
     }
 

@@ -70,7 +70,7 @@ use self::{
     directory::{index_dir, lock_directory, prune_aside, warn_if_too_large},
     pool::PoolClosed,
     recovery::recover,
-    segment::{Entry, Kind, RECORD_BYTES_MAX, Record, Segment, record_len},
+    segment::{Entry, HEADER_BYTES, Kind, RECORD_BYTES_MAX, Record, Segment, record_len},
     shared::{Counters, StoreState},
     table::{PIECES_MAX, Slot, Span},
     writer::{AfterWrite, Job, Reply, Work, Writer},
@@ -317,7 +317,9 @@ impl Store {
 
     /// Returns the keys of all objects with [`IN_DIGEST`] set.
     pub fn digest_keys(&self) -> Vec<Key> {
-        self.shared.table.keys(|_, slot| slot.flags & IN_DIGEST != 0)
+        self.shared
+            .table
+            .keys(|_, slot| slot.flags & IN_DIGEST != 0)
     }
 
     /// Reads an object: its metadata, and its body if that is inline. `decode` runs on the reading thread; it is the
@@ -430,8 +432,7 @@ impl Store {
     /// [`ReadError::Corrupt`] if the hash does not match: the caller should remove the object. [`ReadError::Evicted`]:
     /// a newer copy may exist by now.
     pub async fn read_piece(&self, piece: &PieceRef, hash: &[u8; 32]) -> Result<Bytes, ReadError> {
-        let (span, segment) = (piece.span, piece.segment.id);
-        let (piece, hash) = (piece.clone(), *hash);
+        let (span, piece, hash) = (piece.span, piece.clone(), *hash);
         let read = move || {
             let bytes = piece
                 .segment
@@ -443,8 +444,36 @@ impl Store {
                 && *blake3::hash(&record.body).as_bytes() == hash;
             right.then_some(record.body).ok_or(ReadError::Corrupt)
         };
+        self.read_pinned(span, read).await
+    }
+
+    /// Reads a part of a piece, and verifies it against its [CRC](crc).
+    pub(super) async fn read_part(
+        &self,
+        piece: &PieceRef,
+        part: Range<u32>,
+        checksum: u32,
+    ) -> Result<Bytes, ReadError> {
+        let (segment, mut at) = (Arc::clone(&piece.segment), piece.span.at);
+        at.offset += HEADER_BYTES as u32 + part.start;
+        let span = Span::new(at, part.end - part.start);
+        let read = move || {
+            let bytes = segment.read(span.at.offset, span.len.get())?;
+            (crc(&bytes) == checksum)
+                .then_some(bytes)
+                .ok_or(ReadError::Corrupt)
+        };
+        self.read_pinned(span, read).await
+    }
+
+    /// Runs `read` on a reading thread, for a `span` in a segment that may have been evicted.
+    async fn read_pinned(
+        &self,
+        span: Span,
+        read: impl FnOnce() -> Result<Bytes, ReadError> + Send + 'static,
+    ) -> Result<Bytes, ReadError> {
         let read = self.pool.run(read).await?;
-        if read.is_err() && self.shared.segment(segment).is_none() {
+        if read.is_err() && self.shared.segment(span.at.segment).is_none() {
             return Err(ReadError::Evicted);
         }
         self.counted(read, span)
@@ -580,10 +609,7 @@ impl Store {
     /// # Errors
     ///
     /// The removal could not be written: the object may be back after a restart.
-    pub fn remove(
-        &self,
-        key: Key,
-    ) -> impl Future<Output = Result<(), AppendError>> + Send + use<> {
+    pub fn remove(&self, key: Key) -> impl Future<Output = Result<(), AppendError>> + Send + use<> {
         self.shared.table.remove(key);
         let store = self.clone();
         async move {

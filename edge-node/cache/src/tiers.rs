@@ -58,7 +58,7 @@ use super::{
     disks::Disks,
     entry::{Body, Entry},
     locked,
-    memory::{Item, Memory, RecentKeys},
+    memory::{Item, Memory, RecentKeys, budget::Budget},
     store::{Pool, StoreStats},
 };
 use crate::{TierUsage, entry::growing::GrowingBody};
@@ -294,6 +294,11 @@ impl Cache {
     /// Returns this node's digest.
     pub fn digest(&self) -> &Digest {
         &self.shared.digest
+    }
+
+    /// Returns the memory budget for work in progress.
+    pub fn budget(&self) -> &Budget {
+        &self.shared.memory.budget
     }
 
     /// Returns the usage of the memory tier.

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use runtime::process::directory::to_absolute;
+use runtime::process::{directory::to_absolute, memory};
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, check_size_unit, quantity::Bytes, require, require_range};
 
@@ -13,6 +13,8 @@ use settings::{BadConfig, check_size_unit, quantity::Bytes, require, require_ran
 pub const DISK_BYTES_MIN: u64 = 32 << 20;
 /// Range of `cache.purge_scopes`: the largest value takes some GiB of memory.
 pub const PURGE_SCOPES: RangeInclusive<usize> = 1_000..=50_000_000;
+/// The default of `cache.memory` on a machine with at least four times as much.
+const MEMORY_DEFAULT_MAX: u64 = 256 << 20;
 /// Maximum number of volumes. Each lookup checks them all.
 const VOLUMES_MAX: usize = 64;
 
@@ -51,7 +53,7 @@ pub struct VolumeSection {
 impl Default for CacheSection {
     fn default() -> Self {
         Self {
-            memory: Bytes(256 << 20),
+            memory: Bytes(machine_share().min(MEMORY_DEFAULT_MAX)),
             disk: Bytes(10 << 30),
             object_max: Bytes(20 << 30),
             disk_threads: 8,
@@ -86,11 +88,25 @@ impl CacheSection {
         Ok(())
     }
 
+    /// Returns the size from which the memory for work in progress is derived. It follows the machine, unless the
+    /// operator has made the memory tier small.
+    pub(crate) fn budget_bytes(&self) -> u64 {
+        match self.memory.0 < MEMORY_DEFAULT_MAX {
+            true => self.memory.0,
+            false => machine_share().max(self.memory.0),
+        }
+    }
+
     /// Returns the size of the cache on all disks.
     pub(crate) fn disk_bytes(&self) -> u64 {
         let sizes = self.volume.iter().map(|volume| volume.size.0);
         sizes.fold(self.disk.0, u64::saturating_add)
     }
+}
+
+/// Returns a quarter of the memory of the machine or its cgroup, in whole MiB.
+fn machine_share() -> u64 {
+    memory::total_bytes().map_or(MEMORY_DEFAULT_MAX, |bytes| (bytes / 4) >> 20 << 20)
 }
 
 fn check_disk_size(key: &'static str, size: Bytes) -> Result<(), BadConfig> {

@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use cache::{
     Cache,
     disks::Disks,
-    memory::Memory,
+    memory::{Memory, budget::Budget},
     store::{OnEvicted, StoreConfig},
 };
 use cluster::{
@@ -68,8 +68,10 @@ pub(super) async fn cache(
     let volumes = config.cache.volume.iter();
     let volumes: Vec<_> = volumes.map(|one| store(&one.dir, one.size)).collect();
     let disks = spawn_blocking(move || Disks::open(&data_dir, &volumes, &on_evicted)).await??;
+    let mut memory = Memory::new(config.cache.memory.0);
+    memory.budget = Budget::new(config.cache.budget_bytes());
     Ok(Cache::new(
-        Memory::new(config.cache.memory.0),
+        memory,
         disks,
         holdings,
         config.cache.object_max.0,

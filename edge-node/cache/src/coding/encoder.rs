@@ -11,11 +11,16 @@ use cluster::{
 use flate2::{read::GzDecoder, write::GzEncoder};
 use runtime::worded;
 
+use crate::memory::budget::{Budget, Reservation};
+
 /// Size of brotli's internal buffer.
 const BROTLI_BUFFER_BYTES: usize = 4 << 10;
-/// Bounds of brotli's window size, as a power of two. The window is as large as the object, between the smallest useful
-/// size and the largest that every browser supports.
-const BROTLI_WINDOW_BITS: std::ops::RangeInclusive<u32> = 16..=22;
+/// Smallest window, as a power of two. With a smaller one, the brotli crate allocates a hash table of 32 MiB.
+const WINDOW_BITS_MIN: u32 = 17;
+/// Largest window for a cached copy, which every browser supports, and for a single response.
+const WINDOW_BITS_MAX: [u32; 2] = [22, 18];
+/// Memory that brotli and zstd need for each byte in their window.
+const MEMORY_PER_WINDOW_BYTE: u64 = 7;
 
 /// Brotli quality for cached bodies, by maximum body length. A visitor waits for a small body. A larger one is
 /// compressed in the background, where saving another 5 % is worth four times the work, unless that takes minutes.
@@ -36,8 +41,57 @@ worded! {
     }
 }
 
+/// The parameters of a codec.
+#[derive(Clone, Copy, Debug)]
+struct Parameters {
+    level: i32,
+    window_bits: u32,
+    /// The part of the window that the body fills.
+    window_bytes: u64,
+    /// An estimate of the memory that the codec needs.
+    memory_bytes: u64,
+}
+
+impl Parameters {
+    fn of(coding: Coding, effort: Effort, length: Option<u64>) -> Self {
+        let (is_cached, length) = (effort == Effort::Cached, length.unwrap_or(u64::MAX));
+        let bits_max = WINDOW_BITS_MAX[usize::from(!is_cached)];
+        let window_bits = (u64::BITS - length.leading_zeros()).clamp(WINDOW_BITS_MIN, bits_max);
+        let window_bytes = length.min(1 << window_bits);
+        let brotli = BROTLI_CACHED.iter().find(|(most, _)| length <= *most);
+        // Above these levels, a typical page hardly gets smaller for the extra work. Below level 7, the output of
+        // zlib-rs is twice as large for repetitive text.
+        let level = match (coding, is_cached) {
+            (Coding::Br, true) => brotli.map_or(BROTLI_ON_THE_FLY, |(_, quality)| *quality),
+            (Coding::Br, false) => BROTLI_ON_THE_FLY,
+            (Coding::Gzip, true) => 9,
+            (Coding::Gzip, false) => 8,
+            (Coding::Zstd, true) => 12,
+            (Coding::Zstd, false) => 3,
+        };
+        let window = MEMORY_PER_WINDOW_BYTE * window_bytes;
+        let memory_bytes = match (coding, level) {
+            (Coding::Gzip, _) => 400 << 10,
+            (Coding::Br, 9) => (36 << 20) + window,
+            (Coding::Br, 5..) => (3 << 20) + window,
+            (Coding::Zstd, 12) => (512 << 10) + 2 * window,
+            (Coding::Br, _) => (1_400 << 10) + window,
+            (Coding::Zstd, _) => (768 << 10) + window,
+        };
+        Self {
+            level,
+            window_bits,
+            window_bytes,
+            memory_bytes,
+        }
+    }
+}
+
 /// A compressor for one body.
-pub struct Encoder(Codec);
+pub struct Encoder {
+    codec: Codec,
+    _memory: Reservation,
+}
 
 enum Codec {
     Brotli(Box<brotli::CompressorWriter<Vec<u8>>>),
@@ -46,28 +100,28 @@ enum Codec {
 }
 
 impl Encoder {
-    /// Creates an encoder for a body of `length` bytes, if that is known.
-    ///
-    /// # Errors
-    ///
-    /// The codec could not allocate memory.
-    pub fn new(coding: Coding, effort: Effort, length: Option<u64>) -> io::Result<Self> {
-        let kept = effort == Effort::Cached;
-        // Above these compression levels, a typical page hardly gets smaller for the extra work.
-        Ok(Self(match coding {
+    /// Creates an encoder for a body of `length` bytes, if that is known. It makes less effort if the `budget` lacks the
+    /// memory for more, and is `None` if there is none left.
+    pub fn new(
+        coding: Coding,
+        effort: Effort,
+        length: Option<u64>,
+        budget: &Budget,
+    ) -> Option<Self> {
+        let share = match effort {
+            Effort::Cached => &budget.cached_encoders,
+            Effort::OnTheFly => &budget.response_encoders,
+        };
+        let (parameters, memory) = [effort, Effort::OnTheFly].into_iter().find_map(|effort| {
+            let parameters = Parameters::of(coding, effort, length);
+            Some((parameters, share.reserve(parameters.memory_bytes)?))
+        })?;
+        let codec = match coding {
             Coding::Br => {
-                let of_length =
-                    |&&(most, _): &&(u64, i32)| length.is_none_or(|length| length <= most);
-                let kept = BROTLI_CACHED.iter().find(of_length).filter(|_| kept);
-                let quality = kept.map_or(BROTLI_ON_THE_FLY, |(_, quality)| *quality);
-                let length = length.and_then(|length| usize::try_from(length).ok());
-                let size = length.unwrap_or(1 << BROTLI_WINDOW_BITS.end());
-                let window = (usize::BITS - size.leading_zeros())
-                    .clamp(*BROTLI_WINDOW_BITS.start(), *BROTLI_WINDOW_BITS.end());
                 let params = BrotliEncoderParams {
-                    quality,
-                    lgwin: i32::try_from(window).unwrap_or(22),
-                    size_hint: length.unwrap_or(0),
+                    quality: parameters.level,
+                    lgwin: parameters.window_bits.cast_signed(),
+                    size_hint: usize::try_from(parameters.window_bytes).ok()?,
                     ..BrotliEncoderParams::default()
                 };
                 let writer =
@@ -75,19 +129,31 @@ impl Encoder {
                 Codec::Brotli(Box::new(writer))
             }
             Coding::Gzip => {
-                // Below compression level 7, the output of zlib-rs is twice as large for repetitive text.
-                let level = flate2::Compression::new(if kept { 9 } else { 8 });
+                let level = flate2::Compression::new(parameters.level.cast_unsigned());
                 Codec::Gzip(GzEncoder::new(Vec::new(), level))
             }
             Coding::Zstd => {
-                let level = if kept { 12 } else { 3 };
-                let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), level)?;
-                // Browsers refuse zstd windows larger than 8 MiB (RFC 9659).
-                encoder.window_log(23)?;
-                encoder.set_pledged_src_size(length)?;
+                let encoder = zstd::stream::write::Encoder::new(Vec::new(), parameters.level);
+                let mut encoder = encoder.ok()?;
+                encoder.window_log(parameters.window_bits).ok()?;
+                encoder.set_pledged_src_size(length).ok()?;
                 Codec::Zstd(encoder)
             }
-        }))
+        };
+        Some(Self {
+            codec,
+            _memory: memory,
+        })
+    }
+
+    /// Compresses a whole body at once.
+    ///
+    /// # Errors
+    ///
+    /// As [`Encoder::write`].
+    pub fn encode(mut self, bytes: &[u8]) -> io::Result<Bytes> {
+        self.write(bytes)?;
+        self.finish()
     }
 
     /// Compresses the next bytes of the body.
@@ -96,7 +162,7 @@ impl Encoder {
     ///
     /// The codec could not allocate memory.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match &mut self.0 {
+        match &mut self.codec {
             Codec::Brotli(writer) => writer.write_all(bytes),
             Codec::Gzip(writer) => writer.write_all(bytes),
             Codec::Zstd(writer) => writer.write_all(bytes),
@@ -109,7 +175,7 @@ impl Encoder {
     ///
     /// As [`Encoder::write`].
     pub fn flush(&mut self) -> io::Result<()> {
-        match &mut self.0 {
+        match &mut self.codec {
             Codec::Brotli(writer) => writer.flush(),
             Codec::Gzip(writer) => writer.flush(),
             Codec::Zstd(writer) => writer.flush(),
@@ -118,7 +184,7 @@ impl Encoder {
 
     /// Returns how many compressed bytes are ready to [take](Encoder::take).
     pub fn ready(&self) -> usize {
-        match &self.0 {
+        match &self.codec {
             Codec::Brotli(writer) => writer.get_ref().len(),
             Codec::Gzip(writer) => writer.get_ref().len(),
             Codec::Zstd(writer) => writer.get_ref().len(),
@@ -127,7 +193,7 @@ impl Encoder {
 
     /// Takes the compressed bytes that are ready.
     pub fn take(&mut self) -> Bytes {
-        let ready = match &mut self.0 {
+        let ready = match &mut self.codec {
             Codec::Brotli(writer) => std::mem::take(writer.get_mut()),
             Codec::Gzip(writer) => std::mem::take(writer.get_mut()),
             Codec::Zstd(writer) => std::mem::take(writer.get_mut()),
@@ -141,24 +207,13 @@ impl Encoder {
     ///
     /// As [`Encoder::write`].
     pub fn finish(self) -> io::Result<Bytes> {
-        Ok(match self.0 {
+        Ok(match self.codec {
             Codec::Brotli(writer) => writer.into_inner(),
             Codec::Gzip(writer) => writer.finish()?,
             Codec::Zstd(writer) => writer.finish()?,
         }
         .into())
     }
-}
-
-/// Compresses a whole body at once.
-///
-/// # Errors
-///
-/// As [`Encoder::write`].
-pub fn encode(bytes: &[u8], coding: Coding, effort: Effort) -> io::Result<Bytes> {
-    let mut encoder = Encoder::new(coding, effort, Some(bytes.len() as u64))?;
-    encoder.write(bytes)?;
-    encoder.finish()
 }
 
 /// Checks whether `bytes` decompress to a body of `length` bytes with the hash `content`.
@@ -191,6 +246,55 @@ pub(super) fn decode(bytes: &[u8], coding: Coding) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn encode(bytes: &[u8], coding: Coding, effort: Effort) -> io::Result<Bytes> {
+        let (length, budget) = (Some(bytes.len() as u64), Budget::new(1 << 30));
+        Encoder::new(coding, effort, length, &budget)
+            .unwrap()
+            .encode(bytes)
+    }
+
+    /// zstd is left out, because it does not use Rust's allocator.
+    #[test]
+    fn an_encoder_stays_within_its_reservation() {
+        let words = (0..600_000_u64).map(|n| format!("{:x} ", n * n % 9_973));
+        let text: String = words.collect();
+        for coding in [Coding::Br, Coding::Gzip] {
+            for effort in [Effort::Cached, Effort::OnTheFly] {
+                for length in [2_000, 60_000, 128 << 10, 1 << 20] {
+                    let (parameters, budget) = (
+                        Parameters::of(coding, effort, Some(length)),
+                        Budget::new(1 << 30),
+                    );
+                    let used = allocation_counter::measure(|| {
+                        let mut encoder =
+                            Encoder::new(coding, effort, Some(length), &budget).unwrap();
+                        for step in text.as_bytes()[..length as usize].chunks(16 << 10) {
+                            encoder.write(step).unwrap();
+                            encoder.take();
+                        }
+                        encoder.finish().unwrap();
+                    });
+                    let used = used.bytes_max;
+                    assert!(
+                        used <= parameters.memory_bytes,
+                        "{coding}, {length}: {used}, {parameters:?}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_small_budget_lowers_the_effort_and_then_refuses() {
+        let budget = Budget::new(0);
+        let new = || Encoder::new(Coding::Br, Effort::Cached, Some(1 << 20), &budget);
+        let first = new().unwrap();
+        assert!(new().is_none());
+        let compressed = first.encode(&[b'a'; 1 << 20]).unwrap();
+        assert_eq!(decode(&compressed, Coding::Br), [b'a'; 1 << 20]);
+        assert!(new().is_some());
+    }
 
     #[test]
     fn each_coding_is_smaller_and_gives_the_same_bytes_back() {

@@ -6,36 +6,42 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::site::compression::Coding;
 use futures_util::{Stream, stream};
 
-use super::encoder::{Effort, Encoder, encode};
-use crate::{entry::growing::BodyError, tiers::body_reader::BodyStream};
+use super::encoder::Encoder;
+use crate::{
+    entry::growing::BodyError,
+    tiers::body_reader::{BodyReader, BodyStream},
+};
 
 /// Bytes compressed before yielding to other tasks on this thread: a few hundred microseconds.
 const STEP_BYTES: usize = 16 << 10;
 /// Compressed bytes collected before they are sent, as long as more input is available.
 const OUT_BYTES: usize = 16 << 10;
 
-/// Compresses `body` in `coding`; `length` is the uncompressed length, if known. When the source pauses, the output is
-/// flushed. A body of known length is not flushed: it is a file, and no visitor waits for a part of it.
-pub fn encoded(body: BodyStream, coding: Coding, length: Option<u64>) -> BodyStream {
-    match Encoder::new(coding, Effort::OnTheFly, length) {
-        Ok(encoder) => Box::pin(EncodedStream {
-            body,
-            encoder: Some(encoder),
-            rest: Bytes::new(),
-            flushes: length.is_none(),
-            has_unflushed: false,
-        }),
-        Err(error) => Box::pin(stream::iter([Err(failed(error))])),
-    }
+/// Compresses `body`; `length` is the uncompressed length, if known. When the source pauses, the output is flushed. A
+/// body of known length is not flushed: it is a file, and no visitor waits for a part of it.
+pub fn encoded(body: BodyStream, encoder: Encoder, length: Option<u64>) -> BodyStream {
+    Box::pin(EncodedStream {
+        body,
+        encoder: Some(encoder),
+        rest: Bytes::new(),
+        flushes: length.is_none(),
+        has_unflushed: false,
+    })
 }
 
-/// Compresses a whole body at once if it fits into one step; `None` if it must be [encoded] as a stream.
-pub fn encoded_at_once(bytes: &Bytes, coding: Coding) -> Option<Bytes> {
-    let is_short = bytes.len() <= STEP_BYTES;
-    is_short.then(|| encode(bytes, coding, Effort::OnTheFly).ok())?
+/// Compresses a complete body: at once if it fits into one step, otherwise as a stream.
+pub fn encoded_whole(bytes: Bytes, encoder: Encoder) -> BodyReader {
+    let length = bytes.len();
+    if length > STEP_BYTES {
+        let body = BodyReader::Whole(bytes).into_stream();
+        return BodyReader::Stream(encoded(body, encoder, Some(length as u64)));
+    }
+    match encoder.encode(&bytes) {
+        Ok(compressed) => BodyReader::Whole(compressed),
+        Err(error) => BodyReader::Stream(Box::pin(stream::iter([Err(failed(error))]))),
+    }
 }
 
 struct EncodedStream {
@@ -102,10 +108,19 @@ impl Stream for EncodedStream {
 mod tests {
     use std::time::Duration;
 
+    use cluster::site::compression::Coding;
     use futures_util::{StreamExt as _, TryStreamExt as _, stream};
     use tokio::time::sleep;
 
-    use super::{super::encoder::decode, *};
+    use super::{
+        super::encoder::{Effort, decode},
+        *,
+    };
+    use crate::memory::budget::Budget;
+
+    fn encoder(coding: Coding) -> Encoder {
+        Encoder::new(coding, Effort::OnTheFly, None, &Budget::new(0)).unwrap()
+    }
 
     #[tokio::test(start_paused = true)]
     async fn output_is_flushed_when_the_source_pauses() {
@@ -114,7 +129,7 @@ mod tests {
                 sleep(Duration::from_secs(1)).await;
                 Ok(Bytes::from_static(part))
             });
-            let mut compressed = encoded(Box::pin(parts), coding, None);
+            let mut compressed = encoded(Box::pin(parts), encoder(coding), None);
             let first = compressed.next().await.unwrap().unwrap();
             let seen = tokio::time::Instant::now();
             let rest: Vec<Bytes> = compressed.try_collect().await.unwrap();
@@ -131,7 +146,7 @@ mod tests {
             Ok(Bytes::from_static(&[b'a'; 100_000])),
             Err(BodyError::Source("cut".to_owned())),
         ];
-        let compressed = encoded(Box::pin(stream::iter(parts)), Coding::Gzip, None);
+        let compressed = encoded(Box::pin(stream::iter(parts)), encoder(Coding::Gzip), None);
         let read: Result<Vec<Bytes>, _> = compressed.try_collect().await;
         assert!(read.is_err());
     }

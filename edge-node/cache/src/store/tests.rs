@@ -4,8 +4,8 @@ mod budget;
 mod crash;
 mod damage;
 mod data_dir_loss;
-mod model;
 mod large_disk;
+mod model;
 mod objects;
 mod restart;
 
@@ -19,11 +19,7 @@ use blake3::Hash;
 use tempfile::TempDir;
 
 use super::{
-    directory::segments_dir,
-    segment::{Entry, HEADER_BYTES, encode_record},
-    table::locked,
-    writer::segment_files_max,
-    *,
+    directory::segments_dir, segment::encode_record, table::locked, writer::segment_files_max, *,
 };
 
 const MIB: u64 = 1 << 20;

@@ -288,3 +288,46 @@ async fn pieces_from_memory_are_not_counted_as_read_from_disk() {
         assert_eq!(from_disk.load(Ordering::Relaxed), expected);
     }
 }
+
+#[tokio::test]
+async fn readers_beyond_the_budget_hold_small_chunks_and_read_the_disk_twice_at_most() {
+    let dir = tempfile::tempdir().unwrap();
+    let body = pattern(3 * PIECE_BYTES + 5);
+    // The tier is too small for pieces, and its budget is enough for one reader.
+    let cache = cache_with(dir.path(), 1 << 20, &body).await;
+    let entry = fresh(&cache).await;
+    let open = || {
+        entry
+            .open(7..body.len() as u64, &cache)
+            .unwrap()
+            .into_stream()
+    };
+    let mut first = open();
+    assert_eq!(first.next().await.unwrap().unwrap().len(), PIECE_BYTES - 7);
+
+    let before = cache.disk_stats().read_bytes_total;
+    let chunks: Vec<_> = open().map(Result::unwrap).collect().await;
+    assert!(chunks.iter().all(|chunk| chunk.len() <= 64 << 10));
+    assert!(chunks.concat() == body[7..]);
+    // The first reader may finish reading ahead meanwhile.
+    let read = cache.disk_stats().read_bytes_total - before;
+    assert!(read < 2 * body.len() as u64 + (2 << 20), "{read}");
+
+    drop(first);
+    assert_eq!(open().next().await.unwrap().unwrap().len(), PIECE_BYTES - 7);
+}
+
+#[tokio::test]
+async fn a_chunk_that_is_damaged_after_its_piece_was_verified_is_not_sent() {
+    let dir = tempfile::tempdir().unwrap();
+    let cache = cache_with(dir.path(), 1 << 20, &pattern(2 * PIECE_BYTES)).await;
+    let entry = fresh(&cache).await;
+    let reading = entry.open_on_demand(0..PIECE_BYTES as u64, &cache, &Arc::default());
+    let mut stream = reading.unwrap().into_stream();
+    stream.next().await.unwrap().unwrap();
+    let segment = dir.path().join(store::SEGMENTS).join("00000001.seg");
+    let length = std::fs::metadata(&segment).unwrap().len();
+    std::fs::write(segment, vec![0; length as usize]).unwrap();
+    assert!(stream.next().await.unwrap().is_err());
+    assert!(!cache.store().contains(KEY));
+}

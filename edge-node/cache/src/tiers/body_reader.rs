@@ -14,7 +14,7 @@ use cluster::object::{
     key::Key,
     manifest::{PIECE_BYTES, PieceHash},
 };
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt as _, stream};
 
 use super::Cache;
 use crate::{
@@ -23,13 +23,16 @@ use crate::{
         Body, Entry,
         growing::{BodyError, Follower},
     },
-    store::PieceRef,
+    memory::budget::Reservation,
+    store::{PieceRef, crc},
 };
 
 /// Number of pieces read ahead for a client: one is read from disk while one is sent. A slow client holds at most this
 /// many pieces of [`PIECE_BYTES`].
 const READ_AHEAD: usize = 2;
-/// Chunk size for a client that may stop reading. Each chunk rereads the whole piece if that is no longer in memory.
+/// The memory that a reader of whole pieces reserves: for those read ahead, and the one that is being sent.
+const READER_BYTES: u64 = ((READ_AHEAD + 1) * PIECE_BYTES) as u64;
+/// Chunk size for a client that may stop reading, and for all clients while memory is short.
 const PART_BYTES: usize = 64 << 10;
 
 /// An opened body.
@@ -103,6 +106,7 @@ impl Entry {
             return Err(BodyError::Gone);
         }
         let range = range.start - offset..range.end.saturating_sub(offset);
+        let reserve = || (!is_on_demand).then(|| cache.budget().readers.reserve(READER_BYTES))?;
         match &self.body {
             Body::Whole(bytes) => {
                 let length = bytes.len() as u64;
@@ -128,18 +132,19 @@ impl Entry {
                     cache: cache.clone(),
                     from_disk: from_disk.clone(),
                 };
-                Ok(BodyReader::Stream(match is_on_demand {
-                    true => reader.read_on_demand(pieces, range),
-                    false => reader.read(pieces, range),
+                Ok(BodyReader::Stream(match reserve() {
+                    None => reader.read_on_demand(pieces, range),
+                    Some(memory) => reader.read(pieces, range, memory),
                 }))
             }
             Body::DiskBacked(_) => Err(BodyError::Gone),
             Body::Growing(growing) => {
                 let mut follower = growing.follow(range.start)?;
-                if is_on_demand {
+                let memory = reserve();
+                if memory.is_none() {
                     follower.part_max = PART_BYTES;
                 }
-                let read = follow(follower, range, cache.clone(), is_on_demand);
+                let read = follow(follower, range, cache.clone(), memory);
                 Ok(BodyReader::Stream(Box::pin(read)))
             }
         }
@@ -159,23 +164,40 @@ struct PieceReader {
 impl PieceReader {
     /// Reads the `pieces` that overlap `range`: without waiting if they are in memory, otherwise with a read-ahead of
     /// up to [`READ_AHEAD`] pieces.
-    fn read(self, pieces: Vec<PieceRef>, range: Range<u64>) -> BodyStream {
-        let read = move |piece| self.clone().part(piece, range.clone());
+    fn read(self, pieces: Vec<PieceRef>, range: Range<u64>, memory: Reservation) -> BodyStream {
+        let read = move |piece| {
+            let _held = &memory;
+            self.clone().part(piece, range.clone())
+        };
         Box::pin(stream::iter(pieces).map(read).buffered(READ_AHEAD))
     }
 
     /// Reads the pieces on demand, in chunks of [`PART_BYTES`]. The chunks are copies, so that they do not keep whole
     /// pieces in memory.
     fn read_on_demand(self, pieces: Vec<PieceRef>, range: Range<u64>) -> BodyStream {
-        let parts = pieces.into_iter().flat_map(move |piece| {
-            let (_, index) = piece.name();
-            parts_of(index, &range).map(move |part| (piece.clone(), part))
-        });
-        let read = move |(piece, part)| {
-            let read = self.clone().part(piece, part);
-            async move { read.await.map(|part| Bytes::copy_from_slice(&part)) }
-        };
-        Box::pin(stream::iter(parts).then(read))
+        let open = move |piece| self.clone().chunks(piece, range.clone());
+        Box::pin(stream::iter(pieces).then(open).try_flatten())
+    }
+
+    /// Verifies a piece, and returns the chunks of its part in `range`. Each is read again when it is needed, and
+    /// checked against the checksum that it had then.
+    async fn chunks(
+        self,
+        piece: PieceRef,
+        range: Range<u64>,
+    ) -> Result<impl Stream<Item = Result<Bytes, BodyError>>, BodyError> {
+        let verified = self.clone().part(piece.clone(), range.clone()).await?;
+        let checksums: Vec<_> = verified.chunks(PART_BYTES).map(crc).collect();
+        let parts = parts_of(piece.name().1, &range).zip(checksums);
+        Ok(stream::iter(parts).then(move |(part, checksum)| {
+            let (cache, key, piece) = (self.cache.clone(), self.key, piece.clone());
+            async move {
+                match cache.read_part(&piece, part, checksum).await {
+                    Ok(bytes) => Ok(bytes),
+                    Err(error) => Err(cache.handle_read_error(key, &error).await),
+                }
+            }
+        }))
     }
 
     /// Reads the part of a piece that is in `range`.
@@ -211,26 +233,27 @@ fn part_of(piece: &Bytes, index: u32, range: &Range<u64>) -> Option<Bytes> {
     (from <= to && to <= piece.len()).then(|| piece.slice(from..to))
 }
 
-/// Splits the overlap of `range` and piece `index` into ranges of [`PART_BYTES`].
-fn parts_of(index: u32, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+/// Splits the overlap of `range` and piece `index` into ranges of [`PART_BYTES`], counted from the start of the piece.
+fn parts_of(index: u32, range: &Range<u64>) -> impl Iterator<Item = Range<u32>> + use<> {
     let start = u64::from(index) * PIECE_BYTES as u64;
-    let end = range.end.min(start + PIECE_BYTES as u64);
-    let starts = (range.start.max(start)..end).step_by(PART_BYTES);
-    starts.map(move |at| at..end.min(at + PART_BYTES as u64))
+    let within = |at: u64| at.saturating_sub(start).min(PIECE_BYTES as u64) as u32;
+    let end = within(range.end);
+    let starts = (within(range.start)..end).step_by(PART_BYTES);
+    starts.map(move |at| at..end.min(at + PART_BYTES as u32))
 }
 
-/// Reads `range` of a growing body. With `copies`, chunks are copied so that they do not keep whole pieces in memory.
+/// Reads `range` of a growing body. Without reserved `memory`, chunks are copied so that they do not keep whole pieces in memory.
 fn follow(
     follower: Follower,
     range: Range<u64>,
     cache: Cache,
-    copies: bool,
+    memory: Option<Reservation>,
 ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send {
-    let left = range.end - range.start;
+    let (left, copies) = (range.end - range.start, memory.is_none());
     stream::unfold(
-        (Some(follower), cache, left),
-        move |(follower, cache, left)| async move {
-            let mut follower = follower?;
+        (Some((follower, memory)), cache, left),
+        move |(reading, cache, left)| async move {
+            let (mut follower, memory) = reading?;
             if left == 0 {
                 return None;
             }
@@ -245,7 +268,7 @@ fn follow(
                     if copies {
                         bytes = Bytes::copy_from_slice(&bytes);
                     }
-                    let rest = (Some(follower), cache, left - take as u64);
+                    let rest = (Some((follower, memory)), cache, left - take as u64);
                     Some((Ok(bytes), rest))
                 }
                 Err(error) => Some((Err(error), (None, cache, 0))),

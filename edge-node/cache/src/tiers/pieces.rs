@@ -7,7 +7,7 @@
 //! so that a body that starts can also finish. The one exception is a range within a single piece: it is read in one
 //! step, and cannot be truncated.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use cluster::object::{key::Key, manifest::PieceHash};
@@ -84,9 +84,28 @@ impl Cache {
         if let Some(bytes) = memory.piece(object, index) {
             return Ok((bytes, Source::Memory));
         }
-        let bytes = store.read_piece(piece, hash).await?;
+        let bytes = store.owner(piece).read_piece(piece, hash).await?;
         memory.insert_piece(object, index, bytes.clone());
         Ok((bytes, Source::Disk))
+    }
+
+    /// Returns a copy of a part of a piece, which has this `checksum`. It does not keep the whole piece in memory.
+    pub(super) async fn read_part(
+        &self,
+        piece: &PieceRef,
+        part: Range<u32>,
+        checksum: u32,
+    ) -> Result<Bytes, ReadError> {
+        let CacheState { memory, store, .. } = &*self.shared;
+        let (object, index) = piece.name();
+        let copy = |bytes: Bytes| {
+            let part = bytes.get(part.start as usize..part.end as usize)?;
+            Some(Bytes::copy_from_slice(part))
+        };
+        match memory.piece(object, index).and_then(copy) {
+            Some(bytes) => Ok(bytes),
+            None => store.owner(piece).read_part(piece, part, checksum).await,
+        }
     }
 
     /// Maps a failed piece read to a body error. Unless the piece was merely evicted, drops the object under `key`.

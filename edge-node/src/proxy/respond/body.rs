@@ -11,12 +11,11 @@ use std::{
 
 use bytes::Bytes;
 use cache::{
-    coding::streaming,
+    coding::{encoder::Encoder, streaming},
     entry::growing::{BodyError, GrowingBody},
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
-use cluster::site::compression::Coding;
 use futures_util::TryStreamExt as _;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyDataStream;
@@ -90,33 +89,33 @@ impl Payload {
         Some(whole)
     }
 
-    /// Compresses the body in `coding`, and returns the compressed length if it is known.
-    pub(crate) fn encode(&mut self, coding: Coding) -> Option<u64> {
+    /// Returns the length of the body, if it is known.
+    pub(crate) fn length(&self) -> Option<u64> {
+        self.length
+    }
+
+    /// Compresses the body, and returns the compressed length if it is known.
+    pub(crate) fn encode(&mut self, encoder: Encoder) -> Option<u64> {
         let length = self.length.take();
         self.growing = None;
-        let coded = |stream| Content::Stream(streaming::encoded(stream, coding, length));
-        self.bytes = match std::mem::replace(&mut self.bytes, Content::Empty) {
-            Content::Empty => Content::Empty,
-            Content::Whole(bytes) => match streaming::encoded_at_once(&bytes, coding) {
-                Some(bytes) => {
-                    self.length = Some(bytes.len() as u64);
-                    Content::Whole(bytes)
-                }
-                None => coded(BodyReader::Whole(bytes).into_stream()),
-            },
-            Content::Stream(stream) => coded(stream),
+        let whole = streaming::encoded_whole;
+        let stream = |body, encoder| BodyReader::Stream(streaming::encoded(body, encoder, length));
+        let encoded = match std::mem::replace(&mut self.bytes, Content::Empty) {
+            Content::Empty => return None,
+            Content::Whole(bytes) => whole(bytes, encoder),
+            Content::Stream(body) => stream(body, encoder),
             Content::Origin(body) => match body.whole() {
-                Some(bytes) => {
-                    self.bytes = Content::Whole(bytes);
-                    self.length = length;
-                    return self.encode(coding);
-                }
+                Some(bytes) => whole(bytes, encoder),
                 None => {
                     let read = BodyDataStream::new(*body);
                     let failed = |error: OriginError| BodyError::Source(error.to_string());
-                    coded(Box::pin(read.map_err(failed)))
+                    stream(Box::pin(read.map_err(failed)), encoder)
                 }
             },
+        };
+        (self.length, self.bytes) = match encoded {
+            BodyReader::Whole(bytes) => (Some(bytes.len() as u64), Content::Whole(bytes)),
+            BodyReader::Stream(body) => (None, Content::Stream(body)),
         };
         self.length
     }

@@ -147,7 +147,7 @@ impl Compressor {
     }
 
     /// Compresses `entry` with `coding`, or reuses a compressed copy from the cache or a peer. Returns `None` if
-    /// compression is already running or fails.
+    /// compression is already running, lacks memory or fails.
     async fn compressed_copy(
         &self,
         entry: &Arc<Entry>,
@@ -183,20 +183,23 @@ impl Compressor {
         let length = entry.length()?;
         let (bytes, from) = match self.fetch_compressed_copy(content, coding, length).await {
             Some((bytes, from)) => (bytes, from),
-            None => match &entry.body {
-                Body::Whole(bytes) => {
+            None => match (
+                &entry.body,
+                self.encoder(coding, Effort::Cached, Some(length))?,
+            ) {
+                (Body::Whole(bytes), encoder) => {
                     let bytes = bytes.clone();
                     let compressed = spawn_blocking(move || {
-                        let compressed = encoder::encode(&bytes, coding, Effort::Cached);
+                        let compressed = encoder.encode(&bytes);
                         drop(slot);
                         compressed
                     });
                     (compressed.await.ok()?.ok()?, Provenance::Origin)
                 }
-                _ => {
+                (_, encoder) => {
                     let mut writing = filler.share(head, Provenance::Origin);
                     let written =
-                        write_compressed(entry, coding, length, cache, &mut writing).await;
+                        write_compressed(entry, encoder, length, cache, &mut writing).await;
                     drop(slot);
                     if let Err(error) = written {
                         writing.fail(entry_error(&error));
@@ -225,6 +228,10 @@ impl Compressor {
         let copy = with_compressed_body(entry, coding, &object);
         filler.share_complete(head, from, bytes).await;
         Some(CompressionResult::Entry(copy))
+    }
+
+    fn encoder(&self, coding: Coding, effort: Effort, length: Option<u64>) -> Option<Encoder> {
+        Encoder::new(coding, effort, length, self.services.cache.budget())
     }
 
     /// Fetches the compressed copy from a peer, if that is faster than compressing. The copy is used only if it decodes
@@ -295,7 +302,7 @@ impl Compressor {
         }
     }
 
-    /// Compresses `response` with `coding` on the fly, and adjusts its headers.
+    /// Compresses `response` with `coding` on the fly, and adjusts its headers. Does nothing while memory is short.
     pub(in crate::proxy) fn encode_response(
         &self,
         response: &mut Response<Payload>,
@@ -308,11 +315,14 @@ impl Compressor {
         if response.body().is_end_stream() {
             return;
         }
+        let Some(encoder) = self.encoder(coding, Effort::OnTheFly, response.body().length()) else {
+            return;
+        };
         choice::set_coding_headers(response.headers_mut(), coding);
         response.headers_mut().remove(header::TRAILER);
         let metrics = &self.services.metrics;
         metrics.compressed(coding, Effort::OnTheFly.label());
-        if let Some(length) = response.body_mut().encode(coding) {
+        if let Some(length) = response.body_mut().encode(encoder) {
             let headers = response.headers_mut();
             headers.insert(header::CONTENT_LENGTH, length.into());
         }
@@ -342,7 +352,7 @@ fn with_compressed_body(entry: &Entry, coding: Coding, compressed: &Entry) -> Ar
 /// Compresses a body as a stream, holding only one piece in memory at a time.
 async fn write_compressed(
     entry: &Entry,
-    coding: Coding,
+    mut encoder: Encoder,
     length: u64,
     cache: &Cache,
     writing: &mut BodyWriter,
@@ -351,7 +361,6 @@ async fn write_compressed(
         .open(0..length, cache)
         .map_err(io::Error::other)?
         .into_stream();
-    let mut encoder = Encoder::new(coding, Effort::Cached, Some(length))?;
     while let Some(bytes) = body.next().await {
         let bytes = bytes.map_err(io::Error::other)?;
         let step = spawn_blocking(move || {

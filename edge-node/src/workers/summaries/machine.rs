@@ -1,14 +1,13 @@
 //! Resource usage of this node's machine: CPU, memory and disk.
 
-use std::{fs, path::Path, thread::available_parallelism};
+use std::{path::Path, thread::available_parallelism};
 
 use cluster::wire::Machine;
-use runtime::process::directory::Space;
+use runtime::process::{
+    directory::Space,
+    memory::{cgroup, number, read},
+};
 
-/// Limits of the container, if there are any (cgroup v2).
-const MEMORY_LIMIT: &str = "/sys/fs/cgroup/memory.max";
-const MEMORY_USED: &str = "/sys/fs/cgroup/memory.current";
-const MEMORY_STAT: &str = "/sys/fs/cgroup/memory.stat";
 /// Memory usage above which memory counts as low. The system kills processes when none is left.
 const MEMORY_LOW_PERCENT: u64 = 90;
 
@@ -24,10 +23,7 @@ pub(super) fn measure(data_dir: &Path, before: &mut CpuTimes) -> Machine {
     let now = cpu_times(&read("/proc/stat")).unwrap_or(*before);
     let cpu = cpu_usage(*before, now);
     *before = now;
-    let (memory_used, memory_of) = memory(
-        &read("/proc/meminfo"),
-        &[MEMORY_LIMIT, MEMORY_USED, MEMORY_STAT].map(read),
-    );
+    let (memory_used, memory_of) = memory(&read("/proc/meminfo"), &cgroup());
     let disk = Space::at(data_dir);
     Machine {
         cpu,
@@ -44,7 +40,7 @@ pub(super) fn measure(data_dir: &Path, before: &mut CpuTimes) -> Machine {
 /// Returns the free memory in bytes if the machine or the container has nearly run out, not counting reclaimable memory
 /// as used. Blocks briefly.
 pub(crate) fn scarce_memory() -> Option<u64> {
-    let [limit, parts] = [MEMORY_LIMIT, MEMORY_STAT].map(read);
+    let [limit, _, parts] = cgroup();
     scarce(&read("/proc/meminfo"), &limit, &parts)
 }
 
@@ -55,18 +51,14 @@ fn scarce(machine: &str, limit: &str, parts: &str) -> Option<u64> {
     };
     let kib = |name: &str| number(machine, name).unwrap_or(0) * 1024;
     let all = kib("MemTotal:");
-    let taken = ["anon", "sock"]
+    // The last is the name in version 1 of cgroups.
+    let taken = ["anon", "sock", "total_rss"]
         .iter()
         .filter_map(|part| number(parts, part));
     let limit = limit.trim().parse().unwrap_or(u64::MAX);
     let of_machine = left(all.saturating_sub(kib("MemAvailable:")), all);
     let of_container = left(taken.sum(), limit);
     of_machine.into_iter().chain(of_container).min()
-}
-
-/// Returns the text of a system file; empty if it does not exist.
-fn read(path: &str) -> String {
-    fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Parses the first line of `/proc/stat`.
@@ -107,12 +99,6 @@ fn memory(machine: &str, [limit, used, parts]: &[String; 3]) -> (u64, u64) {
         }
         _ => (all.saturating_sub(kib("MemAvailable:")), all),
     }
-}
-
-/// Returns the number after `name` in a list with one entry per line.
-fn number(list: &str, name: &str) -> Option<u64> {
-    let mut words = list.lines().map(str::split_whitespace);
-    words.find_map(|mut line| (line.next() == Some(name)).then(|| line.next()?.parse().ok())?)
 }
 
 #[cfg(test)]

@@ -1,0 +1,51 @@
+//! The memory that work in progress may use besides the tier. Work that finds its share used up is done in a cheaper
+//! way, and never waits for memory.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Minimum size of a share: enough for one job of any kind.
+const SHARE_BYTES_MIN: u64 = 4 << 20;
+
+/// The shares of the memory budget. Clones use the same ones.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    /// For encoders of compressed copies that are cached.
+    pub cached_encoders: Share,
+    /// For encoders of single responses, which a slow client keeps for long.
+    pub response_encoders: Share,
+    /// For whole pieces that wait to be sent.
+    pub readers: Share,
+}
+
+impl Budget {
+    /// Creates shares that add up to half of `bytes`.
+    pub fn new(bytes: u64) -> Self {
+        Self {
+            cached_encoders: Share::new(bytes / 4),
+            response_encoders: Share::new(bytes / 8),
+            readers: Share::new(bytes / 8),
+        }
+    }
+}
+
+/// The memory for one kind of work.
+#[derive(Clone, Debug)]
+pub struct Share(Arc<Semaphore>);
+
+/// A guard for memory from a [`Share`]. Dropping it returns the memory.
+pub type Reservation = OwnedSemaphorePermit;
+
+impl Share {
+    fn new(bytes: u64) -> Self {
+        let bytes = usize::try_from(bytes.max(SHARE_BYTES_MIN)).unwrap_or(usize::MAX);
+        Self(Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))))
+    }
+
+    /// Reserves `bytes`, if that many are free.
+    pub fn reserve(&self, bytes: u64) -> Option<Reservation> {
+        let bytes = u32::try_from(bytes).ok()?;
+        Arc::clone(&self.0).try_acquire_many_owned(bytes).ok()
+    }
+}
