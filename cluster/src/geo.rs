@@ -10,7 +10,7 @@ mod reload;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    database::{Database, GeoDb, GeoError, GeoLocation, Source},
+    database::{Database, GeoDb, GeoError, GeoFile, GeoLocation, Source},
     reload::reload_periodically,
 };
 

@@ -1,8 +1,9 @@
 //! This edge's part in steering by DNS: the addresses that it [announces](announce); the [`name_server`] and its
 //! [`sockets`], if it is one; the share of visitors that it is [`shedding`]; and the [`sampler`] of its visitors'
-//! round-trip times. The decisions are in the [`steering`] crate.
+//! round-trip times and [`locations`]. The decisions are in the [`steering`] crate.
 
 mod announce;
+mod locations;
 mod name_server;
 mod sampler;
 mod shedding;
@@ -19,7 +20,7 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use cluster::{
-    geo::{self, Database, GeoDb, GeoError},
+    geo::{self, GeoError},
     membership::{Membership, node::NodeId},
     wire::Zone,
 };
@@ -50,7 +51,7 @@ use upstream::Upstream;
 pub(crate) use self::{
     announce::public_addresses, name_server::NameServerSetup, sockets::NameServerSockets,
 };
-use self::{sampler::VisitQueue, shedding::Usage};
+use self::{locations::Locations, sampler::VisitQueue, shedding::Usage};
 use crate::{certificates::Certificates, config::Config, trust::TrustState};
 
 /// The file in the data directory with the [`SavedState`].
@@ -67,8 +68,8 @@ pub(crate) struct Dns(Arc<Shared>);
 struct Shared {
     parts: DnsParts,
     server: Arc<NameServer>,
-    /// The geo database, once a zone needs it.
-    geo: ArcSwapOption<GeoDb>,
+    /// The locations of addresses, once a zone needs them.
+    locations: ArcSwapOption<Locations>,
     visits: VisitQueue,
     samples: Mutex<Samples>,
     usage: Mutex<Usage>,
@@ -134,7 +135,7 @@ impl Dns {
         let limit = move |from| config.load().limits.dns_responses_max(from);
         Self(Arc::new(Shared {
             server: Arc::new(NameServer::new(Box::new(limit))),
-            geo: ArcSwapOption::empty(),
+            locations: ArcSwapOption::empty(),
             visits: VisitQueue::default(),
             samples: Mutex::new(samples),
             usage: Mutex::new(saved.usage),
@@ -151,8 +152,12 @@ impl Dns {
         tasks: &mut JoinSet<()>,
     ) {
         if let Some(setup) = name_server {
-            self.0.geo.store(setup.geo.clone());
-            tasks.spawn(name_server::run(self.clone(), membership.clone(), setup));
+            self.0.locations.store(Some(Arc::new(setup.locations)));
+            tasks.spawn(name_server::run(
+                self.clone(),
+                membership.clone(),
+                setup.sockets,
+            ));
         } else {
             tasks.spawn(self.clone().vote(membership.clone()));
         }
@@ -232,11 +237,7 @@ impl Dns {
     /// Loads the geo database, and loads it again when its file or the configuration changes.
     async fn follow_geo(&self) {
         let shared = self.0.clone();
-        let is_loaded = shared.geo.load().is_some();
-        let source = Arc::new(Mutex::new(
-            is_loaded.then(|| shared.parts.config.load().database.clone()),
-        ));
-        let renew = move || shared.renew_geo(&mut locked(&source));
+        let renew = move || shared.renew_geo();
         if let Ok(Err(error)) = spawn_blocking(renew.clone()).await {
             warn!(%error, "cannot load the geo database; visitors' round trips are not measured");
             Condition::Reload.set("the geo database", Some(error));
@@ -287,19 +288,15 @@ impl Dns {
 }
 
 impl Shared {
-    /// Switches to a newer geo database, if there is one, and returns its description. `source` is the setting that the
-    /// current one was loaded with. Blocking.
-    fn renew_geo(&self, source: &mut Option<Database>) -> Result<Option<String>, GeoError> {
-        let configured = self.parts.config.load().database.clone();
-        let new = match (source.as_ref() == Some(&configured), self.geo.load_full()) {
-            (false, _) => configured.open()?,
-            (true, Some(current)) if let Some(new) = current.reload_if_changed()? => Some(new),
-            (true, _) => return Ok(None),
-        };
-        *source = Some(configured);
-        let description = new.as_ref().map(GeoDb::describe);
-        self.geo.store(new.map(Arc::new));
-        Ok(description)
+    /// Switches to a newer geo database, if there is one, and returns its description. Blocking.
+    fn renew_geo(&self) -> Result<Option<String>, GeoError> {
+        let (config, current) = (self.parts.config.load_full(), self.locations.load_full());
+        let is_name_server = !config.listen.dns.is_empty();
+        let renewed = Locations::renew(current.as_deref(), &config.database, is_name_server)?;
+        Ok(renewed.and_then(|(new, description)| {
+            self.locations.store(Some(Arc::new(new)));
+            description
+        }))
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{Arc, Mutex},
 };
 
 use maxminddb::{Reader, WithinOptions};
@@ -29,10 +29,8 @@ use super::{GeoPoint, archive::unpacked, record::Record};
 pub struct GeoDb {
     reader: Reader<Vec<u8>>,
     shape: Layout,
-    /// The file that the database was read from, and its metadata at that time.
-    file: Option<(PathBuf, FileStamp)>,
-    /// The last rejected version of the file, and the reason. The file may be large, so that version is not read again.
-    refused: Mutex<Option<(FileStamp, String)>>,
+    /// The file that the database was read from.
+    pub file: Option<Arc<GeoFile>>,
     /// The centre of each country's largest land area, by ISO 3166-1 alpha-2 code.
     countries: HashMap<&'static str, GeoPoint>,
 }
@@ -138,6 +136,7 @@ const PROBED_RECORDS_MAX: usize = 2_000;
 
 /// The database that ships with the project: DB-IP's City Lite, reduced (see `cluster/data`).
 const BUILT_IN: &[u8] = include_bytes!("../../data/geo-city-lite.mmdb.zst");
+const BUILT_IN_BYTES_MAX: usize = 21 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
@@ -165,37 +164,26 @@ impl GeoDb {
         let mut start = file.by_ref().take(DATABASE_BYTES_MAX + 1);
         start.read_to_end(&mut bytes).map_err(unreadable)?;
         let database = Self::checked(bytes, &path.display().to_string())?;
+        let file = GeoFile {
+            path: path.to_owned(),
+            stamp,
+            refused: Mutex::default(),
+        };
         Ok(Self {
-            file: Some((path.to_owned(), stamp)),
+            file: Some(Arc::new(file)),
             ..database
         })
     }
 
-    /// Reloads the file if it was replaced or modified. Returns `None` if it is unchanged or currently missing. Blocks.
+    /// Reloads the database's file, if it has one; see [`GeoFile::reload_if_changed`].
     ///
     /// # Errors
     ///
     /// See [`GeoDb::open`].
     pub fn reload_if_changed(&self) -> Result<Option<Self>, GeoError> {
-        let Some((path, stamp)) = &self.file else {
-            return Ok(None);
-        };
-        let now = match std::fs::metadata(path) {
-            Ok(found) if FileStamp::of(&found) != *stamp => FileStamp::of(&found),
-            _ => return Ok(None),
-        };
-        let mut rejected = locked(&self.refused);
-        if let Some((_, reason)) = rejected.as_ref().filter(|(state, _)| *state == now) {
-            return Err(GeoError::Unusable {
-                name: path.display().to_string(),
-                reason: reason.clone(),
-            });
-        }
-        let opened = Self::open(path);
-        if let Err(GeoError::Unusable { reason, .. }) = &opened {
-            *rejected = Some((now, reason.clone()));
-        }
-        opened.map(Some)
+        self.file
+            .as_ref()
+            .map_or(Ok(None), |file| file.reload_if_changed())
     }
 
     /// Loads a database from memory, compressed or not.
@@ -213,7 +201,10 @@ impl GeoDb {
     ///
     /// Never: the tests open the very same bytes.
     pub fn built_in() -> Self {
-        Self::from_bytes(BUILT_IN.to_vec()).expect("the shipped database is the one the tests open")
+        // In one step, the decoder needs no window, and its output does not grow.
+        let bytes = zstd::bulk::decompress(BUILT_IN, BUILT_IN_BYTES_MAX).ok();
+        let database = bytes.and_then(|bytes| Self::from_bytes(bytes).ok());
+        database.expect("the shipped database is the one the tests open")
     }
 
     fn checked(bytes: Vec<u8>, name: &str) -> Result<Self, GeoError> {
@@ -232,7 +223,6 @@ impl GeoDb {
             reader,
             shape,
             file: None,
-            refused: Mutex::default(),
             countries: countries(),
         })
     }
@@ -300,6 +290,41 @@ impl GeoDb {
 impl fmt::Debug for GeoDb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "GeoDb({})", self.describe())
+    }
+}
+
+/// The file of a database, as it was when it was read.
+#[derive(Debug)]
+pub struct GeoFile {
+    path: PathBuf,
+    stamp: FileStamp,
+    /// The last rejected version of the file, and the reason. The file may be large, so that version is not read again.
+    refused: Mutex<Option<(FileStamp, String)>>,
+}
+
+impl GeoFile {
+    /// Reloads the file if it was replaced or modified. Returns `None` if it is unchanged or currently missing. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// See [`GeoDb::open`].
+    pub fn reload_if_changed(&self) -> Result<Option<GeoDb>, GeoError> {
+        let now = match std::fs::metadata(&self.path) {
+            Ok(found) if FileStamp::of(&found) != self.stamp => FileStamp::of(&found),
+            _ => return Ok(None),
+        };
+        let mut rejected = locked(&self.refused);
+        if let Some((_, reason)) = rejected.as_ref().filter(|(state, _)| *state == now) {
+            return Err(GeoError::Unusable {
+                name: self.path.display().to_string(),
+                reason: reason.clone(),
+            });
+        }
+        let opened = GeoDb::open(&self.path);
+        if let Err(GeoError::Unusable { reason, .. }) = &opened {
+            *rejected = Some((now, reason.clone()));
+        }
+        opened.map(Some)
     }
 }
 

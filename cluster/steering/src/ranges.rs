@@ -2,7 +2,11 @@
 //!
 //! Both address families share one space of keys: IPv4 first, then the first 56 bits of IPv6.
 
-use std::{net::IpAddr, ops::Range};
+mod packed;
+
+use std::{iter, net::IpAddr, ops::Range};
+
+pub(crate) use self::packed::PackedMap;
 
 /// Bits of an address that a key holds.
 const KEY_BITS: u8 = 56;
@@ -57,7 +61,7 @@ pub(crate) fn mix(mut value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// A value for every key. Adjacent ranges have different values.
+/// A value for every key, in a few ranges. Adjacent ranges have different values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RangeMap {
     starts: Vec<u64>,
@@ -120,89 +124,24 @@ impl RangeMap {
         }
     }
 
-    /// Replaces each value by its entry in `new`, and merges ranges that become equal.
-    pub(crate) fn map(&self, new: &[u32]) -> Self {
-        let mut mapped = Self {
-            starts: Vec::new(),
-            values: Vec::new(),
-        };
-        for (start, value) in self.starts.iter().zip(&self.values) {
-            mapped.push(*start, new[*value as usize]);
-        }
-        mapped
-    }
-
-    /// Returns a copy that has the values of `top` wherever those are not [`NONE`].
-    pub(crate) fn overlaid(&self, top: &Self) -> Self {
-        let mut merged = Self {
-            starts: Vec::new(),
-            values: Vec::new(),
-        };
-        let mut below = 0;
-        for (value, range) in top.iter() {
-            if value != NONE {
-                merged.push(range.start, value);
-                continue;
+    /// Returns the ranges of `below`, which cover all keys, with the values of this map wherever those are not [`NONE`].
+    pub(crate) fn over(
+        &self,
+        mut below: impl Iterator<Item = (u32, Range<u64>)>,
+    ) -> impl Iterator<Item = (u32, Range<u64>)> {
+        let mut own = self.iter();
+        let (mut top, mut bottom) = ((NONE, 0..0), (NONE, 0..0));
+        iter::from_fn(move || {
+            if top.1.is_empty() {
+                top = own.next()?;
             }
-            while self.entry(below).1.end <= range.start {
-                below += 1;
+            if bottom.1.is_empty() {
+                bottom = below.next()?;
             }
-            let visible = (below..self.starts.len()).take_while(|at| self.starts[*at] < range.end);
-            for at in visible {
-                merged.push(self.starts[at].max(range.start), self.values[at]);
-            }
-        }
-        merged
-    }
-
-    /// Releases unused memory.
-    pub(crate) fn shrink(&mut self) {
-        self.starts.shrink_to_fit();
-        self.values.shrink_to_fit();
-    }
-}
-
-/// A [`RangeMap`] for frequent lookups. A binary search of the whole map would miss the CPU cache at most steps.
-#[derive(Debug)]
-pub(crate) struct IndexedMap {
-    /// The start and value of each range, and the end of the last.
-    entries: Vec<(u64, u32)>,
-    /// For each bucket of keys, the entry that contains its first key.
-    buckets: Vec<u32>,
-}
-
-/// The bits of a key below its bucket, which is a /14.
-const BUCKET_SHIFT: u8 = KEY_BITS - 14;
-
-impl IndexedMap {
-    pub(crate) fn new(map: &RangeMap) -> Self {
-        let entries = map
-            .iter()
-            .map(|(value, range)| (range.start, value))
-            .chain([(END, NONE)]);
-        let first = |bucket: u64| {
-            map.starts
-                .partition_point(|start| *start <= bucket << BUCKET_SHIFT) as u32
-                - 1
-        };
-        Self {
-            entries: entries.collect(),
-            buckets: (0..=END >> BUCKET_SHIFT).map(first).collect(),
-        }
-    }
-
-    /// Returns the value of `key`, and the whole range that has it.
-    pub(crate) fn get(&self, key: u64) -> (u32, Range<u64>) {
-        let bucket = (key >> BUCKET_SHIFT) as usize;
-        let (first, last) = (
-            self.buckets[bucket] as usize,
-            self.buckets[bucket + 1] as usize,
-        );
-        let at = first + self.entries[first + 1..=last].partition_point(|(start, _)| *start <= key);
-        (
-            self.entries[at].1,
-            self.entries[at].0..self.entries[at + 1].0,
-        )
+            let part = top.1.start..top.1.end.min(bottom.1.end);
+            (top.1.start, bottom.1.start) = (part.end, part.end);
+            Some((if top.0 == NONE { bottom.0 } else { top.0 }, part))
+        })
     }
 }
 
@@ -229,7 +168,8 @@ mod tests {
         ) {
             let ((below, below_model), (top, top_model)) = (built(&below), built(&top));
             let renamed = [3, 1, 1, 0];
-            let merged = below.map(&renamed).overlaid(&top);
+            let new = below.iter().map(|(value, range)| (renamed[value as usize], range));
+            let merged: PackedMap = top.over(new).collect();
             for at in 0..48 {
                 prop_assert_eq!(below.get(at as u64).0, below_model[at]);
                 let expected = match top_model[at] {
@@ -238,9 +178,9 @@ mod tests {
                 };
                 prop_assert_eq!(merged.get(at as u64).0, expected);
             }
-            for map in [below, merged] {
-                prop_assert!(map.values.windows(2).all(|pair| pair[0] != pair[1]));
-                prop_assert!(map.starts.windows(2).all(|pair| pair[0] < pair[1]));
+            for ranges in [below.iter().collect::<Vec<_>>(), merged.iter().collect()] {
+                prop_assert!(ranges.windows(2).all(|pair| pair[0].0 != pair[1].0));
+                prop_assert!(ranges.iter().all(|(_, range)| !range.is_empty()));
             }
         }
     }

@@ -22,7 +22,7 @@ use crate::{
     TTL,
     health::{Edge, usable},
     learning::{Cell, Group, Measurements},
-    ranges::{self, IndexedMap, RangeMap},
+    ranges::{self, PackedMap, RangeMap},
 };
 
 /// A group explores another edge in one of this many time slots.
@@ -69,7 +69,7 @@ struct Family {
     targets: Vec<Target>,
     rankings: Vec<Ranking>,
     /// The index in `rankings`, by client address.
-    ranges: IndexedMap,
+    ranges: PackedMap,
 }
 
 impl Table {
@@ -159,7 +159,8 @@ impl Family {
                 }
             }
         }
-        let ranges = IndexedMap::new(&atlas.map(&by_place).overlaid(&learned));
+        let ranked = |(place, range): (u32, _)| (by_place[place as usize], range);
+        let ranges = learned.over(atlas.ranges().map(ranked)).collect();
         Some(Self {
             targets,
             rankings: rankings.all,

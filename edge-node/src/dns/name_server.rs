@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use cluster::{
-    geo::{Database, GeoDb, GeoError},
+    geo::{Database, GeoError},
     membership::{
         Membership,
         node::{NodeId, NodeInfo},
@@ -21,9 +21,9 @@ use steering::{
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 use tracing::debug;
 
-use super::{Dns, NameServerSockets};
+use super::{Dns, NameServerSockets, locations::Locations};
 
-/// Interval between fetches of the edges' new measurements, and between checks for a new geo database.
+/// Interval between fetches of the edges' new measurements.
 const PULL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent fetches.
 const PULLS_MAX: usize = 8;
@@ -34,42 +34,27 @@ type MeasurementsByEdge = BTreeMap<NodeId, Arc<Measurements>>;
 
 /// The parts of a name server that are prepared while an older process still serves.
 pub(crate) struct NameServerSetup {
-    sockets: NameServerSockets,
-    pub(super) geo: Option<Arc<GeoDb>>,
-    atlas: Arc<Atlas>,
+    pub(super) sockets: NameServerSockets,
+    pub(super) locations: Locations,
 }
 
 impl NameServerSetup {
     /// Reads the whole geo database. Blocks for about a second.
     pub(crate) fn new(sockets: NameServerSockets, database: &Database) -> Result<Self, GeoError> {
-        let geo = database.open()?.map(Arc::new);
-        Ok(Self {
-            sockets,
-            atlas: atlas_of(geo.as_deref()),
-            geo,
-        })
+        let locations = Locations::open(database, true)?;
+        Ok(Self { sockets, locations })
     }
 }
 
-fn atlas_of(geo: Option<&GeoDb>) -> Arc<Atlas> {
-    Arc::new(geo.map(Atlas::of).unwrap_or_default())
-}
-
 /// Runs until the future is dropped.
-pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServerSetup) {
-    let NameServerSetup {
-        sockets,
-        geo,
-        atlas,
-    } = setup;
-    let (atlases, measurements) = (watch::Sender::new(atlas), watch::Sender::default());
+pub(super) async fn run(dns: Dns, membership: Arc<Membership>, sockets: NameServerSockets) {
+    let measurements = watch::Sender::default();
     let (me, remembered) = (
         dns.0.parts.config.load().id.clone(),
         Vec::clone(&dns.0.edges.load()),
     );
     let mut updater = Updater {
         monitor: Monitor::new(me, dns.0.parts.net.clone(), remembered),
-        atlases: atlases.subscribe(),
         measurements: measurements.subscribe(),
         atlas: None,
         records: None,
@@ -86,7 +71,6 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServer
     tokio::join!(
         sockets.serve(&dns, &membership),
         update,
-        follow_geo(&dns, geo, &atlases),
         follow_measurements(&dns, &membership, &measurements),
     );
 }
@@ -94,9 +78,8 @@ pub(super) async fn run(dns: Dns, membership: Arc<Membership>, setup: NameServer
 /// The data of the name server, each part with the inputs that it was built from.
 struct Updater {
     monitor: Monitor,
-    atlases: watch::Receiver<Arc<Atlas>>,
     measurements: watch::Receiver<MeasurementsByEdge>,
-    atlas: Option<(Vec<LocatedNetwork>, Arc<Atlas>)>,
+    atlas: Option<(Arc<Atlas>, Vec<LocatedNetwork>, Arc<Atlas>)>,
     records: Option<(Arc<Zone>, Arc<Sites>, Arc<Records>)>,
     table: Option<Arc<Table>>,
 }
@@ -120,11 +103,13 @@ impl Updater {
         let awaits_sites = |zone: &Zone| {
             zone.records.is_empty() || view.nodes().any(|node| node.sites_version != 0)
         };
-        let authority = match zone.filter(|zone| has_sites || !awaits_sites(zone)) {
-            Some(zone) => {
+        let zone = zone.filter(|zone| has_sites || !awaits_sites(zone));
+        let authority = match zone.zip(dns.0.locations.load_full()) {
+            Some((zone, locations)) => {
                 self.authority(
                     zone,
                     sites,
+                    locations.atlas.clone(),
                     Inputs {
                         edges,
                         measurements,
@@ -145,20 +130,16 @@ impl Updater {
         &mut self,
         zone: Arc<Zone>,
         sites: Arc<Sites>,
+        database: Arc<Atlas>,
         inputs: Inputs,
     ) -> Option<Authority> {
-        let has_new_database = self.atlases.has_changed().unwrap_or(false);
-        self.atlas
-            .take_if(|(networks, _)| has_new_database || *networks != zone.networks);
-        let (_, atlas) = self.atlas.get_or_insert_with(|| {
-            (
-                zone.networks.clone(),
-                Arc::new(
-                    self.atlases
-                        .borrow_and_update()
-                        .with_networks(&zone.networks),
-                ),
-            )
+        let is_outdated = |(of_database, networks, _): &mut (_, _, _)| {
+            !Arc::ptr_eq(of_database, &database) || *networks != zone.networks
+        };
+        self.atlas.take_if(is_outdated);
+        let (.., atlas) = self.atlas.get_or_insert_with(|| {
+            let atlas = Arc::new(database.with_networks(&zone.networks));
+            (database, zone.networks.clone(), atlas)
         });
         if !self
             .table
@@ -187,21 +168,6 @@ impl Updater {
             records: self.records.as_ref()?.2.clone(),
             table: self.table.clone()?,
         })
-    }
-}
-
-/// Publishes a new atlas whenever the geo database is replaced.
-async fn follow_geo(dns: &Dns, mut known: Option<Arc<GeoDb>>, atlases: &watch::Sender<Arc<Atlas>>) {
-    loop {
-        sleep(PULL_INTERVAL).await;
-        let geo = dns.0.geo.load_full();
-        if geo.as_ref().map(Arc::as_ptr) == known.as_ref().map(Arc::as_ptr) {
-            continue;
-        }
-        known.clone_from(&geo);
-        if let Ok(atlas) = spawn_blocking(move || atlas_of(geo.as_deref())).await {
-            atlases.send_replace(atlas);
-        }
     }
 }
 

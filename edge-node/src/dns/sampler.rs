@@ -92,7 +92,7 @@ fn measure(dns: &Dns, kernel: Option<&mut RoundTrips>, visit: &Visit) -> Option<
         .filter(|one| one.network.contains(visitor));
     let point = match configured.max_by_key(|one| one.network.prefix()) {
         Some(configured) => configured.point,
-        None => dns.0.geo.load().as_ref()?.locate(visitor)?.point,
+        None => dns.0.locations.load().as_ref()?.point(visitor)?,
     };
     let round_trip = visit
         .round_trip

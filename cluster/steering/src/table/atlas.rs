@@ -11,7 +11,7 @@ use settings::network::Network;
 use crate::{
     health::Edge,
     learning::Cell,
-    ranges::{self, IPV6_START, NONE, RangeMap},
+    ranges::{self, IPV6_START, NONE, PackedMap, RangeMap},
 };
 
 /// Blocks that have no location, whatever a database says (RFC 6890).
@@ -42,7 +42,7 @@ pub struct Atlas {
     /// The places; `None` for unknown addresses, which come first, and for private blocks.
     places: Vec<Option<Place>>,
     /// The index in `places` according to the database.
-    database: Arc<RangeMap>,
+    database: Arc<PackedMap>,
     /// The index in `places` for private and configured networks.
     networks: RangeMap,
 }
@@ -51,7 +51,7 @@ impl Default for Atlas {
     fn default() -> Self {
         Self {
             places: vec![None],
-            database: Arc::default(),
+            database: Arc::new(PackedMap::from_iter([])),
             networks: RangeMap::default(),
         }
     }
@@ -62,12 +62,12 @@ impl Atlas {
     pub fn of(database: &GeoDb) -> Self {
         let mut places = vec![None];
         let (mut by_record, mut by_cell) = (HashMap::new(), HashMap::new());
-        let (mut map, mut end) = (RangeMap::default(), 0);
-        for (address, prefix, record) in database.networks() {
+        let mut end = 0;
+        let ranges = database.networks().filter_map(|(address, prefix, record)| {
             let range = ranges::block(ranges::key(address), prefix);
             // Networks that are longer than a key share it; the first one counts.
             if range.start < end {
-                continue;
+                return None;
             }
             end = range.end;
             let index = *by_record.entry(record).or_insert_with(|| {
@@ -92,9 +92,9 @@ impl Atlas {
             {
                 place.weight += end - range.start;
             }
-            map.set(range, index);
-        }
-        map.shrink();
+            Some((index, range))
+        });
+        let map = ranges.collect();
         Self {
             places,
             database: Arc::new(map),
@@ -131,11 +131,14 @@ impl Atlas {
         &self.places
     }
 
-    /// Returns a map from addresses to the entry that `by_place` has for their place. Only the first may be [`NONE`].
-    pub(super) fn map(&self, by_place: &[u32]) -> RangeMap {
-        self.database
-            .map(by_place)
-            .overlaid(&self.networks.map(by_place))
+    /// Returns all ranges in order, each with the index of its place.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = (u32, Range<u64>)> {
+        self.networks.over(self.database.iter())
+    }
+
+    /// Returns the location of an address.
+    pub fn point(&self, address: IpAddr) -> Option<GeoPoint> {
+        Some(self.locate(address)?.point)
     }
 
     pub(super) fn locate(&self, address: IpAddr) -> Option<&Place> {
@@ -144,7 +147,7 @@ impl Atlas {
 
     /// Returns the configured location of an edge, or else that of its address.
     pub(super) fn point_of(&self, edge: &Edge) -> Option<GeoPoint> {
-        let located = |address: &IpAddr| Some(self.locate(*address)?.point);
+        let located = |address: &IpAddr| self.point(*address);
         edge.location
             .or_else(|| edge.addresses.iter().find_map(located))
     }
