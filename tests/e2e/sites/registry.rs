@@ -189,6 +189,43 @@ async fn a_new_site_is_served_everywhere_within_a_second() {
     assert!(control.get_admin("/v1/sites/site").await.unwrap().status == 200);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_site_leaves_no_metric_series_and_no_certificate() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/0", MockResponse::bytes("x").max_age(600));
+    let cluster = cluster(1, &origin).await;
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    let wait_for_traces = async |expected: [bool; 2]| {
+        let check = async || {
+            let metrics = edge.get_admin("/metrics").await?.text();
+            let certificates = control.get_admin("/v1/certificates").await?.text();
+            ensure!(metrics.contains(r#"site="site""#), "{metrics}");
+            let found = [
+                metrics.contains(r#"site="api""#),
+                certificates.contains(HOST),
+            ];
+            ensure!(found == expected, "series and certificate: {found:?}");
+            Ok(())
+        };
+        eventually("the site's traces", check).await.unwrap();
+    };
+    let mut site = site(&origin);
+    site["tls"] = "internal".into();
+    put(control, "api", &site).await;
+    eventually("the edge has the site", async || {
+        ensure!(get(edge, "/0").await.status != 421);
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(edge.get("/0").await.unwrap().status, 200);
+    wait_for_traces([true; 2]).await;
+
+    let response = call(control, Method::DELETE, "/v1/sites/api", None, &Value::Null).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    wait_for_traces([false; 2]).await;
+}
+
 /// Invalid changes are rejected with the right status and field, and change nothing on any node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_change_changes_nothing() {

@@ -3,6 +3,7 @@
 //! none causes a wrong byte or a crash.
 
 use std::{
+    collections::BTreeMap,
     fs,
     os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
@@ -155,6 +156,35 @@ fn mixed(n: usize) -> u64 {
         15 => (2 << 20) + n as u64,
         n => 1 + (n * n * 900) as u64,
     }
+}
+
+#[tokio::test]
+async fn a_missing_volume_costs_only_its_own_objects() {
+    let objects = Objects::new(96, mixed).await;
+    let disks = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let volumes = disks.iter().map(|disk| {
+        let dir = disk.path().to_str().unwrap();
+        BTreeMap::from([("dir", dir), ("size", "128MiB")])
+    });
+    let plan = Plan::standalone(&objects.origin.url())
+        .edge_setting("cache", "memory", NO_MEMORY)
+        .edge_setting("cache", "disk", "128MiB")
+        .edge_setting("cache", "volume", volumes.collect::<Vec<_>>());
+    let mut cluster = started(plan).await;
+    let edge = &mut cluster.edges[0];
+    objects.all_hit(edge).await;
+    edge.terminate().await.unwrap();
+    edge.start().await.unwrap();
+    assert_eq!(objects.hits(edge).await, 96);
+
+    edge.terminate().await.unwrap();
+    fs::remove_dir_all(disks[0].path()).unwrap();
+    edge.start().await.unwrap();
+    // About two thirds are on the other disks.
+    let hits = objects.hits(edge).await;
+    assert!((40..88).contains(&hits), "{hits}");
+    objects.all_hit(edge).await;
+    assert!(!disks[0].path().exists());
 }
 
 /// Pieces that a client has yet to receive stay unchanged, whichever tier the first ones came from.
