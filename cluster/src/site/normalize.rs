@@ -97,8 +97,12 @@ impl Site {
     /// Normalises a site that is already stored. Entries that no request can match are kept unchanged.
     #[must_use]
     pub fn normalized(&self) -> Self {
-        self.checked()
-            .unwrap_or_else(|_| self.normalize_entries().0)
+        let (site, _) = self.normalize_entries();
+        // The check reads every redirect, and cannot change the result for a site that is in its normal form.
+        match site == *self {
+            true => site,
+            false => self.checked().unwrap_or(site),
+        }
     }
 
     /// Normalises a stored site, and fails if it is invalid.

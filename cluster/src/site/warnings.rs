@@ -40,6 +40,9 @@ impl Site {
 
     /// Returns warnings about access rules that protect less than they seem to.
     pub(super) fn open_access_rules(&self) -> Vec<String> {
+        if self.access.is_empty() {
+            return Vec::new();
+        }
         let (own, redirects) = (self.own_rule(), self.parse_redirects().unwrap_or_default());
         let rules = self.rule.iter().chain([&own]);
         let of_rules = rules.flat_map(|rule| rule.rewrite.iter().chain(&rule.fallback));
