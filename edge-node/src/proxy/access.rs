@@ -23,7 +23,6 @@ use state::sites::rules::{
     access::{AccessRule, Refusal},
     path::PathForms,
 };
-use tokio::time::Instant;
 
 use self::{
     challenge::Holder,
@@ -140,7 +139,7 @@ impl AccessControl {
         let rate = limit
             .rate
             .filter(|_| limit.count.unwrap_or_default() == count)?;
-        let (quota, now) = (Quota::new(rate, limit.burst), Instant::now());
+        let quota = Quota::new(rate, limit.burst);
         let value = match &limit.per {
             Some(Per::Site) => Some(&[][..]),
             Some(Per::Header(name)) => request.headers.get(name).map(HeaderValue::as_bytes),
@@ -149,10 +148,10 @@ impl AccessControl {
         // One user's credentials have many spellings.
         let credentials = value.and_then(basic_credentials);
         Some(match credentials.as_deref().or(value) {
-            Some(value) => self.limiter.counter((rule.id, value), quota, now),
+            Some(value) => self.limiter.counter((rule.id, value), quota),
             None => self
                 .limiter
-                .counter((rule.id, client(request.address)), quota, now),
+                .counter((rule.id, client(request.address)), quota),
         })
     }
 
@@ -174,7 +173,7 @@ impl AccessControl {
             (rule.id, client(request.address)),
             Quota::new(LOGIN_FAILURES, None),
         );
-        let failures = || self.limiter.counter(key, quota, Instant::now());
+        let failures = || self.limiter.counter(key, quota);
         let (site, from) = (&*request.site.name, client(request.address));
         let verified = (self.passwords).verify(authorization, site, from, rule.id, users, failures);
         verified.await.map_err(|error| match error {

@@ -54,12 +54,12 @@ pub(super) struct Limiter {
     started: Instant,
 }
 
-/// One counter at one moment.
+/// One counter, with the quota that applies to it.
 pub(super) struct Counter<'a> {
     slot: &'a AtomicU64,
     tag: u64,
     quota: Quota,
-    now: u64,
+    started: Instant,
 }
 
 impl Limiter {
@@ -72,7 +72,7 @@ impl Limiter {
     }
 
     /// Returns the counter for `key`.
-    pub(super) fn counter(&self, key: impl Hash, quota: Quota, now: Instant) -> Counter<'_> {
+    pub(super) fn counter(&self, key: impl Hash, quota: Quota) -> Counter<'_> {
         let buckets =
             (self.buckets).get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
         let hash = self.hasher.hash_one(key);
@@ -85,12 +85,11 @@ impl Limiter {
                 .iter()
                 .min_by_key(|slot| slot.load(Relaxed) & TIME_MASK)
         };
-        let elapsed = now.saturating_duration_since(self.started).as_micros();
         Counter {
             slot: own.or_else(earliest).unwrap_or(&bucket[0]),
             tag,
             quota,
-            now: elapsed as u64,
+            started: self.started,
         }
     }
 }
@@ -103,13 +102,13 @@ impl Counter<'_> {
 
     /// Counts a request, if it is allowed. The error is the time to wait.
     pub(super) fn take(&self) -> Result<(), Duration> {
-        match self
-            .slot
-            .fetch_update(Relaxed, Relaxed, |value| self.next(value).ok())
-        {
-            Ok(_) => Ok(()),
-            Err(value) => self.next(value).map(drop),
-        }
+        let mut result = Ok(());
+        let _ = self.slot.fetch_update(Relaxed, Relaxed, |value| {
+            let next = self.next(value);
+            result = next.map(drop);
+            next.ok()
+        });
+        result
     }
 
     /// Takes back a counted request.
@@ -128,8 +127,10 @@ impl Counter<'_> {
         } else {
             0
         };
-        match paid_at.saturating_sub(self.now + self.quota.tolerance) {
-            0 => Ok(self.tag | (paid_at.max(self.now) + self.quota.interval) & TIME_MASK),
+        // The clock is read after the counter. Otherwise the requests of other threads in between would seem to be ahead.
+        let now = self.started.elapsed().as_micros() as u64;
+        match paid_at.saturating_sub(now + self.quota.tolerance) {
+            0 => Ok(self.tag | (paid_at.max(now) + self.quota.interval) & TIME_MASK),
             wait => Err(Duration::from_micros(wait)),
         }
     }
@@ -137,43 +138,44 @@ impl Counter<'_> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
 
     fn quota(rate: &str, burst: Option<u32>) -> Quota {
         Quota::new(rate.to_owned().try_into().unwrap(), burst)
     }
 
-    #[test]
-    fn burst_is_followed_by_the_rate() {
+    #[tokio::test(start_paused = true)]
+    async fn burst_is_followed_by_the_rate() {
         let (limiter, quota) = (Limiter::new(), quota("10/s", Some(3)));
-        let take = |key: u8, ms| {
-            limiter
-                .counter(key, quota, limiter.started + Duration::from_millis(ms))
-                .take()
-        };
         let wait = |ms| Err(Duration::from_millis(ms));
-        assert_eq!(
-            [0, 0, 0, 0, 40, 100, 100].map(|ms| take(1, ms)),
-            [
-                Ok(()),
-                Ok(()),
-                Ok(()),
-                wait(100),
-                wait(60),
-                Ok(()),
-                wait(100)
-            ]
-        );
-        assert_eq!(
-            [60_000; 4].map(|ms| take(1, ms).is_ok()),
-            [true, true, true, false]
-        );
+        for (ms, expected) in [
+            (0, &[Ok(()), Ok(()), Ok(()), wait(100)][..]),
+            (40, &[wait(60)]),
+            (60, &[Ok(()), wait(100)]),
+            (60_000, &[Ok(()), Ok(()), Ok(()), wait(100)]),
+        ] {
+            advance(Duration::from_millis(ms)).await;
+            for expected in expected {
+                assert_eq!(limiter.counter(1, quota).take(), *expected, "{ms}");
+            }
+        }
     }
 
-    #[test]
-    fn a_million_addresses_do_not_evict_a_rate_limited_client() {
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_not_refused_because_its_thread_paused() {
+        let (limiter, quota) = (Limiter::new(), quota("1000/s", None));
+        let paused = limiter.counter(1, quota);
+        advance(Duration::from_secs(2)).await;
+        assert_eq!(limiter.counter(1, quota).take(), Ok(()));
+        assert_eq!(paused.take(), Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_million_addresses_do_not_evict_a_rate_limited_client() {
         let (limiter, quota) = (Limiter::new(), quota("2/h", None));
-        let take = |key: u32| limiter.counter(key, quota, limiter.started).take().is_ok();
+        let take = |key: u32| limiter.counter(key, quota).take().is_ok();
         assert_eq!([0; 3].map(take), [true, true, false]);
         let refused = (1..=1_000_000).filter(|key| !take(*key)).count();
         assert!(refused < 10, "{refused}");

@@ -143,7 +143,6 @@ fn is_valid(credentials: &[u8], users: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt as _, future::join_all};
-    use tokio::time::Instant;
 
     use super::*;
     use crate::proxy::access::{
@@ -167,7 +166,7 @@ mod tests {
                     Some(USERS.to_owned())
                 };
                 let quota = Quota::new(LOGIN_FAILURES, None);
-                let failures = || limiter.counter(from, quota, Instant::now());
+                let failures = || limiter.counter(from, quota);
                 passwords
                     .verify(&value, from.0, from.1, 0, users, failures)
                     .await
