@@ -71,7 +71,7 @@ impl Parameters {
         };
         let window = MEMORY_PER_WINDOW_BYTE * window_bytes;
         let memory_bytes = match (coding, level) {
-            (Coding::Gzip, _) => 400 << 10,
+            (Coding::Gzip, _) => 512 << 10,
             (Coding::Br, 9) => (36 << 20) + window,
             (Coding::Br, 5..) => (3 << 20) + window,
             (Coding::Zstd, 12) => (512 << 10) + 2 * window,
