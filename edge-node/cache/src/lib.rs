@@ -214,8 +214,7 @@ impl Cache {
         let before = match in_progress {
             // This fill fetched the entry that was found, and is only writing it to disk: a new fill may start.
             Some(fill)
-                if found.entry.is_some()
-                    && fill.has_produced(|entry| entry.object == found.object)
+                if fill.has_produced(|entry| found.is_up_to_date_with(entry))
                     && fill.with_replaced().count() < UNWRITTEN_FILLS_MAX =>
             {
                 Some(fill.clone())
@@ -234,13 +233,13 @@ impl Cache {
             }
             None => None,
         };
-        // Another fill may have stored the object between the lookup and taking this lock.
+        // Another fill may have stored or revalidated the object between the lookup and taking this lock.
         let current = found
             .candidates
             .iter()
             .find_map(|key| self.shared.memory.find(*key));
         let changed = match current {
-            Some(Item::Entry(entry)) => entry.object != found.object,
+            Some(Item::Entry(entry)) => !found.is_up_to_date_with(&entry),
             Some(Item::Variants(_)) => found.variants.is_none(),
             None => {
                 found.entry.is_none()

@@ -136,3 +136,31 @@ async fn fresh(cache: &Cache) -> Arc<Entry> {
         _ => panic!("expected a fresh entry"),
     }
 }
+
+#[tokio::test]
+async fn a_lookup_that_a_revalidation_overtakes_starts_no_second_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (cache, headers) = (open(dir.path(), 1 << 20), HeaderMap::new());
+    let stale = head(map(&[("cache-control", "max-age=0")]), &headers);
+    let writing = filler(&cache).await.share(stale, Provenance::Origin);
+    writing.commit_with(Bytes::from_static(b"body")).await;
+    let request = LookupRequest {
+        key: KEY,
+        headers: &headers,
+        cache_control: &CacheControl::default(),
+        rules: &Rules::default(),
+        purge_check: &NoPurges,
+        now_ms: NOW,
+    };
+    let found = cache.find(KEY, &headers).await;
+    let Some(FillRole::Fill(first)) = cache.claim(request, &found) else {
+        panic!("expected this request to start the revalidation");
+    };
+    let fresh = Head {
+        fetched_at: NOW + 1,
+        ..plain()
+    };
+    let entry = found.entry.as_ref().unwrap();
+    first.refresh(entry, fresh, Provenance::Origin).await;
+    assert!(cache.claim(request, &found).is_none());
+}

@@ -337,4 +337,11 @@ impl StoredMatch {
             variants,
         }
     }
+
+    /// Checks whether `entry` is the object that was found, and has not been revalidated since.
+    pub(crate) fn is_up_to_date_with(&self, entry: &Entry) -> bool {
+        self.entry.as_ref().is_some_and(|found| {
+            entry.object == found.object && entry.head.fetched_at <= found.head.fetched_at
+        })
+    }
 }
