@@ -285,14 +285,8 @@ async fn upgraded_by_signal(
     let headers = [("host", HOST)];
     let slow = Client::new().begin_get(&edge.url("/large"), &headers).await;
     edge.process().signal_upgrade();
-    // The new process writes to the same log as the old one.
     let log = edge.log();
-    eventually("the new process serves", async || {
-        ensure!(log.matching("serving").len() == 2);
-        Ok(())
-    })
-    .await
-    .unwrap();
+    log.wait_for("new process has taken over").await.unwrap();
     assert!(edge.get("/page").await.unwrap().cache_status().hit);
     let started = log.matching("started a new process").remove(0);
     let id = started.split("process=").nth(1).unwrap().trim();

@@ -187,7 +187,11 @@ pub async fn successors(
         let mut has_released = false;
         let ended = serve_successor(&mut stream, &sockets, &steps, &mut has_released).await;
         match ended {
-            Ok(true) => return retired.0.store(true, Ordering::Relaxed),
+            Ok(true) => {
+                retired.0.store(true, Ordering::Relaxed);
+                info!("new process has taken over");
+                return;
+            }
             Ok(false) => info!("new process exited before taking over; this process keeps serving"),
             Err(error) => {
                 Condition::Run.set("an upgrade", Some(&error));
