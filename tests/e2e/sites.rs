@@ -3,12 +3,14 @@
 mod access;
 mod applications;
 mod buckets;
+mod commands;
 mod examples;
 mod files;
 mod older_edges;
 mod patterns;
 mod presets;
 pub(crate) mod registry;
+mod rejected;
 pub(crate) mod rules;
 mod substitutes;
 mod switches;
