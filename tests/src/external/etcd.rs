@@ -167,6 +167,8 @@ impl Etcd {
                 ("--initial-advertise-peer-urls", peer),
                 ("--initial-cluster", &all.join(",")),
                 ("--logger", "zap"),
+                // At the default cost, checking a password on a busy machine takes longer than a request may.
+                ("--bcrypt-cost", "4"),
             ];
             let args = args.iter().flat_map(|(flag, value)| [*flag, *value]);
             let mut member = Member {
