@@ -385,6 +385,7 @@ mod tests {
         let store = StoreConfig {
             dir: dir.path().join("data"),
             disk_bytes_max: DISK_BYTES_MIN,
+            table_bytes_max: u64::MAX,
             read_threads: 0,
         };
         let store = Store::open(&store, Arc::new(|_| {})).unwrap();

@@ -116,6 +116,7 @@ fn config(dir: &Path) -> StoreConfig {
     StoreConfig {
         dir: dir.to_owned(),
         disk_bytes_max: DISK_BYTES_MAX,
+        table_bytes_max: u64::MAX,
         read_threads: 2,
     }
 }

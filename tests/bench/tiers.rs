@@ -314,6 +314,7 @@ impl Ring {
         let config = StoreConfig {
             dir: dir.path().to_owned(),
             disk_bytes_max: bytes,
+            table_bytes_max: u64::MAX,
             read_threads: 1,
         };
         Box::new(Self {

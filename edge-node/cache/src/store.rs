@@ -120,6 +120,8 @@ pub struct StoreConfig {
     pub dir: PathBuf,
     /// Bytes on disk for segments and index together, at least [`DISK_BYTES_MIN`].
     pub disk_bytes_max: u64,
+    /// Memory for the table of objects. Beyond it, the oldest objects are evicted although the disk has room.
+    pub table_bytes_max: u64,
     /// Number of reading threads; 0: each read runs on its caller (for simulations).
     pub read_threads: usize,
 }
@@ -256,7 +258,7 @@ impl Store {
         let writer = Writer::new(
             Arc::clone(&shared),
             on_evicted,
-            disk_bytes_max,
+            config,
             found.sealed,
             found.next_segment,
             found.index,

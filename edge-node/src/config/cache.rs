@@ -15,6 +15,10 @@ pub const DISK_BYTES_MIN: u64 = 32 << 20;
 pub const PURGE_SCOPES: RangeInclusive<usize> = 1_000..=50_000_000;
 /// The default of `cache.memory` on a machine with at least four times as much.
 const MEMORY_DEFAULT_MAX: u64 = 256 << 20;
+/// The memory that the program and its requests need besides the tier.
+const PROGRAM_BYTES: u64 = 128 << 20;
+/// Minimum memory for the tables of all disks: enough for 300,000 objects.
+const TABLE_BYTES_MIN: u64 = 16 << 20;
 /// Maximum number of volumes. Each lookup checks them all.
 const VOLUMES_MAX: usize = 64;
 
@@ -95,6 +99,15 @@ impl CacheSection {
             true => self.memory.0,
             false => machine_share().max(self.memory.0),
         }
+    }
+
+    /// Returns the memory for the table of a disk of `size`. All tables get two thirds of what the machine has left.
+    pub(crate) fn table_bytes(&self, size: Bytes) -> u64 {
+        let total = memory::total_bytes().unwrap_or(u64::MAX);
+        // A tier that is too large for the machine is a mistake, which must not cost the objects on disk.
+        let left = (total - self.memory.0.min(total / 2)).saturating_sub(PROGRAM_BYTES);
+        let share = size.0 as f64 / self.disk_bytes() as f64;
+        ((left / 3 * 2).max(TABLE_BYTES_MIN) as f64 * share) as u64
     }
 
     /// Returns the size of the cache on all disks.

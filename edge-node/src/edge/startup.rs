@@ -62,6 +62,7 @@ pub(super) async fn cache(
     let store = |dir: &Path, size: Bytes| StoreConfig {
         dir: dir.to_owned(),
         disk_bytes_max: size.0,
+        table_bytes_max: config.cache.table_bytes(size),
         read_threads: config.cache.disk_threads,
     };
     let data_dir = store(&config.data_dir, config.cache.disk);

@@ -24,6 +24,8 @@ const SHARDS: usize = 64;
 /// Maximum number of segment evictions that a popular object survives after its last hit. With one instead of three,
 /// the hit ratio is one percentage point lower.
 const HITS_MAX: u8 = 3;
+/// Memory for one object: 1.6 slots of 33 bytes, and its part of the digest.
+const OBJECT_BYTES: u64 = 56;
 /// Maximum number of pieces of one object: a body of 64 GiB in pieces of 1 MiB.
 pub(super) const PIECES_MAX: u32 = 1 << 16;
 
@@ -372,6 +374,11 @@ impl ObjectTable {
 
     pub(super) fn len(&self) -> usize {
         self.shards.iter().map(|shard| locked(shard).len()).sum()
+    }
+
+    /// Estimates the memory that the table takes for a cache of `disk_bytes`, if all of them are in pieces.
+    pub(super) fn memory_bytes(&self, disk_bytes: u64) -> u64 {
+        self.len() as u64 * OBJECT_BYTES + (disk_bytes >> 20) * size_of::<Option<Span>>() as u64
     }
 
     /// Returns the keys of the objects that match.

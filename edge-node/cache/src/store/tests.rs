@@ -41,6 +41,7 @@ fn config(dir: &Path, disk_bytes_max: u64) -> StoreConfig {
     StoreConfig {
         dir: dir.into(),
         disk_bytes_max,
+        table_bytes_max: u64::MAX,
         read_threads: 2,
     }
 }

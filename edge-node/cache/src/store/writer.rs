@@ -106,6 +106,7 @@ pub(super) struct Writer {
     shared: Arc<StoreState>,
     on_evicted: OnEvicted,
     budget: DiskBudget,
+    table_bytes_max: u64,
     /// When to next raise a limit that was inferred from a failed write.
     grow_due: Instant,
     /// When the writer last logged that `cache.disk` does not fit.
@@ -154,11 +155,11 @@ struct ActiveSegment {
 }
 
 impl Writer {
-    /// Creates a writer that continues after the `sealed` segments, and keeps everything within `disk_bytes_max`.
+    /// Creates a writer that continues after the `sealed` segments, and keeps everything within the limits of `config`.
     pub(super) fn new(
         shared: Arc<StoreState>,
         on_evicted: OnEvicted,
-        disk_bytes_max: u64,
+        config: &super::StoreConfig,
         sealed: Vec<SealedSegment>,
         next_segment: u32,
         index: Option<Index>,
@@ -169,10 +170,11 @@ impl Writer {
             index: IndexWriter::new(Arc::clone(&shared), index),
             shared,
             on_evicted,
-            budget: DiskBudget::new(disk_bytes_max),
+            budget: DiskBudget::new(config.disk_bytes_max),
+            table_bytes_max: config.table_bytes_max,
             grow_due: now,
             budget_warned_at: None,
-            segment_bytes: segment_size(disk_bytes_max),
+            segment_bytes: segment_size(config.disk_bytes_max),
             file_bytes_max: u32::MAX,
             next_segment,
             absent: None,

@@ -12,6 +12,7 @@ fn open_disks(root: &Path, disks: &[(&str, u64)]) -> Cache {
     let config = |(name, mib): &(&str, u64)| StoreConfig {
         dir: root.join(name),
         disk_bytes_max: mib * MIB,
+        table_bytes_max: u64::MAX,
         read_threads: 1,
     };
     let configs: Vec<_> = disks.iter().map(config).collect();

@@ -37,6 +37,23 @@ async fn churn(store: &Store, dir: &Path, first: u64, bytes: u64, sizes: &'stati
     largest
 }
 
+#[tokio::test]
+async fn the_oldest_objects_are_evicted_when_the_table_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    // The table has room for about 300 objects, and a segment for 100.
+    let config = StoreConfig {
+        table_bytes_max: 17_000,
+        ..config(dir.path(), 64 * MIB)
+    };
+    let store = Store::open(&config, Arc::new(|_: &[Key]| {})).unwrap();
+    for n in 0..800 {
+        put(&store, n, n, 40_000).await.unwrap();
+    }
+    let objects = store.stats().objects;
+    assert!((200..=410).contains(&objects), "{objects}");
+    assert!(store.contains(key(799)) && !store.contains(key(0)));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_is_bounded_whatever_the_sizes() {
     let mixed: &[usize] = &[100, 3000, 20_000, 1_000_000, 50];

@@ -36,7 +36,7 @@ impl Writer {
         u64::from(self.segment_bytes / 2).min(REINSERT_BYTES_MAX)
     }
 
-    /// Reclaims the oldest segments until there are few enough files, and room on disk for the whole active segment and
+    /// Reclaims the oldest segments until there are few enough files and objects, and room on disk for the whole active segment and
     /// for the copies that the next reclaim makes before it frees anything.
     pub(super) fn free_space(&mut self) {
         if self.absent.is_some() {
@@ -54,7 +54,11 @@ impl Writer {
                 + counters.index_bytes.load(Relaxed)
                 + counters.aside_bytes.load(Relaxed);
             let files = self.sealed.len() + 1;
-            if used <= self.budget.limit() && files <= segment_files_max(self.budget.configured()) {
+            let lacks_memory = self.shared.table.memory_bytes(used) > self.table_bytes_max;
+            if used <= self.budget.limit()
+                && files <= segment_files_max(self.budget.configured())
+                && !lacks_memory
+            {
                 return;
             }
             if self.index.compact() {
@@ -66,6 +70,12 @@ impl Writer {
             if used > self.budget.limit() {
                 self.full = true;
                 self.warn_of_low_space();
+            } else if lacks_memory && self.is_warning_due() {
+                warn!(
+                    dir = %self.shared.dir.display(),
+                    objects = self.shared.table.len(),
+                    "too many objects for this machine's memory; evicting the oldest although the disk has room"
+                );
             }
             self.reclaim(oldest);
         }
@@ -100,16 +110,22 @@ impl Writer {
         all.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
+    /// Checks whether a warning about the cache's size is due, and if so records it.
+    fn is_warning_due(&mut self) -> bool {
+        let is_due =
+            (self.budget_warned_at).is_none_or(|at| at.elapsed() >= BUDGET_WARNING_INTERVAL);
+        if is_due {
+            self.budget_warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+
     /// Logs, at a limited rate, that the cache is smaller than `cache.disk` for lack of space.
     fn warn_of_low_space(&mut self) {
         let (configured, limit) = (self.budget.configured(), self.budget.limit());
-        let was_logged = self
-            .budget_warned_at
-            .is_some_and(|at| at.elapsed() < BUDGET_WARNING_INTERVAL);
-        if limit >= configured || was_logged {
+        if limit >= configured || !self.is_warning_due() {
             return;
         }
-        self.budget_warned_at = Some(Instant::now());
         let whole_mib = limit >> 20 << 20;
         warn!(
             dir = %self.shared.dir.display(),
