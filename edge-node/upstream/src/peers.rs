@@ -168,6 +168,7 @@ impl Peers {
                 me: inner.me.clone(),
                 view: inner.view.clone(),
                 address_overrides: inner.address_overrides.clone(),
+                bytes_max: digests::memory_share(),
                 events: inner.events.clone(),
             };
             tasks.push(("digests", tokio::spawn(puller.run())));

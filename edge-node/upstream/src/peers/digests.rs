@@ -18,6 +18,7 @@ use cluster::{
     wire,
 };
 use http::{HeaderMap, StatusCode};
+use runtime::process::memory;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -31,7 +32,11 @@ use super::{
     digest_accuracy::{Distrust, DistrustReason, can_hold},
     health::{PeerHealth, Severity},
 };
-use crate::{control_plane::retry_after, events::Events, http_client::RequestTimeouts};
+use crate::{
+    control_plane::retry_after,
+    events::Events,
+    http_client::{Fault, RequestTimeouts, SendError},
+};
 
 /// Maximum number of peers, the nearest ones, whose digests are kept here, so that memory and traffic do not grow with
 /// the cluster. A farther peer is hardly ever a better choice than the key's shield.
@@ -52,6 +57,15 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(30);
 const TRUNCATED_CHARGE_BYTES: usize = UPDATE_BYTES_MAX / 8;
 /// How long the digest of a peer that left the view is kept, because the peer may come back.
 const RETENTION: Duration = Duration::from_secs(30);
+
+/// Time until the next pull of a digest that did not fit into memory.
+const NO_ROOM_PAUSE: Duration = Duration::from_hours(1);
+
+/// Returns the memory for all digests: a sixteenth of the machine's. Blocks briefly.
+pub(super) fn memory_share() -> usize {
+    let bytes = memory::total_bytes().and_then(|total| usize::try_from(total / 16).ok());
+    bytes.unwrap_or(usize::MAX)
+}
 
 /// The digests of all peers. Clones share them.
 #[derive(Clone, Default)]
@@ -95,6 +109,8 @@ pub(super) struct DigestPuller {
     pub(super) nearest: NearestPeers,
     /// Addresses of peer listeners that differ from those in the view.
     pub(super) address_overrides: Arc<HashMap<NodeId, String>>,
+    /// The memory for all digests. A peer whose digest does not fit is treated like a distant one.
+    pub(super) bytes_max: usize,
     /// The receiver of pull metrics.
     pub(super) events: Arc<dyn Events>,
 }
@@ -264,7 +280,17 @@ impl DigestPuller {
         self.client
             .health
             .with(peer, |h| h.is_digest_throttled = is_throttled);
-        match end.result {
+        let room = self.room_for(peer);
+        let fitting = |pulled: PulledDigest| match pulled.digest.memory_bytes() <= room {
+            true => Ok(pulled),
+            false => Err(PullError::NoRoom),
+        };
+        match end.result.and_then(fitting) {
+            Err(error @ PullError::NoRoom) => {
+                warn!(%peer, %error, "cannot pull peer digest");
+                subscription.not_before = now + NO_ROOM_PAUSE;
+                self.digests.change(|all| drop(all.remove(peer)));
+            }
             Ok(pulled) => {
                 self.events.digest_pulled(peer, pulled.kind);
                 subscription.failures = 0;
@@ -300,12 +326,20 @@ impl DigestPuller {
         }
     }
 
+    /// Returns the memory that the other peers' digests leave for that of `peer`.
+    fn room_for(&self, peer: &NodeId) -> usize {
+        let all = self.digests.load();
+        let others = all.iter().filter(|(id, _)| *id != peer);
+        let used = others.map(|(_, digest)| digest.memory_bytes()).sum();
+        self.bytes_max.saturating_sub(used)
+    }
+
     fn pull(
         &self,
         peer: &NodeInfo,
         mine: Option<Arc<Digest>>,
     ) -> impl Future<Output = PullOutcome> + Send + 'static {
-        let client = self.client.clone();
+        let (client, room) = (self.client.clone(), self.room_for(&peer.id));
         let (id, capacity_bytes) = (peer.id.clone(), peer.capacity_bytes);
         let addr = self
             .address_overrides
@@ -314,11 +348,11 @@ impl DigestPuller {
             .clone();
         async move {
             let (current, mut bytes) = (mine.unwrap_or_default(), 0);
-            let result = match pull_once(&client, &id, &addr, &current, &mut bytes).await {
+            let result = match pull_once(&client, &id, &addr, &current, room, &mut bytes).await {
                 // The delta does not apply to the local copy of the digest. Pull a snapshot instead.
                 Err(PullError::Invalid(error)) if current.version().is_some() => {
                     debug!(peer = %id, %error, "digest delta does not apply; pulling a snapshot");
-                    pull_once(&client, &id, &addr, &Arc::default(), &mut bytes).await
+                    pull_once(&client, &id, &addr, &Arc::default(), room, &mut bytes).await
                 }
                 result => result,
             };
@@ -352,16 +386,28 @@ enum PullError {
     Invalid(#[from] BadDigest),
     #[error("the digest lists more objects than the node can hold")]
     Impossible,
+    #[error("the digest is too large for this machine's memory")]
+    NoRoom,
     #[error("cannot decode the digest: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Updates the digest `current` with one pull. Adds the number of bytes received to `bytes`.
+impl From<SendError> for PullError {
+    fn from(error: SendError) -> Self {
+        match error.fault {
+            Fault::TooLarge => Self::NoRoom,
+            _ => Self::Peer(error.into()),
+        }
+    }
+}
+
+/// Updates the digest `current` with one pull of at most `room` bytes. Adds the number of bytes received to `bytes`.
 async fn pull_once(
     client: &PeerClient,
     peer: &NodeId,
     addr: &str,
     current: &Arc<Digest>,
+    room: usize,
     bytes: &mut usize,
 ) -> Result<PulledDigest, PullError> {
     let (path, kind) = match current.version() {
@@ -370,7 +416,7 @@ async fn pull_once(
         }
         None => (wire::DIGEST.to_owned(), "snapshot"),
     };
-    let request = || client.request(peer, addr, &path, HeaderMap::new());
+    let request = || Ok(client.request(peer, addr, &path, HeaderMap::new())?);
     let timeouts = RequestTimeouts {
         connect: client.health.timeouts.connect_max,
         head: client.health.timeouts.digest_head,
@@ -378,10 +424,11 @@ async fn pull_once(
     let deadline = Instant::now() + PULL_TIMEOUT;
     let response = client
         .pool
-        .document(request, timeouts, UPDATE_BYTES_MAX, deadline)
+        .document(request, timeouts, UPDATE_BYTES_MAX.min(room), deadline)
         .await;
-    if let Err(PeerError::Stalled | PeerError::ClosedEarly | PeerError::InvalidResponse(_)) =
-        response
+    if let Err(PullError::Peer(
+        PeerError::Stalled | PeerError::ClosedEarly | PeerError::InvalidResponse(_),
+    )) = response
     {
         *bytes += TRUNCATED_CHARGE_BYTES;
     }
@@ -498,6 +545,7 @@ mod tests {
                 view: fixture.view.subscribe(),
                 nearest: Arc::new(Vec::new),
                 address_overrides: Arc::default(),
+                bytes_max: usize::MAX,
                 events: fixture.events.clone(),
             };
             (fixture, puller)
@@ -604,6 +652,26 @@ mod tests {
         *holdings.lock().unwrap() = Holdings::new(8);
         fixture.gossip(DigestVersion { epoch: 8, seq: 0 });
         eventually(|| !fixture.claims(key(1000))).await;
+        running.abort();
+    }
+
+    #[tokio::test]
+    async fn a_digest_that_outgrows_the_memory_share_is_dropped() {
+        let holdings = Arc::new(Mutex::new(Holdings::new(7)));
+        holdings.lock().unwrap().add(key(0));
+        let server = peer(holdings.clone(), false).await;
+        let (fixture, mut puller) = Fixture::puller(server.address());
+        puller.bytes_max = 100_000;
+        let running = tokio::spawn(puller.run());
+        fixture.gossip(holdings.lock().unwrap().version());
+        eventually(|| fixture.claims(key(0))).await;
+
+        for n in 1..60_000 {
+            holdings.lock().unwrap().add(key(n));
+        }
+        fixture.gossip(holdings.lock().unwrap().version());
+        eventually(|| fixture.digests.load().is_empty()).await;
+        assert!(fixture.health.trusts_digest(&id("peer")));
         running.abort();
     }
 
