@@ -27,7 +27,7 @@ use cluster::{
     purge::{Position, Purge, Record},
     wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
 };
-use runtime::{clock::Clock, sync::locked};
+use runtime::{clock::Clock, process::memory, sync::locked};
 use tokio::sync::{mpsc, watch};
 
 use self::{
@@ -62,6 +62,7 @@ struct Inner {
     /// The highest purge log position that any node has reported, and that node.
     farthest_reported: watch::Sender<Option<(NodeId, Position)>>,
     completeness: Completeness,
+    scopes_max: usize,
 }
 
 /// A log update, sent to receipt tracking.
@@ -107,6 +108,7 @@ impl PurgeLog {
             retained: Mutex::new(RetainedLog::new(0)),
             head: watch::Sender::new(Position::default()),
             farthest_reported: watch::Sender::new(None),
+            scopes_max: retained::scopes_max(memory::total_bytes()),
         }))
     }
 

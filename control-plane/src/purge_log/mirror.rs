@@ -248,7 +248,7 @@ impl PurgeLog {
 
     /// Deletes superseded records from the store, and rewrites those that are mostly superseded.
     async fn compact(&self) -> Result<(), StoreError> {
-        let mut cleanups = self.retained().take_cleanups();
+        let mut cleanups = self.retained().take_cleanups(self.0.scopes_max);
         let mut is_uncontended = true;
         while is_uncontended && !cleanups.is_empty() {
             let mut deleted = Vec::new();
@@ -270,7 +270,7 @@ impl PurgeLog {
                 batch.iter().for_each(|key| retained.delete(key));
             }
             if is_uncontended {
-                cleanups = self.retained().take_cleanups();
+                cleanups = self.retained().take_cleanups(self.0.scopes_max);
             }
         }
         Ok(())

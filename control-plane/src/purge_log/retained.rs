@@ -2,7 +2,7 @@
 //!
 //! A scope is superseded by a later purge of the same scope or of [`Scope::All`], but a soft purge never supersedes a
 //! hard one. A record is deleted once all its scopes are superseded, and rewritten with the remaining ones once most
-//! are. The log thus holds at most about twice as many scopes as there are distinct ones. Beyond [`SCOPES_MAX`]
+//! are. The log thus holds at most about twice as many scopes as there are distinct ones. Beyond [`scopes_max`]
 //! distinct scopes, the oldest scopes of the site that has the most are merged into one purge of the whole site.
 
 use std::{
@@ -16,10 +16,18 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of purge scopes in the log. They take about 300 MB on a control plane; an edge with plenty of memory
 /// keeps the same number.
 pub(crate) const SCOPES_MAX: usize = 1_000_000;
+/// Memory that a scope takes.
+const SCOPE_BYTES: u64 = 300;
 /// Purge records with at most this many scopes are not rewritten to drop their superseded scopes.
 const REWRITTEN_MIN: usize = 8;
 /// Bytes that a log record takes on the wire in addition to the purge that it contains.
 const RECORD_BYTES: usize = 160;
+
+/// Returns the maximum number of scopes on a machine with this much memory, of which they get a quarter.
+pub(crate) fn scopes_max(memory_bytes: Option<u64>) -> usize {
+    let fitting = memory_bytes.unwrap_or(u64::MAX) / 4 / SCOPE_BYTES;
+    fitting.min(SCOPES_MAX as u64) as usize
+}
 
 /// A record in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,13 +242,13 @@ impl RetainedLog {
     }
 
     /// Returns the pending cleanup operations, each only once.
-    pub(crate) fn take_cleanups(&mut self) -> Vec<Cleanup> {
+    pub(crate) fn take_cleanups(&mut self, scopes_max: usize) -> Vec<Cleanup> {
         let worn = std::mem::take(&mut self.needs_cleanup);
         let mut all: Vec<_> = worn
             .iter()
             .filter_map(|seq| self.cleanup_for(*seq))
             .collect();
-        if self.scopes > SCOPES_MAX {
+        if self.scopes > scopes_max {
             all.extend(self.merge_oldest());
         }
         all
@@ -371,6 +379,12 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_small_machine_keeps_fewer_scopes() {
+        let limits = [None, Some(8 << 30), Some(256 << 20)].map(scopes_max);
+        assert_eq!(limits, [SCOPES_MAX, SCOPES_MAX, 223_696]);
+    }
+
     fn stored(site: &str, scopes: &[Scope], soft: bool) -> StoredPurge {
         StoredPurge {
             seq: None,
@@ -395,7 +409,7 @@ mod tests {
     }
 
     fn clean_up(retained: &mut RetainedLog) {
-        for cleanup in retained.take_cleanups() {
+        for cleanup in retained.take_cleanups(SCOPES_MAX) {
             match cleanup {
                 Cleanup::Delete { key, .. } => retained.delete(&key),
                 Cleanup::Rewrite { key, stored, .. } => drop(retained.put(key, 1 << 40, stored)),
@@ -474,9 +488,9 @@ mod tests {
         let many: Vec<_> = (0..20).map(tag).collect();
         log.put("k1".into(), 1, stored("a", &many, false));
         log.put("k2".into(), 2, stored("a", &many[..10], false));
-        assert_eq!(log.take_cleanups(), []);
+        assert_eq!(log.take_cleanups(SCOPES_MAX), []);
         log.put("k3".into(), 3, stored("a", &many[9..12], false));
-        let cleanup = log.take_cleanups();
+        let cleanup = log.take_cleanups(SCOPES_MAX);
         let [
             Cleanup::Rewrite {
                 key,
@@ -507,7 +521,10 @@ mod tests {
                 stored("a", &scopes, seq % 2 == 0),
             );
         }
-        assert_eq!((log.scopes(), log.take_cleanups()), (SCOPES_MAX, vec![]));
+        assert_eq!(
+            (log.scopes(), log.take_cleanups(SCOPES_MAX)),
+            (SCOPES_MAX, vec![])
+        );
         log.put("b".into(), 5_000, stored("b", &[tag(1)], true));
         clean_up(&mut log);
         // Clean up the records that the merge superseded.
