@@ -3,8 +3,8 @@
 //! chitchat is given a socket that encrypts everything it sends (`socket`). It is given no seed names, because it would
 //! resolve them without [`Net`]; `seeds` resolves and contacts them instead.
 //!
-//! Gossip deliberately takes two to three seconds to report a dead node (see `gossip::detector`). A node that fetches
-//! from a peer judges the peer's health by its own requests first.
+//! Gossip deliberately takes seconds to report a dead node, and more in a large cluster (see `pace`). A node that
+//! fetches from a peer judges the peer's health by its own requests first.
 
 mod address;
 mod config;
@@ -12,8 +12,10 @@ pub mod datagram;
 mod departed;
 mod duplicates;
 mod gossip;
+mod members;
 mod names;
 pub mod node;
+mod pace;
 pub mod proximity;
 mod seeds;
 mod socket;
@@ -41,8 +43,15 @@ use tokio::{
 use tracing::info;
 
 use self::{
-    address::advertised, departed::DepartedNodes, duplicates::DuplicateTracker, gossip::Gossip,
-    names::NameOwners, socket::SealedSocket, updater::Updater,
+    address::advertised,
+    departed::DepartedNodes,
+    duplicates::DuplicateTracker,
+    gossip::Gossip,
+    members::{Members, PACED},
+    names::NameOwners,
+    pace::{Pace, Schedule},
+    socket::SealedSocket,
+    updater::Updater,
 };
 pub use self::{
     address::outward_address,
@@ -53,10 +62,6 @@ use crate::membership::{
     node::{NodeId, NodeInfo},
     view::ClusterView,
 };
-
-/// For how many gossip intervals two live processes may share a node ID if neither reports a conflict: after a restart,
-/// the old process is not declared dead immediately.
-const DUPLICATE_ID_INTERVALS: u32 = 80;
 
 /// This node's membership in the cluster. Dropping it stops gossip without notice, as a crash does;
 /// [`leave`](Self::leave) tells the other nodes first.
@@ -91,14 +96,15 @@ impl Membership {
         let stats = Arc::new(GossipStats::default());
         let (socket, address) = open_socket(&config, &*net, clock, Arc::clone(&stats)).await?;
         let id = ChitchatId::new(config.me.id.as_str(), config.generation, address);
-        let published: BTreeMap<_, _> = config.me.to_keys().into_iter().collect();
+        let mut published: BTreeMap<_, _> = config.me.to_keys().into_iter().collect();
+        published.insert(PACED, "1".to_owned());
+        let outlet = socket.outlet();
         let gossip = Gossip::start(&config, id.clone(), &published, socket).await?;
         let mut me = config.me;
         me.gossip = address.to_string();
         me.generation = config.generation;
         info!(node = %me.id, %address, "joined gossip");
 
-        let live = gossip.0.with_chitchat(|c| c.live_nodes_watcher()).await;
         let (view_sender, view) = watch::channel(Arc::new(ClusterView::new([me.clone()])));
         let (me, me_receiver) = watch::channel(me);
         let departed = DepartedNodes::default();
@@ -106,17 +112,22 @@ impl Membership {
         let updater = Updater {
             id,
             gossip: gossip.clone(),
+            outlet,
+            interval: config.interval,
+            margin: config.margin,
+            pace: Pace::of(1, config.interval),
+            schedule: Schedule::default(),
+            members: Members::default(),
             me: me_receiver,
-            live,
             published,
             view: view_sender,
             departed: departed.clone(),
             excluded: excluded_receiver,
             stats: Arc::clone(&stats),
             names: NameOwners::new(Instant::now()),
-            duplicates: DuplicateTracker::new(config.interval * DUPLICATE_ID_INTERVALS),
+            duplicates: DuplicateTracker::default(),
             objects: false,
-            unseen: BTreeSet::new(),
+            watches: false,
             oversized: false,
             logged: HashSet::new(),
         };

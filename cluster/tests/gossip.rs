@@ -6,7 +6,7 @@
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -71,7 +71,7 @@ impl Net for SimulatedNet {
     }
 }
 
-async fn join(id: &str) -> Membership {
+async fn join(id: &str, interval: Duration) -> Membership {
     // Hosts start at different times, but their clocks must agree.
     let boot = turmoil::sim_elapsed().expect("inside the simulation");
     let mut me = NodeInfo::new(id.parse().unwrap(), Role::Edge);
@@ -84,7 +84,7 @@ async fn join(id: &str) -> Membership {
         advertise: format!("{id}:{PORT}"),
         seeds: vec![format!("a:{PORT}")],
         secret: ClusterSecret::from_bytes(b"0123456789abcdef").unwrap(),
-        interval: INTERVAL,
+        interval,
         margin: Duration::ZERO,
     };
     let clock = Clock::tokio(UNIX_EPOCH + Duration::from_secs(1_700_000_000) + boot);
@@ -102,7 +102,7 @@ fn host(sim: &mut turmoil::Sim<'_>, id: &'static str) -> SharedView {
     sim.host(id, move || {
         let shared = Arc::clone(&shared);
         async move {
-            let member = join(id).await;
+            let member = join(id, INTERVAL).await;
             let mut view = member.view();
             loop {
                 *shared.lock().unwrap() = view
@@ -228,4 +228,124 @@ fn a_partition_heals_however_long_it_lasted() {
         let met = until(&mut sim, "the partition heals", 40, together);
         println!("apart for {apart:?}, met again after {met:?}");
     }
+}
+
+/// A cluster with default settings. Its first node, `a`, is the seed and a name server.
+struct Fleet {
+    sim: turmoil::Sim<'static>,
+    members: Vec<Arc<Mutex<Option<Membership>>>>,
+}
+
+impl Fleet {
+    fn start(nodes: usize) -> Self {
+        let (mut sim, mut members) = (simulation(), Vec::new());
+        for n in 0..nodes {
+            let slot = Arc::new(Mutex::new(None));
+            members.push(Arc::clone(&slot));
+            sim.host(Self::name(n), move || {
+                let slot = Arc::clone(&slot);
+                async move {
+                    let member = join(&Self::name(n), Duration::from_millis(300)).await;
+                    if n == 0 {
+                        member.update(|me| me.steering.name_server = vec![member.address()]);
+                    }
+                    *slot.lock().unwrap() = Some(member);
+                    std::future::pending().await
+                }
+            });
+        }
+        let mut fleet = Self { sim, members };
+        fleet.until("all nodes see each other", 60, 0..nodes, |member| {
+            member.view().borrow().len() == nodes
+        });
+        fleet
+    }
+
+    fn name(n: usize) -> String {
+        if n == 0 {
+            "a".into()
+        } else {
+            format!("edge-{n}")
+        }
+    }
+
+    /// Runs until `holds` is true for each of these nodes, and returns the simulated time taken.
+    fn until(
+        &mut self,
+        what: &str,
+        at_most: u64,
+        nodes: std::ops::Range<usize>,
+        holds: impl Fn(&Membership) -> bool,
+    ) -> Duration {
+        let members = &self.members[nodes];
+        let holds =
+            |slot: &Arc<Mutex<Option<_>>>| slot.lock().unwrap().as_ref().is_some_and(&holds);
+        until(&mut self.sim, what, at_most, || members.iter().all(holds))
+    }
+
+    /// Returns the bytes that all nodes have sent, with their IP and UDP headers.
+    fn sent_bytes(&self) -> u64 {
+        let sent = self.members.iter().map(|slot| {
+            let stats = slot.lock().unwrap().as_ref().unwrap().stats();
+            stats.bytes_sent.load(Ordering::Relaxed)
+                + 28 * stats.datagrams_sent.load(Ordering::Relaxed)
+        });
+        sent.sum()
+    }
+}
+
+/// Checks a cluster's idle traffic, that no node counts as dead, and how fast a change and a crash are noticed.
+#[expect(clippy::print_stdout, reason = "the figures of the documentation")]
+fn check_fleet(nodes: usize, idle_s: u64, bytes_per_s_max: u64, change_s_max: u64) {
+    let mut fleet = Fleet::start(nodes);
+    let formed = fleet.sim.elapsed();
+    run(&mut fleet.sim, formed.max(Duration::from_secs(3)));
+    let before = fleet.sent_bytes();
+    for _ in 0..4 * idle_s {
+        run(&mut fleet.sim, Duration::from_millis(250));
+        for slot in &fleet.members {
+            assert_eq!(
+                slot.lock().unwrap().as_ref().unwrap().view().borrow().len(),
+                nodes
+            );
+        }
+    }
+    let bytes_per_s = (fleet.sent_bytes() - before) / idle_s / nodes as u64;
+    assert!(
+        bytes_per_s <= bytes_per_s_max,
+        "{bytes_per_s} bytes a second"
+    );
+
+    let (last, name) = (nodes - 1, Fleet::name(nodes - 1).parse().unwrap());
+    let slot = Arc::clone(&fleet.members[last]);
+    slot.lock()
+        .unwrap()
+        .as_ref()
+        .unwrap()
+        .update(|me| me.sites_version = 7);
+    let spread = fleet.until(
+        "all nodes have the change",
+        change_s_max,
+        0..nodes,
+        |member| member.view().borrow().node(&name).unwrap().sites_version == 7,
+    );
+
+    fleet.sim.crash(Fleet::name(last));
+    let has_dropped = |member: &Membership| member.view().borrow().node(&name).is_none();
+    let by_name_server = fleet.until("the name server drops the node", 4, 0..1, has_dropped);
+    let by_all = fleet.until("all drop the node", 300, 0..last, has_dropped) + by_name_server;
+    println!(
+        "{nodes} nodes: formed in {formed:?}, {bytes_per_s} bytes a second when idle, a change spreads in {spread:?}, a \
+         crash is noticed by the name server after {by_name_server:?} and by all after {by_all:?}"
+    );
+}
+
+#[test]
+fn a_small_idle_cluster_sends_little() {
+    check_fleet(4, 30, 900, 1);
+}
+
+#[test]
+fn a_name_server_notices_a_crash_sooner_than_a_larger_cluster_does() {
+    check_fleet(24, 10, 3_000, 3);
 }

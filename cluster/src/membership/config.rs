@@ -15,10 +15,6 @@ pub const SEEDS_MAX: usize = 64;
 /// Maximum number of nodes that gossip supports. A message lists all nodes, at 41 bytes plus the name each, and
 /// chitchat limits messages to 65,507 bytes. That is enough for this many nodes with 20-character names, or for 620
 /// with the longest names. Longer messages are not sent (`send_failures`).
-///
-/// In each round, a node exchanges such messages with three others, and on average three others contact it: six
-/// messages out and six in, with about 20 bytes on the wire per node in the cluster. At 300 ms and 100 nodes, that is
-/// 40 kB/s in each direction; 1,000 nodes need an interval of 3 s for the same rate.
 pub const NODES_MAX: usize = 1_000;
 
 /// The configuration for joining gossip.

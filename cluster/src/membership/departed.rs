@@ -40,18 +40,15 @@ impl DepartedNodes {
         }
     }
 
-    /// Lists a node that only other nodes have seen as departed, unless the list is full.
-    pub(super) fn add(&self, node: NodeInfo) {
+    /// Lists a node that only other nodes have seen as departed, unless it is listed already or the list is full. Returns
+    /// whether it was added.
+    pub(super) fn add(&self, node: &NodeInfo) -> bool {
         let mut gone = locked(&self.0);
-        if gone.len() < DEPARTED_MAX {
-            gone.insert(node.id.clone(), (node, Instant::now()));
+        let is_new = gone.len() < DEPARTED_MAX && !gone.contains_key(&node.id);
+        if is_new {
+            gone.insert(node.id.clone(), (node.clone(), Instant::now()));
         }
-    }
-
-    /// Checks whether a node with this name is in the list.
-    pub(super) fn has(&self, name: &NodeId) -> bool {
-        let gone = locked(&self.0);
-        gone.contains_key(name)
+        is_new
     }
 
     pub(super) fn list(&self) -> Vec<NodeInfo> {

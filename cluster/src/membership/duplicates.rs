@@ -38,24 +38,16 @@ impl Process {
 }
 
 /// The IDs that several processes share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct DuplicateTracker {
     /// How long two processes may share a node ID, as after a restart, if neither reports a conflict.
-    restart_time: Duration,
+    pub(super) restart_time: Duration,
     since: BTreeMap<NodeId, Instant>,
     /// The IDs already logged.
     logged: BTreeSet<NodeId>,
 }
 
 impl DuplicateTracker {
-    pub(super) fn new(restart_time: Duration) -> Self {
-        Self {
-            restart_time,
-            since: BTreeMap::new(),
-            logged: BTreeSet::new(),
-        }
-    }
-
     /// Returns the IDs that several live `processes` share, ignoring ordinary restarts.
     pub(super) fn review(
         &mut self,
@@ -128,7 +120,10 @@ mod tests {
                 Some(true),
             ),
         ] {
-            let mut tracker = DuplicateTracker::new(RESTART);
+            let mut tracker = DuplicateTracker {
+                restart_time: RESTART,
+                ..DuplicateTracker::default()
+            };
             let id: NodeId = "a".parse().unwrap();
             let mut review = |now| {
                 let processes = BTreeMap::from([(id.clone(), processes.clone())]);

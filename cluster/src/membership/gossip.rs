@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState, spawn_chitchat,
-};
+use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
 use runtime::{conditions::Condition, debug_by_name};
 use tokio::time::timeout;
 use tracing::error;
@@ -15,6 +13,9 @@ use super::{
     socket::{OpenSocket, SealedSocket},
 };
 
+/// Interval of chitchat's own rounds, which forget dead nodes and deleted keys. Their rate cannot change, so all other
+/// exchanges are started with [`Gossip::contact`].
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(60);
 /// How long chitchat remembers that a key was deleted.
 const DELETED_KEY_TIME: Duration = Duration::from_secs(60);
 /// Timeout for stopping chitchat.
@@ -35,13 +36,13 @@ impl Gossip {
         let config = ChitchatConfig {
             chitchat_id: id,
             cluster_id: config.cluster_name.clone(),
-            gossip_interval: config.interval,
+            gossip_interval: HOUSEKEEPING_INTERVAL,
             listen_addr: config.listen,
             seed_nodes: Vec::new(),
-            failure_detector_config: detector(config.interval, config.margin),
+            failure_detector_config: detector(),
             marked_for_deletion_grace_period: DELETED_KEY_TIME,
             catchup_callback: None,
-            extra_liveness_predicate: Some(Box::new(describes_itself)),
+            extra_liveness_predicate: None,
         };
         let keys = published
             .iter()
@@ -77,30 +78,14 @@ impl Gossip {
 
 debug_by_name!(Gossip);
 
-/// Configures the failure detector to declare a node dead about ten to twelve intervals after its last heartbeat,
-/// plus `margin`, regardless of its uptime.
-///
-/// chitchat divides the time since the last heartbeat by the mean of recent heartbeat intervals, smoothed with five
-/// assumed intervals. Heartbeats arrive through several nodes, so the measured mean is far below the gossip interval.
-/// With a large sampling window, a long-running node would be declared dead after a stall of a few hundred
-/// milliseconds. With a long assumed interval, a new node would be declared dead only after half a minute. A window as
-/// small as the number of assumed intervals avoids both: at 200 ms, a node is declared dead after 1.6 s (long-running)
-/// to 4 s (killed in its first second). Intervals longer than `max_interval` are not sampled, which bounds the wait at
-/// 77 intervals on the worst links.
-fn detector(gossip_interval: Duration, margin: Duration) -> FailureDetectorConfig {
+/// Configures chitchat's own failure detector, which only decides when a dead node is forgotten. It notices one after
+/// two to three minutes, lists it in messages for half of the grace period, and drops it before [`DEPARTED_TIME`] ends.
+fn detector() -> FailureDetectorConfig {
     FailureDetectorConfig {
         phi_threshold: 8.0,
         sampling_window_size: 5,
-        max_interval: gossip_interval * 10,
-        // The assumed intervals are half of the mean, which the threshold multiplies by eight.
-        initial_interval: gossip_interval * 2 + margin / 4,
-        dead_node_grace_period: DEPARTED_TIME,
+        max_interval: 2 * HOUSEKEEPING_INTERVAL,
+        initial_interval: HOUSEKEEPING_INTERVAL / 2,
+        dead_node_grace_period: DEPARTED_TIME - 4 * HOUSEKEEPING_INTERVAL,
     }
-}
-
-/// Checks whether the keys that a view needs have arrived; chitchat sends keys one after another.
-fn describes_itself(state: &NodeState) -> bool {
-    ["role", "phase", "peer"]
-        .iter()
-        .all(|key| state.get(key).is_some())
 }

@@ -5,7 +5,7 @@ use std::{
     collections::{HashMap, HashSet},
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -13,7 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use chitchat::{
-    ChitchatMessage, Deserializable, Serializable,
+    ChitchatId, ChitchatMessage, Deserializable, Serializable,
     transport::{Socket, Transport},
 };
 use runtime::{clock::Clock, net::Datagrams};
@@ -21,12 +21,17 @@ use runtime::{sync::locked, token_bucket::TokenBucket};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, warn};
 
-use super::stats::{GossipStats, LOGGED_MAX};
+use super::{
+    config::NODES_MAX,
+    stats::{GossipStats, LOGGED_MAX},
+};
 use crate::{
     crypto::secret::ClusterSecret,
     membership::datagram::{DATAGRAM_BYTES_MAX, DatagramError, Opener, Sealer},
 };
 
+/// The start of a direct heartbeat, which the sender's ID follows. No message of chitchat starts like this.
+const HEARTBEAT: &[u8] = b"alive";
 /// Delay after a socket error, so that a broken socket does not cause a busy loop.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
@@ -36,15 +41,15 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 /// rest of a round.
 pub(super) struct SealedSocket {
     datagrams: Arc<dyn Datagrams>,
-    sealer: Sealer,
+    outlet: Arc<Outlet>,
     opener: Opener,
-    clock: Clock,
+    /// Whether this node has started an exchange since chitchat last received a message.
+    has_contacted: bool,
     rates: RateLimiter,
     /// Sources for which a rejected datagram was already logged.
     logged: HashSet<SocketAddr>,
     /// Whether the last attempt to receive failed. Only the first failure is logged.
     receive_failed: bool,
-    stats: Arc<GossipStats>,
     /// One byte longer than the longest valid datagram, so that longer ones are recognised.
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
 }
@@ -52,32 +57,19 @@ pub(super) struct SealedSocket {
 #[async_trait]
 impl Socket for SealedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        let sealed = self
-            .sealer
-            .seal(&message.serialize_to_vec(), self.clock.unix_ms());
-        let datagrams = sealed.unwrap_or_else(|reason| {
-            error!(%reason, "gossip message not sent: too many nodes or keys");
-            add(&self.stats.send_failures, 1);
-            Vec::new()
-        });
-        for datagram in datagrams {
-            match self.datagrams.send_to(&datagram, to).await {
-                Ok(()) => {
-                    add(&self.stats.datagrams_sent, 1);
-                    add(&self.stats.bytes_sent, datagram.len() as u64);
-                }
-                Err(reason) => {
-                    debug!(%to, %reason, "gossip datagram not sent");
-                    add(&self.stats.send_failures, 1);
-                    break;
-                }
-            }
+        self.has_contacted |= matches!(message, ChitchatMessage::Syn { .. });
+        if message != empty_message() {
+            self.outlet.send(to, &message.serialize_to_vec()).await;
         }
         Ok(())
     }
 
     /// Receives the next message. Cancel-safe: a cancelled call loses no datagram.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        // Any message makes chitchat increase the heartbeat. A node that only sends must not look dead to the others.
+        if std::mem::take(&mut self.has_contacted) {
+            return Ok((self.datagrams.local_addr(), empty_message()));
+        }
         loop {
             match self.datagrams.recv_from(&mut self.buffer[..]).await {
                 Ok((len, from)) => {
@@ -106,42 +98,56 @@ impl SealedSocket {
         clock: Clock,
         stats: Arc<GossipStats>,
     ) -> Self {
+        let outlet = Outlet {
+            datagrams: Arc::downgrade(&datagrams),
+            sealer: Sealer::new(secret, cluster_name),
+            clock,
+            stats,
+            heartbeats: Mutex::default(),
+        };
         Self {
             datagrams,
-            sealer: Sealer::new(secret, cluster_name),
+            outlet: Arc::new(outlet),
             opener: Opener::new(secret, cluster_name),
-            clock,
+            has_contacted: false,
             rates: RateLimiter::new(Instant::now()),
             logged: HashSet::new(),
             receive_failed: false,
-            stats,
             buffer: Box::new([0; DATAGRAM_BYTES_MAX + 1]),
         }
     }
 
+    /// Returns the part of the socket that can be used beside chitchat.
+    pub(super) fn outlet(&self) -> Arc<Outlet> {
+        Arc::clone(&self.outlet)
+    }
+
     /// Processes the datagram in the buffer, and returns the message that it completes, if any.
     fn accept(&mut self, len: usize, from: SocketAddr) -> Option<ChitchatMessage> {
-        add(&self.stats.datagrams_received, 1);
-        add(&self.stats.bytes_received, len as u64);
+        let Outlet { clock, stats, .. } = &*self.outlet;
+        add(&stats.datagrams_received, 1);
+        add(&stats.bytes_received, len as u64);
         if !self.rates.allow(from.ip(), Instant::now()) {
-            add(&self.stats.datagrams_rejected, 1);
+            add(&stats.datagrams_rejected, 1);
             return None;
         }
-        let opened = self
-            .opener
-            .open(from, &self.buffer[..len], self.clock.unix_ms());
-        self.stats
+        let opened = self.opener.open(from, &self.buffer[..len], clock.unix_ms());
+        stats
             .messages_expired
             .store(self.opener.expired(), Ordering::Relaxed);
         let rejected = match opened {
             Ok(None) => return None,
+            Ok(Some(bytes)) if bytes.starts_with(HEARTBEAT) => {
+                self.outlet.record_heartbeat(&bytes[HEARTBEAT.len()..]);
+                return None;
+            }
             Ok(Some(bytes)) => match ChitchatMessage::deserialize(&mut &bytes[..]) {
                 Ok(message) => return Some(message),
                 Err(_) => DatagramError::Malformed,
             },
             Err(rejected) => rejected,
         };
-        add(&self.stats.datagrams_rejected, 1);
+        add(&stats.datagrams_rejected, 1);
         // Networks occasionally duplicate datagrams, so a replay does not indicate a bad sender.
         let should_log = !matches!(rejected, DatagramError::Replayed | DatagramError::Full);
         if should_log && self.logged.len() < LOGGED_MAX && self.logged.insert(from) {
@@ -151,6 +157,67 @@ impl SealedSocket {
             }
         }
         None
+    }
+}
+
+/// Returns the last message of an exchange that has nothing to add.
+fn empty_message() -> ChitchatMessage {
+    ChitchatMessage::Ack {
+        delta: Default::default(),
+    }
+}
+
+/// The sending side of the socket, and the direct heartbeats that it has received. It does not keep the socket open.
+pub(super) struct Outlet {
+    datagrams: Weak<dyn Datagrams>,
+    sealer: Sealer,
+    clock: Clock,
+    stats: Arc<GossipStats>,
+    heartbeats: Mutex<Vec<ChitchatId>>,
+}
+
+impl Outlet {
+    /// Checks whether gossip has stopped.
+    pub(super) fn is_closed(&self) -> bool {
+        self.datagrams.strong_count() == 0
+    }
+
+    /// Sends a direct heartbeat of the process `me`.
+    pub(super) async fn send_heartbeat(&self, me: &ChitchatId, to: SocketAddr) {
+        self.send(to, &[HEARTBEAT, &me.serialize_to_vec()].concat())
+            .await;
+    }
+
+    /// Returns the senders of the direct heartbeats since the last call.
+    pub(super) fn take_heartbeats(&self) -> Vec<ChitchatId> {
+        std::mem::take(&mut locked(&self.heartbeats))
+    }
+
+    fn record_heartbeat(&self, mut sender: &[u8]) {
+        let mut heartbeats = locked(&self.heartbeats);
+        if heartbeats.len() < 4 * NODES_MAX {
+            heartbeats.extend(ChitchatId::deserialize(&mut sender));
+        }
+    }
+
+    async fn send(&self, to: SocketAddr, message: &[u8]) {
+        let Some(socket) = self.datagrams.upgrade() else {
+            return;
+        };
+        let sealed = self.sealer.seal(message, self.clock.unix_ms());
+        let datagrams = sealed.unwrap_or_else(|reason| {
+            error!(%reason, "gossip message not sent: too many nodes or keys");
+            add(&self.stats.send_failures, 1);
+            Vec::new()
+        });
+        for datagram in datagrams {
+            if let Err(reason) = socket.send_to(&datagram, to).await {
+                debug!(%to, %reason, "gossip datagram not sent");
+                return add(&self.stats.send_failures, 1);
+            }
+            add(&self.stats.datagrams_sent, 1);
+            add(&self.stats.bytes_sent, datagram.len() as u64);
+        }
     }
 }
 

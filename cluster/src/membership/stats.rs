@@ -1,11 +1,11 @@
 //! Gossip counters.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 /// Maximum number of sources and nodes that are logged, once each. Further ones are only counted.
 pub(super) const LOGGED_MAX: usize = 256;
 
-/// Gossip counters. All except [`unreadable_nodes`](Self::unreadable_nodes) only increase.
+/// Gossip counters. All except the numbers of nodes only increase.
 #[derive(Debug, Default)]
 pub struct GossipStats {
     /// Datagrams sent.
@@ -24,4 +24,6 @@ pub struct GossipStats {
     pub messages_expired: AtomicU64,
     /// Live nodes that are not in the view because their description is unreadable.
     pub unreadable_nodes: AtomicU64,
+    /// Other edges whose heartbeat has increased in the last third of the time after which they would count as dead.
+    pub recent_edges: AtomicUsize,
 }

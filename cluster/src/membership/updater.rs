@@ -1,12 +1,13 @@
-//! Publishes this node's description through chitchat, and turns chitchat's live nodes into views.
+//! Runs the gossip rounds, publishes this node's description through chitchat, and turns the live nodes into views.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
+    mem,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use chitchat::{ChitchatId, NodeState};
+use chitchat::ChitchatId;
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval},
@@ -18,23 +19,35 @@ use super::{
     departed::DepartedNodes,
     duplicates::{DuplicateTracker, OBJECTION, Process},
     gossip::Gossip,
+    members::{DIRECT_INTERVAL, Members, PACED, WATCHING, has_news},
     names::{Candidate, NameOwners},
+    pace::{EXCHANGES_MAX, Pace, Schedule},
+    socket::Outlet,
     stats::{GossipStats, LOGGED_MAX},
 };
 use crate::membership::{
-    node::{NodeId, NodeInfo, Role, UnreadableNode, VALUE_BYTES_MAX},
+    node::{NodeId, NodeInfo, Role, VALUE_BYTES_MAX},
     view::{ClusterView, DuplicateId},
 };
 
-/// Interval at which the view is rebuilt even if chitchat reports no change.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the view is rebuilt even if nothing has changed.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+/// For how many rounds two live processes of a small cluster may share a node ID if neither reports a conflict: after a
+/// restart, the old process is not declared dead immediately.
+const DUPLICATE_ID_ROUNDS: u32 = 80;
 
-/// The task that maintains the view. Runs until the [`Membership`](super::Membership) or chitchat is dropped.
+/// The task that maintains the view. Runs until the [`Membership`](super::Membership) is dropped.
 pub(super) struct Updater {
     pub(super) id: ChitchatId,
     pub(super) gossip: Gossip,
+    pub(super) outlet: Arc<Outlet>,
+    /// The time between rounds, and the margin for timeouts.
+    pub(super) interval: Duration,
+    pub(super) margin: Duration,
+    pub(super) pace: Pace,
+    pub(super) schedule: Schedule,
+    pub(super) members: Members,
     pub(super) me: watch::Receiver<NodeInfo>,
-    pub(super) live: watch::Receiver<BTreeMap<ChitchatId, NodeState>>,
     pub(super) published: BTreeMap<&'static str, String>,
     pub(super) view: watch::Sender<Arc<ClusterView>>,
     pub(super) departed: DepartedNodes,
@@ -47,8 +60,8 @@ pub(super) struct Updater {
     pub(super) duplicates: DuplicateTracker,
     /// Whether this process reports in gossip that a younger process uses its node ID.
     pub(super) objects: bool,
-    /// Nodes that others knew at the last check, but that this node had not heard from.
-    pub(super) unseen: BTreeSet<NodeId>,
+    /// Whether this process requests direct heartbeats.
+    pub(super) watches: bool,
     /// Whether the cluster exceeds the size that gossip supports, which has then been logged.
     pub(super) oversized: bool,
     /// Unreadable nodes and reasons that were logged.
@@ -57,25 +70,82 @@ pub(super) struct Updater {
 
 impl Updater {
     pub(super) async fn run(mut self) {
-        let mut review = interval(REVIEW_INTERVAL);
-        review.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let [mut rounds, mut heartbeats, mut review] =
+            [self.interval, DIRECT_INTERVAL, REVIEW_INTERVAL].map(|period| {
+                let mut ticks = interval(period);
+                ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                ticks
+            });
         loop {
+            let stated = (self.objects, self.watches);
             tokio::select! {
-                changed = self.live.changed() => if changed.is_err() { return },
+                due = rounds.tick(), if !self.outlet.is_closed() => self.round(due).await,
+                _ = heartbeats.tick() => self.send_heartbeats().await,
                 changed = self.me.changed() => match changed {
                     Ok(()) => self.publish().await,
                     Err(_) => return,
                 },
                 // If the sender is dropped, the excluded nodes no longer change.
-                Ok(()) = self.excluded.changed() => {}
-                _ = review.tick() => self.record_unseen().await,
+                Ok(()) = self.excluded.changed() => self.members.has_changed = true,
+                _ = review.tick() => self.members.has_changed = true,
             }
-            let objected = self.objects;
-            self.rebuild_view();
-            if self.objects != objected {
+            if mem::take(&mut self.members.has_changed) {
+                self.rebuild_view();
+            }
+            if (self.objects, self.watches) != stated {
                 self.publish().await;
             }
         }
+    }
+
+    /// Reads the results of the last round, and starts the exchanges of the next one, which was `due` then.
+    async fn round(&mut self, due: Instant) {
+        let (chitchat, now) = (self.gossip.0.chitchat(), Instant::now());
+        let members = &mut self.members;
+        members.update(chitchat.lock().await.node_states(), &self.id, now);
+        self.pace = Pace::of(members.iter().len() + 1, self.interval);
+        // A name server must drop a dead edge within seconds, however slowly the cluster gossips.
+        self.watches = !self.pace.delay.is_zero() && self.me.borrow().steering.is_name_server();
+        for id in self.outlet.take_heartbeats() {
+            members.record_direct(&id, now);
+        }
+        if !self.watches || now - due > DIRECT_INTERVAL {
+            members.forget_direct();
+        }
+        members.judge(&self.pace, self.margin, now);
+        let has_news = mem::take(&mut members.has_news);
+        // Earlier versions declare a node dead unless its heartbeats come at the full rate.
+        let count = match members
+            .iter()
+            .any(|(_, one)| one.is_alive && one.is_older())
+        {
+            true => EXCHANGES_MAX,
+            false => self.schedule.next_round(&self.pace, has_news),
+        };
+        for address in members.targets(count, &self.pace, now, &mut rand::rng()) {
+            self.gossip.contact(address);
+        }
+        self.count_recent_edges(now);
+        if mem::take(&mut self.members.has_changed) {
+            self.rebuild_view();
+        }
+        self.record_unseen(now);
+    }
+
+    async fn send_heartbeats(&self) {
+        for address in Vec::from_iter(self.members.watchers()) {
+            self.outlet.send_heartbeat(&self.id, address).await;
+        }
+    }
+
+    fn count_recent_edges(&self, now: Instant) {
+        let recent = self.members.iter().filter(|(_, one)| {
+            matches!(&one.node, Some(Ok(node)) if node.role == Role::Edge)
+                && (one.heard_at).is_some_and(|at| now - at <= self.pace.timeout / 3)
+        });
+        self.stats
+            .recent_edges
+            .store(recent.count(), Ordering::Relaxed);
     }
 
     /// Passes changes of this node's description to chitchat.
@@ -95,9 +165,11 @@ impl Updater {
         if self.objects {
             keys.insert(OBJECTION, "1".to_owned());
         }
+        keys.insert(PACED, if self.watches { WATCHING } else { "1" }.to_owned());
         let chitchat = self.gossip.0.chitchat();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
+        let version = state.max_version();
         for (key, value) in &keys {
             if self.published.get(key) != Some(value) {
                 state.set(key, value);
@@ -107,35 +179,26 @@ impl Updater {
             state.delete(key);
         }
         self.published = keys;
+        self.members.has_changed = true;
+        self.members.has_news |= has_news(state, version);
     }
 
     /// Marks a node as recently departed if other nodes know it but this node has never heard from it. It may have been
     /// cut off since before this node started.
-    async fn record_unseen(&mut self) {
-        let view = Arc::clone(&self.view.borrow());
-        let mut unseen = BTreeMap::new();
-        let chitchat = self.gossip.0.chitchat();
-        // Sorted by name and generation, so a node's newest process comes last and wins.
-        for (id, state) in chitchat.lock().await.node_states() {
-            let Ok(name) = id.node_id.parse::<NodeId>() else {
-                continue;
-            };
-            if view.node(&name).is_some() || self.departed.has(&name) {
-                continue;
-            }
-            if let Ok(node) = node_of(id, name.clone(), state) {
-                unseen.insert(name, node);
-            }
-        }
-        // A new node takes a few rounds to count as alive, so wait for a second check.
-        let before = std::mem::take(&mut self.unseen);
+    fn record_unseen(&self, now: Instant) {
+        // A new node takes a few rounds to count as alive.
+        let is_overdue = |listed_at| now - listed_at > self.pace.timeout / 2;
+        let unseen = self
+            .members
+            .iter()
+            .filter(|(_, one)| !one.is_alive && is_overdue(one.listed_at));
         let mut has_changed = false;
-        for (name, node) in unseen {
-            if before.contains(&name) {
-                self.departed.add(node);
-                has_changed = true;
-            } else {
-                self.unseen.insert(name);
+        // In reverse, so that a node's newest process comes first and wins.
+        for (_, member) in unseen.rev() {
+            if let Some(Ok(node)) = &member.node
+                && self.view.borrow().node(&node.id).is_none()
+            {
+                has_changed |= self.departed.add(node);
             }
         }
         if has_changed {
@@ -146,10 +209,7 @@ impl Updater {
     /// Publishes a new view if a node has changed, appeared or stopped responding.
     fn rebuild_view(&mut self) {
         let me = self.me.borrow().clone();
-        let found = {
-            let live = self.live.borrow_and_update();
-            live_nodes(live.iter().filter(|(id, _)| **id != self.id), &me.id)
-        };
+        let found = live_nodes(&self.members, &me.id);
         self.stats
             .unreadable_nodes
             .store(found.unreadable.len() as u64, Ordering::Relaxed);
@@ -232,6 +292,7 @@ impl Updater {
         if !is_leaving {
             processes.entry(me.id.clone()).or_default().push(mine);
         }
+        self.duplicates.restart_time = self.interval * DUPLICATE_ID_ROUNDS + self.pace.delay;
         let mut found = self.duplicates.review(processes, Instant::now());
         for same in &mut found {
             let seen = members.get(&same.id).unwrap_or(me);
@@ -256,7 +317,7 @@ pub(super) fn is_oversized(nodes: usize, before: bool) -> (bool, bool) {
     (oversized, oversized && !before)
 }
 
-/// The live nodes of chitchat, other than this one.
+/// The live nodes other than this one.
 struct LiveNodes {
     /// Each node's processes with a readable description, oldest first.
     others: BTreeMap<NodeId, Vec<Candidate>>,
@@ -266,62 +327,42 @@ struct LiveNodes {
     processes: BTreeMap<NodeId, Vec<Process>>,
 }
 
-fn live_nodes<'a>(
-    live: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>,
-    me: &NodeId,
-) -> LiveNodes {
+fn live_nodes(members: &Members, me: &NodeId) -> LiveNodes {
     let mut found = LiveNodes {
         others: BTreeMap::new(),
         unreadable: Vec::new(),
         processes: BTreeMap::new(),
     };
     // In order of name and generation, so the newest process of a node comes last.
-    for (id, state) in live {
-        let name: NodeId = match id.node_id.parse() {
-            Ok(name) => name,
-            Err(reason) => {
+    for (id, member) in members.iter().filter(|(_, member)| member.is_alive) {
+        let node = match &member.node {
+            None => continue,
+            Some(Ok(node)) => node,
+            Some(Err(reason)) => {
                 found
                     .unreadable
-                    .push((format!("{id:?}"), format!("{reason}")));
+                    .push((id.node_id.to_string(), reason.clone()));
                 continue;
             }
         };
-        let node = node_of(id, name.clone(), state);
-        let objects = state.get(OBJECTION).is_some();
-        if let Ok(node) = &node
-            && !node.is_leaving()
-        {
+        let objects = member.objects;
+        if !node.is_leaving() {
             let process = Process {
                 objects,
                 ..process_of(id, node)
             };
-            let all = found.processes.entry(name.clone()).or_default();
+            let all = found.processes.entry(node.id.clone()).or_default();
             all.push(process);
         }
-        if name == *me {
-            continue;
-        }
-        match node {
-            Ok(node) => {
-                let candidates = found.others.entry(name).or_default();
-                candidates.push(Candidate { node, objects });
-            }
-            Err(reason @ UnreadableNode { .. }) => {
-                found.unreadable.push((name.into(), reason.to_string()));
-            }
+        if node.id != *me {
+            let candidates = found.others.entry(node.id.clone()).or_default();
+            candidates.push(Candidate {
+                node: node.clone(),
+                objects,
+            });
         }
     }
     found
-}
-
-/// Builds a node's description from its chitchat state.
-fn node_of(id: &ChitchatId, name: NodeId, state: &NodeState) -> Result<NodeInfo, UnreadableNode> {
-    let address = id.gossip_advertise_addr.to_string();
-    let node = NodeInfo::from_keys(name, address, |key| state.get(key))?;
-    Ok(NodeInfo {
-        generation: id.generation_id,
-        ..node
-    })
 }
 
 fn process_of(id: &ChitchatId, node: &NodeInfo) -> Process {

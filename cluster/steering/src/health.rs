@@ -33,6 +33,8 @@ pub const MEMORY: Duration = Duration::from_secs(3600);
 /// How long an edge that left gossip stays in use if it responds to probes. When this node is cut off, its peers
 /// disappear one by one within this time.
 const ABSENCE_GRACE: Duration = Duration::from_millis(1500);
+/// A large cluster has one edge probed in this time, so that the probes' traffic does not grow with it.
+const PROBE_TIME: Duration = Duration::from_millis(100);
 /// How long after a start this node relies on probes, because gossip has not found the other edges yet.
 const START_GRACE: Duration = Duration::from_secs(5);
 
@@ -118,6 +120,12 @@ impl Health {
         let voters: Vec<_> = others.filter(|node| node.steering.is_voter()).collect();
         for (id, tracked) in &mut self.edges {
             for (address, health) in &mut tracked.addresses {
+                if voters
+                    .iter()
+                    .any(|one| one.steering.failing.contains(address))
+                {
+                    health.probe_soon();
+                }
                 let is_good = match tracked.absent_since {
                     Some(since) => {
                         health.responds() && (trusts_probes || now - since < ABSENCE_GRACE)
@@ -179,10 +187,11 @@ impl Health {
 
     /// Records whether a probe succeeded; `None` if this machine has no route to the address.
     pub(crate) fn record(&mut self, probe: &Probe, succeeded: Option<bool>) {
+        let interval = PROBE_TIME * u32::try_from(self.edges.len()).unwrap_or(u32::MAX);
         let tracked = self.edges.get_mut(&probe.edge);
         if let Some(health) = tracked.and_then(|tracked| tracked.addresses.get_mut(&probe.address))
         {
-            health.record(succeeded);
+            health.record(succeeded, interval);
         }
     }
 

@@ -2,6 +2,7 @@
 //! round-trip times and the coordinate when they are due.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -9,7 +10,10 @@ use std::{
 use cache::Cache;
 use cluster::{
     geo::coordinates::Coordinate,
-    membership::{Membership, node::Load},
+    membership::{
+        Membership,
+        node::{Load, NodeId},
+    },
 };
 use runtime::clock::Clock;
 use state::metrics::Metrics;
@@ -17,9 +21,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use upstream::Upstream;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Number of nodes in a cluster that publish their round-trip times per second. These take hundreds of bytes and always
-/// change, so the limit keeps each node's traffic at 10 kB/s whatever the cluster's size.
-const PUBLISHERS_PER_S: u32 = 16;
+/// Round-trip times take hundreds of bytes, which every node receives. In a cluster of this size, each node may publish
+/// its own once per [`INTERVAL`]; in larger ones, the cluster as a whole does so less and less often.
+const SMALL_CLUSTER: u32 = 10;
+/// A round-trip time is worth publishing when it differs by this share and this many milliseconds.
+const CHANGE_SHARE: f64 = 0.1;
+const CHANGE_MS: f64 = 1.0;
 
 /// Runs until the future is dropped.
 pub(crate) async fn run(
@@ -57,11 +64,6 @@ pub(crate) async fn run(
         let trips_due =
             trips_published.is_none_or(|published| now - published >= round_trips_interval(nodes));
         let round_trips = trips_due.then(|| upstream.peers.round_trips());
-        trips_published = if trips_due {
-            Some(now)
-        } else {
-            trips_published
-        };
         let coordinate = upstream.peers.coordinate().filter(|coordinate| {
             coordinate_published
                 .is_none_or(|(published, at)| coordinate.should_publish(&published, now - at))
@@ -71,8 +73,8 @@ pub(crate) async fn run(
         membership.update(|me| {
             me.load = load;
             me.digest = Some(digest);
-            if let Some(round_trips) = round_trips {
-                me.round_trips_ms = round_trips;
+            if let Some(new) = round_trips.filter(|new| have_changed(new, &me.round_trips_ms)) {
+                (me.round_trips_ms, trips_published) = (new, Some(now));
             }
             me.coordinate = coordinate.or(me.coordinate);
             me.origins_ms = origins;
@@ -82,7 +84,14 @@ pub(crate) async fn run(
 
 /// Returns the interval between announcements of the round-trip times, in a cluster of `nodes`.
 fn round_trips_interval(nodes: u32) -> Duration {
-    INTERVAL.max(INTERVAL * nodes / PUBLISHERS_PER_S)
+    INTERVAL.max(INTERVAL * nodes.saturating_pow(2) / SMALL_CLUSTER.pow(2))
+}
+
+/// Checks whether round-trip times differ enough from the `published` ones.
+fn have_changed(new: &BTreeMap<NodeId, f64>, published: &BTreeMap<NodeId, f64>) -> bool {
+    let is_near = |new: f64, old: f64| (new - old).abs() < CHANGE_MS.max(CHANGE_SHARE * old);
+    let mut pairs = new.values().zip(published.values());
+    !new.keys().eq(published.keys()) || !pairs.all(|(new, old)| is_near(*new, *old))
 }
 
 #[cfg(test)]
@@ -91,9 +100,27 @@ mod tests {
 
     #[test]
     fn larger_clusters_publish_round_trips_less_often() {
-        for (nodes, seconds) in [(1, 1.0), (16, 1.0), (40, 2.5), (2_000, 125.0)] {
-            assert_eq!(round_trips_interval(nodes).as_secs_f64(), seconds);
+        for (nodes, seconds) in [(1, 1), (10, 1), (30, 9), (200, 400)] {
+            assert_eq!(round_trips_interval(nodes).as_secs(), seconds);
         }
         assert!(round_trips_interval(u32::MAX) < Duration::MAX);
+    }
+
+    #[test]
+    fn small_changes_of_round_trips_are_not_published() {
+        let times = |times: &[(&str, f64)]| {
+            let times = times.iter().map(|(id, ms)| (id.parse().unwrap(), *ms));
+            times.collect::<BTreeMap<NodeId, f64>>()
+        };
+        let published = times(&[("far", 100.0), ("near", 0.2)]);
+        for (new, expected) in [
+            (&[("far", 109.0), ("near", 1.1)][..], false),
+            (&[("far", 111.0), ("near", 0.2)], true),
+            (&[("far", 100.0), ("near", 1.3)], true),
+            (&[("far", 100.0)], true),
+            (&[("far", 100.0), ("other", 0.2)], true),
+        ] {
+            assert_eq!(have_changed(&times(new), &published), expected, "{new:?}");
+        }
     }
 }

@@ -24,7 +24,7 @@ use std::{
 
 use cluster::{
     membership::{
-        Membership, NODES_MAX,
+        GossipStats, Membership, NODES_MAX,
         node::{NodeId, NodeInfo},
         view::ClusterView,
     },
@@ -41,7 +41,7 @@ use state::purges::{
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at},
+    time::{Instant, sleep_until, timeout_at},
 };
 use tracing::{debug, info, warn};
 use upstream::{Upstream, control_plane::purge_log::PageTimeouts, http_client::Reuse};
@@ -92,22 +92,29 @@ pub(crate) async fn follow(
         upstream,
         trust,
         view: membership.view(),
+        gossip: membership.stats(),
         started: Instant::now(),
         unfinished_pull: Arc::default(),
         peer_positions: Arc::default(),
         is_unregistered: Arc::default(),
     };
     let (mut view, mut applied) = (membership.view(), purges.applied_watch());
-    let mut ticks = interval(CATCHING_UP_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut next_due = Instant::now();
+    let mut last_tick = Instant::now();
     let mut regular = JoinSet::new();
-    let mut is_wanted = false;
+    let mut is_wanted = true;
     let mut on_demand = JoinSet::new();
     let mut on_demand_next = Instant::now();
     let mut clock_reported_s = 0;
     let mut outage = None;
     loop {
+        if is_wanted && regular.is_empty() {
+            is_wanted = false;
+            regular.spawn(checker.clone().check_regularly());
+        }
+        let interval = match purges.has_caught_up() {
+            true => CHECK_INTERVAL,
+            false => CATCHING_UP_EVERY,
+        };
         tokio::select! {
             waiting = next_check_requests(&mut checks, on_demand_next), if on_demand.len() < ON_DEMAND_MAX => {
                 on_demand_next = Instant::now() + ON_DEMAND_EVERY;
@@ -119,12 +126,12 @@ pub(crate) async fn follow(
                     warn!(%error, "purge check task failed");
                 }
             }
-            _ = ticks.tick() => {
+            () = sleep_until(last_tick + interval) => {
                 report_clock(purges.clock_ahead_ms(), &mut clock_reported_s, &membership);
                 if *settled.borrow() {
                     report_outage(purges.outage(), &mut outage);
                 }
-                is_wanted |= Instant::now() >= next_due || !purges.has_caught_up();
+                (is_wanted, last_tick) = (true, Instant::now());
             }
             () = purges.gap() => is_wanted = true,
             Ok(()) = view.changed() => {
@@ -135,11 +142,6 @@ pub(crate) async fn follow(
                 let position = *applied.borrow_and_update();
                 membership.update(|me| me.purged = position);
             }
-        }
-        if is_wanted && regular.is_empty() {
-            is_wanted = false;
-            next_due = Instant::now() + CHECK_INTERVAL;
-            regular.spawn(checker.clone().check_regularly());
         }
         checker.settle(&settled);
     }
@@ -214,6 +216,7 @@ struct Checker {
     upstream: Upstream,
     trust: Option<TrustState>,
     view: watch::Receiver<Arc<ClusterView>>,
+    gossip: Arc<GossipStats>,
     started: Instant,
     /// The unfinished pull that got furthest; the next one continues there.
     unfinished_pull: Arc<Mutex<Option<Pull>>>,
@@ -380,6 +383,8 @@ impl Checker {
         let age_ms = by_control.filter(|_| has_caught_up || announced <= as_of);
         let by_peers = furthest.is_some() && (has_caught_up || has_all);
         let peers = view.peers_of(self.upstream.peers.me()).count();
+        // After a partition, the view still lists the other side for a while, in a large cluster for long.
+        let peers = peers.min(self.gossip.recent_edges.load(Ordering::Relaxed));
         let reached = 1 + furthest.map_or(0, |_| peers);
         let edges = self.purges.edges();
         let has_majority = has_all && edges > 0 && is_majority(reached, edges);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+/// Interval between probes in a small cluster, and of an address that fails.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between the probes that confirm a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -67,22 +68,25 @@ impl AddressHealth {
         is_due
     }
 
-    pub(super) fn record(&mut self, succeeded: Option<bool>) {
+    /// Shortens the wait for the next probe to that of a small cluster.
+    pub(super) fn probe_soon(&mut self) {
+        self.probe_at(self.probed + PROBE_INTERVAL);
+    }
+
+    /// Records the result of a probe. After a success, the next one is due after `interval`, if that is long enough.
+    pub(super) fn record(&mut self, succeeded: Option<bool>, interval: Duration) {
         self.is_routable = succeeded.is_some();
         self.has_succeeded |= succeeded == Some(true);
         self.failures = match succeeded {
             Some(true) => 0,
             _ => self.failures.saturating_add(1),
         };
-        let is_in_doubt = (1..FAILURES_MAX).contains(&self.failures);
-        self.next_probe = Some(
-            self.probed
-                + if is_in_doubt {
-                    RETRY_INTERVAL
-                } else {
-                    PROBE_INTERVAL
-                },
-        );
+        let pause = match self.failures {
+            0 => interval.max(PROBE_INTERVAL),
+            1..FAILURES_MAX => RETRY_INTERVAL,
+            _ => PROBE_INTERVAL,
+        };
+        self.next_probe = Some(self.probed + pause);
     }
 
     /// Checks whether the last probe succeeded, if there was one.

@@ -6,7 +6,7 @@ use std::{collections::HashMap, time::Duration};
 use cluster::{geo::coordinates::Coordinate, membership::node::NodeId, wire};
 use http::{HeaderMap, StatusCode};
 use rand::{Rng, RngExt as _};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use super::{
@@ -16,21 +16,29 @@ use super::{
 };
 use crate::locked;
 
-/// Time between two pings, whatever the size of the cluster: a node sends, and on average gets, one a second.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two pings, whatever the size of the cluster, until each of the [`NEIGHBOURS`] has had its turn.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between later pings. Distances rarely change, and a ping to a random peer needs a new connection.
+const LATER_INTERVAL: Duration = Duration::from_secs(4);
 /// Every other ping goes to one of this many nearest peers in turn. Their round trips decide which peer gets a request,
-/// so they are kept at most a minute old. The other pings go to random peers.
+/// so they are kept at most four minutes old. The other pings go to random peers.
 const NEIGHBOURS: usize = 30;
 
 /// Pings peers for as long as it runs.
 pub(super) async fn probe(peers: Peers, client: PeerClient) {
     let health = peers.health();
-    let mut ticks = interval(PROBE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut due = Instant::now();
     let mut probed: HashMap<NodeId, u64> = HashMap::new();
     let mut own_coordinate: Option<Coordinate> = None;
     for turn in 1.. {
-        ticks.tick().await;
+        sleep_until(due).await;
+        let is_early = turn < 2 * NEIGHBOURS as u64;
+        due = Instant::now()
+            + if is_early {
+                FIRST_INTERVAL
+            } else {
+                LATER_INTERVAL
+            };
         let mut candidates = peers.ranked_peers();
         let now = Instant::now();
         candidates.retain(|p| {

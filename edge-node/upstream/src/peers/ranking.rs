@@ -31,6 +31,8 @@ use crate::control_plane::{ControlPlanes, retry_after};
 const RANKING_BYTES_MAX: usize = 4 << 20;
 /// A ranking is pulled again after two thirds of its lifetime, within these limits.
 const PULL_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3600));
+/// Minimum time between two pulls for each ranked peer, so that a control plane's traffic does not grow quadratically.
+const PULL_INTERVAL_PER_PEER: Duration = Duration::from_secs(1);
 /// The last ranking, in the node's data directory.
 pub const FILE: &str = "peers.json";
 
@@ -166,6 +168,7 @@ pub(super) async fn follow_ranking(
                 }
                 failures = 0;
                 let pause = Duration::from_secs(response.ttl_s).saturating_mul(2) / 3;
+                let pause = pause.max(PULL_INTERVAL_PER_PEER * response.peers.len() as u32);
                 current.store(Some(Arc::new(response)));
                 copy.changed();
                 sleep(pause.clamp(PULL_INTERVAL.0, PULL_INTERVAL.1)).await;
