@@ -6,7 +6,7 @@ from visitors import POPULAR, Visitors
 
 # Small caches are full within minutes.
 SETTINGS = '[cache]\nmemory = "32MiB"\ndisk = "200MiB"'
-LIVE_SITES, SAMPLES = 20, 120
+LIVE_SITES, SAMPLES, RESTART_EVERY_S = 20, 120, 180
 # From the third quarter to the fourth, a mean may grow by this share, or by these amounts.
 GROWTH_SHARE = 0.05
 GROWTH = {"memory, MiB": 2, "open files": 5, "series": 5, "stored, MiB": 1}
@@ -100,7 +100,8 @@ def growth(samples):
     """Prints the means of the last two quarters, and returns what grew."""
     problems, quarter = [], len(samples) // 4
     print(f"{'':10}", *(f"{figure:>22}" for figure in GROWTH))
-    for node in samples[0]:
+    sampled = lambda part: {node for one in part for node in one}
+    for node in sorted(sampled(samples[-2 * quarter:-quarter]) & sampled(samples[-quarter:])):
         means = lambda part: {figure: statistics.mean(one[node][figure] for one in part if node in one) for figure in GROWTH}
         third, fourth = means(samples[-2 * quarter:-quarter]), means(samples[-quarter:])
         print(f"{node:10}", *(f"{third[figure]:10.1f} to {fourth[figure]:8.1f}" for figure in GROWTH))
@@ -115,7 +116,7 @@ def run(work, programs, edges, seconds):
         visitors, samples = Visitors(cluster), []
         owner = Owner(cluster, visitors)
         visitors.repeat(owner.view_page, 3, threads=6)
-        for action, every_s in [(owner.download, 10), (owner.replace_site, 4), (owner.purge, 1), (owner.restart, seconds / 20)]:
+        for action, every_s in [(owner.download, 10), (owner.replace_site, 4), (owner.purge, 1), (owner.restart, RESTART_EVERY_S)]:
             visitors.repeat(action, every_s)
         for _ in range(SAMPLES):
             time.sleep(seconds / SAMPLES)
