@@ -222,9 +222,9 @@ impl ServeArgs {
 }
 
 /// The global allocator. A miss allocates memory on one thread that another thread frees, moments or hours later. The
-/// system allocator is slower at that and retains more memory.
+/// system allocator is slower at that, and mimalloc retains several times as much free memory.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
