@@ -43,7 +43,7 @@ use crate::{
         topology::{self, Topology},
     },
     purge_log::{self, fanout::Fanout},
-    sites::snapshot::Snapshot,
+    sites::{deleted, snapshot::Snapshot},
     store::{Store, data_dir::DataDir},
     trust,
 };
@@ -230,6 +230,7 @@ fn start_background(
     tasks.spawn(fanout.run(nodes(), arrivals));
 
     tasks.spawn(app.sites.clone().run());
+    tasks.spawn(deleted::run(app.sites.clone(), app.purge_log.clone()));
     tasks.spawn(api::sites::switches::run_timer(app.clone()));
     let versions = |sites: &Snapshot| sites.version();
     let notifying = notifier::run(

@@ -17,6 +17,7 @@
 pub(crate) mod change;
 mod commit;
 pub(crate) mod defaults;
+pub(crate) mod deleted;
 pub(crate) mod diff;
 pub(crate) mod journal_entries;
 mod packed;

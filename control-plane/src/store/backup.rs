@@ -14,13 +14,14 @@ const FORMAT: u32 = 1;
 const TRUST_KEY: &str = "trust/list";
 /// The key prefixes in a backup, each with the key that every change under it writes, if there is one. The purge log is
 /// left out because its sequence numbers are revisions; invitations and rotations because they must not be repeated.
-const PREFIXES: [(&str, &str); 6] = [
+const PREFIXES: [(&str, &str); 7] = [
     (TRUST_KEY, TRUST_KEY),
     ("sites/", "sites/set"),
     ("certificates/", "certificates/set"),
     ("tokens/", "tokens/all"),
     ("edges/", "edges/"),
     ("changes/", "changes/"),
+    ("deleted/", "deleted/"),
 ];
 /// Maximum number of attempts to read a prefix while it is being changed.
 const ATTEMPTS_MAX: usize = 16;
