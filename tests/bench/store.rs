@@ -117,6 +117,7 @@ fn config(dir: &Path) -> StoreConfig {
         dir: dir.to_owned(),
         disk_bytes_max: DISK_BYTES_MAX,
         table_bytes_max: u64::MAX,
+        queue_bytes: usize::MAX,
         read_threads: 2,
     }
 }

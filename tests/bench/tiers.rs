@@ -315,6 +315,7 @@ impl Ring {
             dir: dir.path().to_owned(),
             disk_bytes_max: bytes,
             table_bytes_max: u64::MAX,
+            queue_bytes: usize::MAX,
             read_threads: 1,
         };
         Box::new(Self {

@@ -48,7 +48,7 @@ mod writer;
 use std::{
     future::Future,
     io,
-    ops::Range,
+    ops::{Range, RangeInclusive},
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed, mpsc},
     thread::Thread,
@@ -96,8 +96,8 @@ const COLD_READ: Duration = Duration::from_micros(50);
 const READ_AHEAD_BYTES: usize = 256 << 10;
 /// Maximum number of concurrent read-aheads, so that they do not crowd out other reads.
 const READ_AHEADS_MAX: usize = 2;
-/// Maximum bytes in the write queue: a tenth of a second for a slow disk. When the queue is full, appends wait.
-const QUEUE_BYTES: usize = 16 << 20;
+/// The sizes of the write queue: from two of the largest records to a tenth of a second for a slow disk.
+const QUEUE_BYTES: RangeInclusive<usize> = 2 * RECORD_BYTES_MAX..=16 << 20;
 /// How long a small object, and the requests for it, may wait for a slot in the write queue: a burst gets written, but
 /// a stalled disk does not delay misses.
 const SLOT_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -122,6 +122,8 @@ pub struct StoreConfig {
     pub disk_bytes_max: u64,
     /// Memory for the table of objects. Beyond it, the oldest objects are evicted although the disk has room.
     pub table_bytes_max: u64,
+    /// Memory for the write queue, within [`QUEUE_BYTES`]. When the queue is full, appends wait.
+    pub queue_bytes: usize,
     /// Number of reading threads; 0: each read runs on its caller (for simulations).
     pub read_threads: usize,
 }
@@ -134,6 +136,7 @@ pub struct Store {
     queue: mpsc::SyncSender<Job>,
     /// The writer thread, which processes the write queue.
     writer: Thread,
+    queue_bytes: usize,
     queue_space: Arc<Semaphore>,
     /// Extra write queue slots for up to [`REMOVALS_MAX`] removals while the disk is stalled.
     removals: Arc<Semaphore>,
@@ -253,7 +256,8 @@ impl Store {
             source,
         };
         let pool = Pool::new("store-read", config.read_threads).map_err(no_thread)?;
-        let jobs_max = QUEUE_BYTES / QUEUE_RECORD_BYTES_MIN + REMOVALS_MAX + 1;
+        let queue_bytes = (config.queue_bytes).clamp(*QUEUE_BYTES.start(), *QUEUE_BYTES.end());
+        let jobs_max = queue_bytes / QUEUE_RECORD_BYTES_MIN + REMOVALS_MAX + 1;
         let (queue, jobs) = mpsc::sync_channel(jobs_max);
         let writer = Writer::new(
             Arc::clone(&shared),
@@ -268,7 +272,8 @@ impl Store {
             configured_bytes: disk_bytes_max,
             queue,
             writer: writer.start(jobs).map_err(no_thread)?,
-            queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
+            queue_bytes,
+            queue_space: Arc::new(Semaphore::new(queue_bytes)),
             removals: Arc::new(Semaphore::new(REMOVALS_MAX)),
             pool,
             buffers: Buffers::default(),
@@ -598,7 +603,7 @@ impl Store {
         entry.flags = flags;
         let work = Work::Append(entry, meta, body, AfterWrite::Background(key));
         let is_queued = self.queue.try_send(Job { work, permit }).is_ok();
-        if self.queue_space.available_permits() < QUEUE_BYTES / 2 {
+        if self.queue_space.available_permits() < self.queue_bytes / 2 {
             // Wake the writer early, so that there is room for the next objects however large these are.
             self.writer.unpark();
         }
@@ -738,6 +743,6 @@ fn slot_weight(bytes: usize) -> Option<u32> {
 
 /// Returns the queue weight of a record of `len` bytes.
 fn queue_weight(len: usize) -> u32 {
-    let weight = len.clamp(QUEUE_RECORD_BYTES_MIN, QUEUE_BYTES);
+    let weight = len.clamp(QUEUE_RECORD_BYTES_MIN, *QUEUE_BYTES.start());
     u32::try_from(weight).expect("QUEUE_BYTES is far below 4 GiB")
 }

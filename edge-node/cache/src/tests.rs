@@ -36,6 +36,7 @@ fn open_with(dir: &Path, memory_bytes_max: u64, object_max: u64) -> Cache {
         dir: dir.to_owned(),
         disk_bytes_max: 256 << 20,
         table_bytes_max: u64::MAX,
+        queue_bytes: usize::MAX,
         read_threads: 2,
     };
     let store = Store::open(&config, Arc::new(|_| {})).unwrap();

@@ -101,6 +101,16 @@ impl CacheSection {
         }
     }
 
+    /// Returns the memory for the write queue of each disk.
+    pub(crate) fn queue_bytes(&self) -> usize {
+        usize::try_from(self.budget_bytes() / 16).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the memory for the unread part of a response from a distant peer.
+    pub(crate) fn link_window(&self) -> u32 {
+        u32::try_from(self.budget_bytes() / 32).unwrap_or(u32::MAX)
+    }
+
     /// Returns the memory for the table of a disk of `size`. All tables get two thirds of what the machine has left.
     pub(crate) fn table_bytes(&self, size: Bytes) -> u64 {
         let total = memory::total_bytes().unwrap_or(u64::MAX);

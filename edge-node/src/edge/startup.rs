@@ -63,6 +63,7 @@ pub(super) async fn cache(
         dir: dir.to_owned(),
         disk_bytes_max: size.0,
         table_bytes_max: config.cache.table_bytes(size),
+        queue_bytes: config.cache.queue_bytes(),
         read_threads: config.cache.disk_threads,
     };
     let data_dir = store(&config.data_dir, config.cache.disk);
@@ -299,6 +300,7 @@ pub(super) fn connect(
         data_dir: config.data_dir.clone(),
         reach: cluster.map(|c| c.reach.clone()).unwrap_or_default(),
         certificates: Arc::new(move |name| certificates.named(name)),
+        link_window: config.cache.link_window(),
         hedge: config.peer.hedge,
         two_witnesses: config.peer.witnesses == 2,
         shares_headers: config.peer.share_headers,

@@ -502,6 +502,7 @@ mod tests {
             dir: dir.path().join("data"),
             disk_bytes_max: DISK_BYTES_MIN,
             table_bytes_max: u64::MAX,
+            queue_bytes: usize::MAX,
             read_threads: 0,
         };
         let store = Store::open(&config, Arc::new(|_| {})).unwrap();

@@ -80,6 +80,8 @@ pub struct UpstreamConfig {
     pub sites_version: u64,
     /// The directory that stores the last ranking (`peers.json`).
     pub data_dir: PathBuf,
+    /// The flow-control window of a response on a warm link, in bytes. It is limited to 1 to 8 MiB.
+    pub link_window: u32,
     /// Overrides for the peer listener addresses (`host:port`) in the view.
     pub reach: HashMap<NodeId, String>,
     /// A lookup for the client certificates that this node presents to origins.
@@ -134,6 +136,7 @@ impl Upstream {
             data_dir,
             reach,
             certificates,
+            link_window,
             hedge,
             two_witnesses,
             shares_headers,
@@ -143,6 +146,7 @@ impl Upstream {
         // Origins get a separate pool, so that their connection count is independent of peers.
         let mut limits = KeepAliveLimits::NODES;
         limits.stall_timeout = timeouts.stalled_link;
+        limits.warm_window = link_window;
         let pool = Pool::new(Arc::new(Dialer::new(net.clone())), limits).with_links(links);
         let credentials = Credentials::new(secret.clone(), certificates, clock.clone());
         let signer = secret.clone().map(|secret| Signer::new(secret, me.clone()));

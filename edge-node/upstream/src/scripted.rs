@@ -64,6 +64,7 @@ pub(super) fn config(
         data_dir: PathBuf::new(),
         reach: HashMap::new(),
         certificates: Arc::new(|_| None),
+        link_window: u32::MAX,
         hedge: true,
         two_witnesses: false,
         shares_headers: true,

@@ -7,6 +7,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Minimum size of a share: enough for one job of any kind.
 const SHARE_BYTES_MIN: u64 = 4 << 20;
+/// The part of the budget that connections and the allocator use, whatever the work.
+const FIXED_BYTES: u64 = 32 << 20;
 
 /// The shares of the memory budget. Clones use the same ones.
 #[derive(Clone, Debug)]
@@ -20,8 +22,9 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Creates shares that add up to half of `bytes`.
+    /// Creates shares that add up to half of `bytes`, less the fixed part.
     pub fn new(bytes: u64) -> Self {
+        let bytes = bytes.saturating_sub(FIXED_BYTES);
         Self {
             cached_encoders: Share::new(bytes / 4),
             response_encoders: Share::new(bytes / 8),

@@ -42,6 +42,7 @@ fn config(dir: &Path, disk_bytes_max: u64) -> StoreConfig {
         dir: dir.into(),
         disk_bytes_max,
         table_bytes_max: u64::MAX,
+        queue_bytes: usize::MAX,
         read_threads: 2,
     }
 }

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use cluster::object::key::Key;
-use runtime::{conditions::Condition, process::directory::LockedDir};
+use runtime::{conditions::Condition, log_limit::LogLimit, process::directory::LockedDir};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
     time::Instant,
@@ -109,8 +109,8 @@ pub(super) struct Writer {
     table_bytes_max: u64,
     /// When to next raise a limit that was inferred from a failed write.
     grow_due: Instant,
-    /// When the writer last logged that `cache.disk` does not fit.
-    budget_warned_at: Option<Instant>,
+    /// Limits the warnings that `cache.disk` does not fit.
+    warnings: LogLimit,
     segment_bytes: u32,
     /// The OS limit on file size, as far as failed writes have revealed it.
     file_bytes_max: u32,
@@ -173,7 +173,7 @@ impl Writer {
             budget: DiskBudget::new(config.disk_bytes_max),
             table_bytes_max: config.table_bytes_max,
             grow_due: now,
-            budget_warned_at: None,
+            warnings: LogLimit::default(),
             segment_bytes: segment_size(config.disk_bytes_max),
             file_bytes_max: u32::MAX,
             next_segment,

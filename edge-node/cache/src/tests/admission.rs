@@ -9,6 +9,7 @@ async fn under_pressure(dir: &Path) -> Cache {
         dir: dir.to_owned(),
         disk_bytes_max: store::DISK_BYTES_MIN,
         table_bytes_max: u64::MAX,
+        queue_bytes: usize::MAX,
         read_threads: 2,
     };
     let store = Store::open(&config, Arc::new(|_| {})).unwrap();

@@ -13,6 +13,7 @@ fn open_disks(root: &Path, disks: &[(&str, u64)]) -> Cache {
         dir: root.join(name),
         disk_bytes_max: mib * MIB,
         table_bytes_max: u64::MAX,
+        queue_bytes: usize::MAX,
         read_threads: 1,
     };
     let configs: Vec<_> = disks.iter().map(config).collect();

@@ -31,6 +31,8 @@ pub(crate) struct KeepAliveLimits {
     pub(super) has_spares: bool,
     /// The [time without a byte](cluster::timeouts::Timeouts::stalled_link) after which a shared connection is retired.
     pub(crate) stall_timeout: Duration,
+    /// The memory for a stream's flow-control window on a warm connection.
+    pub(crate) warm_window: u32,
 }
 
 impl KeepAliveLimits {
@@ -41,6 +43,7 @@ impl KeepAliveLimits {
         address_ttl: Duration::from_secs(30),
         has_spares: true,
         stall_timeout: Duration::MAX,
+        warm_window: 0,
     };
 
     /// Limits for cluster nodes, whose keep-alive timeout is two minutes. Gossip reports address changes.
@@ -50,6 +53,7 @@ impl KeepAliveLimits {
         address_ttl: AGE_MAX,
         has_spares: false,
         stall_timeout: Duration::MAX,
+        warm_window: u32::MAX,
     };
 
     /// Closes the surplus connections in `idle`, which is sorted by last use, most recent last.

@@ -44,9 +44,9 @@ const STREAMS_MAX: usize = 64;
 const CONNECTIONS_MAX: usize = 16;
 
 /// Flow-control window of a stream: one piece, or 80 Mbit/s over 100 ms. A request thus buffers at most 1 MiB.
-const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow-control window of a stream on a warm connection: more than Linux lets a TCP connection have in flight by default.
-pub(super) const WARM_STREAM_WINDOW: u32 = 8 << 20;
+pub(super) const STREAM_WINDOW: u32 = 1 << 20;
+/// Largest window of a stream on a warm connection: more than Linux lets a TCP connection have in flight by default.
+pub(super) const WARM_WINDOW_MAX: u32 = 8 << 20;
 /// A warm connection takes no further requests while it carries this many large responses. They would have to share
 /// the throughput of one TCP connection, and each may buffer a whole window.
 const LARGE_RESPONSES_MAX: usize = 2;

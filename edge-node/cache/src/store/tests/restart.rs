@@ -146,7 +146,7 @@ async fn removal_during_a_disk_stall_survives_a_restart() {
     let stall = store.stall();
     // Other writers have taken all slots in the queue.
     let mut slots = Vec::new();
-    while slots.len() < QUEUE_BYTES / QUEUE_RECORD_BYTES_MIN - 1 {
+    while slots.len() < QUEUE_BYTES.end() / QUEUE_RECORD_BYTES_MIN - 1 {
         match store.try_reserve(0) {
             Some(slot) => slots.push(slot),
             None => tokio::time::sleep(Duration::from_millis(10)).await,

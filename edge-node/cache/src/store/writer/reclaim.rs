@@ -28,16 +28,14 @@ use crate::store::{
 const REINSERT_BYTES_MAX: u64 = 256 << 20;
 /// Interval at which a limit inferred from a failed write is raised by one segment.
 const GROW_EVERY: Duration = Duration::from_secs(60);
-/// Interval between warnings that `cache.disk` does not fit.
-const BUDGET_WARNING_INTERVAL: Duration = Duration::from_hours(24);
 
 impl Writer {
     pub(super) fn reinsert_bytes_max(&self) -> u64 {
         u64::from(self.segment_bytes / 2).min(REINSERT_BYTES_MAX)
     }
 
-    /// Reclaims the oldest segments until there are few enough files and objects, and room on disk for the whole active segment and
-    /// for the copies that the next reclaim makes before it frees anything.
+    /// Reclaims the oldest segments until there are few enough files and objects, and room on disk for the whole active
+    /// segment and for the copies that the next reclaim makes before it frees anything.
     pub(super) fn free_space(&mut self) {
         if self.absent.is_some() {
             // Evict nothing while the data directory is missing: it may come back with its segments.
@@ -67,10 +65,10 @@ impl Writer {
             let Some(oldest) = self.sealed.pop_front() else {
                 return;
             };
+            self.full |= lacks_memory || used > self.budget.limit();
             if used > self.budget.limit() {
-                self.full = true;
                 self.warn_of_low_space();
-            } else if lacks_memory && self.is_warning_due() {
+            } else if lacks_memory && self.warnings.is_due("memory") {
                 warn!(
                     dir = %self.shared.dir.display(),
                     objects = self.shared.table.len(),
@@ -110,20 +108,10 @@ impl Writer {
         all.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
-    /// Checks whether a warning about the cache's size is due, and if so records it.
-    fn is_warning_due(&mut self) -> bool {
-        let is_due =
-            (self.budget_warned_at).is_none_or(|at| at.elapsed() >= BUDGET_WARNING_INTERVAL);
-        if is_due {
-            self.budget_warned_at = Some(Instant::now());
-        }
-        is_due
-    }
-
     /// Logs, at a limited rate, that the cache is smaller than `cache.disk` for lack of space.
-    fn warn_of_low_space(&mut self) {
+    fn warn_of_low_space(&self) {
         let (configured, limit) = (self.budget.configured(), self.budget.limit());
-        if limit >= configured || !self.is_warning_due() {
+        if limit >= configured || !self.warnings.is_due("space") {
             return;
         }
         let whole_mib = limit >> 20 << 20;
