@@ -121,6 +121,7 @@ impl Membership {
             me: me_receiver,
             published,
             view: view_sender,
+            rebuilt_at: Instant::now(),
             departed: departed.clone(),
             excluded: excluded_receiver,
             stats: Arc::clone(&stats),

@@ -184,7 +184,8 @@ impl Dns {
                 sleep(UPDATE_INTERVAL).await;
             }
             membership.update(|me| (me.steering.probes, me.steering.failing) = (false, Vec::new()));
-            sleep(ZONE_CHECK_INTERVAL).await;
+            let slowdown = view.borrow().slowdown();
+            sleep(ZONE_CHECK_INTERVAL * slowdown).await;
         }
     }
 

@@ -14,9 +14,15 @@
 use std::{
     collections::HashMap,
     net::SocketAddr,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
+
+use runtime::sync::locked;
+use zstd::bulk::{Compressor, Decompressor};
 
 use crate::crypto::{
     aead::{self, NONCE_BYTES},
@@ -58,6 +64,7 @@ pub struct Sealer {
     cluster_name: String,
     session: u64,
     next_message: AtomicU64,
+    compressor: Mutex<Compressor<'static>>,
 }
 
 impl Sealer {
@@ -68,6 +75,7 @@ impl Sealer {
             cluster_name: cluster_name.to_owned(),
             session: rand::random(),
             next_message: AtomicU64::new(1),
+            compressor: Mutex::new(Compressor::new(ZSTD_LEVEL).expect("the level is valid")),
         }
     }
 
@@ -81,7 +89,8 @@ impl Sealer {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(MessageTooLong(message.len()));
         }
-        let compressed = zstd::bulk::compress(message, ZSTD_LEVEL)
+        let compressed = locked(&self.compressor)
+            .compress(message)
             .expect("the bulk compressor sizes its own buffer");
         let parts: Vec<&[u8]> = compressed.chunks(PART_BYTES_MAX).collect();
         debug_assert!((1..=PARTS_MAX).contains(&parts.len()));
@@ -124,6 +133,7 @@ pub struct Opener {
     cluster_name: String,
     sessions: HashMap<u64, Session>,
     incomplete: HashMap<(SocketAddr, u64, u64), PartialMessage>,
+    decompressor: Decompressor<'static>,
     swept_ms: u64,
     expired: u64,
 }
@@ -136,6 +146,7 @@ impl Opener {
             cluster_name: cluster_name.to_owned(),
             sessions: HashMap::new(),
             incomplete: HashMap::new(),
+            decompressor: Decompressor::default(),
             swept_ms: 0,
             expired: 0,
         }
@@ -176,7 +187,8 @@ impl Opener {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.mark(message);
         }
-        zstd::bulk::decompress(&compressed, MESSAGE_BYTES_MAX)
+        self.decompressor
+            .decompress(&compressed, MESSAGE_BYTES_MAX)
             .map(Some)
             .map_err(|_| DatagramError::Malformed)
     }

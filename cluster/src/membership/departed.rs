@@ -26,7 +26,7 @@ pub(super) struct DepartedNodes(Arc<Mutex<BTreeMap<NodeId, (NodeInfo, Instant)>>
 
 impl DepartedNodes {
     /// Records the nodes that are in `before` but not in `now`, and forgets those that returned or expired.
-    pub(super) fn note(&self, before: &ClusterView, now: &BTreeMap<NodeId, NodeInfo>) {
+    pub(super) fn note(&self, before: &ClusterView, now: &BTreeMap<NodeId, Arc<NodeInfo>>) {
         let mut gone = locked(&self.0);
         for node in before.nodes().filter(|node| !now.contains_key(&node.id)) {
             gone.insert(node.id.clone(), (NodeInfo::clone(node), Instant::now()));

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, btree_map},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,8 +13,8 @@ use tokio::time::Instant;
 
 use super::{
     duplicates::OBJECTION,
-    node::{NodeId, NodeInfo},
-    pace::{EXCHANGES_MAX, Pace},
+    node::{NodeId, NodeInfo, Role},
+    pace::{EXCHANGES_MAX, Pace, slowdown},
 };
 
 /// The gossip key with which a process states that it follows the [`Pace`]. Earlier versions lack it.
@@ -25,7 +26,7 @@ pub(super) const DIRECT_INTERVAL: Duration = Duration::from_millis(600);
 /// Time without a direct heartbeat after which its sender is dead.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(2_700);
 /// The keys whose changes are not news: they spread with the next exchanges, at any pace.
-const MEASUREMENTS: [&str; 2] = ["rtt", "at"];
+const MEASUREMENTS: [&str; 3] = ["rtt", "at", "load"];
 
 /// The processes that gossip knows, sorted by name and generation.
 #[derive(Debug, Default)]
@@ -33,6 +34,8 @@ pub(super) struct Members {
     all: BTreeMap<ChitchatId, Member>,
     /// Whether a description or the set of live processes has changed since this was last reset.
     pub has_changed: bool,
+    /// Whether a process has died since this was last reset.
+    pub has_lost: bool,
     /// Whether there is a change to pass on since this was last reset.
     pub has_news: bool,
 }
@@ -41,10 +44,11 @@ pub(super) struct Members {
 #[derive(Debug)]
 pub(super) struct Member {
     /// The process's description, or why it is unreadable; `None` until its keys have arrived.
-    pub node: Option<Result<NodeInfo, String>>,
+    pub node: Option<Result<Arc<NodeInfo>, String>>,
     /// Whether the process reports that a younger one uses its node ID.
     pub objects: bool,
     pub is_alive: bool,
+    pub is_edge: bool,
     /// When gossip first listed the process.
     pub listed_at: Instant,
     /// When the heartbeat last increased. The first value proves nothing: other nodes also list dead processes.
@@ -52,9 +56,14 @@ pub(super) struct Member {
     heartbeat: Heartbeat,
     /// The version of the newest key in `node`.
     version: u64,
-    paced: Option<String>,
-    /// When the last direct heartbeat arrived.
-    direct_at: Option<Instant>,
+    /// Whether the process runs a version that does not follow the [`Pace`].
+    pub is_older: bool,
+    /// Whether the process requests direct heartbeats.
+    is_watching: bool,
+    /// The time since `heard_at`, and since the last direct heartbeat. Both are counted in this node's rounds, so that
+    /// a node that is too slow to receive heartbeats does not blame their senders.
+    silence: Duration,
+    direct_silence: Option<Duration>,
     /// When this node last contacted the process because it was silent.
     probed_at: Option<Instant>,
 }
@@ -67,56 +76,66 @@ impl Members {
         me: &ChitchatId,
         now: Instant,
     ) {
-        for (id, state) in states.iter().filter(|(id, _)| *id != me) {
-            let member = match self.all.get_mut(id) {
-                Some(member) => member,
-                None => self
-                    .all
-                    .entry(id.clone())
-                    .or_insert_with(|| Member::new(state, now)),
-            };
-            if state.heartbeat() > member.heartbeat {
-                (member.heartbeat, member.heard_at) = (state.heartbeat(), Some(now));
-            }
-            if state.max_version() != member.version {
-                self.has_changed = true;
-                self.has_news |= has_news(state, member.version);
-                member.read(id, state);
+        let others = || states.iter().filter(|(id, _)| *id != me);
+        if !self.all.keys().eq(others().map(|(id, _)| id)) {
+            self.all.retain(|id, _| states.contains_key(id));
+            for (id, state) in others() {
+                let member = self.all.entry(id.clone());
+                member.or_insert_with(|| Member::new(state.heartbeat(), now));
             }
         }
-        if self.all.len() >= states.len() {
-            self.all.retain(|id, _| states.contains_key(id));
+        for (member, (id, state)) in self.all.values_mut().zip(others()) {
+            if state.heartbeat() > member.heartbeat {
+                (member.heartbeat, member.heard_at) = (state.heartbeat(), Some(now));
+                member.silence = Duration::ZERO;
+            }
+            if state.max_version() != member.version {
+                let is_news = has_news(state, member.version);
+                // In a large cluster, measurements wait for the next review.
+                self.has_changed |= is_news || slowdown(states.len()) == 1;
+                self.has_news |= is_news;
+                member.read(id, state);
+            }
         }
     }
 
     /// Records a direct heartbeat.
-    pub(super) fn record_direct(&mut self, id: &ChitchatId, now: Instant) {
+    pub(super) fn record_direct(&mut self, id: &ChitchatId) {
         if let Some(member) = self.all.get_mut(id) {
-            member.direct_at = Some(now);
+            member.direct_silence = Some(Duration::ZERO);
         }
     }
 
-    /// Forgets the direct heartbeats: none are expected any more, or this process was too slow to receive them.
+    /// Forgets the direct heartbeats, because none are expected any more.
     pub(super) fn forget_direct(&mut self) {
-        self.all.values_mut().for_each(|one| one.direct_at = None);
+        let all = self.all.values_mut();
+        all.for_each(|one| one.direct_silence = None);
     }
 
-    /// Decides which processes are alive. `margin` is added to the timeouts.
-    pub(super) fn judge(&mut self, pace: &Pace, margin: Duration, now: Instant) {
+    /// Decides which processes are alive, once in each `round`. `margin` is added to the timeouts.
+    pub(super) fn judge(&mut self, pace: &Pace, margin: Duration, round: Duration) {
         let timeout = pace.timeout + margin;
+        // If most direct heartbeats are late, the fault is here.
+        let alive = self.all.values().filter(|one| one.is_alive);
+        let (late, on_time): (Vec<_>, Vec<_>) = (alive.filter_map(|one| one.direct_silence))
+            .partition(|silence| *silence > 2 * DIRECT_INTERVAL);
+        let direct_round = match late.len() > on_time.len().max(1) {
+            true => Duration::ZERO,
+            false => round,
+        };
         for member in self.all.values_mut() {
-            let is_heard = member.heard_at.is_some_and(|at| now - at <= timeout);
+            // A smaller cluster has a shorter timeout, and a larger one must not revive the dead.
+            member.heard_at.take_if(|_| member.silence > timeout);
             // Gossip still carries a dead node's last heartbeats for a while. If they go on for longer, the node runs.
             let missing = DIRECT_TIMEOUT + margin..2 * timeout;
-            let is_missing = member
-                .direct_at
-                .is_some_and(|at| missing.contains(&(now - at)));
-            // A smaller cluster has a shorter timeout, and a larger one must not revive the dead.
-            member.heard_at.take_if(|_| !is_heard);
-            let is_alive = is_heard && !is_missing;
-            let has_changed = std::mem::replace(&mut member.is_alive, is_alive) != is_alive;
-            self.has_changed |= has_changed;
-            self.has_news |= has_changed && is_alive;
+            let is_missing = (member.direct_silence).is_some_and(|time| missing.contains(&time));
+            let is_alive = member.heard_at.is_some() && !is_missing;
+            let was_alive = std::mem::replace(&mut member.is_alive, is_alive);
+            self.has_changed |= is_alive != was_alive;
+            self.has_lost |= was_alive && !is_alive;
+            self.has_news |= is_alive && !was_alive;
+            member.silence += round;
+            member.direct_silence = member.direct_silence.map(|time| time + direct_round);
         }
     }
 
@@ -158,8 +177,8 @@ impl Members {
 
     /// Returns the addresses of the processes that request direct heartbeats.
     pub(super) fn watchers(&self) -> impl Iterator<Item = SocketAddr> {
-        let all = self.all.iter().filter(|(_, one)| one.is_alive);
-        let watching = all.filter(|(_, one)| one.paced.as_deref() == Some(WATCHING));
+        let all = self.all.iter();
+        let watching = all.filter(|(_, one)| one.is_alive && one.is_watching);
         watching.map(|(id, _)| id.gossip_advertise_addr)
     }
 
@@ -170,35 +189,35 @@ impl Members {
 }
 
 impl Member {
-    fn new(state: &NodeState, now: Instant) -> Self {
+    fn new(heartbeat: Heartbeat, now: Instant) -> Self {
         Self {
             node: None,
             objects: false,
             is_alive: false,
+            is_edge: false,
             listed_at: now,
             heard_at: None,
-            heartbeat: state.heartbeat(),
+            heartbeat,
             version: 0,
-            paced: None,
-            direct_at: None,
+            is_older: false,
+            is_watching: false,
+            silence: Duration::ZERO,
+            direct_silence: None,
             probed_at: None,
         }
-    }
-
-    /// Checks whether the process runs a version that does not follow the [`Pace`].
-    pub(super) fn is_older(&self) -> bool {
-        self.node.is_some() && self.paced.is_none()
     }
 
     fn read(&mut self, id: &ChitchatId, state: &NodeState) {
         self.version = state.max_version();
         self.objects = state.get(OBJECTION).is_some();
-        self.paced = state.get(PACED).map(str::to_owned);
+        self.is_watching = state.get(PACED) == Some(WATCHING);
         // chitchat sends keys one after another.
         let is_complete = ["role", "phase", "peer"]
             .iter()
             .all(|key| state.contains_key(key));
-        self.node = is_complete.then(|| node_of(id, state));
+        self.is_older = is_complete && !state.contains_key(PACED);
+        self.node = is_complete.then(|| node_of(id, state).map(Arc::new));
+        self.is_edge = matches!(&self.node, Some(Ok(node)) if node.role == Role::Edge);
     }
 }
 
@@ -217,4 +236,46 @@ fn node_of(id: &ChitchatId, state: &NodeState) -> Result<NodeInfo, String> {
         generation: id.generation_id,
         ..node.map_err(|e| e.to_string())?
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROUND: Duration = Duration::from_millis(300);
+
+    /// Returns the number of rounds after which the first of ten processes counts as dead, in a cluster of 200. All
+    /// were just heard, and the first `silent` send no further direct heartbeat.
+    fn rounds_until_dead(is_watching: bool, silent: usize) -> usize {
+        let (mut members, now) = (Members::default(), Instant::now());
+        let id = |number| ChitchatId::new("edge", number, SocketAddr::from(([192, 0, 2, 1], 7946)));
+        let ids: Vec<_> = (0..10).map(id).collect();
+        for id in &ids {
+            let mut member = Member::new(Heartbeat::default(), now);
+            member.heard_at = Some(now);
+            members.all.insert(id.clone(), member);
+        }
+        let is_lost = |round| {
+            let senders = ids.iter().skip(if round == 0 { 0 } else { silent });
+            senders
+                .filter(|_| is_watching)
+                .for_each(|id| members.record_direct(id));
+            members.judge(&Pace::of(200, ROUND), Duration::ZERO, ROUND);
+            members.has_lost
+        };
+        (0..1_000).position(is_lost).unwrap()
+    }
+
+    #[test]
+    fn silence_is_counted_in_the_rounds_of_this_node() {
+        assert_eq!(rounds_until_dead(false, 0), 64);
+    }
+
+    #[test]
+    fn missing_direct_heartbeats_count_unless_most_are_missing() {
+        assert_eq!(
+            [1, 5, 6].map(|silent| rounds_until_dead(true, silent)),
+            [9, 9, 64]
+        );
+    }
 }

@@ -5,7 +5,7 @@
 //! once its old process is declared dead. An announcement that the old process is leaving is not enough, because any
 //! member can forge one. If the first key returns within ten minutes, it gets the name back.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -31,7 +31,7 @@ const NAMES_MAX: usize = 4 * NODES_MAX;
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Candidate {
     /// The process's own description.
-    pub(super) node: NodeInfo,
+    pub(super) node: Arc<NodeInfo>,
     /// Whether the process reports in gossip that a younger process uses its node name.
     pub(super) objects: bool,
 }
@@ -72,7 +72,7 @@ impl NameOwners {
         &mut self,
         mut all: Vec<Candidate>,
         now: Instant,
-    ) -> Option<(NodeInfo, Vec<Claim>)> {
+    ) -> Option<(Arc<NodeInfo>, Vec<Claim>)> {
         let name = &all.first()?.node.id;
         let has_capacity = self.keys.len() < NAMES_MAX || self.keys.contains_key(name);
         let mut untracked = Vec::new();
@@ -106,7 +106,7 @@ impl NameOwners {
             let key = other.node.key.filter(|key| Some(*key) != node.key)?;
             let is_younger = other.node.generation > node.generation;
             Some(Claim {
-                node: other.node.id,
+                node: other.node.id.clone(),
                 key,
                 may_succeed: is_younger && !objects,
             })
@@ -126,12 +126,19 @@ impl NameOwners {
 
 /// Records a process's key, or restores the recorded one: a process never changes its key, but any member can alter
 /// what gossip says about it.
-fn record_key(node: &mut NodeInfo, keys: &mut Vec<KeyRecord>, now: Instant, settles_at: Instant) {
+fn record_key(
+    node: &mut Arc<NodeInfo>,
+    keys: &mut Vec<KeyRecord>,
+    now: Instant,
+    settles_at: Instant,
+) {
     let is_its = |record: &&KeyRecord| {
         (record.generation, &record.gossip) == (node.generation, &node.gossip)
     };
-    if let Some(record) = keys.iter().find(is_its) {
-        node.key = Some(record.key);
+    if let Some(record) = keys.iter().find(is_its)
+        && node.key != Some(record.key)
+    {
+        Arc::make_mut(node).key = Some(record.key);
     }
     let Some(key) = node.key else {
         return;
@@ -314,13 +321,13 @@ mod tests {
     async fn a_node_name_belongs_to_the_first_key_that_used_it() {
         let keys = [(); 3].map(|()| NodeKey::generate().public());
         let candidate = |one: &TestProcess| Candidate {
-            node: NodeInfo {
+            node: Arc::new(NodeInfo {
                 key: one.key.map(|number| keys[number]),
                 generation: one.generation,
                 gossip: one.at.to_owned(),
                 phase: one.phase,
                 ..NodeInfo::new("edge".parse().unwrap(), Role::Edge)
-            },
+            }),
             objects: one.objects,
         };
         for (what, steps) in CASES {

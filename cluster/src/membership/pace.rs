@@ -8,13 +8,21 @@ const MESSAGE_BYTES: f64 = 130.0;
 const NODE_BYTES: f64 = 22.0;
 /// Bytes that a node sends per second while nothing changes, and while it spreads changes.
 const IDLE_BYTES_PER_S: f64 = 5_500.0;
-const BUSY_BYTES_PER_S: f64 = 40_000.0;
+const BUSY_BYTES_PER_S: f64 = 20_000.0;
 /// Maximum number of exchanges that a node starts in one round.
 pub(super) const EXCHANGES_MAX: usize = 3;
 /// Minimum number of rounds between two exchanges of an idle node.
 const IDLE_ROUNDS_MIN: f64 = 2.0;
 /// Minimum number of rounds without a new heartbeat after which a node is dead.
 const SILENT_ROUNDS_MIN: u32 = 9;
+/// The number of nodes for which periodic work takes one more interval, and the most intervals that it takes.
+const SLOWDOWN_NODES: usize = 64;
+const SLOWDOWN_MAX: usize = 4;
+
+/// Returns the factor for the intervals of work that goes through all `nodes`.
+pub(super) fn slowdown(nodes: usize) -> u32 {
+    (1 + nodes / SLOWDOWN_NODES).min(SLOWDOWN_MAX) as u32
+}
 
 /// The gossip rates for a cluster of one size.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +54,7 @@ impl Pace {
         Self {
             idle,
             busy: per_round(BUSY_BYTES_PER_S).min(EXCHANGES_MAX as f64),
-            per_change: spread + 2.0,
+            per_change: 4.0 + nodes.ln(),
             timeout,
             delay: timeout - timeout_min,
         }
@@ -100,6 +108,11 @@ mod tests {
             let found = (exchanges, pace.timeout.as_secs());
             assert_eq!(found, (exchanges_per_minute, timeout_s), "{nodes}");
         }
+    }
+
+    #[test]
+    fn periodic_work_slows_down_only_in_large_clusters() {
+        assert_eq!([0, 63, 64, 200, 1_000].map(slowdown), [1, 1, 2, 4, 4]);
     }
 
     #[test]

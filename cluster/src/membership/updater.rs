@@ -50,6 +50,7 @@ pub(super) struct Updater {
     pub(super) me: watch::Receiver<NodeInfo>,
     pub(super) published: BTreeMap<&'static str, String>,
     pub(super) view: watch::Sender<Arc<ClusterView>>,
+    pub(super) rebuilt_at: Instant,
     pub(super) departed: DepartedNodes,
     /// Nodes that are left out of the view.
     pub(super) excluded: watch::Receiver<BTreeSet<NodeId>>,
@@ -70,16 +71,15 @@ pub(super) struct Updater {
 
 impl Updater {
     pub(super) async fn run(mut self) {
-        let [mut rounds, mut heartbeats, mut review] =
-            [self.interval, DIRECT_INTERVAL, REVIEW_INTERVAL].map(|period| {
-                let mut ticks = interval(period);
-                ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                ticks
-            });
+        let [mut rounds, mut heartbeats] = [self.interval, DIRECT_INTERVAL].map(|period| {
+            let mut ticks = interval(period);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            ticks
+        });
         loop {
             let stated = (self.objects, self.watches);
             tokio::select! {
-                due = rounds.tick(), if !self.outlet.is_closed() => self.round(due).await,
+                _ = rounds.tick(), if !self.outlet.is_closed() => self.round().await,
                 _ = heartbeats.tick() => self.send_heartbeats().await,
                 changed = self.me.changed() => match changed {
                     Ok(()) => self.publish().await,
@@ -87,19 +87,16 @@ impl Updater {
                 },
                 // If the sender is dropped, the excluded nodes no longer change.
                 Ok(()) = self.excluded.changed() => self.members.has_changed = true,
-                _ = review.tick() => self.members.has_changed = true,
             }
-            if mem::take(&mut self.members.has_changed) {
-                self.rebuild_view();
-            }
+            self.update_view();
             if (self.objects, self.watches) != stated {
                 self.publish().await;
             }
         }
     }
 
-    /// Reads the results of the last round, and starts the exchanges of the next one, which was `due` then.
-    async fn round(&mut self, due: Instant) {
+    /// Reads the results of the last round, and starts the exchanges of the next one.
+    async fn round(&mut self) {
         let (chitchat, now) = (self.gossip.0.chitchat(), Instant::now());
         let members = &mut self.members;
         members.update(chitchat.lock().await.node_states(), &self.id, now);
@@ -107,18 +104,15 @@ impl Updater {
         // A name server must drop a dead edge within seconds, however slowly the cluster gossips.
         self.watches = !self.pace.delay.is_zero() && self.me.borrow().steering.is_name_server();
         for id in self.outlet.take_heartbeats() {
-            members.record_direct(&id, now);
+            members.record_direct(&id);
         }
-        if !self.watches || now - due > DIRECT_INTERVAL {
+        if !self.watches {
             members.forget_direct();
         }
-        members.judge(&self.pace, self.margin, now);
+        members.judge(&self.pace, self.margin, self.interval);
         let has_news = mem::take(&mut members.has_news);
         // Earlier versions declare a node dead unless its heartbeats come at the full rate.
-        let count = match members
-            .iter()
-            .any(|(_, one)| one.is_alive && one.is_older())
-        {
+        let count = match members.iter().any(|(_, one)| one.is_alive && one.is_older) {
             true => EXCHANGES_MAX,
             false => self.schedule.next_round(&self.pace, has_news),
         };
@@ -126,13 +120,14 @@ impl Updater {
             self.gossip.contact(address);
         }
         self.count_recent_edges(now);
-        if mem::take(&mut self.members.has_changed) {
-            self.rebuild_view();
-        }
+        self.update_view();
         self.record_unseen(now);
     }
 
     async fn send_heartbeats(&self) {
+        if self.me.borrow().role != Role::Edge {
+            return;
+        }
         for address in Vec::from_iter(self.members.watchers()) {
             self.outlet.send_heartbeat(&self.id, address).await;
         }
@@ -140,8 +135,7 @@ impl Updater {
 
     fn count_recent_edges(&self, now: Instant) {
         let recent = self.members.iter().filter(|(_, one)| {
-            matches!(&one.node, Some(Ok(node)) if node.role == Role::Edge)
-                && (one.heard_at).is_some_and(|at| now - at <= self.pace.timeout / 3)
+            one.is_edge && (one.heard_at).is_some_and(|at| now - at <= self.pace.timeout / 3)
         });
         self.stats
             .recent_edges
@@ -206,6 +200,22 @@ impl Updater {
         }
     }
 
+    /// Rebuilds the view if that is due. In a large cluster, only a dead node is published immediately, because each view
+    /// takes work for all nodes.
+    fn update_view(&mut self) {
+        let slowdown = self.view.borrow().slowdown();
+        let pause = match (self.members.has_lost, self.members.has_changed) {
+            (true, _) => Duration::ZERO,
+            (_, true) => self.interval * (slowdown - 1),
+            _ => REVIEW_INTERVAL * slowdown,
+        };
+        if self.rebuilt_at.elapsed() >= pause {
+            self.rebuilt_at = Instant::now();
+            (self.members.has_lost, self.members.has_changed) = (false, false);
+            self.rebuild_view();
+        }
+    }
+
     /// Publishes a new view if a node has changed, appeared or stopped responding.
     fn rebuild_view(&mut self) {
         let me = self.me.borrow().clone();
@@ -233,14 +243,13 @@ impl Updater {
             let excluded = self.excluded.borrow();
             members.retain(|id, _| !excluded.contains(id));
         }
-        members.insert(me.id.clone(), me);
+        members.insert(me.id.clone(), Arc::new(me));
         let before = Arc::clone(&self.view.borrow());
         let same = before.len() == members.len()
             && before.duplicate_ids() == duplicates
             && before.claims() == claims
-            && before
-                .nodes()
-                .all(|node| members.get(&node.id) == Some(&**node));
+            && (before.nodes().zip(members.values()))
+                .all(|(old, new)| Arc::ptr_eq(old, new) || old == new);
         if same {
             return;
         }
@@ -258,7 +267,7 @@ impl Updater {
         }
         self.log_size(members.len());
         self.departed.note(&before, &members);
-        let view = ClusterView::new(members.into_values());
+        let view = ClusterView::of(members);
         let view = view.with_duplicate_ids(duplicates).with_claims(claims);
         self.view.send_replace(Arc::new(view));
     }
@@ -282,7 +291,7 @@ impl Updater {
         &mut self,
         me: &NodeInfo,
         mut processes: BTreeMap<NodeId, Vec<Process>>,
-        members: &BTreeMap<NodeId, NodeInfo>,
+        members: &BTreeMap<NodeId, Arc<NodeInfo>>,
     ) -> Vec<DuplicateId> {
         let mut mine = process_of(&self.id, me);
         let is_leaving = me.is_leaving();
@@ -295,7 +304,7 @@ impl Updater {
         self.duplicates.restart_time = self.interval * DUPLICATE_ID_ROUNDS + self.pace.delay;
         let mut found = self.duplicates.review(processes, Instant::now());
         for same in &mut found {
-            let seen = members.get(&same.id).unwrap_or(me);
+            let seen = members.get(&same.id).map_or(me, Arc::as_ref);
             same.addresses
                 .sort_by_key(|address| *address != seen.gossip);
         }
@@ -357,7 +366,7 @@ fn live_nodes(members: &Members, me: &NodeId) -> LiveNodes {
         if node.id != *me {
             let candidates = found.others.entry(node.id.clone()).or_default();
             candidates.push(Candidate {
-                node: node.clone(),
+                node: Arc::clone(node),
                 objects,
             });
         }

@@ -45,10 +45,11 @@ pub struct Claim {
 impl ClusterView {
     /// Creates a view of these nodes.
     pub fn new(members: impl IntoIterator<Item = NodeInfo>) -> Self {
-        let members: BTreeMap<_, _> = members
-            .into_iter()
-            .map(|n| (n.id.clone(), Arc::new(n)))
-            .collect();
+        let members = members.into_iter();
+        Self::of(members.map(|n| (n.id.clone(), Arc::new(n))).collect())
+    }
+
+    pub(super) fn of(members: BTreeMap<NodeId, Arc<NodeInfo>>) -> Self {
         Self {
             has_older: members.values().any(|node| node.key.is_none()),
             members,
@@ -111,6 +112,11 @@ impl ClusterView {
     /// Returns the number of live nodes.
     pub fn len(&self) -> usize {
         self.members.len()
+    }
+
+    /// Returns the factor for the intervals of periodic work that goes through all nodes: 1 in a small cluster.
+    pub fn slowdown(&self) -> u32 {
+        super::pace::slowdown(self.len())
     }
 
     /// Checks whether there are no live nodes, which happens only before the first gossip round.

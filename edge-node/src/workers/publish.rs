@@ -61,12 +61,14 @@ pub(crate) async fn run(
         cache.digest().remove_expiring(clock.unix_ms());
         let digest = cache.digest().version();
         let nodes = u32::try_from(upstream.peers.view().len()).unwrap_or(u32::MAX);
-        let trips_due =
-            trips_published.is_none_or(|published| now - published >= round_trips_interval(nodes));
-        let round_trips = trips_due.then(|| upstream.peers.round_trips());
+        let is_due = |published| now - published >= round_trips_interval(nodes);
+        let round_trips = trips_published
+            .is_none_or(is_due)
+            .then(|| upstream.peers.round_trips());
         let coordinate = upstream.peers.coordinate().filter(|coordinate| {
-            coordinate_published
-                .is_none_or(|(published, at)| coordinate.should_publish(&published, now - at))
+            coordinate_published.is_none_or(|(published, at)| {
+                is_due(at) && coordinate.should_publish(&published, now - at)
+            })
         });
         coordinate_published = coordinate.map(|c| (c, now)).or(coordinate_published);
         let origins = upstream.origins.times();
@@ -82,7 +84,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the interval between announcements of the round-trip times, in a cluster of `nodes`.
+/// Returns the interval between announcements of the round-trip times or the coordinate, in a cluster of `nodes`.
 fn round_trips_interval(nodes: u32) -> Duration {
     INTERVAL.max(INTERVAL * nodes.saturating_pow(2) / SMALL_CLUSTER.pow(2))
 }

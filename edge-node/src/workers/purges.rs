@@ -15,6 +15,7 @@
 use std::{
     cmp::Reverse,
     collections::HashMap,
+    hash::{BuildHasher as _, RandomState},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -97,6 +98,7 @@ pub(crate) async fn follow(
         unfinished_pull: Arc::default(),
         peer_positions: Arc::default(),
         is_unregistered: Arc::default(),
+        peer_order: Arc::default(),
     };
     let (mut view, mut applied) = (membership.view(), purges.applied_watch());
     let mut last_tick = Instant::now();
@@ -135,8 +137,7 @@ pub(crate) async fn follow(
             }
             () = purges.gap() => is_wanted = true,
             Ok(()) = view.changed() => {
-                let reported = newest(&view.borrow_and_update());
-                is_wanted |= reported > purges.as_of();
+                is_wanted |= newest(&view.borrow_and_update()) > purges.as_of();
             }
             Ok(()) = applied.changed() => {
                 let position = *applied.borrow_and_update();
@@ -224,6 +225,8 @@ struct Checker {
     peer_positions: Arc<Mutex<HashMap<NodeId, Position>>>,
     /// Whether the control plane that responded last reported that this node is not registered for purges.
     is_unregistered: Arc<AtomicBool>,
+    /// The random order of the peers that are equally far in the log.
+    peer_order: Arc<Mutex<RandomState>>,
 }
 
 /// The result of a successful check.
@@ -293,8 +296,10 @@ impl Checker {
 
     /// Runs a background check, for which no request is waiting.
     async fn check_in_background(&self) -> Option<CheckResult> {
+        // A timeout costs a new connection. From all edges at once, those would keep a slow control plane from recovering.
+        let head = self.upstream.timeouts.purge_page * self.view.borrow().slowdown();
         let pace = || PageTimeouts {
-            head: self.upstream.timeouts.purge_page,
+            head,
             by: Instant::now() + PULL_TIMEOUT,
         };
         self.check(Reuse::Allowed, pace(), pace).await
@@ -449,6 +454,10 @@ impl Checker {
                 deadline = deadline.min(Instant::now() + pace.head / 2);
             }
         }
+        // In a large cluster, other peers would need new connections.
+        if furthest.is_none() || rand::random_ratio(1, self.view.borrow().slowdown().pow(2)) {
+            *locked(&self.peer_order) = RandomState::new();
+        }
         furthest
     }
 
@@ -597,9 +606,10 @@ impl Checker {
     fn furthest_peers(&self) -> Vec<Arc<NodeInfo>> {
         let view = self.view.borrow().clone();
         let others = view.peers_of(self.upstream.peers.me());
+        let order = locked(&self.peer_order).clone();
         let mut peers: Vec<_> = others
             .filter(|node| !node.peer.is_empty())
-            .map(|node| (Reverse(node.purged), rand::random::<u32>(), node.clone()))
+            .map(|node| (Reverse(node.purged), order.hash_one(&node.id), node.clone()))
             .collect();
         peers.sort_by_key(|(purged, random, _)| (*purged, *random));
         let peers = peers.into_iter().take(PEERS_QUERIED_MAX);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use cluster::{placement::origin_label, site::Site};
 use state::sites::Sites;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 use upstream::{Upstream, peers::warm_links::WarmLinks};
 
 /// Interval between checks for new sites and changed routes.
@@ -13,11 +13,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the future is dropped.
 pub(crate) async fn run(upstream: Upstream, sites: Arc<ArcSwap<Sites>>) {
-    let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut links = WarmLinks::default();
     loop {
-        ticks.tick().await;
         let sites = sites.load_full();
         let mut last_hops = BTreeSet::new();
         for site in measured_sites(&upstream, &sites) {
@@ -28,6 +25,8 @@ pub(crate) async fn run(upstream: Upstream, sites: Arc<ArcSwap<Sites>>) {
         }
         links.update(&upstream.peers, last_hops);
         upstream.measure_origins(sites.all()).await;
+        drop(sites);
+        sleep(INTERVAL * upstream.peers.view().slowdown()).await;
     }
 }
 

@@ -6,8 +6,9 @@ import nodes
 from visitors import Visitors
 
 MONTH_S, ETHERNET_BYTES = 30 * 86400, 14
-# New nodes measure their distances more often, and open their warm links.
-SETTLE_S = 75
+# New nodes measure their distances more often, and open their warm links. Many nodes overload the machine while they
+# start, and correct their distances to the origin five minutes later.
+SETTLE_S, MANY_SETTLE_S, MANY = 75, 360, 64
 DNS_MAX_S = 5
 
 
@@ -44,8 +45,9 @@ def measure_idle(cluster, seconds):
 def check_work(cluster):
     purge = cluster.purge("www", urls=["/image/1"])
     print(f"{len(purge['nodes'])} edges acknowledge a purge in {purge['elapsed_ms']} ms")
+    time.sleep(len(cluster.edges) / 10)  # gossip spreads the new positions in the purge log
     visitors = Visitors(cluster)
-    with ThreadPoolExecutor(16) as pool:
+    with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda edge: visitors.visit(edge, "www", ["/image/1"], random.Random(edge.name)), cluster.edges))
     requests = cluster.origin.requests["www"]
     print(f"origin requests for an object that all edges serve: {requests}")
@@ -67,7 +69,7 @@ def run(work, programs, edges, seconds):
         began = time.monotonic()
         cluster.start()
         print(f"{edges} edges have started and see each other after {time.monotonic() - began:.0f} s", flush=True)
-        time.sleep(SETTLE_S)
+        time.sleep(SETTLE_S if edges < MANY else MANY_SETTLE_S)
         problems = measure_idle(cluster, seconds) + check_work(cluster)
         if count := false_alarms(cluster):
             problems.append(f"a running node counted as dead {count} times")

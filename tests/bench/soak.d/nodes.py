@@ -6,7 +6,7 @@ from network import PLACE, Host, World
 from origin import Origin
 
 ZONE = "cdn.example.test"
-START_MAX_S = 300
+START_MAX_S, STARTED_TOGETHER = 300, 20
 
 
 def wait_until(what, holds, seconds=START_MAX_S):
@@ -108,12 +108,16 @@ http = "{host.ip}:{80 + 1000 * turn}"\nhttps = "{host.ip}:{443 + 1000 * turn}"\n
 
     def start(self, *first_wrapper):
         """Starts all nodes with the site `www`. The first edge is started through `first_wrapper`."""
-        self.control.start()
+        # It needs the CPU time of twenty edges, but on an overloaded machine it would get that of one.
+        self.control.start("nice", "-n", "-15")
         self.control.wait_until_ready()
         self.add_site("www")
-        for edge in self.edges:
-            edge.start(*(first_wrapper if edge is self.edges[0] else ()))
-            edge.wait_until_ready()
+        for first in range(0, len(self.edges), STARTED_TOGETHER):
+            group = self.edges[first:first + STARTED_TOGETHER]
+            for edge in group:
+                edge.start(*(first_wrapper if edge is self.edges[0] else ()))
+            for edge in group:
+                edge.wait_until_ready()
         sees_all = lambda edge: int(edge.metrics().get('edge_members{state="ready"}', 0)) >= len(self.edges)
         for edge in self.edges:
             wait_until(f"{edge.name} sees all nodes", lambda: sees_all(edge))

@@ -19,8 +19,9 @@ pub fn should_vote(me: &NodeId, view: &ClusterView) -> bool {
     let voters = view.nodes().filter(|node| node.steering.is_voter());
     let (steering, others): (Vec<_>, Vec<_>) =
         voters.partition(|node| node.role == Role::Control || node.steering.is_name_server());
-    let ahead = others.iter().filter(|node| rank(&node.id) < rank(me));
-    !steering.is_empty() && ahead.count() < OTHER_VOTERS_MAX
+    let mine = rank(me);
+    let mut ahead = others.iter().filter(|node| rank(&node.id) < mine);
+    !steering.is_empty() && ahead.nth(OTHER_VOTERS_MAX - 1).is_none()
 }
 
 /// Checks whether most voters fail to reach an address of `edge`. `own` is the vote of a node that is not among them.

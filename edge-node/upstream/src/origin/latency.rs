@@ -50,7 +50,7 @@ const CONCURRENCY_MAX: usize = 8;
 /// The advertised origin latency is updated only when the estimate differs from it by more than this factor, so that
 /// noise does not move keys to other shields.
 const CHANGE_FACTOR: f64 = 1.25;
-/// A measurement that exceeds the advertised latency by this much more is repeated soon, in milliseconds.
+/// A smaller difference in milliseconds is noise. A measurement that is higher by more, beyond the factor, is repeated soon.
 const NOISE_MS: f64 = 1.0;
 
 /// The latency of one site's origins.
@@ -85,7 +85,7 @@ impl Latency {
         self.recent_ms[0] = ms;
         let shortest = self.recent_ms.into_iter().fold(ms, f64::min);
         let similar = self.advertised_ms / CHANGE_FACTOR..self.advertised_ms * CHANGE_FACTOR;
-        if !similar.contains(&shortest) {
+        if !similar.contains(&shortest) && (shortest - self.advertised_ms).abs() > NOISE_MS {
             self.advertised_ms = shortest;
         }
         let is_doubtful = ms > self.advertised_ms * CHANGE_FACTOR + NOISE_MS;
@@ -252,6 +252,9 @@ mod tests {
         let samples = [20.0, 24.0, 24.0, 24.0, 17.0].map(Some);
         assert_eq!(advertised(&mut latency, &samples), [20.0; 5]);
         assert!(!latency.is_due(now + INITIAL_INTERVAL) && latency.is_due(now + INTERVAL));
+        // Next to the origin, noise is a large share of the latency.
+        let samples = [0.5, 0.1, 0.9, 0.9, 0.9].map(Some);
+        assert_eq!(advertised(&mut latency, &samples), [0.5; 5]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -51,6 +51,10 @@ const PULLS_MAX: usize = 4;
 /// Shortest time between two pulls from a peer. If a peer changes all the time, each delta is then worth its request.
 /// Digests are seconds old at most.
 const PULL_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// Time after a pull from which the next one probably needs a new connection, and the interval between such pulls in a
+/// large cluster. Otherwise, an object that reaches all idle edges would cause thousands of handshakes at once.
+const COLD_AFTER: Duration = Duration::from_secs(90);
+const COLD_PULL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time for a pull: a snapshot of the largest size takes this long at ten megabits per second.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes charged for a truncated response, whose real size is unknown.
@@ -123,6 +127,8 @@ type NearestPeers = Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>;
 struct WantedDigests {
     peers: Option<HashSet<NodeId>>,
     updated_at: Option<Instant>,
+    /// The earliest time for the next pull that needs a new connection.
+    next_cold_pull: Option<Instant>,
 }
 
 impl WantedDigests {
@@ -191,7 +197,7 @@ impl DigestPuller {
             let view = self.view.borrow_and_update().clone();
             let others = view.peers_of(&self.me).count();
             wanted.update(others, &self.nearest, Instant::now());
-            let wake = self.start_due_pulls(&view, &wanted, &mut subscriptions, &mut pulls);
+            let wake = self.start_due_pulls(&view, &mut wanted, &mut subscriptions, &mut pulls);
             tokio::select! {
                 changed = self.view.changed() => {
                     if changed.is_err() {
@@ -215,7 +221,7 @@ impl DigestPuller {
     fn start_due_pulls(
         &self,
         view: &ClusterView,
-        wanted: &WantedDigests,
+        wanted: &mut WantedDigests,
         subscriptions: &mut HashMap<NodeId, Subscription>,
         pulls: &mut JoinSet<PullOutcome>,
     ) -> Instant {
@@ -235,10 +241,12 @@ impl DigestPuller {
                     });
             subscription.last_seen = now;
             let mine = digests.get(&peer.id);
+            let is_large = wanted.peers.is_some();
+            // In a large cluster, an empty digest is not worth a connection.
+            let theirs =
+                (peer.digest).filter(|theirs| !is_large || theirs.seq > 0 || mine.is_some());
             let due = wanted.has(&peer.id)
-                && peer
-                    .digest
-                    .is_some_and(|theirs| is_behind(mine.and_then(|d| d.version()), theirs));
+                && theirs.is_some_and(|theirs| is_behind(mine.and_then(|d| d.version()), theirs));
             if !due
                 || subscription.pulling
                 || peer.peer.is_empty()
@@ -246,9 +254,21 @@ impl DigestPuller {
             {
                 continue;
             }
-            if subscription.not_before > now {
-                wake = wake.min(subscription.not_before);
+            let is_cold =
+                is_large && (mine.is_none() || now > subscription.not_before + COLD_AFTER);
+            let not_before = match is_cold {
+                true => wanted
+                    .next_cold_pull
+                    .unwrap_or(now)
+                    .max(subscription.not_before),
+                false => subscription.not_before,
+            };
+            if not_before > now {
+                wake = wake.min(not_before);
             } else if pulls.len() < PULLS_MAX {
+                if is_cold {
+                    wanted.next_cold_pull = Some(now + COLD_PULL_INTERVAL);
+                }
                 subscription.pulling = true;
                 pulls.spawn(self.pull(peer, mine.cloned()));
             }
@@ -746,17 +766,38 @@ mod tests {
         fixture
             .digests
             .change(|all| drop(all.insert(id("peer"), Arc::default())));
-        let (mut subscriptions, wanted) = (HashMap::new(), WantedDigests::default());
+        let (mut subscriptions, mut wanted) = (HashMap::new(), WantedDigests::default());
         let mut pulls = JoinSet::new();
         fixture.gossip(DigestVersion::default());
         let view = fixture.view.borrow().clone();
-        puller.start_due_pulls(&view, &wanted, &mut subscriptions, &mut pulls);
+        puller.start_due_pulls(&view, &mut wanted, &mut subscriptions, &mut pulls);
         let empty = ClusterView::default();
-        puller.start_due_pulls(&empty, &wanted, &mut subscriptions, &mut pulls);
+        puller.start_due_pulls(&empty, &mut wanted, &mut subscriptions, &mut pulls);
         assert_eq!(fixture.digests.load().len(), 1);
         subscriptions.get_mut(&id("peer")).unwrap().last_seen -= RETENTION;
-        puller.start_due_pulls(&empty, &wanted, &mut subscriptions, &mut pulls);
+        puller.start_due_pulls(&empty, &mut wanted, &mut subscriptions, &mut pulls);
         assert!(fixture.digests.load().is_empty() && subscriptions.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_cluster_opens_one_connection_for_digests_each_second() {
+        let (_fixture, puller) = Fixture::puller(String::new());
+        let view = ClusterView::new([("a", 0), ("b", 1), ("c", 1)].map(|(name, seq)| NodeInfo {
+            peer: "127.0.0.1:9".to_owned(),
+            digest: Some(DigestVersion { epoch: 1, seq }),
+            ..NodeInfo::new(id(name), Role::Edge)
+        }));
+        let mut wanted = WantedDigests {
+            peers: Some(["a", "b", "c"].map(id).into()),
+            ..WantedDigests::default()
+        };
+        let (mut subscriptions, mut pulls) = (HashMap::new(), JoinSet::new());
+        for expected in [1, 2, 2] {
+            puller.start_due_pulls(&view, &mut wanted, &mut subscriptions, &mut pulls);
+            assert_eq!(pulls.len(), expected);
+            pulls.abort_all();
+            tokio::time::advance(COLD_PULL_INTERVAL).await;
+        }
     }
 
     #[test]

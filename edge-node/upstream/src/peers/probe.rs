@@ -16,12 +16,12 @@ use super::{
 };
 use crate::locked;
 
-/// Time between two pings, whatever the size of the cluster, until each of the [`NEIGHBOURS`] has had its turn.
+/// Time between two pings in a small cluster, until each of the [`NEIGHBOURS`] has had its turn.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between later pings. Distances rarely change, and a ping to a random peer needs a new connection.
 const LATER_INTERVAL: Duration = Duration::from_secs(4);
 /// Every other ping goes to one of this many nearest peers in turn. Their round trips decide which peer gets a request,
-/// so they are kept at most four minutes old. The other pings go to random peers.
+/// so they are kept a few minutes old at most. The other pings go to random peers.
 const NEIGHBOURS: usize = 30;
 
 /// Pings peers for as long as it runs.
@@ -32,13 +32,11 @@ pub(super) async fn probe(peers: Peers, client: PeerClient) {
     let mut own_coordinate: Option<Coordinate> = None;
     for turn in 1.. {
         sleep_until(due).await;
-        let is_early = turn < 2 * NEIGHBOURS as u64;
-        due = Instant::now()
-            + if is_early {
-                FIRST_INTERVAL
-            } else {
-                LATER_INTERVAL
-            };
+        let interval = match turn < 2 * NEIGHBOURS as u64 {
+            true => FIRST_INTERVAL,
+            false => LATER_INTERVAL,
+        };
+        due = Instant::now() + interval * peers.view().slowdown();
         let mut candidates = peers.ranked_peers();
         let now = Instant::now();
         candidates.retain(|p| {

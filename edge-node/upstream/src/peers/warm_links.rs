@@ -74,7 +74,7 @@ async fn keep_warm(peers: Peers, client: PeerClient, peer: NodeId) {
             };
             next_attempt = Instant::now() + pause;
         }
-        sleep(CHECK_INTERVAL).await;
+        sleep(CHECK_INTERVAL * peers.view().slowdown()).await;
     }
 }
 
