@@ -17,6 +17,8 @@ pub const PURGE_SCOPES: RangeInclusive<usize> = 1_000..=50_000_000;
 const MEMORY_DEFAULT_MAX: u64 = 256 << 20;
 /// The memory that the program and its requests need besides the tier.
 const PROGRAM_BYTES: u64 = 128 << 20;
+/// The memory of a name server's steering table, with the built-in geo database.
+const STEERING_BYTES: u64 = 12 << 20;
 /// Minimum memory for the tables of all disks: enough for 300,000 objects.
 const TABLE_BYTES_MIN: u64 = 16 << 20;
 /// Maximum number of volumes. Each lookup checks them all.
@@ -101,6 +103,14 @@ impl CacheSection {
         }
     }
 
+    /// Returns the size of the memory tier. A name server takes up to a quarter of it for its steering table.
+    pub(crate) fn tier_bytes(&self, is_name_server: bool) -> u64 {
+        match is_name_server {
+            true => self.memory.0 - STEERING_BYTES.min(self.memory.0 / 4),
+            false => self.memory.0,
+        }
+    }
+
     /// Returns the memory for the write queue of each disk.
     pub(crate) fn queue_bytes(&self) -> usize {
         usize::try_from(self.budget_bytes() / 16).unwrap_or(usize::MAX)
@@ -135,4 +145,24 @@ fn machine_share() -> u64 {
 fn check_disk_size(key: &'static str, size: Bytes) -> Result<(), BadConfig> {
     let reason = format!("{size} is less than {}", Bytes(DISK_BYTES_MIN));
     require(size.0 >= DISK_BYTES_MIN, key, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_memory_setting_limits_the_other_consumers() {
+        for (mib, name_server_tier, queue, window) in [(32, 24, 2, 1), (64, 52, 4, 2)] {
+            let section = CacheSection {
+                memory: Bytes(mib << 20),
+                ..CacheSection::default()
+            };
+            let tiers =
+                [false, true].map(|is_name_server| section.tier_bytes(is_name_server) >> 20);
+            assert_eq!(tiers, [mib, name_server_tier]);
+            assert_eq!(section.queue_bytes() >> 20, queue);
+            assert_eq!(section.link_window() >> 20, window);
+        }
+    }
 }

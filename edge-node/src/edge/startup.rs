@@ -70,7 +70,8 @@ pub(super) async fn cache(
     let volumes = config.cache.volume.iter();
     let volumes: Vec<_> = volumes.map(|one| store(&one.dir, one.size)).collect();
     let disks = spawn_blocking(move || Disks::open(&data_dir, &volumes, &on_evicted)).await??;
-    let mut memory = Memory::new(config.cache.memory.0);
+    let is_name_server = !config.listen.dns.is_empty();
+    let mut memory = Memory::new(config.cache.tier_bytes(is_name_server));
     memory.budget = Budget::new(config.cache.budget_bytes());
     Ok(Cache::new(
         memory,
