@@ -43,7 +43,7 @@ use crate::{
         topology::{self, Topology},
     },
     purge_log::{self, fanout::Fanout},
-    sites::{deleted, snapshot::Snapshot},
+    sites::snapshot::Snapshot,
     store::{Store, data_dir::DataDir},
     trust,
 };
@@ -230,7 +230,12 @@ fn start_background(
     tasks.spawn(fanout.run(nodes(), arrivals));
 
     tasks.spawn(app.sites.clone().run());
-    tasks.spawn(deleted::run(app.sites.clone(), app.purge_log.clone()));
+    let (store, sites) = (app.store.clone(), app.sites.clone());
+    tasks.spawn(api::sites::deleted::run(
+        store,
+        sites,
+        app.purge_log.clone(),
+    ));
     tasks.spawn(api::sites::switches::run_timer(app.clone()));
     let versions = |sites: &Snapshot| sites.version();
     let notifying = notifier::run(

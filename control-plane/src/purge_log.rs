@@ -24,7 +24,7 @@ use std::{
 use cluster::{
     membership::node::NodeId,
     object::key::Key,
-    purge::{Position, Purge, Record, Scope},
+    purge::{Position, Purge, Record},
     wire::{PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgePage},
 };
 use runtime::{clock::Clock, process::memory, sync::locked};
@@ -95,15 +95,6 @@ fn retry_hint(error: &StoreError) -> &'static str {
             "; the purge may still have been stored: retry, purging twice does no harm"
         }
         StoreError::Refused(_) => "",
-    }
-}
-
-/// Returns a purge of everything that is cached for a site.
-pub(crate) fn purge_all(site: &str) -> Purge {
-    Purge {
-        site: site.to_owned(),
-        scopes: vec![Scope::All],
-        soft: false,
     }
 }
 

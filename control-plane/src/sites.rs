@@ -15,9 +15,8 @@
 //! through the API. A site that is removed from the file is deleted.
 
 pub(crate) mod change;
-mod commit;
+pub(crate) mod commit;
 pub(crate) mod defaults;
-pub(crate) mod deleted;
 pub(crate) mod diff;
 pub(crate) mod journal_entries;
 mod packed;

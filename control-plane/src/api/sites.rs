@@ -7,6 +7,7 @@
 
 pub(crate) mod body;
 pub(super) mod brief;
+pub(crate) mod deleted;
 pub(crate) mod switches;
 
 use std::{fmt::Display, sync::Arc};
@@ -23,6 +24,7 @@ use axum::{
 };
 use bytes::Bytes;
 use cluster::{
+    purge::{Purge, Scope},
     site::{Site, keys::KEYS},
     wire::{
         NODE_HEADER, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory, SiteRollback,
@@ -45,7 +47,6 @@ use super::{
 };
 use crate::{
     access::rights::Caller,
-    purge_log::purge_all,
     sites::{ChangeError, Members, Precondition, SiteEdit, SiteRejection},
     store::{StoreError, json},
 };
@@ -343,6 +344,15 @@ async fn purge_deleted_sites(app: &App, names: &[String], by: &str) -> Result<()
         })?;
     }
     Ok(())
+}
+
+/// Returns a purge of everything that is cached for a site.
+fn purge_all(site: &str) -> Purge {
+    Purge {
+        site: site.to_owned(),
+        scopes: vec![Scope::All],
+        soft: false,
+    }
 }
 
 async fn remove(

@@ -30,7 +30,7 @@ pub(super) const STAGED_PREFIX: &str = "sites/next/";
 const BATCH_BYTES_MAX: usize = COMMIT_BYTES_MAX - 1_024;
 
 /// Returns the conditions that the sites are still those of `revision`, and that no change is pending.
-pub(super) fn unchanged_since(revision: u64) -> Vec<Condition> {
+pub(crate) fn unchanged_since(revision: u64) -> Vec<Condition> {
     vec![
         Condition::at(SET_KEY, revision),
         Condition::absent(PENDING_KEY),
@@ -109,7 +109,7 @@ pub(super) async fn complete_pending(store: &Store) -> Result<(), StoreError> {
 }
 
 /// Writes changes in order, in as many commits as they need, and stops at a conflict. Returns the last outcome.
-pub(super) async fn write_in_batches(
+pub(crate) async fn write_in_batches(
     store: &Store,
     conditions: &[Condition],
     mut changes: Vec<Change>,

@@ -148,7 +148,7 @@ fn is_same(one: &Record, other: &Record) -> bool {
 }
 
 /// Returns a site's history, oldest version first.
-pub(super) async fn load_history(store: &Store, name: &str) -> Result<Vec<Item>, StoreError> {
+pub(crate) async fn load_history(store: &Store, name: &str) -> Result<Vec<Item>, StoreError> {
     let (items, _) = store.list_all(&format!("{HISTORY_PREFIX}{name}/")).await?;
     Ok(items)
 }

@@ -522,37 +522,3 @@ async fn api_sites_have_encrypted_secrets_and_no_private_origins() {
     );
     task.abort();
 }
-
-#[tokio::test]
-async fn a_deleted_site_is_purged_and_forgotten_after_a_hundred_others() {
-    let fixture = Fixture::new();
-    let sites = fixture.open(&[]).await;
-    let _sync = spawn_sync(&sites);
-    let purges = crate::purge_log::PurgeLog::new(sites.store.clone(), Clock::system());
-    for number in 0..103 {
-        let name = format!("site-{number}");
-        changed(&sites, put(site(&name))).await;
-        let before = sites.snapshot();
-        changed(&sites, delete(&name)).await;
-        let now = sites.snapshot();
-        deleted::record(&sites, &purges, &before, &now)
-            .await
-            .unwrap();
-        if number == 1 {
-            changed(&sites, put(site(&name))).await;
-        }
-    }
-    for (name, versions) in [("site-0", 0), ("site-1", 3), ("site-2", 0), ("site-3", 2)] {
-        let history = sites.history(name).await.unwrap();
-        assert_eq!(
-            history.map_or(0, |all| all.versions.len()),
-            versions,
-            "{name}"
-        );
-    }
-    let count = async |prefix| sites.store.list_all(prefix).await.unwrap().0.len();
-    assert_eq!(
-        [count("purges/records/").await, count("deleted/").await],
-        [2, 100]
-    );
-}

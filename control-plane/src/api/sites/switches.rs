@@ -22,7 +22,7 @@ use settings::quantity::Span;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::{author, cluster_members};
+use super::{author, cluster_members, purge_all};
 use crate::{
     access::rights::Caller,
     api::{
@@ -30,7 +30,6 @@ use crate::{
         error::truncated,
         extract::{JsonBody, PathName},
     },
-    purge_log::purge_all,
     sites::{Members, SiteRejection},
 };
 

@@ -5,15 +5,16 @@
 
 use tracing::warn;
 
-use super::{
-    Sites,
-    commit::{unchanged_since, write_in_batches},
-    snapshot::{Record, Snapshot},
-    stored::load_history,
-};
+use super::purge_all;
 use crate::{
-    purge_log::{PurgeLog, purge_all},
-    store::{Change, Item},
+    purge_log::PurgeLog,
+    sites::{
+        Sites,
+        commit::{unchanged_since, write_in_batches},
+        snapshot::{Record, Snapshot},
+        stored::load_history,
+    },
+    store::{Change, Item, Store},
 };
 
 /// Key prefix of the deleted sites. The value is the number of sites before the deletion.
@@ -24,12 +25,12 @@ const KEPT_MIN: usize = 100;
 const BY: &str = "cleanup";
 
 /// Records deletions and forgets old ones, until the future is dropped.
-pub(crate) async fn run(sites: Sites, purges: PurgeLog) {
+pub(crate) async fn run(store: Store, sites: Sites, purges: PurgeLog) {
     let mut snapshots = sites.subscribe();
     let mut before = snapshots.borrow_and_update().clone();
     while snapshots.changed().await.is_ok() {
         let now = snapshots.borrow_and_update().clone();
-        match record(&sites, &purges, &before, &now).await {
+        match record(&store, &sites, &purges, &before, &now).await {
             Ok(()) => before = now,
             Err(error) => warn!(%error, "cannot clean up after deleted sites; will retry"),
         }
@@ -37,13 +38,14 @@ pub(crate) async fn run(sites: Sites, purges: PurgeLog) {
 }
 
 /// Records the sites that were deleted between two snapshots, and forgets those that expire by it.
-pub(super) async fn record(
+async fn record(
+    store: &Store,
     sites: &Sites,
     purges: &PurgeLog,
     before: &Snapshot,
     now: &Snapshot,
 ) -> anyhow::Result<()> {
-    let (store, count) = (&sites.store, before.records().len());
+    let count = before.records().len();
     let names = before.records().filter_map(Record::name);
     let changes: Vec<_> = names
         .filter(|name| now.site(name).is_none())
@@ -82,7 +84,53 @@ fn expired(mut deletions: Vec<Item>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use cluster::{crypto::secret::ClusterSecret, site::Site};
+    use runtime::clock::Clock;
+
     use super::*;
+    use crate::sites::{Members, Precondition, SiteEdit, SitesParts};
+
+    #[tokio::test]
+    async fn a_deleted_site_is_purged_and_forgotten_after_a_hundred_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::embedded(&dir.path().join("store")).unwrap();
+        let parts = SitesParts {
+            store: store.clone(),
+            me: "control".parse().unwrap(),
+            configured: Vec::new(),
+            private: None,
+            secret: ClusterSecret::from_bytes(b"0123456789abcdef").unwrap(),
+            version_before: 0,
+            clock: Clock::system(),
+        };
+        let sites = Sites::open(parts).await.unwrap();
+        tokio::spawn(sites.clone().run());
+        let purges = PurgeLog::new(store.clone(), Clock::system());
+        let change = async |edit| {
+            let changing = sites.change(edit, Precondition::Anything, Members::default());
+            changing.await.unwrap();
+            sites.snapshot()
+        };
+        for number in 0..103 {
+            let name = format!("site-{number}");
+            let site = Site::new(&name, &[&format!("{name}.test")], &["http://o.example.com"]);
+            let before = change(SiteEdit::put(site.clone(), "me".into())).await;
+            let now = change(SiteEdit::delete(name, "me".into())).await;
+            record(&store, &sites, &purges, &before, &now)
+                .await
+                .unwrap();
+            if number == 1 {
+                change(SiteEdit::put(site, "me".into())).await;
+            }
+        }
+        for (name, versions) in [("site-0", 0), ("site-1", 3), ("site-2", 0), ("site-3", 2)] {
+            let history = load_history(&store, name).await.unwrap();
+            assert_eq!(history.len(), versions, "{name}");
+        }
+        for (prefix, count) in [("purges/records/", 2), (KEY_PREFIX, KEPT_MIN)] {
+            assert_eq!(store.list_all(prefix).await.unwrap().0.len(), count);
+        }
+    }
 
     /// Returns how many of the deletions expire, given the number of sites before each, oldest first.
     fn expired_count(sites: impl Iterator<Item = usize>) -> usize {
