@@ -96,9 +96,8 @@ class Owner:
         self.counts["restarts"] += 1
 
 
-def growth(samples, restarted):
-    """Prints the means of the last two quarters, and returns what grew. The memory of the node `restarted` only shows
-    the time since its last start."""
+def growth(samples):
+    """Prints the means of the last two quarters, and returns what grew."""
     problems, quarter = [], len(samples) // 4
     print(f"{'':10}", *(f"{figure:>22}" for figure in GROWTH))
     sampled = lambda part: {node for one in part for node in one}
@@ -107,7 +106,7 @@ def growth(samples, restarted):
         third, fourth = means(samples[-2 * quarter:-quarter]), means(samples[-quarter:])
         print(f"{node:10}", *(f"{third[figure]:10.1f} to {fourth[figure]:8.1f}" for figure in GROWTH))
         grown = (figure for figure, amount in GROWTH.items() if fourth[figure] - third[figure] > max(amount, GROWTH_SHARE * third[figure]))
-        problems += [f"{node} grew in {figure}" for figure in grown if (node, figure) != (restarted, "memory, MiB")]
+        problems += [f"{node} grew in {figure}" for figure in grown]
     return problems
 
 
@@ -128,4 +127,4 @@ def run(work, programs, edges, seconds):
             (work / "samples.json").write_text(json.dumps(samples))
         problems = visitors.finish()
         print(", ".join(f"{count:,} {what}" for what, count in owner.counts.items()))
-    return problems + growth(samples, cluster.edges[-1].name)
+    return problems + growth(samples)
