@@ -27,6 +27,8 @@ pub(super) const DIRECT_INTERVAL: Duration = Duration::from_millis(600);
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(2_700);
 /// The keys whose changes are not news: they spread with the next exchanges, at any pace.
 const MEASUREMENTS: [&str; 3] = ["rtt", "at", "load"];
+/// The key that is no news in a large cluster either, where it changes on some edge all the time.
+const DIGEST: &str = "digest";
 
 /// The processes that gossip knows, sorted by name and generation.
 #[derive(Debug, Default)]
@@ -34,7 +36,7 @@ pub(super) struct Members {
     all: BTreeMap<ChitchatId, Member>,
     /// Whether a description or the set of live processes has changed since this was last reset.
     pub has_changed: bool,
-    /// Whether a process has died since this was last reset.
+    /// Whether a process has died or been excluded since this was last reset.
     pub has_lost: bool,
     /// Whether there is a change to pass on since this was last reset.
     pub has_news: bool,
@@ -90,10 +92,10 @@ impl Members {
                 member.silence = Duration::ZERO;
             }
             if state.max_version() != member.version {
-                let is_news = has_news(state, member.version);
                 // In a large cluster, measurements wait for the next review.
-                self.has_changed |= is_news || slowdown(states.len()) == 1;
-                self.has_news |= is_news;
+                self.has_changed |=
+                    slowdown(states.len()) == 1 || changes(state, member.version).next().is_some();
+                self.has_news |= has_news(state, member.version, states.len());
                 member.read(id, state);
             }
         }
@@ -221,10 +223,16 @@ impl Member {
     }
 }
 
-/// Checks whether a key other than the [`MEASUREMENTS`] has changed since `version`.
-pub(super) fn has_news(state: &NodeState, version: u64) -> bool {
-    let mut keys = state.key_values_including_deleted();
-    keys.any(|(key, value)| value.version > version && !MEASUREMENTS.contains(&key))
+/// Returns the keys that have changed since `version`, except the [`MEASUREMENTS`].
+fn changes(state: &NodeState, version: u64) -> impl Iterator<Item = &str> {
+    let keys = state.key_values_including_deleted();
+    let changed = keys.filter_map(move |(key, value)| (value.version > version).then_some(key));
+    changed.filter(|key| !MEASUREMENTS.contains(key))
+}
+
+/// Checks whether a change since `version` is worth faster gossip in a cluster of `nodes`.
+pub(super) fn has_news(state: &NodeState, version: u64, nodes: usize) -> bool {
+    changes(state, version).any(|key| key != DIGEST || slowdown(nodes) == 1)
 }
 
 /// Builds a node's description from its chitchat state.
@@ -264,6 +272,20 @@ mod tests {
             members.has_lost
         };
         (0..1_000).position(is_lost).unwrap()
+    }
+
+    #[test]
+    fn a_digest_is_news_only_in_a_small_cluster() {
+        for (key, expected) in [
+            ("load", [false, false]),
+            ("digest", [true, false]),
+            ("phase", [true, true]),
+        ] {
+            let mut state = NodeState::for_test();
+            state.set(key, "1");
+            let found = [3, 200].map(|nodes| has_news(&state, 0, nodes));
+            assert_eq!(found, expected, "{key}");
+        }
     }
 
     #[test]

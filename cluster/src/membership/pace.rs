@@ -18,6 +18,8 @@ const SILENT_ROUNDS_MIN: u32 = 9;
 /// The number of nodes for which periodic work takes one more interval, and the most intervals that it takes.
 const SLOWDOWN_NODES: usize = 64;
 const SLOWDOWN_MAX: usize = 4;
+/// The lateness of a round that shows an overloaded machine. In a large cluster, faster gossip would add much to the load.
+const OVERLOAD_LATENESS: Duration = Duration::from_millis(10);
 
 /// Returns the factor for the intervals of work that goes through all `nodes`.
 pub(super) fn slowdown(nodes: usize) -> u32 {
@@ -37,11 +39,17 @@ pub(super) struct Pace {
     pub timeout: Duration,
     /// By how much `timeout` exceeds that of a small cluster.
     pub delay: Duration,
+    /// A round that starts later than this keeps the idle rate.
+    lateness_max: Duration,
 }
 
 impl Pace {
     /// Returns the pace for a cluster of `nodes` with one round per `interval`.
     pub(super) fn of(nodes: usize, interval: Duration) -> Self {
+        let lateness_max = match slowdown(nodes) {
+            1 => Duration::MAX,
+            _ => OVERLOAD_LATENESS,
+        };
         let nodes = nodes.max(1) as f64;
         // A node starts an exchange as often as it responds to one.
         let exchange_bytes = 2.0 * (MESSAGE_BYTES + NODE_BYTES * nodes);
@@ -57,6 +65,7 @@ impl Pace {
             per_change: 4.0 + nodes.ln(),
             timeout,
             delay: timeout - timeout_min,
+            lateness_max,
         }
     }
 }
@@ -71,12 +80,12 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Returns the number of exchanges to start in this round.
-    pub(super) fn next_round(&mut self, pace: &Pace, has_news: bool) -> usize {
+    /// Returns the number of exchanges to start in this round. `lateness` is the time for which it has been due.
+    pub(super) fn next_round(&mut self, pace: &Pace, has_news: bool, lateness: Duration) -> usize {
         if has_news {
             self.urgent = pace.per_change;
         }
-        self.due += if self.urgent > 0.0 {
+        self.due += if self.urgent > 0.0 && lateness <= pace.lateness_max {
             pace.busy
         } else {
             pace.idle
@@ -104,7 +113,9 @@ mod tests {
             (1_000, 7, 119),
         ] {
             let (pace, mut schedule) = (Pace::of(nodes, INTERVAL), Schedule::default());
-            let exchanges: usize = (0..200).map(|_| schedule.next_round(&pace, false)).sum();
+            let exchanges: usize = (0..200)
+                .map(|_| schedule.next_round(&pace, false, Duration::ZERO))
+                .sum();
             let found = (exchanges, pace.timeout.as_secs());
             assert_eq!(found, (exchanges_per_minute, timeout_s), "{nodes}");
         }
@@ -119,7 +130,17 @@ mod tests {
     fn a_change_speeds_up_a_few_rounds() {
         let (pace, mut schedule) = (Pace::of(4, INTERVAL), Schedule::default());
         let rounds = [true, false, false, false, false, false];
-        let exchanges = rounds.map(|has_news| schedule.next_round(&pace, has_news));
+        let exchanges = rounds.map(|has_news| schedule.next_round(&pace, has_news, INTERVAL));
         assert_eq!(exchanges, [3, 3, 0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn an_overloaded_node_of_a_large_cluster_keeps_the_idle_rate() {
+        let exchanges = [1, 50].map(Duration::from_millis).map(|lateness| {
+            let (pace, mut schedule) = (Pace::of(200, INTERVAL), Schedule::default());
+            let rounds = (0..200).map(|_| schedule.next_round(&pace, true, lateness));
+            rounds.sum::<usize>()
+        });
+        assert_eq!(exchanges, [132, 36]);
     }
 }

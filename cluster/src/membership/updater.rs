@@ -79,14 +79,14 @@ impl Updater {
         loop {
             let stated = (self.objects, self.watches);
             tokio::select! {
-                _ = rounds.tick(), if !self.outlet.is_closed() => self.round().await,
+                due = rounds.tick(), if !self.outlet.is_closed() => self.round(due).await,
                 _ = heartbeats.tick() => self.send_heartbeats().await,
                 changed = self.me.changed() => match changed {
                     Ok(()) => self.publish().await,
                     Err(_) => return,
                 },
                 // If the sender is dropped, the excluded nodes no longer change.
-                Ok(()) = self.excluded.changed() => self.members.has_changed = true,
+                Ok(()) = self.excluded.changed() => self.members.has_lost = true,
             }
             self.update_view();
             if (self.objects, self.watches) != stated {
@@ -96,7 +96,7 @@ impl Updater {
     }
 
     /// Reads the results of the last round, and starts the exchanges of the next one.
-    async fn round(&mut self) {
+    async fn round(&mut self, due: Instant) {
         let (chitchat, now) = (self.gossip.0.chitchat(), Instant::now());
         let members = &mut self.members;
         members.update(chitchat.lock().await.node_states(), &self.id, now);
@@ -114,13 +114,12 @@ impl Updater {
         // Earlier versions declare a node dead unless its heartbeats come at the full rate.
         let count = match members.iter().any(|(_, one)| one.is_alive && one.is_older) {
             true => EXCHANGES_MAX,
-            false => self.schedule.next_round(&self.pace, has_news),
+            false => self.schedule.next_round(&self.pace, has_news, now - due),
         };
         for address in members.targets(count, &self.pace, now, &mut rand::rng()) {
             self.gossip.contact(address);
         }
         self.count_recent_edges(now);
-        self.update_view();
         self.record_unseen(now);
     }
 
@@ -174,7 +173,7 @@ impl Updater {
         }
         self.published = keys;
         self.members.has_changed = true;
-        self.members.has_news |= has_news(state, version);
+        self.members.has_news |= has_news(state, version, self.members.iter().len() + 1);
     }
 
     /// Marks a node as recently departed if other nodes know it but this node has never heard from it. It may have been
@@ -200,7 +199,7 @@ impl Updater {
         }
     }
 
-    /// Rebuilds the view if that is due. In a large cluster, only a dead node is published immediately, because each view
+    /// Rebuilds the view if that is due. In a large cluster, only a lost node is published immediately, because each view
     /// takes work for all nodes.
     fn update_view(&mut self) {
         let slowdown = self.view.borrow().slowdown();
