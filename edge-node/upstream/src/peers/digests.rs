@@ -1,12 +1,9 @@
 //! The digests of the objects that peers hold, pulled whenever gossip announces a change. Readers on the request path
 //! never wait.
 
-use std::{
-    collections::{HashMap, HashSet},
-    hash::Hash,
-    sync::Arc,
-    time::Duration,
-};
+pub mod wanted;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cluster::{
@@ -26,6 +23,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
+use self::wanted::WantedDigests;
 use super::{
     PeerClient, PeerError,
     allowance::DigestRateLimit,
@@ -38,23 +36,11 @@ use crate::{
     http_client::{Fault, RequestTimeouts, SendError},
 };
 
-/// Maximum number of peers, the nearest ones, whose digests are kept here, so that memory and traffic do not grow with
-/// the cluster. A farther peer is hardly ever a better choice than the key's shield.
-pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
-/// A peer's digest is kept until this many other peers are nearer. Otherwise small changes in rank would drop digests,
-/// which must then be pulled again in full.
-const SUBSCRIPTION_RANK_MAX: usize = SUBSCRIPTIONS_MAX + SUBSCRIPTIONS_MAX / 4;
-/// Time between two updates of the list of nearest peers, in clusters with more than [`SUBSCRIPTIONS_MAX`] peers.
-const NEAREST_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent pulls, because a snapshot may take tens of megabytes while it is read.
 const PULLS_MAX: usize = 4;
 /// Shortest time between two pulls from a peer. If a peer changes all the time, each delta is then worth its request.
 /// Digests are seconds old at most.
 const PULL_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Time after a pull from which the next one probably needs a new connection, and the interval between such pulls in a
-/// large cluster. Otherwise, an object that reaches all idle edges would cause thousands of handshakes at once.
-const COLD_AFTER: Duration = Duration::from_secs(90);
-const COLD_PULL_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time for a pull: a snapshot of the largest size takes this long at ten megabits per second.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes charged for a truncated response, whose real size is unknown.
@@ -110,58 +96,13 @@ pub(super) struct DigestPuller {
     /// The nodes of the cluster, and the versions of their digests.
     pub(super) view: watch::Receiver<Arc<ClusterView>>,
     /// Every other edge, the nearest first.
-    pub(super) nearest: NearestPeers,
+    pub(super) nearest: Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     /// Addresses of peer listeners that differ from those in the view.
     pub(super) address_overrides: Arc<HashMap<NodeId, String>>,
     /// The memory for all digests. A peer whose digest does not fit is treated like a distant one.
     pub(super) bytes_max: usize,
     /// The receiver of pull metrics.
     pub(super) events: Arc<dyn Events>,
-}
-
-/// Returns every other edge, the nearest first.
-type NearestPeers = Arc<dyn Fn() -> Vec<NodeId> + Send + Sync>;
-
-/// The peers to pull digests from. In a small cluster, `peers` is `None`, and that is all of them.
-#[derive(Default)]
-struct WantedDigests {
-    peers: Option<HashSet<NodeId>>,
-    updated_at: Option<Instant>,
-    /// The earliest time for the next pull that needs a new connection.
-    next_cold_pull: Option<Instant>,
-}
-
-impl WantedDigests {
-    /// Recomputes the nearest peers, if that is due.
-    fn update(&mut self, others: usize, nearest: &NearestPeers, now: Instant) {
-        if others <= SUBSCRIPTIONS_MAX {
-            *self = Self::default();
-        } else if self
-            .updated_at
-            .is_none_or(|at| now >= at + NEAREST_INTERVAL)
-        {
-            self.updated_at = Some(now);
-            let before = self.peers.take().unwrap_or_default();
-            self.peers = Some(subscriptions(&nearest(), &before).into_iter().collect());
-        }
-    }
-
-    fn has(&self, peer: &NodeId) -> bool {
-        self.peers.as_ref().is_none_or(|peers| peers.contains(peer))
-    }
-}
-
-/// Returns up to [`SUBSCRIPTIONS_MAX`] peers to pull digests from, nearest first. Peers in `before` that are still near
-/// take precedence over the others.
-pub fn subscriptions<T: Clone + Eq + Hash>(nearest: &[T], before: &HashSet<T>) -> Vec<T> {
-    let near = &nearest[..nearest.len().min(SUBSCRIPTION_RANK_MAX)];
-    let retained = near.iter().filter(|peer| before.contains(peer));
-    let fresh = near.iter().filter(|peer| !before.contains(peer));
-    let chosen: HashSet<&T> = retained.chain(fresh).take(SUBSCRIPTIONS_MAX).collect();
-    near.iter()
-        .filter(|peer| chosen.contains(peer))
-        .cloned()
-        .collect()
 }
 
 /// The state of the pulls from one peer.
@@ -196,7 +137,7 @@ impl DigestPuller {
         loop {
             let view = self.view.borrow_and_update().clone();
             let others = view.peers_of(&self.me).count();
-            wanted.update(others, &self.nearest, Instant::now());
+            wanted.update(others, &*self.nearest, Instant::now());
             let wake = self.start_due_pulls(&view, &mut wanted, &mut subscriptions, &mut pulls);
             tokio::select! {
                 changed = self.view.changed() => {
@@ -228,7 +169,9 @@ impl DigestPuller {
         let now = Instant::now();
         let (digests, health) = (self.digests.load(), &self.client.health);
         let mut wake = now + RETENTION;
-        for peer in view.peers_of(&self.me) {
+        let mut peers = Vec::from_iter(view.peers_of(&self.me));
+        peers.sort_by_cached_key(|peer| wanted.rank(&peer.id));
+        for peer in peers {
             let subscription =
                 subscriptions
                     .entry(peer.id.clone())
@@ -241,12 +184,9 @@ impl DigestPuller {
                     });
             subscription.last_seen = now;
             let mine = digests.get(&peer.id);
-            let is_large = wanted.peers.is_some();
-            // In a large cluster, an empty digest is not worth a connection.
-            let theirs =
-                (peer.digest).filter(|theirs| !is_large || theirs.seq > 0 || mine.is_some());
-            let due = wanted.has(&peer.id)
-                && theirs.is_some_and(|theirs| is_behind(mine.and_then(|d| d.version()), theirs));
+            let version = mine.and_then(|digest| digest.version());
+            let due = peer.digest.is_some_and(|theirs| is_behind(version, theirs))
+                && wanted.is_worth_pulling(peer, mine.is_some());
             if !due
                 || subscription.pulling
                 || peer.peer.is_empty()
@@ -254,20 +194,13 @@ impl DigestPuller {
             {
                 continue;
             }
-            let is_cold =
-                is_large && (mine.is_none() || now > subscription.not_before + COLD_AFTER);
-            let not_before = match is_cold {
-                true => wanted
-                    .next_cold_pull
-                    .unwrap_or(now)
-                    .max(subscription.not_before),
-                false => subscription.not_before,
-            };
+            let not_before = subscription.not_before;
             if not_before > now {
                 wake = wake.min(not_before);
             } else if pulls.len() < PULLS_MAX {
-                if is_cold {
-                    wanted.next_cold_pull = Some(now + COLD_PULL_INTERVAL);
+                if let Err(later) = wanted.start_pull(mine.map(|_| not_before), now) {
+                    wake = wake.min(later);
+                    continue;
                 }
                 subscription.pulling = true;
                 pulls.spawn(self.pull(peer, mine.cloned()));
@@ -275,7 +208,7 @@ impl DigestPuller {
         }
         subscriptions.retain(|_, s| s.pulling || now < s.last_seen + RETENTION);
         let keep = |id: &NodeId| {
-            subscriptions.contains_key(id) && wanted.has(id) && health.trusts_digest(id)
+            subscriptions.contains_key(id) && wanted.rank(id).is_some() && health.trusts_digest(id)
         };
         if !digests.keys().all(keep) {
             self.digests.change(|all| all.retain(|id, _| keep(id)));
@@ -590,22 +523,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn subscriptions_go_to_the_nearest_peers_and_survive_small_rank_changes() {
-        let mut nearest: Vec<usize> = (0..500).collect();
-        let first = subscriptions(&nearest, &HashSet::new());
-        assert_eq!(first, nearest[..SUBSCRIPTIONS_MAX]);
-        // Ten peers are now somewhat farther, and one is far away.
-        nearest[..SUBSCRIPTION_RANK_MAX].rotate_left(10);
-        nearest.swap(0, 400);
-        let before = first.iter().copied().collect();
-        let next = subscriptions(&nearest, &before);
-        let fresh = next.iter().filter(|peer| !before.contains(peer)).count();
-        assert_eq!((next.len(), fresh), (SUBSCRIPTIONS_MAX, 1));
-        assert!(next.is_sorted_by_key(|peer| nearest.iter().position(|p| p == peer)));
-        assert_eq!(subscriptions(&[1, 2], &HashSet::from([9])), [1, 2]);
-    }
-
     #[tokio::test]
     async fn only_the_nearest_peers_digests_are_pulled_and_kept() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
@@ -780,23 +697,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_cluster_opens_one_connection_for_digests_each_second() {
+    async fn a_large_cluster_opens_connections_for_digests_slowly_and_nearest_first() {
         let (_fixture, puller) = Fixture::puller(String::new());
-        let view = ClusterView::new([("a", 0), ("b", 1), ("c", 1)].map(|(name, seq)| NodeInfo {
+        let view = ClusterView::new([("a", 1), ("b", 1), ("c", 0)].map(|(name, seq)| NodeInfo {
             peer: "127.0.0.1:9".to_owned(),
             digest: Some(DigestVersion { epoch: 1, seq }),
             ..NodeInfo::new(id(name), Role::Edge)
         }));
-        let mut wanted = WantedDigests {
-            peers: Some(["a", "b", "c"].map(id).into()),
-            ..WantedDigests::default()
-        };
+        let mut wanted = WantedDigests::default();
+        wanted.update(200, || ["c", "b", "a"].map(id).into(), Instant::now());
         let (mut subscriptions, mut pulls) = (HashMap::new(), JoinSet::new());
-        for expected in [1, 2, 2] {
+        for expected in [
+            [false, true, false],
+            [true, true, false],
+            [true, true, false],
+        ] {
             puller.start_due_pulls(&view, &mut wanted, &mut subscriptions, &mut pulls);
-            assert_eq!(pulls.len(), expected);
+            let pulling = ["a", "b", "c"].map(|name| subscriptions[&id(name)].pulling);
+            assert_eq!(pulling, expected);
             pulls.abort_all();
-            tokio::time::advance(COLD_PULL_INTERVAL).await;
+            tokio::time::advance(wanted::COLD_PULL_INTERVAL).await;
         }
     }
 

@@ -11,7 +11,7 @@ use super::Shields;
 use crate::peers::advertises;
 
 /// Maximum number of nodes to notify of one change, shields and holders together: half of
-/// [`SUBSCRIPTIONS_MAX`](crate::peers::digests::SUBSCRIPTIONS_MAX), the number of digests kept here. Nodes that miss
+/// [`SUBSCRIPTIONS_MAX`](crate::peers::digests::wanted::SUBSCRIPTIONS_MAX), the number of digests kept here. Nodes that miss
 /// the notification serve their copy until it expires, as any other cache would.
 const NOTIFIED_MAX: usize = 32;
 

@@ -10,7 +10,7 @@ use cluster::{
 };
 use rand::RngExt as _;
 use upstream::peers::{
-    digests::subscriptions,
+    digests::wanted::subscriptions,
     health::{PeerHealth, Severity},
     ranking,
 };
