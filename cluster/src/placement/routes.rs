@@ -16,6 +16,9 @@ pub const ORIGIN_ROUND_TRIPS: f64 = 2.0;
 pub const TOLERANCE_MS: f64 = 25.0;
 /// Maximum detour through a shield on the way, and minimum gain for sending uncacheable requests over a link.
 const DETOUR_MS: f64 = 10.0;
+/// Edges are ranked by their distance to the origin in steps of this size. If noise decided which of many edges in one
+/// city are last hops, all other edges would keep warming new links.
+const RANK_STEP_MS: f64 = 5.0;
 
 /// An edge that a route may pass through.
 #[derive(Clone, Copy, Debug)]
@@ -101,15 +104,10 @@ impl<'a> Routes<'a> {
             .filter(|hop| hop.cost_ms() <= limit)
             .copied()
             .collect();
-        fast.sort_by(|a, b| {
-            a.origin_ms
-                .total_cmp(&b.origin_ms)
-                .then_with(|| a.node.id.cmp(&b.node.id))
-        });
-        let near_ms = fast
-            .first()
-            .map_or(0.0, |hop| near_origin_limit(hop.origin_ms));
+        let distances = fast.iter().map(|hop| hop.origin_ms);
+        let near_ms = near_origin_limit(distances.fold(f64::INFINITY, f64::min));
         fast.retain(|hop| hop.origin_ms <= near_ms);
+        fast.sort_by_key(|hop| ((hop.origin_ms / RANK_STEP_MS) as u64, &hop.node.id));
         fast.truncate(NEAR_ORIGIN_MAX);
         fast
     }
@@ -225,6 +223,20 @@ mod tests {
         for (case, fleet, expected) in cases {
             assert_eq!(chosen(fleet, &nodes(fleet)), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn noise_does_not_change_which_of_many_near_edges_are_last_hops() {
+        let names = Vec::from_iter((10..40).map(|number| format!("edge-{number}")));
+        let last_hops = |noise: fn(f64) -> f64| {
+            let near = (names.iter().zip(0..)).map(|(name, n)| (&**name, noise(n.into()), 0.));
+            let fleet = Vec::from_iter([("me", 200., 0.)].into_iter().chain(near));
+            let [_, last, _] = chosen(&fleet, &nodes(&fleet));
+            last
+        };
+        let first = last_hops(|n| 1.0 + n / 10.0);
+        assert_eq!(first.split(' ').count(), NEAR_ORIGIN_MAX);
+        assert_eq!(first, last_hops(|n| 4.0 - n / 10.0));
     }
 
     #[test]

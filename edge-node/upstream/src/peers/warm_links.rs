@@ -29,12 +29,15 @@ const UPLOAD_PADDING_DIVISOR: usize = 4;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest pause before a link is opened again. The pause doubles with each link that does not last this long.
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// How long a link stays warm after it was last wanted. Routes change back and forth, and each new link costs padding.
+const RETENTION: Duration = Duration::from_mins(15);
 
 /// The tasks that keep links warm, one per peer. Dropping this ends them.
 #[derive(Default)]
 pub struct WarmLinks {
     tasks: JoinSet<()>,
-    by_peer: HashMap<NodeId, AbortHandle>,
+    /// Each peer's task, and when its link was last wanted.
+    by_peer: HashMap<NodeId, (AbortHandle, Instant)>,
 }
 
 impl WarmLinks {
@@ -45,16 +48,18 @@ impl WarmLinks {
         };
         let mut wanted: Vec<NodeId> = last_hops.into_iter().take(LAST_HOPS_MAX).collect();
         wanted.extend(peers.nearest().into_iter().take(NEAREST_MAX));
-        for (_, task) in self.by_peer.extract_if(|peer, _| !wanted.contains(peer)) {
+        let now = Instant::now();
+        for peer in wanted {
+            let link = self.by_peer.entry(peer).or_insert_with_key(|peer| {
+                let task = keep_warm(peers.clone(), client.clone(), peer.clone());
+                (self.tasks.spawn(task), now)
+            });
+            link.1 = now;
+        }
+        for (_, (task, _)) in self.by_peer.extract_if(|_, (_, at)| now > *at + RETENTION) {
             task.abort();
         }
         while self.tasks.try_join_next().is_some() {}
-        for peer in wanted {
-            self.by_peer.entry(peer).or_insert_with_key(|peer| {
-                self.tasks
-                    .spawn(keep_warm(peers.clone(), client.clone(), peer.clone()))
-            });
-        }
     }
 }
 
