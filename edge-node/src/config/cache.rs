@@ -121,13 +121,14 @@ impl CacheSection {
         u32::try_from(self.budget_bytes() / 32).unwrap_or(u32::MAX)
     }
 
-    /// Returns the memory for the table of a disk of `size`. All tables get two thirds of what the machine has left.
+    /// Returns the memory for the table of a disk of `size`. All tables get a third of what the machine has left,
+    /// because loading one takes almost three times its size.
     pub(crate) fn table_bytes(&self, size: Bytes) -> u64 {
         let total = memory::total_bytes().unwrap_or(u64::MAX);
         // A tier that is too large for the machine is a mistake, which must not cost the objects on disk.
         let left = (total - self.memory.0.min(total / 2)).saturating_sub(PROGRAM_BYTES);
         let share = size.0 as f64 / self.disk_bytes() as f64;
-        ((left / 3 * 2).max(TABLE_BYTES_MIN) as f64 * share) as u64
+        ((left / 3).max(TABLE_BYTES_MIN) as f64 * share) as u64
     }
 
     /// Returns the size of the cache on all disks.
