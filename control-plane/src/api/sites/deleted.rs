@@ -17,7 +17,8 @@ use crate::{
     store::{Change, Item, Store},
 };
 
-/// Key prefix of the deleted sites. The value is the number of sites before the deletion.
+/// Key prefix of the deleted sites. The value is a JSON array: the version of the sites before the deletion, and their
+/// number. The store's revisions cannot give the order, because restoring a backup changes them.
 const KEY_PREFIX: &str = "deleted/";
 /// Minimum number of deleted sites that keep their history.
 const KEPT_MIN: usize = 100;
@@ -45,11 +46,11 @@ async fn record(
     before: &Snapshot,
     now: &Snapshot,
 ) -> anyhow::Result<()> {
-    let count = before.records().len();
+    let value = format!("[{},{}]", before.version(), before.records().len());
     let names = before.records().filter_map(Record::name);
     let changes: Vec<_> = names
         .filter(|name| now.site(name).is_none())
-        .map(|name| Change::put(format!("{KEY_PREFIX}{name}"), count.to_string()))
+        .map(|name| Change::put(format!("{KEY_PREFIX}{name}"), value.clone()))
         .collect();
     if changes.is_empty() {
         return Ok(());
@@ -73,11 +74,10 @@ async fn record(
 
 /// Returns the keys of the deletions that enough others have followed.
 fn expired(mut deletions: Vec<Item>) -> Vec<String> {
-    deletions.sort_by_key(|item| item.revision);
-    let is_expired = |(later, item): &(usize, Item)| {
-        let sites = serde_json::from_slice(&item.value).unwrap_or(0);
-        *later >= KEPT_MIN.max(sites)
-    };
+    let value =
+        |item: &Item| serde_json::from_slice::<(u64, usize)>(&item.value).unwrap_or_default();
+    deletions.sort_by_cached_key(|item| value(item).0);
+    let is_expired = |(later, item): &(usize, Item)| *later >= KEPT_MIN.max(value(item).1);
     let old = deletions.into_iter().rev().enumerate().filter(is_expired);
     old.map(|(_, item)| item.key).collect()
 }
@@ -134,12 +134,21 @@ mod tests {
 
     /// Returns how many of the deletions expire, given the number of sites before each, oldest first.
     fn expired_count(sites: impl Iterator<Item = usize>) -> usize {
-        let deletion = |(revision, sites): (u64, usize)| Item {
-            key: format!("{KEY_PREFIX}{revision}"),
-            value: sites.to_string().into(),
-            revision,
+        let deletion = |(version, sites): (u64, usize)| Item {
+            key: format!("{KEY_PREFIX}{version}"),
+            value: format!("[{version},{sites}]").into(),
+            // As after a restored backup.
+            revision: 1,
         };
-        expired((1..).zip(sites).map(deletion).collect()).len()
+        let keys = expired(
+            Vec::from_iter((1..).zip(sites).map(deletion))
+                .into_iter()
+                .rev()
+                .collect(),
+        );
+        let oldest = (1..=keys.len()).rev().map(|n| format!("{KEY_PREFIX}{n}"));
+        assert_eq!(keys, Vec::from_iter(oldest));
+        keys.len()
     }
 
     #[test]
