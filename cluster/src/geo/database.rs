@@ -12,7 +12,7 @@ use std::{
 };
 
 use maxminddb::{Reader, WithinOptions};
-use runtime::{clock::civil_date, sync::locked};
+use runtime::{clock::civil_date, process::memory::read_constant, sync::locked};
 use serde::de::IgnoredAny;
 
 use super::{GeoPoint, archive::unpacked, record::Record};
@@ -201,8 +201,10 @@ impl GeoDb {
     ///
     /// Never: the tests open the very same bytes.
     pub fn built_in() -> Self {
+        let copy = read_constant(BUILT_IN);
+        let packed = copy.as_deref().unwrap_or(BUILT_IN);
         // In one step, the decoder needs no window, and its output does not grow.
-        let bytes = zstd::bulk::decompress(BUILT_IN, BUILT_IN_BYTES_MAX).ok();
+        let bytes = zstd::bulk::decompress(packed, BUILT_IN_BYTES_MAX).ok();
         let database = bytes.and_then(|bytes| Self::from_bytes(bytes).ok());
         database.expect("the shipped database is the one the tests open")
     }

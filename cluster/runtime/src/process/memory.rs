@@ -1,6 +1,6 @@
 //! The memory of the machine, and of the control group (cgroup) that limits this process.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::FileExt as _, path::Path};
 
 /// The cgroup hierarchies of version 2 and version 1: the controller's name in `/proc/self/cgroup`, the mount point, and
 /// the files with the limit and the usage.
@@ -13,6 +13,9 @@ const HIERARCHIES: [[&str; 4]; 2] = [
         "memory.usage_in_bytes",
     ],
 ];
+
+/// The length of the prefix by which a constant is recognised in the program's file.
+const COMPARED_BYTES: usize = 1024;
 
 /// Returns the memory that this process may use, in bytes, or `None` if the system does not report it. Blocks briefly.
 pub fn total_bytes() -> Option<u64> {
@@ -48,6 +51,28 @@ fn cgroup_below(root: &Path) -> [String; 3] {
     lowest.map_or_else(Default::default, |(_, files)| files.map(read))
 }
 
+/// Reads constant `data` of this program from its file, or returns `None` if that is not possible. Read directly, all of
+/// it would stay resident. Blocks.
+pub fn read_constant(data: &'static [u8]) -> Option<Vec<u8>> {
+    let (address, hex) = (data.as_ptr().addr() as u64, |text| {
+        u64::from_str_radix(text, 16).ok()
+    });
+    let maps = read("/proc/self/maps");
+    let offset = maps.lines().find_map(|line| {
+        let mut fields = line.split([' ', '-']);
+        let (start, end) = (hex(fields.next()?)?, hex(fields.next()?)?);
+        let offset = hex(line.split(' ').nth(2)?)?;
+        (start..end)
+            .contains(&address)
+            .then(|| offset + address - start)
+    })?;
+    let (file, mut copy) = (fs::File::open("/proc/self/exe").ok()?, vec![0; data.len()]);
+    file.read_exact_at(&mut copy, offset).ok()?;
+    // The file is another one if an emulator or the dynamic loader started the program.
+    copy.starts_with(&data[..data.len().min(COMPARED_BYTES)])
+        .then_some(copy)
+}
+
 /// Returns the text of a system file; empty if it does not exist.
 pub fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
@@ -62,6 +87,13 @@ pub fn number(list: &str, name: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_constant_is_read_from_the_program_file() {
+        let data = include_bytes!("memory.rs");
+        assert_eq!(read_constant(data).unwrap(), data);
+        assert_eq!(read_constant(vec![7; 100].leak()), None);
+    }
 
     #[test]
     fn the_lowest_limit_above_the_process_counts() {
