@@ -1,12 +1,17 @@
 //! Keeps links to the peers that matter warm: their distance is measured, and a distant one has an open connection with
 //! a large congestion window.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use cluster::{membership::node::NodeId, wire};
 use http::{HeaderMap, Method};
 use http_body_util::{BodyExt as _, Full};
+use runtime::{sync::locked, token_bucket::TokenBucket};
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep},
@@ -25,6 +30,8 @@ const DISTANT_MS: f64 = 5.0;
 const PADDING_BYTES_PER_MS: f64 = 12_500.0;
 /// Uploads are rarer and smaller than responses, so their direction gets a fraction of the padding.
 const UPLOAD_PADDING_DIVISOR: usize = 4;
+/// The padding that an edge of a small cluster may request, per second and at once.
+const PADDING_BUDGET: TokenBucket = TokenBucket::new(4e3, 32e6);
 /// Interval at which each link is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest pause before a link is opened again. The pause doubles with each link that does not last this long.
@@ -38,6 +45,27 @@ pub struct WarmLinks {
     tasks: JoinSet<()>,
     /// Each peer's task, and when its link was last wanted.
     by_peer: HashMap<NodeId, (AbortHandle, Instant)>,
+    budget: Arc<PaddingBudget>,
+}
+
+/// The limit on padding. Without it, routes that keep changing would cost unlimited traffic.
+struct PaddingBudget(Mutex<TokenBucket>);
+
+impl Default for PaddingBudget {
+    fn default() -> Self {
+        Self(Mutex::new(PADDING_BUDGET))
+    }
+}
+
+impl PaddingBudget {
+    /// Returns `bytes`, or 0 if the budget is used up. They count `slowdown` times, because a last hop pads the links of
+    /// all edges.
+    fn take(&self, bytes: usize, slowdown: u32, now: Instant) -> usize {
+        let mut bucket = locked(&self.0);
+        let bytes = if bucket.refill(now) > 0.0 { bytes } else { 0 };
+        bucket.tokens -= bytes as f64 * f64::from(slowdown);
+        bytes
+    }
 }
 
 impl WarmLinks {
@@ -51,7 +79,12 @@ impl WarmLinks {
         let now = Instant::now();
         for peer in wanted {
             let link = self.by_peer.entry(peer).or_insert_with_key(|peer| {
-                let task = keep_warm(peers.clone(), client.clone(), peer.clone());
+                let task = keep_warm(
+                    peers.clone(),
+                    client.clone(),
+                    peer.clone(),
+                    self.budget.clone(),
+                );
                 (self.tasks.spawn(task), now)
             });
             link.1 = now;
@@ -64,13 +97,15 @@ impl WarmLinks {
 }
 
 /// Keeps the link to `peer` warm until the task is aborted.
-async fn keep_warm(peers: Peers, client: PeerClient, peer: NodeId) {
+async fn keep_warm(peers: Peers, client: PeerClient, peer: NodeId, budget: Arc<PaddingBudget>) {
     let (mut pause, mut next_attempt) = (CHECK_INTERVAL, Instant::now());
     loop {
         let address = peers.address_of(&peer);
         if let Some(address) = address.filter(|address| !client.pool.keep_warm(address))
             && Instant::now() >= next_attempt
-            && let Some(result) = warm_up(&peers, &client, &peer, &address).await.transpose()
+            && let Some(result) = warm_up(&peers, &client, &peer, &address, &budget)
+                .await
+                .transpose()
         {
             debug!(%peer, ?result, "link warm-up ended");
             pause = match next_attempt.elapsed() > REOPEN_PAUSE_MAX {
@@ -90,6 +125,7 @@ async fn warm_up(
     client: &PeerClient,
     peer: &NodeId,
     address: &str,
+    budget: &PaddingBudget,
 ) -> Result<Option<usize>, PeerError> {
     if !peers
         .health()
@@ -110,6 +146,7 @@ async fn warm_up(
         return Ok(None);
     }
     let bytes = wire::PADDING_BYTES_MAX.min((ms * PADDING_BYTES_PER_MS) as usize);
+    let bytes = budget.take(bytes, peers.view().slowdown(), Instant::now());
     let path = format!("{}?bytes={bytes}", wire::PADDING);
     let download = client.request(peer, address, &path, HeaderMap::new())?;
     let upload =
@@ -118,4 +155,20 @@ async fn warm_up(
     let upload = upload.map(|_| zeros.map_err(Into::into).boxed_unsync());
     client.pool.warm_up([download, upload]).await?;
     Ok(Some(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_link_every_minute_costs_a_few_gigabytes_a_month() {
+        let gigabytes = [1, 4].map(|slowdown| {
+            let (budget, start) = (PaddingBudget::default(), Instant::now());
+            let minutes = (0..30 * 24 * 60).map(|minute| start + Duration::from_mins(minute));
+            let bytes = minutes.map(|now| budget.take(wire::PADDING_BYTES_MAX, slowdown, now));
+            bytes.sum::<usize>() / 1_000_000_000
+        });
+        assert_eq!(gigabytes, [10, 2]);
+    }
 }
