@@ -25,6 +25,8 @@ pub(super) const WATCHING: &str = "watch";
 pub(super) const DIRECT_INTERVAL: Duration = Duration::from_millis(600);
 /// Time without a direct heartbeat after which its sender is dead.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(2_700);
+/// A round that starts later than this shows a machine that is too overloaded to handle direct heartbeats.
+const DIRECT_LATENESS_MAX: Duration = Duration::from_millis(50);
 /// The keys whose changes are not news: they spread with the next exchanges, at any pace.
 const MEASUREMENTS: [&str; 3] = ["rtt", "at", "load"];
 /// The key that is no news in a large cluster either, where it changes on some edge all the time.
@@ -114,14 +116,22 @@ impl Members {
         all.for_each(|one| one.direct_silence = None);
     }
 
-    /// Decides which processes are alive, once in each `round`. `margin` is added to the timeouts.
-    pub(super) fn judge(&mut self, pace: &Pace, margin: Duration, round: Duration) {
+    /// Decides which processes are alive, once in each `round`, which has started with this `lateness`. `margin` is
+    /// added to the timeouts.
+    pub(super) fn judge(
+        &mut self,
+        pace: &Pace,
+        margin: Duration,
+        round: Duration,
+        lateness: Duration,
+    ) {
         let timeout = pace.timeout + margin;
         // If most direct heartbeats are late, the fault is here.
         let alive = self.all.values().filter(|one| one.is_alive);
         let (late, on_time): (Vec<_>, Vec<_>) = (alive.filter_map(|one| one.direct_silence))
             .partition(|silence| *silence > 2 * DIRECT_INTERVAL);
-        let direct_round = match late.len() > on_time.len().max(1) {
+        let direct_round = match late.len() > on_time.len().max(1) || lateness > DIRECT_LATENESS_MAX
+        {
             true => Duration::ZERO,
             false => round,
         };
@@ -254,7 +264,7 @@ mod tests {
 
     /// Returns the number of rounds after which the first of ten processes counts as dead, in a cluster of 200. All
     /// were just heard, and the first `silent` send no further direct heartbeat.
-    fn rounds_until_dead(is_watching: bool, silent: usize) -> usize {
+    fn rounds_until_dead(is_watching: bool, silent: usize, lateness_ms: u64) -> usize {
         let (mut members, now) = (Members::default(), Instant::now());
         let id = |number| ChitchatId::new("edge", number, SocketAddr::from(([192, 0, 2, 1], 7946)));
         let ids: Vec<_> = (0..10).map(id).collect();
@@ -268,7 +278,12 @@ mod tests {
             senders
                 .filter(|_| is_watching)
                 .for_each(|id| members.record_direct(id));
-            members.judge(&Pace::of(200, ROUND), Duration::ZERO, ROUND);
+            members.judge(
+                &Pace::of(200, ROUND),
+                Duration::ZERO,
+                ROUND,
+                Duration::from_millis(lateness_ms),
+            );
             members.has_lost
         };
         (0..1_000).position(is_lost).unwrap()
@@ -290,13 +305,18 @@ mod tests {
 
     #[test]
     fn silence_is_counted_in_the_rounds_of_this_node() {
-        assert_eq!(rounds_until_dead(false, 0), 64);
+        assert_eq!(rounds_until_dead(false, 0, 0), 64);
+    }
+
+    #[test]
+    fn an_overloaded_name_server_relies_on_gossip() {
+        assert_eq!([20, 100].map(|ms| rounds_until_dead(true, 1, ms)), [9, 64]);
     }
 
     #[test]
     fn missing_direct_heartbeats_count_unless_most_are_missing() {
         assert_eq!(
-            [1, 5, 6].map(|silent| rounds_until_dead(true, silent)),
+            [1, 5, 6].map(|silent| rounds_until_dead(true, silent, 0)),
             [9, 9, 64]
         );
     }

@@ -109,7 +109,7 @@ impl Updater {
         if !self.watches {
             members.forget_direct();
         }
-        members.judge(&self.pace, self.margin, self.interval);
+        members.judge(&self.pace, self.margin, self.interval, now - due);
         let has_news = mem::take(&mut members.has_news);
         // Earlier versions declare a node dead unless its heartbeats come at the full rate.
         let count = match members.iter().any(|(_, one)| one.is_alive && one.is_older) {
