@@ -43,7 +43,7 @@ def measure_idle(cluster, seconds):
 
 
 def check_work(cluster):
-    purge = cluster.purge("www", urls=["/image/1"])
+    purge = cluster.purge("www", urls=["/image/0"])
     print(f"{len(purge['nodes'])} edges acknowledge a purge in {purge['elapsed_ms']} ms")
     time.sleep(len(cluster.edges) / 10)  # gossip spreads the new positions in the purge log
     visitors = Visitors(cluster)
