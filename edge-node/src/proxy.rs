@@ -156,7 +156,7 @@ impl Proxy {
             }
             None => {
                 let mut request = request.map(|body| body.for_version(version));
-                let _continue = connection.arrange_continue(&mut request);
+                let _interim = connection.enable_interim(&mut request);
                 self.respond(request, connection).await
             }
         };

@@ -3,6 +3,7 @@
 
 pub mod cache_status;
 pub mod client;
+pub mod http2;
 pub mod http3;
 pub mod mirror;
 pub mod wire;

@@ -1,6 +1,5 @@
 //! The body of a visitor's request, independent of the HTTP version.
 
-pub(crate) mod continue_frames;
 mod hyper_body;
 
 use std::{
@@ -11,13 +10,14 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderMap, Version, header::EXPECT};
+use http::{HeaderMap, StatusCode, Version, header::EXPECT};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
 use tokio::time::timeout;
 
-use self::{continue_frames::ContinueSender, hyper_body::HyperBody};
+use self::hyper_body::HyperBody;
+use crate::connection::interim_frames::FrameSender;
 
 /// How long to wait for the first frame of a body that may be empty. A streaming client may send none before it has the
 /// response headers.
@@ -62,7 +62,7 @@ impl RequestBody {
     }
 
     /// Makes the first read send a `100 Continue`.
-    pub(super) fn send_on_first_read(&mut self, sender: ContinueSender) {
+    pub(super) fn send_on_first_read(&mut self, sender: FrameSender) {
         if let Source::Hyper(body) = &mut self.0 {
             body.send_continue = Some(sender);
         }
@@ -114,7 +114,7 @@ impl Body for RequestBody {
         match &mut self.0 {
             Source::Hyper(hyper) => {
                 if let Some(sender) = hyper.send_continue.take() {
-                    sender.send();
+                    sender.send(StatusCode::CONTINUE, &HeaderMap::new());
                 }
                 let Some(body) = &mut hyper.body else {
                     return Poll::Ready(None);

@@ -2,6 +2,7 @@
 
 pub mod country;
 pub mod framing;
+pub(crate) mod interim_frames;
 pub mod interim_responses;
 pub(crate) mod observer;
 pub(crate) mod priority;
@@ -21,7 +22,7 @@ use std::{
 
 use bytes::BytesMut;
 use cluster::{link::LinkPeer, tls::stream::SessionInfo};
-use http::{Request, Version};
+use http::{Extensions, Request, Version};
 use runtime::{clients::ConnectionGuard, net::BoxStream, sync::locked};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -29,15 +30,12 @@ use upstream::http_client::login::Login;
 
 use self::{
     framing::Flaw,
-    interim_responses::{InterimQueue, InterimSender},
+    interim_frames::{FrameQueue, InterimGuard},
+    interim_responses::{Channel, InterimQueue, InterimSender},
     priority::scheduler::Scheduler,
     responses::{ResponseCounts, ResponseGuard},
 };
-use super::body::{
-    RequestBody,
-    continue_frames::{ContinueGuard, ContinueQueue},
-    expects_continue,
-};
+use super::body::{RequestBody, expects_continue};
 use crate::{
     connection::{country::LastCountry, protocol::ProtocolVersions},
     floods::Flood,
@@ -158,7 +156,7 @@ pub struct Connection {
     first_flaw: OnceLock<(u64, Flaw)>,
     prepared: Mutex<Option<PreparedResponse>>,
     pub(super) interim: Arc<InterimQueue>,
-    pub(super) continues: Arc<ContinueQueue>,
+    pub(super) interim_frames: Arc<FrameQueue>,
     /// The scheduler of responses; set on HTTP/2 connections of visitors.
     pub(super) scheduler: OnceLock<Arc<Scheduler>>,
     /// Whether the last write or flush is blocked on the client.
@@ -262,27 +260,36 @@ impl Connection {
         self.is_tunnel.store(true, Ordering::Release);
     }
 
-    /// Returns a sender of interim responses for the newest request, if its HTTP version supports them.
-    pub fn interim(&self, version: Version) -> Option<InterimSender> {
+    /// Returns a sender of interim responses for the newest request, if its HTTP version supports them. From HTTP/2 on,
+    /// it is taken from the request's `extensions`.
+    pub fn interim(&self, version: Version, extensions: &mut Extensions) -> Option<InterimSender> {
         let request = self.requests.load(Ordering::Acquire);
-        (version == Version::HTTP_11).then(|| InterimSender::new(self.interim.clone(), request))
+        match version {
+            Version::HTTP_11 => Some(InterimSender(Channel::Http1(self.interim.clone(), request))),
+            _ => extensions.remove(),
+        }
     }
 
-    /// Arranges the `100 Continue` of the newest request, if it expects one over HTTP/2. Drop the guard before
-    /// returning the final response.
-    pub fn arrange_continue(&self, request: &mut Request<RequestBody>) -> Option<ContinueGuard> {
-        if request.version() != Version::HTTP_2 || !expects_continue(request.headers()) {
+    /// Enables interim responses to the newest request, if it uses HTTP/2. Drop the guard before returning the final
+    /// response.
+    pub fn enable_interim(&self, request: &mut Request<RequestBody>) -> Option<InterimGuard> {
+        if request.version() != Version::HTTP_2 {
             return None;
         }
-        let (sender, guard) = self.continues.register(self.calls());
-        request.body_mut().send_on_first_read(sender);
+        let (sender, guard) = self.interim_frames.register(self.calls());
+        if expects_continue(request.headers()) {
+            request.body_mut().send_on_first_read(sender.clone());
+        }
+        request
+            .extensions_mut()
+            .insert(InterimSender(Channel::Http2(sender)));
         Some(guard)
     }
 
     /// Returns a sender of interim responses for a fast-path request.
     pub fn fast_interim(&self) -> InterimSender {
         let number = FAST_PATH_BIT | self.fast_requests.fetch_add(1, Ordering::Relaxed);
-        InterimSender::new(self.interim.clone(), number)
+        InterimSender(Channel::Http1(self.interim.clone(), number))
     }
 
     /// Stores a response that the fast path prepared but leaves for hyper to send.
@@ -315,7 +322,7 @@ impl Connection {
             first_flaw: OnceLock::new(),
             prepared: Mutex::default(),
             interim: Arc::default(),
-            continues: Arc::default(),
+            interim_frames: Arc::default(),
             scheduler: OnceLock::new(),
             is_write_blocked: AtomicBool::new(false),
             fast_requests: AtomicU64::new(0),

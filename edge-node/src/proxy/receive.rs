@@ -73,7 +73,7 @@ impl Proxy {
                     .cloned()
                     .unwrap_or_else(|| Identity::of(&parts.headers, !visitors.has_one_visitor())),
             ),
-            interim: connection.interim(parts.version),
+            interim: connection.interim(parts.version, &mut parts.extensions),
             metrics: self.services().metrics.site(&site.name),
         };
         let login = self.login(connection, &visitors, &parts.headers);

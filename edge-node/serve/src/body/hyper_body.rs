@@ -9,7 +9,8 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{LINGER, continue_frames::ContinueSender};
+use super::LINGER;
+use crate::connection::interim_frames::FrameSender;
 
 pub(super) struct HyperBody {
     /// The body; `None` only during drop.
@@ -17,7 +18,7 @@ pub(super) struct HyperBody {
     /// Whether to keep reading and discarding the request body for a while if it is dropped before its end.
     pub(super) lingers: bool,
     /// The `100 Continue` that the first read sends.
-    pub(super) send_continue: Option<ContinueSender>,
+    pub(super) send_continue: Option<FrameSender>,
 }
 
 impl Drop for HyperBody {

@@ -1,7 +1,7 @@
-//! Interim responses (RFC 9110 §15.2) on their way to an HTTP/1.1 client.
+//! Interim responses (RFC 9110 §15.2) on their way to a client.
 //!
-//! hyper's server supports one response per request, and no interim response except 100. So the connection's stream
-//! writes them beneath hyper, whenever hyper flushes it. That puts them in the right place, because hyper (1.12,
+//! hyper's server supports one response per request, and no interim response except 100. So over HTTP/1.1, the
+//! connection's stream writes them beneath hyper, whenever hyper flushes it. That puts them in the right place, because hyper (1.12,
 //! `proto/h1`)
 //!
 //! - serves one request per connection at a time, and polls the service before it flushes;
@@ -10,8 +10,7 @@
 //! - has no byte of the final response before the service has returned it; and the service returns it after
 //!   [`InterimSender::end`], when the queue is empty.
 //!
-//! HTTP/2 gets no interim responses: h2 could send them (`SendResponse::send_informational`), but hyper does not expose
-//! that stream handle. The exception is [`100 Continue`](crate::body::continue_frames). HTTP/1.0 has none (§15.2).
+//! HTTP/2 has [its own queue](super::interim_frames), and HTTP/3 a channel. HTTP/1.0 has no interim responses (§15.2).
 
 use std::{
     future::poll_fn,
@@ -23,8 +22,11 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use runtime::sync::locked;
+use tokio::sync::mpsc;
+
+use super::interim_frames::FrameSender;
 
 /// Maximum bytes of interim responses queued for a client that is not reading: several times what a page of early hints
 /// needs. A response that does not fit is dropped, because interim responses are only advisory.
@@ -32,9 +34,15 @@ const WAITING_BYTES_MAX: usize = 64 << 10;
 
 /// The sender of one request's interim responses.
 #[derive(Clone, Debug)]
-pub struct InterimSender {
-    queue: Arc<InterimQueue>,
-    request: u64,
+pub struct InterimSender(pub(crate) Channel);
+
+/// The way to the client, by protocol.
+#[derive(Clone, Debug)]
+pub(crate) enum Channel {
+    /// The connection's queue, and the number of the request.
+    Http1(Arc<InterimQueue>, u64),
+    Http2(FrameSender),
+    Http3(mpsc::Sender<Box<Response<()>>>),
 }
 
 /// The interim responses to write before a final response; one queue per connection.
@@ -59,57 +67,71 @@ struct State {
 }
 
 impl InterimSender {
-    pub(crate) fn new(queue: Arc<InterimQueue>, request: u64) -> Self {
-        Self { queue, request }
-    }
-
-    /// Opens the queue: interim responses go to the client from now until [`end`](Self::end).
+    /// Lets interim responses go to the client from now until [`end`](Self::end).
     pub fn open(&self) {
-        locked(&self.queue.state).request = self.request;
-        self.queue.open.store(true, Ordering::Release);
+        if let Channel::Http1(queue, request) = &self.0 {
+            locked(&queue.state).request = *request;
+            queue.open.store(true, Ordering::Release);
+        }
     }
 
     /// Sends an interim response immediately, unless the request already has its final response.
     ///
     /// `headers` must be valid in an interim response: no connection-specific headers and no length.
     pub fn send(&self, status: StatusCode, headers: &HeaderMap) {
-        let mut state = locked(&self.queue.state);
-        if state.request != self.request {
+        match &self.0 {
+            Channel::Http1(queue, request) => queue.push(*request, &encode(status, headers)),
+            Channel::Http2(frames) => frames.send(status, headers),
+            Channel::Http3(responses) => {
+                let mut response = Box::new(Response::new(()));
+                (*response.status_mut(), *response.headers_mut()) = (status, headers.clone());
+                let _ = responses.try_send(response);
+            }
+        }
+    }
+
+    /// Waits until all interim responses are written (a proxy must forward them, §15.2). The service must call this
+    /// before it returns the final response. The stream's write timeout ends the wait if the client reads nothing.
+    pub async fn end(&self) {
+        match &self.0 {
+            Channel::Http1(queue, _) => queue.close().await,
+            Channel::Http2(frames) => frames.flush().await,
+            Channel::Http3(_) => {}
+        }
+    }
+}
+
+impl InterimQueue {
+    fn push(&self, request: u64, head: &[u8]) {
+        let mut state = locked(&self.state);
+        if state.request != request || state.waiting.len() + head.len() > WAITING_BYTES_MAX {
             return;
         }
-        let head = encode(status, headers);
-        if state.waiting.len() + head.len() > WAITING_BYTES_MAX {
-            return;
-        }
-        state.waiting.extend_from_slice(&head);
+        state.waiting.extend_from_slice(head);
         if let Some(connection) = state.connection.take() {
             connection.wake();
         }
     }
 
-    /// Waits until all interim responses are written (a proxy must forward them, §15.2), and closes the queue. The
-    /// service must call this before it returns the final response. The stream's write timeout ends the wait if the
-    /// client reads nothing.
-    pub async fn end(&self) {
+    /// Waits until the queue is empty, and closes it.
+    async fn close(&self) {
         // Relaxed is enough: the task that reads the flag is the one that set it.
-        if !self.queue.open.load(Ordering::Relaxed) {
+        if !self.open.load(Ordering::Relaxed) {
             return;
         }
         poll_fn(|context| {
-            let mut state = locked(&self.queue.state);
+            let mut state = locked(&self.state);
             if state.taken || !state.waiting.is_empty() {
                 state.ending = Some(context.waker().clone());
                 return Poll::Pending;
             }
             state.request = 0;
-            self.queue.open.store(false, Ordering::Release);
+            self.open.store(false, Ordering::Release);
             Poll::Ready(())
         })
         .await;
     }
-}
 
-impl InterimQueue {
     /// Takes the interim responses to write now. The stream calls this once it has written the previous ones. If there
     /// are none, the next one wakes the task of `context`.
     pub(crate) fn take(&self, context: &mut Context<'_>) -> Option<Bytes> {
@@ -196,8 +218,8 @@ mod tests {
     fn interim_responses_are_sent_only_for_the_current_request() {
         let queue = Arc::new(InterimQueue::default());
         let (one, two) = (
-            InterimSender::new(queue.clone(), 1),
-            InterimSender::new(queue.clone(), 2),
+            InterimSender(Channel::Http1(queue.clone(), 1)),
+            InterimSender(Channel::Http1(queue.clone(), 2)),
         );
         send(&one);
         assert_eq!(take(&queue), None);
@@ -215,7 +237,7 @@ mod tests {
     #[test]
     fn end_waits_until_interim_responses_are_written() {
         let queue = Arc::new(InterimQueue::default());
-        let interim = InterimSender::new(queue.clone(), 1);
+        let interim = InterimSender(Channel::Http1(queue.clone(), 1));
         interim.open();
         send(&interim);
         let woken = Arc::new(WakeFlag::default());
@@ -233,7 +255,7 @@ mod tests {
     #[test]
     fn interim_response_wakes_the_connection_and_excess_is_dropped() {
         let queue = Arc::new(InterimQueue::default());
-        let interim = InterimSender::new(queue.clone(), 1);
+        let interim = InterimSender(Channel::Http1(queue.clone(), 1));
         interim.open();
         let woken = Arc::new(WakeFlag::default());
         let waker = Waker::from(woken.clone());

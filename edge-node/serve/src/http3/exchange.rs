@@ -21,7 +21,7 @@ use http_body::Body;
 use hyper::service::Service;
 use runtime::{clock::Clock, request_error::Kind};
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::{Notify, mpsc, oneshot},
     time::timeout,
 };
 use tracing::debug;
@@ -36,13 +36,18 @@ use super::{
 };
 use crate::{
     body::{RequestBody, expects_continue},
-    connection::priority::Priority,
+    connection::{
+        interim_responses::{Channel, InterimSender},
+        priority::Priority,
+    },
     floods::Flood,
     limits::ConnectionLimits,
 };
 
 /// Maximum size of a body frame, so that other requests get their turn soon.
 const FRAME_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of interim responses that wait to be sent. Further ones are dropped, because they are only advisory.
+const INTERIM_QUEUE_MAX: usize = 4;
 
 /// One request and its response.
 pub(super) struct Exchange {
@@ -153,7 +158,7 @@ impl Exchange {
                 return outgoing.stop_stream(Code::H3_MESSAGE_ERROR);
             }
         };
-        let (method, headers) = (request.method().clone(), request.headers());
+        let headers = request.headers();
         let mut body_wanted = None;
         let (body, mut unread) = match rest {
             FirstBytes::Nothing => (RequestBody::empty(), None),
@@ -166,12 +171,11 @@ impl Exchange {
             }
         };
         self.pending.reached_service();
-        let requested = Priority::requested(request.headers());
-        let responding = service.call(request.map(|()| body));
-        let sent = self
-            .respond(responding, &method, requested, body_wanted, &mut outgoing)
-            .await;
-        match sent {
+        let request = request.map(|()| body);
+        match self
+            .respond(&*service, request, body_wanted, &mut outgoing)
+            .await
+        {
             Ok(()) => self.wait_for_ack().await,
             Err(error) => self.abort(&error, &mut outgoing),
         }
@@ -194,9 +198,8 @@ impl Exchange {
 
     async fn respond<B>(
         &mut self,
-        responding: impl Future<Output = Result<Response<B>, Infallible>>,
-        method: &Method,
-        requested: Option<Priority>,
+        service: &impl Service<Request<RequestBody>, Response = Response<B>, Error = Infallible>,
+        mut request: Request<RequestBody>,
         body_wanted: Option<Arc<Notify>>,
         outgoing: &mut OutgoingStream,
     ) -> Result<(), ResponseError>
@@ -204,7 +207,15 @@ impl Exchange {
         B: Body<Data = Bytes>,
         B::Error: fmt::Display,
     {
-        let mut responding = pin!(responding);
+        let (method, requested) = (
+            request.method().clone(),
+            Priority::requested(request.headers()),
+        );
+        let (sender, mut interim) = mpsc::channel(INTERIM_QUEUE_MAX);
+        request
+            .extensions_mut()
+            .insert(InterimSender(Channel::Http3(sender)));
+        let mut responding = pin!(service.call(request));
         let mut is_wanted = pin!(async {
             match &body_wanted {
                 Some(body_wanted) => body_wanted.notified().await,
@@ -217,6 +228,9 @@ impl Exchange {
                 biased;
                 Ok(response) = &mut responding => break response,
                 () = self.monitor.ended() => return Err(ResponseError::Cancelled),
+                Some(response) = interim.recv() => {
+                    self.with_write_timeout(outgoing.send_response(*response)).await?;
+                }
                 () = &mut is_wanted, if may_continue => {
                     may_continue = false;
                     let mut continue_response = Response::new(());
@@ -225,17 +239,22 @@ impl Exchange {
                 }
             }
         };
+        interim.close();
+        while let Ok(response) = interim.try_recv() {
+            self.with_write_timeout(outgoing.send_response(*response))
+                .await?;
+        }
         let (parts, body) = response.into_parts();
         let (status, mut headers) = (parts.status, parts.headers);
         self.monitor
             .set_priority(Priority::of_response(requested, &headers));
         let length = body.size_hint().exact();
-        head::finish(&mut headers, status, method, length, self.clock.unix_ms());
+        head::finish(&mut headers, status, &method, length, self.clock.unix_ms());
         let mut head = Response::new(());
         (*head.status_mut(), *head.headers_mut()) = (status, headers);
         self.with_write_timeout(outgoing.send_response(head))
             .await?;
-        if *method != Method::HEAD {
+        if method != Method::HEAD {
             self.send(pin!(body), outgoing).await?;
         }
         self.with_write_timeout(outgoing.finish()).await

@@ -23,10 +23,8 @@ const PREFACE_BYTES: u64 = 24;
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The flag on the last frame of a header block.
 const END_HEADERS: u8 = 4;
-/// The flag of the last frame of a request.
-const END_STREAM: u8 = 1;
-/// Maximum number of requests with a body whose stream IDs are kept until the service has them.
-const UPLOADS_MAX: usize = 256;
+/// Maximum number of requests whose stream IDs are kept until the service has them.
+const STREAMS_MAX: usize = 256;
 /// The window over which rates are measured, so that a client may send a burst and then pause.
 pub(crate) const WINDOW_S: u32 = 10;
 pub(crate) const WINDOW: Duration = Duration::from_secs(WINDOW_S as u64);
@@ -70,8 +68,8 @@ pub(super) struct FrameTracker {
     /// Number of requests that the client has started, and the stream of the last one.
     requests: u64,
     last_request: u32,
-    /// The newest requests that have a body: their number among all requests, and their stream.
-    uploads: Vec<(u64, u32)>,
+    /// The newest requests: their number, and their stream.
+    streams: Vec<(u64, u32)>,
     /// The bytes received so far of one setting (§6.5.1), within a SETTINGS frame.
     setting: Option<Vec<u8>>,
     /// The payload received so far, within a PRIORITY_UPDATE frame.
@@ -107,7 +105,7 @@ impl FrameTracker {
             last_stream: 0,
             requests: 0,
             last_request: 0,
-            uploads: Vec::new(),
+            streams: Vec::new(),
             setting: None,
             priority_update: None,
             priority_updates: Vec::new(),
@@ -148,13 +146,13 @@ impl FrameTracker {
         self.requests > 0 && self.is_within_head()
     }
 
-    /// Removes and returns the number and stream of each request with a body whose headers are complete.
-    pub(super) fn take_uploads(&mut self) -> impl Iterator<Item = (u64, u32)> {
+    /// Removes and returns the number and stream of each request whose headers are complete.
+    pub(super) fn take_streams(&mut self) -> impl Iterator<Item = (u64, u32)> {
         let requests = self.requests();
         let complete = self
-            .uploads
+            .streams
             .partition_point(|(number, _)| *number <= requests);
-        self.uploads.drain(..complete)
+        self.streams.drain(..complete)
     }
 
     /// Returns the client's `SETTINGS_HEADER_TABLE_SIZE`, if it has sent one.
@@ -251,8 +249,8 @@ impl FrameTracker {
                 if self.last_stream > self.last_request {
                     self.last_request = self.last_stream;
                     self.requests += 1;
-                    if flags & END_STREAM == 0 && self.uploads.len() < UPLOADS_MAX {
-                        self.uploads.push((self.requests, self.last_stream));
+                    if self.streams.len() < STREAMS_MAX {
+                        self.streams.push((self.requests, self.last_stream));
                     }
                 }
                 None

@@ -1,5 +1,5 @@
 //! The stream's HTTP/2 handling: it counts the client's frames, and closes the connection if there are too many. It
-//! also reports requests that h2 does not pass to hyper, and sends `100 Continue`.
+//! also reports requests that h2 does not pass to hyper, and sends interim responses.
 
 use std::{
     io,
@@ -11,7 +11,7 @@ use http::Version;
 use tokio::time::Instant;
 
 use super::{ConnectionStream, frame_batch::FrameBatch, frames::FrameTracker};
-use crate::body::continue_frames;
+use crate::connection::interim_frames;
 
 impl ConnectionStream {
     /// Switches the stream to HTTP/2.
@@ -81,26 +81,23 @@ impl ConnectionStream {
         Poll::Ready(Ok(written))
     }
 
-    /// Adds the `100 Continue` frames that are due to the batch. Call it when h2 flushes: it is between frames then.
-    pub(super) fn write_continues(&mut self, context: &Context<'_>) {
+    /// Adds the interim responses that are due to the batch. Call it when h2 flushes: it is between frames then.
+    pub(super) fn write_interim_frames(&mut self, context: &Context<'_>) {
         let (Some(frames), Some(batch)) = (&mut self.client_frames, &mut self.frames) else {
             return;
         };
         // Requests are matched to streams by counting, which works only while every request is accounted for.
-        if self
-            .rejected_requests
-            .missing(frames.requests(), self.connection.calls())
-            > 0
-        {
-            return;
-        }
+        let missing = (self.rejected_requests).missing(frames.requests(), self.connection.calls());
         let (refused, table_bytes) = (self.rejected_requests.settled(), frames.table_bytes());
-        let streams = frames.take_uploads();
+        let streams = (missing == 0)
+            .then(|| frames.take_streams())
+            .into_iter()
+            .flatten();
         let streams = streams.map(|(number, stream)| (number.saturating_sub(refused), stream));
         self.connection
-            .continues
-            .write_due(streams, context.waker(), |stream| {
-                let frame = continue_frames::frame(stream, table_bytes);
+            .interim_frames
+            .write_due(streams, context.waker(), |stream, block| {
+                let frame = interim_frames::frame(stream, block, table_bytes);
                 batch.add(&[io::IoSlice::new(&frame)]).is_some()
             });
     }
@@ -127,9 +124,9 @@ impl ConnectionStream {
         if self.rejected_requests.missing(sent, served) > 0
             && let Some(frames) = &mut self.client_frames
         {
-            // After h2 has rejected a request, pending uploads cannot be matched to their streams. They get no
-            // `100 Continue`, and their clients send the body after a timeout.
-            drop(frames.take_uploads());
+            // After h2 has rejected a request, pending ones cannot be matched to their streams. They get no interim
+            // responses, and a client that expects `100 Continue` sends its body after a timeout.
+            drop(frames.take_streams());
         }
         let refused = self.rejected_requests.settle(sent, served);
         if let Some(unserved) = &self.unserved {

@@ -107,7 +107,9 @@ async fn an_interim_response_waits_for_the_response_before_it() {
     let (first, second) = (Notify::new(), Notify::new());
     let service = service_fn(|request: Request<Incoming>| {
         let _ = connection.next_flaw();
-        let interim = connection.interim(request.version()).expect("HTTP/1.1");
+        let interim = connection
+            .interim(request.version(), &mut Default::default())
+            .expect("HTTP/1.1");
         let (first, second) = (&first, &second);
         async move {
             if request.method() == Method::PUT {

@@ -11,9 +11,10 @@ use std::{
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
+use harness::clients::http2::Http2;
 use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use tokio::{net::TcpSocket, time::timeout};
 
 use super::history::{Request, Response};
@@ -34,7 +35,7 @@ pub(super) struct Client {
 
 enum Connection {
     Http1(http1::SendRequest<Full<Bytes>>),
-    Http2(http2::SendRequest<Full<Bytes>>),
+    Http2(Http2),
 }
 
 /// The `Link` headers of the 103 responses to one request.
@@ -49,15 +50,15 @@ impl Client {
         }
     }
 
-    /// Returns the early hints (HTTP/1.1 only) and the response, with its body decompressed.
+    /// Returns the early hints and the response, with its body decompressed.
     pub(super) async fn send(
         &mut self,
         server: SocketAddr,
         request: &Request,
-    ) -> (Option<Vec<String>>, Result<Response>) {
+    ) -> (Vec<String>, Result<Response>) {
         let hints = Hints::default();
         let response = timeout(RESPONSE_TIMEOUT, self.exchange(server, request, &hints)).await;
-        let hints = (self.protocol == Protocol::Http1).then(|| hints.lock().unwrap().clone());
+        let hints = hints.lock().unwrap().clone();
         (hints, response.context("timed out").flatten())
     }
 
@@ -69,19 +70,24 @@ impl Client {
     ) -> Result<Response> {
         let mut message = self.message(request)?;
         let hints = hints.clone();
-        hyper::ext::on_informational(&mut message, move |interim| {
-            let links = interim.headers().get_all("link").iter();
-            let links = links.map(|link| link.to_str().unwrap().to_owned());
-            hints.lock().unwrap().extend(links);
-        });
+        let on_link = move |link| hints.lock().unwrap().push(link);
         let mut connection = self.connection(server).await?;
-        let response = match &mut connection {
-            Connection::Http1(sender) => sender.send_request(message).await?,
-            Connection::Http2(sender) => sender.send_request(message).await?,
+        let (parts, mut body) = match &mut connection {
+            Connection::Http1(sender) => {
+                hyper::ext::on_informational(&mut message, move |interim| {
+                    let links = interim.headers().get_all("link").iter();
+                    links.for_each(|link| on_link(link.to_str().unwrap().to_owned()));
+                });
+                let (parts, body) = sender
+                    .send_request(message.map(Full::new))
+                    .await?
+                    .into_parts();
+                let body = body.collect().await;
+                let body = body.with_context(|| format!("incomplete body: {parts:?}"))?;
+                (parts, body.to_bytes())
+            }
+            Connection::Http2(sender) => sender.send(message, on_link).await?.into_parts(),
         };
-        let (parts, body) = response.into_parts();
-        let body = body.collect().await;
-        let mut body = (body.with_context(|| format!("incomplete body: {parts:?}"))?).to_bytes();
         self.connections.insert(server, connection);
         if parts.headers.contains_key("content-encoding") && !body.is_empty() {
             let mut decoded = Vec::new();
@@ -97,7 +103,7 @@ impl Client {
         })
     }
 
-    fn message(&self, request: &Request) -> Result<http::Request<Full<Bytes>>> {
+    fn message(&self, request: &Request) -> Result<http::Request<Bytes>> {
         let mut message = http::Request::builder()
             .method(request.method.as_str())
             .uri(&request.target);
@@ -114,36 +120,31 @@ impl Client {
             };
         }
         let length = request.headers.get("content-length").unwrap_or("0");
-        Ok(message.body(Full::from(vec![b'x'; length.parse()?]))?)
+        Ok(message.body(Bytes::from(vec![b'x'; length.parse()?]))?)
     }
 
     /// Takes the idle connection to `server`, or opens a new one.
     async fn connection(&mut self, server: SocketAddr) -> Result<Connection> {
         if let Some(mut idle) = self.connections.remove(&server) {
-            let ready = match &mut idle {
-                Connection::Http1(sender) => sender.ready().await,
-                Connection::Http2(sender) => sender.ready().await,
+            let is_open = match &mut idle {
+                Connection::Http1(sender) => sender.ready().await.is_ok(),
+                Connection::Http2(sender) => sender.is_open().await,
             };
-            if ready.is_ok() {
+            if is_open {
                 return Ok(idle);
             }
+        }
+        if self.protocol == Protocol::Http2 {
+            return Ok(Connection::Http2(
+                Http2::connect(self.address.into(), server).await?,
+            ));
         }
         let socket = TcpSocket::new_v4()?;
         socket.bind((self.address, 0).into())?;
         let stream = socket.connect(server).await?;
         stream.set_nodelay(true)?;
-        let io = TokioIo::new(stream);
-        Ok(match self.protocol {
-            Protocol::Http1 => {
-                let (sender, driver) = http1::handshake(io).await?;
-                tokio::spawn(driver);
-                Connection::Http1(sender)
-            }
-            Protocol::Http2 => {
-                let (sender, driver) = http2::handshake(TokioExecutor::new(), io).await?;
-                tokio::spawn(driver);
-                Connection::Http2(sender)
-            }
-        })
+        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(driver);
+        Ok(Connection::Http1(sender))
     }
 }

@@ -44,8 +44,8 @@ pub(super) struct Visit {
     pub(super) finished: Tick,
     /// The request, without the cookies that the site removes.
     pub(super) request: Request,
-    /// The `Link` headers of 103 responses. `None` over HTTP/2, where edges send no interim responses.
-    pub(super) hints: Option<Vec<String>>,
+    /// The `Link` headers of 103 responses.
+    pub(super) hints: Vec<String>,
     /// The response with its body decompressed, or the error.
     pub(super) response: Result<Response, String>,
 }
@@ -152,7 +152,7 @@ impl fmt::Display for History {
                 Ok(response) => response.to_string(),
                 Err(error) => error.clone(),
             };
-            let hints = visit.hints.iter().flatten();
+            let hints = visit.hints.iter();
             let hints: String = hints.map(|link| format!("103 {link}, ")).collect();
             lines.insert(visit.finished, format!("visit {id} < {hints}{result}"));
         }

@@ -252,7 +252,7 @@ impl Oracle<'_> {
         if cookie.is_some() && !own().any(|e| e.response.headers.get("set-cookie") == cookie) {
             return Err(Class::SharedPrivateResponse.with("another visitor's cookie".into()));
         }
-        let mut hints = visit.hints.iter().flatten();
+        let mut hints = visit.hints.iter();
         if hints.any(|hint| !own().any(|e| e.hint.as_ref() == Some(hint))) {
             return Err(Class::SharedPrivateResponse.with("another visitor's 103".into()));
         }
@@ -262,10 +262,7 @@ impl Oracle<'_> {
         if self.keeps_cookie(visit.edge.is_some(), &first.response) != cookie.is_some() {
             return Err(Class::LostResponse.with("Set-Cookie is missing, or not stripped".into()));
         }
-        if first.hint.is_some()
-            && is_unchanged(first, visit)
-            && visit.hints.as_ref().is_some_and(Vec::is_empty)
-        {
+        if first.hint.is_some() && is_unchanged(first, visit) && visit.hints.is_empty() {
             return Err(Class::LostResponse.with("the 103 is missing".into()));
         }
         Ok(())
