@@ -300,6 +300,10 @@ pub struct Site {
     /// Whether responses get a `Server-Timing` header with the nodes on their route and the time at each.
     #[serde(default, skip_serializing_if = "is_default")]
     pub server_timing: bool,
+    /// Whether edges send `103 Early Hints` with the files that a page needs, while the visitor waits for the origin.
+    /// When absent, they do if the site has a preset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub early_hints: Option<bool>,
     /// Which uncompressed origin responses edges compress.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compression: Compression,
@@ -353,6 +357,11 @@ impl Site {
     pub fn origin_host_header<'a>(&'a self, origin: &'a Origin, host: &'a str) -> &'a str {
         let own = origin.host.as_deref().or(self.origin_host.as_deref());
         own.unwrap_or(host)
+    }
+
+    /// Checks whether edges send Early Hints of their own.
+    pub fn sends_early_hints(&self) -> bool {
+        self.early_hints.unwrap_or_else(|| self.preset.is_some())
     }
 
     /// Checks whether purge tags are forwarded to the client.

@@ -63,6 +63,8 @@ use crate::{
 pub const HOLD: &str = "/v1/hold";
 /// Peer listener: `GET {FILL}/{key}` requests an object from its shield, which fetches it if necessary.
 pub const FILL: &str = "/v1/fill";
+/// Peer listener: `GET {PAGE_FILES}/{key}` requests the files that the page with this key needs.
+pub const PAGE_FILES: &str = "/v1/page-files";
 /// Peer listener: `GET {OFFER}/{key}` reports that an object is popular in the node's region; the node may fetch it.
 pub const OFFER: &str = "/v1/offer";
 /// Peer listener: `GET {CHANGED}/{key}` reports that a client has modified an object's resource, so earlier copies on

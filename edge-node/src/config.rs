@@ -214,7 +214,7 @@ pub struct ClusterSection {
     pub secret_file: Option<PathBuf>,
     /// Time between gossip rounds.
     pub gossip_interval: Span,
-    /// Bytes per second of popular objects that this node offers to others, on average; 0: none.
+    /// Bytes per second of popular objects and page files that this node sends ahead, on average; 0: none.
     pub offers: Bytes,
     /// Overrides for the advertised addresses of some peers: id → `host:port`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -352,7 +352,7 @@ pub struct ClusterConfig {
     pub secret: ClusterSecret,
     /// Time between gossip rounds.
     pub gossip_interval: Duration,
-    /// Bytes per second of popular objects that this node offers to others; 0: none.
+    /// Bytes per second of popular objects and page files that this node sends ahead; 0: none.
     pub offers: Bytes,
     /// Overrides for the advertised addresses of some peers.
     pub reach: HashMap<NodeId, String>,

@@ -5,6 +5,7 @@
 //! - `fill` goes to the shield of a key. The shield may contact shields of a lower level, the origin
 //!   ([`PeerService::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
 //!   requests between nodes cannot loop.
+//! - `page-files` is served from storage, or like a `fill` for each file.
 //! - `pass` goes straight to the origin, and [padding] contacts no other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
@@ -61,7 +62,10 @@ use state::{
     popularity::announce::{self, Announcer},
     purges::Purges,
 };
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::{Semaphore, mpsc::Receiver},
+    time::timeout,
+};
 use tracing::warn;
 use upstream::{
     peers,
@@ -258,21 +262,19 @@ impl PeerApi {
             }
             response
         } else if let Some(key) = key_after(wire::FILL) {
-            let mut headers = headers.clone();
-            let forwarded = protocol::VisitorRequest::unpack(&mut headers);
-            self.announcer.record_request(key, &from, &headers);
-            let level = Level::from_query(query, protocol::is_for_second_shield(&headers));
-            self.fill(
-                request.version(),
-                level.map(|level| FillRequest {
-                    key,
-                    level,
-                    requester: from,
-                    from: ip,
-                    fields: headers,
-                    forwarded,
-                }),
-            )
+            let level = Level::from_query(query, protocol::is_for_second_shield(headers));
+            let Some(level) = level else {
+                return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
+            };
+            let fill = FillRequest::new(key, level, from, ip, headers.clone());
+            self.announcer
+                .record_request(key, &fill.requester, &fill.fields);
+            self.send_frames("fill", request.version(), || self.service.serve(fill))
+        } else if let Some(key) = key_after(wire::PAGE_FILES) {
+            let page = FillRequest::new(key, Level::Region, from, ip, headers.clone());
+            self.send_frames("page_files", request.version(), || {
+                self.service.serve_page_files(page)
+            })
         } else if let Some(key) = key_after(wire::OFFER) {
             self.handle_offer(key, headers)
         } else if let Some(key) = key_after(wire::CHANGED) {
@@ -365,19 +367,21 @@ impl PeerApi {
         response
     }
 
-    fn fill(&self, version: Version, request: Option<FillRequest>) -> Response<PeerBody> {
-        let Some(request) = request else {
-            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
-        };
+    /// Responds with the frames that `start` produces, unless there are too many uploads. `label` is for metrics.
+    fn send_frames(
+        &self,
+        label: &'static str,
+        version: Version,
+        start: impl FnOnce() -> Receiver<Bytes>,
+    ) -> Response<PeerBody> {
         let Some(upload) = self.uploads.fill() else {
             self.metrics.count_peer_response("busy");
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
         };
-        self.metrics.count_peer_response("fill");
+        self.metrics.count_peer_response(label);
         let padding = padding::first_packet(version, &self.uploads);
         let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, padding);
-        let frames = self.service.serve(request);
-        response_with(StatusCode::OK, PeerBody::Fill(frames, transfer))
+        response_with(StatusCode::OK, PeerBody::Fill(start(), transfer))
     }
 
     fn pass(&self, request: Request<Incoming>) -> Response<PeerBody> {

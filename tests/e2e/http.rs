@@ -4,6 +4,7 @@ pub(crate) mod applications;
 mod basics;
 mod compression;
 mod differential;
+pub(crate) mod early_hints;
 mod fast_path;
 mod head_requests;
 pub(crate) mod http3;

@@ -3,6 +3,7 @@
 mod fetch;
 mod hung_peer;
 mod multi_source;
+mod page_files;
 mod prefetch;
 mod ranges;
 mod resume;

@@ -20,7 +20,7 @@ use crate::{
 /// Maximum number of gossip keys per node.
 const KEYS_MAX: usize = 22;
 /// The newest generation of [site keys](crate::site::keys) that this version knows, and announces in gossip.
-pub(crate) const SITE_KEYS: u32 = 8;
+pub(crate) const SITE_KEYS: u32 = 9;
 /// Maximum length of a gossip value, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 1024;
 /// Maximum number of round-trip times that a node publishes, for the peers that it measured most recently.

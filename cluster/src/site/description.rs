@@ -57,6 +57,9 @@ impl Site {
         if self.server_timing {
             sentences.push("responses show their route in a Server-Timing header".to_owned());
         }
+        if self.sends_early_hints() {
+            sentences.push("browsers get Early Hints for the files that a page needs".to_owned());
+        }
         sentences.push(self.describe_targets());
         if self.forwards_tags() {
             let tags = "headers with purge tags, such as Surrogate-Key, are forwarded to clients";

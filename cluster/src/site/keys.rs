@@ -54,6 +54,7 @@ const LATER: &[(&str, u32)] = &[
     ("server_timing", AUTO_SHIELD_SINCE),
     ("redirect_existing", MORE_FORMS_SINCE),
     ("rule.static_files", MORE_FORMS_SINCE),
+    ("early_hints", 9),
 ];
 
 /// Required keys of one table, each with a test of whether it is set.

@@ -7,6 +7,7 @@ pub(super) mod admission;
 pub(super) mod audit_queue;
 pub(super) mod detach_on_drop;
 pub(super) mod from_nodes;
+pub(super) mod held_responses;
 pub(super) mod last_hop;
 pub(super) mod next_source;
 pub(super) mod origin;
@@ -39,6 +40,7 @@ use tokio::sync::Semaphore;
 use self::{
     admission::{Admission, ClientCheck, FillSlot},
     audit_queue::AuditQueue,
+    held_responses::HeldResponses,
     outage::Outages,
 };
 use super::{
@@ -55,6 +57,7 @@ pub struct Fetcher {
     pub(super) invalidation: Invalidation,
     pub(super) audits: AuditQueue,
     pub(super) refusals: Refusals,
+    pub(super) held: HeldResponses,
     /// The slot that allows one [probe for purged objects](Self::probe_for_purged) at a time.
     purge_probe_slot: Semaphore,
     /// The rate limit for warnings about edges that fetched a body that does not match its digest.
@@ -84,6 +87,7 @@ impl Fetcher {
             invalidation: Invalidation::new(services.clone()),
             audits: AuditQueue::new(config.audits, services.metrics.clone()),
             refusals,
+            held: HeldResponses::default(),
             purge_probe_slot: Semaphore::new(1),
             digest_mismatch_log: LogLimit::default(),
             unsigned_object_log: LogLimit::default(),

@@ -1,6 +1,9 @@
-//! Serving other edges: this edge fetches for them as their shield, and distributes large objects as they arrive.
+//! Serving other edges: this edge fetches for them as their shield, sends the files of pages, and distributes
+//! large objects as they arrive.
 
 mod frame_sender;
+mod links;
+mod page_files;
 mod pass;
 mod private;
 pub(crate) mod shield;

@@ -7,7 +7,8 @@
 //!
 //! The modules form layers. Each uses only those that come later in this list:
 //!
-//! 1. [`ranges`], [`pass`]: fetch for a visitor a range of an uncached object, or a response that bypasses the cache.
+//! 1. [`ranges`], [`pass`], [`page`]: fetch for a visitor a range of an uncached object, a response that bypasses the
+//!    cache, or the files of a page.
 //! 2. [`audit`], [`prefetch`], [`for_peers`]: [`Auditor`] compares objects from other nodes with the origin,
 //!    [`Prefetcher`] fetches objects ahead of demand, and [`PeerService`] serves other nodes.
 //! 3. [`lookup`], [`fill`]: [`Fetcher`] looks objects up and fetches them, for all of the above.
@@ -24,6 +25,7 @@ mod fill;
 mod for_peers;
 mod invalidation;
 mod lookup;
+mod page;
 mod pass;
 mod prefetch;
 mod ranges;

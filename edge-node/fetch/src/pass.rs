@@ -28,18 +28,22 @@ pub enum StoreResult {
 
 impl Fetcher {
     /// Sends `request` to the origin with these `headers` and this `body`. `fwd` is the reason for `Cache-Status`.
-    pub fn pass(
-        &self,
-        request: &SiteRequest,
+    pub async fn pass(
+        self: &Arc<Self>,
+        request: &Arc<SiteRequest>,
         headers: HeaderMap,
         body: http_client::Body,
         slot: OriginSlot,
         fwd: Fwd,
-    ) -> impl Future<Output = Result<Response<OriginBody>, OriginError>> {
+    ) -> Result<Response<OriginBody>, OriginError> {
         request.progress.forwarded.get_or_init(|| fwd);
+        if let Some(response) = self.held.take(request) {
+            return Ok(response);
+        }
+        self.prepare_page(request);
         request.open_interim();
         let to_origin = request.to_origin(request.head.method.clone(), headers, body);
-        self.send_by_fastest_route(request, to_origin, slot)
+        self.send_by_fastest_route(request, to_origin, slot).await
     }
 
     /// Records that the origin has responded with `status`, which may end an outage.

@@ -2,6 +2,7 @@
 
 mod audience;
 pub(super) mod audit_item;
+mod page_file;
 pub(super) mod progress;
 mod rules;
 pub(super) mod takedown;

@@ -121,6 +121,11 @@ impl CacheSection {
         u32::try_from(self.budget_bytes() / 32).unwrap_or(u32::MAX)
     }
 
+    /// Returns the memory for the lists of the files that pages need.
+    pub(crate) fn page_list_bytes(&self) -> u64 {
+        (self.budget_bytes() / 32).clamp(1 << 20, 64 << 20)
+    }
+
     /// Returns the memory for the table of a disk of `size`. All tables get a third of what the machine has left,
     /// because loading one takes almost three times its size.
     pub(crate) fn table_bytes(&self, size: Bytes) -> u64 {

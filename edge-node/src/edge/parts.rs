@@ -15,6 +15,7 @@ use serve::{FloodProtection, floods::Floods};
 use state::{
     Services,
     metrics::Metrics,
+    pages::Pages,
     popularity::announce::Announcer,
     purges::{Checks, Purges},
     sites::{Sites, public_endpoints::PublicEndpoints},
@@ -75,6 +76,7 @@ impl Parts {
         let (cache, metrics) = (self.cache.clone(), self.metrics.clone());
         let services = Services {
             announcer: Announcer::new(self.upstream.clone(), cache, metrics, offers),
+            pages: Pages::new(self.purges.clone(), config.cache.page_list_bytes()),
             me: config.id.clone(),
             cache: self.cache.clone(),
             upstream: self.upstream.clone(),

@@ -150,6 +150,7 @@ impl Proxy {
         }
         request.progress.forwarded.get_or_init(|| fwd);
         let fetcher = self.fetcher();
+        fetcher.prepare_page(request);
         let response = match fetcher.fill_or_join(request, role, stored, fwd).await {
             FetchResult::Entry(entry, delivery) => return Ok(Attempt::Entry(entry, delivery)),
             FetchResult::StaleOnError(entry, error) => {
@@ -204,6 +205,7 @@ impl Proxy {
             let _ = timeout(wait, self.services().cache.fill_ended(entry)).await;
             return Ok(None);
         }
+        request.record_page_file(self.services(), entry);
         self.deliver(request, &request.head.headers, entry, delivery)
             .await
     }

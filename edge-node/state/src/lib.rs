@@ -3,6 +3,7 @@
 //!
 //! - [`Services`]: handles to the modules below, to the cache and to the upstream clients;
 //! - [`popularity`]: offers popular objects to other edges;
+//! - [`pages`]: the files that each page needs;
 //! - [`metrics`]: the Prometheus metrics;
 //! - [`purges`]: the purges that this node has applied;
 //! - [`sites`]: the compiled rules of each site.
@@ -10,6 +11,7 @@
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod metrics;
+pub mod pages;
 pub mod popularity;
 pub mod purges;
 mod services;

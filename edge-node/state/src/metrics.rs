@@ -221,6 +221,8 @@ metrics! {
             "Notifications to other nodes after an unsafe request, by result", ["result"]),
         offers: IntCounterVec("edge_offers_total",
             "Popular objects offered to other nodes of a region, by result", ["result"]),
+        page_files: IntCounterVec("edge_page_file_bytes_total",
+            "Body bytes of files that follow a page between edges, by result", ["result"]),
         audits: IntCounterVec("edge_audits_total",
             "Objects from other nodes that were compared with the origin, by result", ["result"]),
         warmed: IntCounterVec("edge_warmed_total",
@@ -483,6 +485,11 @@ impl Metrics {
     /// Counts a change notification to another node: `told`, `failed`, or `busy` if too many were in flight.
     pub fn count_change_notification(&self, result: &'static str) {
         count(&self.peers.changes, &[result]);
+    }
+
+    /// Counts the `bytes` of a file that follows a page, by result, such as `sent` or `over_budget`.
+    pub fn count_page_file(&self, result: &'static str, bytes: u64) {
+        (self.peers.page_files.with_label_values(&[result])).inc_by(bytes);
     }
 
     /// Counts an attempt to offer a popular object to a peer, by result, such as `taken` or `over_budget`.

@@ -10,6 +10,7 @@ use upstream::Upstream;
 
 use crate::{
     metrics::Metrics,
+    pages::Pages,
     popularity::announce::Announcer,
     purges::Purges,
     sites::{Sites, public_endpoints::PublicEndpoints},
@@ -25,6 +26,8 @@ pub struct Services {
     pub upstream: Upstream,
     /// The sender of offers for popular objects.
     pub announcer: Announcer,
+    /// The files that each page needs.
+    pub pages: Pages,
     /// The sites served, in their newest version.
     pub sites: Arc<ArcSwap<Sites>>,
     /// The purges known to this node.

@@ -279,6 +279,11 @@ impl Peers {
         self.digests().values().any(|digest| digest.contains(key))
     }
 
+    /// Checks whether the digest of `peer` lists `key`.
+    pub fn is_listed_by(&self, peer: &NodeId, key: Key) -> bool {
+        advertises(&self.digests(), peer, key)
+    }
+
     /// Returns the health of all peers.
     pub(crate) fn health(&self) -> &Health {
         &self.0.health

@@ -1,9 +1,10 @@
 //! A shield is the edge that fetches from the origin for a region or for the cluster: see [how it is chosen](route),
 //! [the client](client), and [the protocol](protocol). Headers and metrics call it `home`. Uncacheable requests
-//! [pass] through the edge nearest to the origin too.
+//! [pass] through the edge nearest to the origin too, and [a page's files](page_files) come with the page.
 
 mod changed;
 mod client;
+pub mod page_files;
 pub mod pass;
 pub mod protocol;
 pub mod report;

@@ -26,15 +26,15 @@ use crate::{
 };
 
 const FRANKFURT: usize = 0;
-const VIRGINIA: usize = 1;
-const SINGAPORE: usize = 2;
+pub(super) const VIRGINIA: usize = 1;
+pub(super) const SINGAPORE: usize = 2;
 
 /// Starts the cluster, and waits until Singapore sends uncacheable requests through Virginia.
-async fn world() -> (Origin, Cluster) {
+pub(super) async fn world() -> (Origin, Cluster) {
     world_with(|plan| plan).await
 }
 
-async fn world_with(change: fn(Plan) -> Plan) -> (Origin, Cluster) {
+pub(super) async fn world_with(change: fn(Plan) -> Plan) -> (Origin, Cluster) {
     let origin = Origin::start().await.unwrap();
     origin.route("/probe", MockResponse::bytes("ok"));
     let links = EdgeLinks::Delayed {
@@ -44,6 +44,11 @@ async fn world_with(change: fn(Plan) -> Plan) -> (Origin, Cluster) {
         .links(links)
         .site(|site| (site.shield, site.server_timing) = (None, true));
     let cluster = settled(change(plan)).await;
+    wait_for_routes(&cluster).await;
+    (origin, cluster)
+}
+
+pub(super) async fn wait_for_routes(cluster: &Cluster) {
     for edge in [FRANKFURT, SINGAPORE].map(|at| &cluster.edges[at]) {
         eventually("the link is warm", async || {
             ensure!(source(&post(edge, "/probe").await) == "home:edge-2");
@@ -52,7 +57,6 @@ async fn world_with(change: fn(Plan) -> Plan) -> (Origin, Cluster) {
         .await
         .unwrap();
     }
-    (origin, cluster)
 }
 
 async fn post(edge: &Node, path: &str) -> Response {

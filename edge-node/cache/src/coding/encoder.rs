@@ -227,7 +227,11 @@ pub fn decodes_to(bytes: &[u8], coding: Coding, length: u64, content: &PieceHash
 }
 
 /// Returns a reader that decompresses `bytes`.
-fn decoder<'b>(bytes: &'b [u8], coding: Coding) -> io::Result<Box<dyn io::Read + 'b>> {
+///
+/// # Errors
+///
+/// The decoder cannot be created.
+pub fn decoder<'b>(bytes: &'b [u8], coding: Coding) -> io::Result<Box<dyn io::Read + 'b>> {
     Ok(match coding {
         Coding::Br => Box::new(brotli::Decompressor::new(bytes, BROTLI_BUFFER_BYTES)),
         Coding::Gzip => Box::new(GzDecoder::new(bytes)),

@@ -22,7 +22,7 @@ use cluster::{
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use state::Moment;
-use tokio::time::timeout_at;
+use tokio::{sync::oneshot, time::timeout_at};
 use tracing::debug;
 use upstream::{
     http_client::Fault,
@@ -40,6 +40,7 @@ use upstream::{
 use super::{
     Fetcher,
     from_nodes::headers_with_age,
+    origin::FetchingShield,
     pieces::is_swarm_sized,
     resumable_fill::{BodySource, ResumableFill},
 };
@@ -148,6 +149,53 @@ impl Fetcher {
         };
         filler.fail(error);
         None
+    }
+
+    /// Stores a file that `shield` has sent with a page, with the checks for any object from a shield. If it cannot be
+    /// used, its waiters fetch it themselves.
+    pub(crate) async fn store_page_file(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        reply: ShieldResponse,
+        shield: &ShieldTarget,
+        purge_position: Position,
+    ) {
+        let mut response = match reply {
+            ShieldResponse::Private(response) => response.into_response().await,
+            ShieldResponse::Object(mut incoming) => match incoming.head.own_headers.take() {
+                Some(own_headers) => unstored_response(*incoming, own_headers).await,
+                None => {
+                    let from = Responder {
+                        shield,
+                        others: &[],
+                        reach: Level::Origin,
+                        purge_position,
+                    };
+                    let (reply, (leader, _)) =
+                        (ShieldResponse::Object(incoming), oneshot::channel());
+                    let step = self
+                        .fill_from_shield(filler, request, None, reply, from, leader)
+                        .await;
+                    if let ControlFlow::Continue((filler, _))
+                    | ControlFlow::Break(Some((filler, _))) = step
+                    {
+                        filler.retry_lookups();
+                    }
+                    return;
+                }
+            },
+            _ => return filler.retry_lookups(),
+        };
+        // After an error, the browser's own request may still succeed.
+        if response.status() >= StatusCode::BAD_REQUEST {
+            return filler.retry_lookups();
+        }
+        response
+            .extensions_mut()
+            .insert(FetchingShield(shield.id.clone()));
+        self.held.hold(request, response, purge_position);
+        filler.not_shared(true);
     }
 
     /// Records that no shield responded before the deadline, and returns the error.

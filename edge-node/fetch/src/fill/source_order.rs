@@ -69,7 +69,7 @@ impl Fetcher {
     }
 
     /// Checks whether the route to the origin is faster than the best of `holders`.
-    fn is_origin_nearer(&self, request: &SiteRequest, holders: &[Candidate]) -> bool {
+    pub(crate) fn is_origin_nearer(&self, request: &SiteRequest, holders: &[Candidate]) -> bool {
         let (peers, path) = (&self.services.upstream.peers, request.head.uri.path());
         (holders.first()).is_some_and(|holder| peers.is_too_far(request.site(), path, &holder.id))
     }

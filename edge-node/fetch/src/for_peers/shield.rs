@@ -23,6 +23,7 @@ use cluster::{
         key::Key,
         manifest::{Manifest, PIECE_BYTES, PieceHash, author::Author},
     },
+    purge::Position,
 };
 use futures_util::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, Uri, Version, header};
@@ -71,8 +72,30 @@ pub struct FillRequest {
     pub forwarded: Option<VisitorRequest>,
 }
 
+impl FillRequest {
+    /// Reads the request of the node `requester` at `from`, which has these headers.
+    pub fn new(
+        key: Key,
+        level: Level,
+        requester: NodeId,
+        from: IpAddr,
+        mut fields: HeaderMap,
+    ) -> Self {
+        let forwarded = VisitorRequest::unpack(&mut fields);
+        Self {
+            key,
+            level,
+            requester,
+            from,
+            fields,
+            forwarded,
+        }
+    }
+}
+
 /// The parts of a node's request that determine how an entry is forwarded.
-struct SendOptions {
+#[derive(Default)]
+pub(super) struct SendOptions {
     /// The ETag of the version that the requester has, wholly or in part.
     etag: Option<HeaderValue>,
     /// The first piece that the requester lacks.
@@ -83,6 +106,14 @@ struct SendOptions {
 }
 
 impl SendOptions {
+    /// Returns the options for a whole object with its signature.
+    pub(super) fn signed() -> Self {
+        Self {
+            wants_author: true,
+            ..Self::default()
+        }
+    }
+
     fn of(request: &FillRequest) -> Self {
         let headers = &request.fields;
         let accepts_swarm = headers.contains_key(protocol::SWARM_HEADER);
@@ -179,7 +210,7 @@ impl AuthorSigner<'_> {
 /// The handler for requests from other nodes, as a key's shield or as a holder that runs a swarm. A cloneable handle.
 #[derive(Clone)]
 pub struct PeerService {
-    fetcher: Arc<Fetcher>,
+    pub(super) fetcher: Arc<Fetcher>,
     swarms: Swarms,
 }
 
@@ -190,7 +221,7 @@ impl PeerService {
         Self { fetcher, swarms }
     }
 
-    fn services(&self) -> &Services {
+    pub(super) fn services(&self) -> &Services {
         &self.fetcher.services
     }
 
@@ -258,15 +289,7 @@ impl PeerService {
         fill_request: FillRequest,
     ) -> Result<(), RequesterGone> {
         let options = SendOptions::of(&fill_request);
-        let purged = protocol::parse_purge_position(&fill_request.fields);
-        let purges = &self.services().purges;
-        let wait_max = match purges.doubt() {
-            None => self.services().upstream.timeouts.purge_catch_up,
-            // This node may be out of sync with the purge log, so do not wait for it to catch up: only a control plane
-            // can fix that.
-            Some(_) => Duration::ZERO,
-        };
-        let catching_up = purges.catch_up(purged, wait_max);
+        let catching_up = self.catch_up(protocol::parse_purge_position(&fill_request.fields));
         let Some(request) = self
             .site_request_from_node(fill_request, &out)
             .map(Arc::new)
@@ -293,12 +316,25 @@ impl PeerService {
             | ShieldResult::StaleOnError(entry, delivery, _) => (entry, delivery),
             ShieldResult::Refused(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
         };
+        request.record_page_file(self.services(), &entry);
         let sending = self.send_entry(&mut out, &request, entry, delivery, options);
         sending.await
     }
 
+    /// Waits briefly for the purges up to the requester's `position`. Returns whether this node has them.
+    pub(super) async fn catch_up(&self, position: Position) -> bool {
+        let purges = &self.services().purges;
+        let wait_max = match purges.doubt() {
+            None => self.services().upstream.timeouts.purge_catch_up,
+            // This node may be out of sync with the purge log, so do not wait for it to catch up: only a control plane
+            // can fix that.
+            Some(_) => Duration::ZERO,
+        };
+        purges.catch_up(position, wait_max).await
+    }
+
     /// Sends `entry`, or only its headers if the requester has the same version.
-    async fn send_entry(
+    pub(super) async fn send_entry(
         &self,
         out: &mut FrameSender,
         request: &SiteRequest,
@@ -400,7 +436,7 @@ impl PeerService {
 
     /// Converts another node's fill request into a `SiteRequest`. Returns `None` if it is invalid or this node computes
     /// a different key for it.
-    fn site_request_from_node(
+    pub(super) fn site_request_from_node(
         &self,
         fill_request: FillRequest,
         out: &FrameSender,
@@ -504,7 +540,7 @@ impl PeerService {
 
     /// Finds the response to a node's request, or refuses it if the object is taken down. The requester usually knows
     /// of the takedown too.
-    async fn find_admitted(&self, request: &Arc<SiteRequest>) -> ShieldResult {
+    pub(super) async fn find_admitted(&self, request: &Arc<SiteRequest>) -> ShieldResult {
         let takedowns = &self.fetcher.takedowns;
         if takedowns.check_node_request(request).is_err() {
             return ShieldResult::Refused(Refusal::TakenDown);

@@ -44,6 +44,8 @@ pub struct RequestProgress {
     pub refusal: OnceLock<Refusal>,
     /// Whether the request has been counted for the limits on misses.
     pub is_counted_miss: AtomicBool,
+    /// Whether the request is for a page, and the page's files have been attended to.
+    pub(crate) has_prepared_page: AtomicBool,
     /// The request ID and trace context, created on first use.
     pub(crate) identity: OnceLock<Identity>,
     /// The validators of the stored version that a recent purge invalidated. The inner `None` means that it had none.

@@ -27,6 +27,7 @@ use serve::{
     fast_path::{self, Chunks},
     visitor::{Scheme, Visitor},
 };
+use state::pages::Delivery;
 use state::sites::rules::{
     access::{AccessRequest, Checks, Verdict},
     by_path::PathSettings,
@@ -252,6 +253,23 @@ impl FastProxy {
             .access
             .admits_hit(rules, request)
             .then_some(())
+    }
+
+    /// Records a hit for a request with these `headers`, which may be for a file of a page.
+    pub(super) fn record_page_file(&self, hit: &Hit<'_>, headers: &impl HeaderSource) {
+        let (site, host) = (&*hit.context.site, &*hit.context.host);
+        self.services().pages.learn_from_hit(&Delivery {
+            url: SiteUrl {
+                site,
+                host,
+                target: hit.target,
+            }
+            .named(),
+            visitor: hit.visitor,
+            headers,
+            stored: &hit.entry.head,
+            now_ms: hit.now_ms,
+        });
     }
 
     /// Returns `range` of a hit's body, or `None` if part of it has been evicted.

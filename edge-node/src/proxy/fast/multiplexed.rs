@@ -64,6 +64,7 @@ impl FastProxy {
         let (hit, prepared) = self.select_coding(hit, headers)?;
         let (mut body, source) = hit.body.clone()?;
         self.admit(&hit)?;
+        self.record_page_file(&hit, headers);
         if request.method() == Method::HEAD {
             body.clear();
         }

@@ -109,14 +109,14 @@ impl Session for FastSession {
         let hit = fast.hit(context, plain_request, vary_headers);
         let hit = hit.filter(|hit| hit.is_for(request))?;
         let (hit, prepared) = fast.select_coding(hit, request)?;
-        let source = hit.body.as_ref().map(|(_, source)| *source);
-        self.source = source.unwrap_or(Source::Memory);
+        self.source = hit.body.as_ref().map_or(Source::Memory, |body| body.1);
         self.from_disk.store(0, Ordering::Relaxed);
         let head_start = out.len();
         let (status, head, range) = fast.serialize_hit(&hit, &prepared, &method, &headers, out)?;
         let length = range.end - range.start;
         let body = fast.body(&hit, range, &self.from_disk)?;
         fast.admit(&hit)?;
+        fast.record_page_file(&hit, request);
         hit.add_own_headers(|name, value| write_header(&name, &[value.as_bytes()], out));
         let age_s = hit.entry.head.freshness.age_s(now_ms);
         let mut digits = itoa::Buffer::new();

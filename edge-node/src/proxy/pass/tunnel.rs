@@ -1,6 +1,7 @@
 //! Protocol upgrades (RFC 9110 §7.8). A WebSocket handshake is forwarded to the origin; if it accepts, bytes are copied
 //! in both directions until either side closes.
 
+use std::sync::Arc;
 use std::{
     future::pending,
     io,
@@ -64,7 +65,7 @@ pub(in crate::proxy) fn requested(request: &mut Request<RequestBody>) -> Option<
 impl Proxy {
     pub(in crate::proxy) async fn tunnel(
         &self,
-        site_request: &SiteRequest,
+        site_request: &Arc<SiteRequest>,
         client: OnUpgrade,
     ) -> Result<Response<Payload>, ServeError> {
         let mut headers = site_request.head.headers.clone();

@@ -125,6 +125,11 @@ impl Announcer {
         self.send(key, bytes, targets, url_headers).await;
     }
 
+    /// Takes `bytes` from the budget for objects that no edge has requested yet. Returns false if it is used up.
+    pub fn spend(&self, bytes: u64) -> bool {
+        locked(&self.0.budget).take(bytes, Instant::now())
+    }
+
     /// Records that a visitor of `site` had a miss on this node.
     pub fn record_miss(&self, site: &str) {
         let (mut misses, now) = (locked(&self.0.last_misses), Instant::now());
@@ -198,13 +203,10 @@ impl Announcer {
         url_headers: &HeaderMap,
     ) {
         let Inner {
-            upstream,
-            metrics,
-            budget,
-            ..
+            upstream, metrics, ..
         } = &*self.0;
         let affordable = targets.take(NODES_MAX).take_while(|_| {
-            let is_allowed = locked(budget).take(bytes, Instant::now());
+            let is_allowed = self.spend(bytes);
             if !is_allowed {
                 metrics.offered("over_budget");
             }

@@ -273,7 +273,7 @@ fn add_transfer_age(mut head: ShieldHead, round_trip: Duration) -> ShieldHead {
     head
 }
 
-fn invalid_response(detail: String) -> PeerError {
+pub(super) fn invalid_response(detail: String) -> PeerError {
     PeerError::InvalidResponse(detail)
 }
 

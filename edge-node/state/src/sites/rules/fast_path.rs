@@ -88,6 +88,7 @@ impl FastPathScope {
             purge_from: _,
             blocked_by: _,
             redirect_existing: _,
+            early_hints: _,
         } = site;
         let has_no_rules = *key == KeyRule::default()
             && *bypass == BypassRule::default()

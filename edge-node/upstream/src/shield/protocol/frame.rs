@@ -17,6 +17,7 @@ use super::{
 use crate::{
     origin::OriginError,
     peers::{BodyReader, PeerError},
+    shield::page_files::{FILE_RESPONSE_BYTES_MAX, PageFile},
 };
 
 /// Size of the body blocks that are verified and forwarded: less than a piece, so that the first byte does not wait for
@@ -177,6 +178,10 @@ pub enum Frame {
     Trailers(HeaderMap),
     /// The origin's failure, in response to a request that [passes](crate::shield::pass) through this node.
     OriginError(Box<OriginError>),
+    /// Further [files of a page](crate::shield::page_files). Each follows in a [`Frame::File`].
+    Files(Vec<PageFile>),
+    /// The number of an announced file, and the frames of a shield's response for it; none if it is not sent after all.
+    File(u8, Bytes),
 }
 
 const WAIT: u8 = 0;
@@ -193,6 +198,8 @@ const OWN_HEADERS: u8 = 10;
 const PRIVATE: u8 = 11;
 const TRAILERS: u8 = 12;
 const ORIGIN_ERROR: u8 = 13;
+const FILES: u8 = 14;
+const FILE: u8 = 15;
 
 impl Frame {
     /// Appends the encoded frame to `out`.
@@ -225,6 +232,8 @@ impl Frame {
             Self::Private(head) => (PRIVATE, encoded(postcard::to_stdvec(head))?),
             Self::Trailers(trailers) => (TRAILERS, headers(trailers)?),
             Self::OriginError(error) => (ORIGIN_ERROR, encoded(postcard::to_stdvec(error))?),
+            Self::Files(files) => (FILES, encoded(postcard::to_stdvec(files))?),
+            Self::File(number, frames) => (FILE, [&[*number], &frames[..]].concat()),
         };
         put_head(out, kind, payload.len())?;
         out.put(&payload[..]);
@@ -266,20 +275,31 @@ impl Frame {
             PRIVATE => Self::Private(postcard::from_bytes(&payload).map_err(invalid)?),
             TRAILERS => Self::Trailers(headers(&payload)?),
             ORIGIN_ERROR => Self::OriginError(postcard::from_bytes(&payload).map_err(invalid)?),
+            FILES => Self::Files(postcard::from_bytes(&payload).map_err(invalid)?),
+            FILE if !payload.is_empty() => Self::File(payload.get_u8(), payload),
             _ => return Err(invalid_response(format!("invalid frame of type {kind}"))),
         })
     }
 }
 
-fn put_head(out: &mut BytesMut, kind: u8, length: usize) -> Result<(), PeerError> {
-    if length > FRAME_BYTES_MAX {
-        return Err(invalid_response(format!(
+fn check_length(kind: u8, length: usize) -> Result<(), PeerError> {
+    let length_max = match kind {
+        FILE => 1 + FILE_RESPONSE_BYTES_MAX,
+        _ => FRAME_BYTES_MAX,
+    };
+    match length <= length_max {
+        true => Ok(()),
+        false => Err(invalid_response(format!(
             "frame too large ({length} bytes)"
-        )));
+        ))),
     }
+}
+
+fn put_head(out: &mut BytesMut, kind: u8, length: usize) -> Result<(), PeerError> {
+    check_length(kind, length)?;
     out.reserve(FRAME_HEAD_BYTES + length);
     out.put_u8(kind);
-    out.put_u32_le(u32::try_from(length).expect("the length is at most FRAME_BYTES_MAX"));
+    out.put_u32_le(u32::try_from(length).expect("the length was checked"));
     Ok(())
 }
 
@@ -290,11 +310,7 @@ pub(in crate::shield) async fn next_frame(
 ) -> Result<Frame, PeerError> {
     let mut head = frames.take(FRAME_HEAD_BYTES).await?;
     let (kind, length) = (head.get_u8(), head.get_u32_le() as usize);
-    if length > FRAME_BYTES_MAX {
-        return Err(invalid_response(format!(
-            "frame too large ({length} bytes)"
-        )));
-    }
+    check_length(kind, length)?;
     let payload = match length {
         0 => Bytes::new(),
         length => frames.take_in_time(length).await?,

@@ -1,0 +1,278 @@
+//! Finds the static files that a page or style sheet makes every browser load.
+//!
+//! A link counts only if it has the same host, the extension of a static file, and no query but a version. Anything that
+//! a browser may skip is left out, such as lazy images and alternatives.
+
+use std::{io::Read as _, time::Duration};
+
+use cache::{Cache, coding::encoder::decoder, entry::Entry};
+use cluster::site::compression::Coding;
+use cssparser::{ParseError, Parser, Token as CssToken};
+use futures_util::StreamExt as _;
+use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
+use http::{Uri, header};
+use state::pages::is_plain;
+use tokio::{task::spawn_blocking, time::timeout};
+use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
+
+use crate::invalidation::targets::resolve;
+
+/// How much of a body is read, before and after decompression.
+const TEXT_BYTES_MAX: usize = 256 << 10;
+/// How long to wait for a body that is still arriving. The files must be announced before the browser requests them.
+const READ_TIMEOUT: Duration = Duration::from_millis(10);
+/// Maximum number of images in a page. Later ones are not on the first screen.
+const IMAGES_MAX: usize = 16;
+/// A style sheet with more fonts, or more images, is a library, of which a page uses little.
+const CSS_URLS_MAX: usize = 4;
+/// The query parameters that name a version.
+const VERSION_PARAMETERS: [&str; 4] = ["v", "ver", "version", "dpl"];
+
+/// A reference as it is written, the kind of file, and whether it is requested with CORS.
+type Link = (String, FileKind, bool);
+
+/// Returns the files that `entry` links to, if it is HTML or CSS. `base` and `host` are its URL.
+pub(super) async fn read(
+    entry: &Entry,
+    cache: &Cache,
+    base: Uri,
+    host: String,
+) -> Option<Vec<PageFile>> {
+    let text_of = |name| {
+        entry
+            .head
+            .headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+    };
+    let parse = match text_of(header::CONTENT_TYPE)?.split(';').next()? {
+        "text/html" => html_links,
+        "text/css" => css_links,
+        _ => return None,
+    };
+    let coding = match text_of(header::CONTENT_ENCODING) {
+        Some(name) => Some(
+            Coding::ALL
+                .into_iter()
+                .find(|coding| coding.name() == name)?,
+        ),
+        None => None,
+    };
+    let (mut bytes, range) = (Vec::new(), 0..entry.length().unwrap_or(u64::MAX));
+    let mut body = entry.open(range, cache).ok()?.into_stream();
+    let reading = async {
+        while let Some(Ok(part)) = body.next().await {
+            bytes.extend_from_slice(&part[..part.len().min(TEXT_BYTES_MAX - bytes.len())]);
+            if bytes.len() == TEXT_BYTES_MAX {
+                break;
+            }
+        }
+    };
+    let _ = timeout(READ_TIMEOUT, reading).await;
+    let parsing = spawn_blocking(move || {
+        if let Some(coding) = coding {
+            let packed = std::mem::take(&mut bytes);
+            // A truncated body ends with an error, after its text.
+            let _ = decoder(&packed, coding)
+                .and_then(|text| text.take(TEXT_BYTES_MAX as u64).read_to_end(&mut bytes));
+        }
+        static_files(parse(&String::from_utf8_lossy(&bytes)), &base, &host)
+    });
+    parsing.await.ok()
+}
+
+/// Resolves `links`, and returns those to static files, the most urgent first.
+fn static_files(links: Vec<Link>, base: &Uri, host: &str) -> Vec<PageFile> {
+    let files = links.into_iter().filter_map(|(reference, kind, is_cors)| {
+        let target = resolve(&reference, base, host)?;
+        (is_plain(&target) && is_static(&target, kind)).then_some(PageFile {
+            target,
+            kind,
+            is_cors,
+            accept: None,
+        })
+    });
+    let mut files: Vec<_> = files.take(FILES_MAX).collect();
+    files.sort_by_key(|file| file.kind);
+    files
+}
+
+fn is_static(target: &str, kind: FileKind) -> bool {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let is_version = match query.split_once('=') {
+        Some((name, value)) => VERSION_PARAMETERS.contains(&name) && !value.contains(['&', ';']),
+        None => query
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte == b'.'),
+    };
+    // A server may run the script in `/delete.php/a.png`.
+    is_version && kind_of(path) == Some(kind) && !path.contains(".php") && !path.contains(';')
+}
+
+fn kind_of(reference: &str) -> Option<FileKind> {
+    let path = reference.split(['?', '#']).next()?;
+    Some(match path.rsplit_once('.')?.1 {
+        "css" => FileKind::Style,
+        "js" | "mjs" => FileKind::Script,
+        "woff2" => FileKind::Font,
+        "avif" | "bmp" | "gif" | "jpeg" | "jpg" | "png" | "svg" | "webp" => FileKind::Image,
+        _ => return None,
+    })
+}
+
+fn html_links(html: &str) -> Vec<Link> {
+    let mut emitter = DefaultEmitter::default();
+    emitter.naively_switch_states(true);
+    let is_conditional = |name: &[u8]| matches!(name, b"picture" | b"template");
+    let (mut links, mut images, mut conditions) = (Vec::new(), 0, 0_usize);
+    for Ok(token) in Tokenizer::new_with_emitter(html, emitter) {
+        match token {
+            // It changes the meaning of the links that follow.
+            Token::StartTag(tag) if *tag.name == b"base" => break,
+            Token::StartTag(tag) if is_conditional(&tag.name) => conditions += 1,
+            Token::EndTag(tag) if is_conditional(&tag.name) => {
+                conditions = conditions.saturating_sub(1)
+            }
+            Token::StartTag(tag) if conditions == 0 => {
+                let link = link_of(&tag).filter(|(_, kind, _)| {
+                    images += usize::from(*kind == FileKind::Image);
+                    *kind != FileKind::Image || images <= IMAGES_MAX
+                });
+                links.extend(link);
+            }
+            _ => {}
+        }
+    }
+    links
+}
+
+fn link_of(tag: &StartTag<()>) -> Option<Link> {
+    let value = |name: &str| str::from_utf8(tag.attributes.get(name.as_bytes())?).ok();
+    let has_any = |names: &[&str]| names.iter().any(|name| value(name).is_some());
+    let is_cors = has_any(&["crossorigin"]);
+    let (reference, kind, is_cors) = match (&tag.name[..], value("rel"), value("type")) {
+        (b"link", Some("stylesheet"), _) if !has_any(&["disabled"]) => {
+            (value("href")?, FileKind::Style, is_cors)
+        }
+        (b"link", Some("modulepreload"), _) => (value("href")?, FileKind::Script, true),
+        (b"link", Some("preload"), _) if !has_any(&["media", "imagesrcset"]) => {
+            (value("href")?, kind_of(value("href")?)?, is_cors)
+        }
+        (b"script", _, Some("module")) => (value("src")?, FileKind::Script, true),
+        (b"script", _, None | Some("text/javascript")) if !has_any(&["nomodule"]) => {
+            (value("src")?, FileKind::Script, is_cors)
+        }
+        (b"img", ..) if value("loading") != Some("lazy") && !has_any(&["srcset"]) => {
+            (value("src")?, FileKind::Image, is_cors)
+        }
+        _ => return None,
+    };
+    Some((reference.to_owned(), kind, is_cors))
+}
+
+fn css_links(css: &str) -> Vec<Link> {
+    let mut references = css_references(&mut Parser::new(css), true);
+    references.dedup();
+    let link = |reference: String| {
+        kind_of(&reference).map(|kind| (reference, kind, kind == FileKind::Font))
+    };
+    let mut links: Vec<_> = references.into_iter().filter_map(link).collect();
+    for kind in [FileKind::Font, FileKind::Image] {
+        if links.iter().filter(|link| link.1 == kind).count() > CSS_URLS_MAX {
+            links.retain(|link| link.1 != kind);
+        }
+    }
+    links
+}
+
+/// Returns the URLs in imports and top-level rules. Rules within `@media` and the like may not apply.
+fn css_references(parser: &mut Parser<'_>, is_top_level: bool) -> Vec<String> {
+    let mut found = Vec::new();
+    while let Ok(token) = parser.next().cloned() {
+        let urls: Result<_, ParseError<()>> = match token {
+            CssToken::UnquotedUrl(url) => Ok(vec![url.to_string()]),
+            CssToken::QuotedString(url) if is_top_level => Ok(vec![url.to_string()]),
+            CssToken::Function(name) if name.eq_ignore_ascii_case("url") => {
+                parser.parse_nested_block(|url| Ok(vec![url.expect_string()?.to_string()]))
+            }
+            CssToken::CurlyBracketBlock if is_top_level => {
+                parser.parse_nested_block(|rule| Ok(css_references(rule, false)))
+            }
+            _ => continue,
+        };
+        found.extend(urls.unwrap_or_default());
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn targets(links: Vec<Link>) -> String {
+        let files = static_files(links, &Uri::from_static("/docs/page"), "www.test");
+        Vec::from_iter(files.into_iter().map(|file| file.target)).join(" ")
+    }
+
+    #[test]
+    fn a_page_links_to_the_static_files_that_every_browser_loads() {
+        for (html, expected) in [
+            (
+                "<img src=a.png><script src='../a.js?ver=6.1'></script><LINK REL=stylesheet href=/a.css?2022.1>",
+                "/a.css?2022.1 /a.js?ver=6.1 /docs/a.png",
+            ),
+            (
+                "<link rel=preload as=font href=//www.test/a.woff2><script type=module src=https://www.test/a.mjs></script>",
+                "/a.mjs /a.woff2",
+            ),
+            (
+                "<img src=https://other.test/a.png><a href=a.png><iframe src=a.png></iframe><link rel=prefetch href=a.js>",
+                "",
+            ),
+            (
+                "<img src=/logout><img src=a.png?token=1><img src=a.png?v=1&amp;once=2><img src=a.png?secret><img src=a.php/a.png>",
+                "",
+            ),
+            (
+                "<img src=a.png loading=lazy><img src=a.png srcset=b.png><script nomodule src=a.js></script><script type=text/plain src=a.js></script>",
+                "",
+            ),
+            (
+                "<!-- <img src=a.png> --><noscript><img src=a.png></noscript><script>'<img src=a.png>'</script>",
+                "",
+            ),
+            (
+                "<picture><img src=a.png></picture><template><img src=a.png></template><img src=b.png><img src=c.pn",
+                "/docs/b.png",
+            ),
+            ("<base href=/other/><img src=a.png>", ""),
+        ] {
+            assert_eq!(targets(html_links(html)), expected, "{html}");
+        }
+        assert_eq!(html_links(&"<img src=a.png>".repeat(100)).len(), IMAGES_MAX);
+    }
+
+    #[test]
+    fn a_style_sheet_links_to_its_imports_and_a_few_fonts_and_images() {
+        let library =
+            String::from_iter((0..5).map(|n| format!(".i{n}{{background:url({n}.png)}}")));
+        for (css, expected) in [
+            (
+                "@import 'a.css'; @import url(\"/b.css\"); /* url(c.css) */",
+                "/docs/a.css /b.css",
+            ),
+            (
+                "@font-face{src:url(a.woff2),url(a.ttf)} p{background:url('a.png');content:'b.png'}",
+                "/docs/a.woff2 /docs/a.png",
+            ),
+            (
+                "@media print{p{background:url(a.png)}} p{background:url(data:image/png;base64,a.png)}",
+                "",
+            ),
+            (&library, ""),
+            (&"{(".repeat(100_000), ""),
+        ] {
+            assert_eq!(targets(css_links(css)), expected, "{css:.80}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The requests that a browser will send for the files of a page.
+
+use cache::{entry::Entry, key};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use serve::visitor::identity::Identity;
+use state::{
+    Services,
+    pages::Delivery,
+    sites::{ResolvedSite, rules::access::Verdict},
+};
+use upstream::shield::page_files::{FileKind, PageFile};
+
+use super::{Caller, RequestHead, SiteRequest};
+
+/// The request headers that a browser sends with the same value for a page and its files.
+const SAME_HEADERS: [HeaderName; 3] = [
+    header::ACCEPT_ENCODING,
+    header::ACCEPT_LANGUAGE,
+    header::USER_AGENT,
+];
+
+impl SiteRequest {
+    /// Checks whether a browser sent this request for a page that it will show.
+    pub(crate) fn is_for_page(&self) -> bool {
+        let has = |name, value| {
+            self.head
+                .headers
+                .get(name)
+                .is_some_and(|sent| sent == value)
+        };
+        self.head.method == Method::GET
+            && (has("sec-fetch-mode", "navigate") || has("sec-fetch-dest", "document"))
+    }
+
+    /// Records that this request gets `entry`, which may be a file of a page.
+    pub fn record_page_file(&self, services: &Services, entry: &Entry) {
+        services.pages.learn(&Delivery {
+            url: self.url().named(),
+            visitor: &self.client.visitor,
+            headers: &self.head.headers,
+            stored: &entry.head,
+            now_ms: services.now(),
+        });
+    }
+
+    /// Returns the request for `file` of this page, without credentials; `None` if this visitor may not get the file
+    /// from the cache. `referer` is the target of the page or style sheet that loads it.
+    pub(crate) fn for_file(
+        &self,
+        services: &Services,
+        file: &PageFile,
+        referer: &str,
+    ) -> Option<Self> {
+        let visitor = &self.client.visitor;
+        let origin = format!("{}://{}", visitor.scheme, visitor.host);
+        let accept = match file.kind {
+            FileKind::Style => "text/css,*/*;q=0.1",
+            _ => "*/*",
+        };
+        let headers = [
+            ("accept", file.accept.as_deref().unwrap_or(accept)),
+            ("referer", &format!("{origin}{referer}")),
+            ("sec-fetch-dest", file.kind.destination()),
+            (
+                "sec-fetch-mode",
+                if file.is_cors { "cors" } else { "no-cors" },
+            ),
+            ("sec-fetch-site", "same-origin"),
+        ];
+        let headers = headers
+            .into_iter()
+            .chain(file.is_cors.then_some(("origin", &*origin)));
+        let request = self.as_guest(services, &file.target, headers)?;
+        let (page, decisions) = (self.decisions, request.decisions);
+        let is_served = decisions.verdict == Verdict::Serve
+            && !decisions.bypasses
+            && (!decisions.checks.is_private || decisions.checks == page.checks);
+        is_served.then_some(request)
+    }
+
+    /// Returns a request of the same visitor for `target`, with these `headers` and without credentials.
+    pub(crate) fn as_guest<'a>(
+        &self,
+        services: &Services,
+        target: &str,
+        headers: impl IntoIterator<Item = (&'static str, &'a str)>,
+    ) -> Option<Self> {
+        let mut map = HeaderMap::new();
+        for name in SAME_HEADERS {
+            map.extend(
+                self.head
+                    .headers
+                    .get(&name)
+                    .map(|value| (name, value.clone())),
+            );
+        }
+        for (name, value) in headers {
+            map.insert(name, HeaderValue::from_str(value).ok()?);
+        }
+        let (visitor, host) = (&self.client.visitor, &self.object.host);
+        let is_in_key = |port: &u16| {
+            key::host_in_key(visitor.scheme, host, Some(*port)) == self.object.key_host
+        };
+        let caller = Caller {
+            visitor: visitor.clone(),
+            foreign_port: visitor.explicit_port().filter(is_in_key),
+            decision: self.decisions.scheme,
+            identity: Some(Identity::of(&map, false)),
+            interim: None,
+            metrics: self.metrics.clone(),
+        };
+        let site = ResolvedSite {
+            site: self.site.clone(),
+            host: host.clone(),
+        };
+        let head = RequestHead::get(target.parse().ok()?, map);
+        Some(Self::new(
+            services,
+            &services.sites.load(),
+            site,
+            head,
+            caller,
+        ))
+    }
+}

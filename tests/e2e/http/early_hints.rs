@@ -1,0 +1,220 @@
+//! `103 Early Hints` over HTTP/2 and HTTP/3: the origin's, and those that an edge has learned.
+
+use bytes::Bytes;
+use cluster::site::Site;
+use futures_util::future::join_all;
+use harness::{
+    clients::{http2::Http2, http3::read_response},
+    doubles::origin::{MockResponse, Origin, Script},
+    nodes::cluster::{Cluster, HOST, Node, Plan},
+};
+use http::{Method, Request};
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::http3::edge::Http3Edge;
+use crate::{peers::shield::settled, started};
+
+/// A browser, with an address and a connection of its own.
+pub(crate) struct Browser(Http2);
+
+impl Browser {
+    pub(crate) async fn at(edge: &Node, number: u8) -> Self {
+        Self(
+            Http2::connect([127, 0, 1, number].into(), edge.http)
+                .await
+                .unwrap(),
+        )
+    }
+
+    fn request(path: &str, headers: &[(&str, &str)]) -> Request<Bytes> {
+        let request = Request::get(format!("http://{HOST}{path}"));
+        let request = (headers.iter()).fold(request, |request, (name, value)| {
+            request.header(*name, *value)
+        });
+        request.body(Bytes::new()).unwrap()
+    }
+
+    /// Navigates to `path`, with further headers, and returns the hints.
+    pub(crate) async fn open(&self, path: &str, headers: &[(&str, &str)]) -> Vec<String> {
+        let request = Self::request(path, &[headers, &[("sec-fetch-dest", "document")]].concat());
+        let mut hints = Vec::new();
+        self.0.send(request, |link| hints.push(link)).await.unwrap();
+        hints
+    }
+
+    /// Loads `path` for the page or style sheet `referer`, with further headers.
+    pub(crate) async fn load(
+        &self,
+        path: &str,
+        referer: &str,
+        headers: &[(&str, &str)],
+    ) -> http::Response<Bytes> {
+        let (referer, (destination, _)) = (format!("http://{HOST}{referer}"), kind_of(path));
+        let own = [("sec-fetch-dest", destination), ("referer", &referer)];
+        let request = Self::request(path, &[headers, &own].concat());
+        self.0.send(request, drop).await.unwrap()
+    }
+}
+
+/// Returns the destination and the content type of a file.
+fn kind_of(path: &str) -> (&'static str, &'static str) {
+    match path.rsplit('.').next() {
+        Some("css") => ("style", "text/css"),
+        Some("js") => ("script", "text/javascript"),
+        Some("woff2") => ("font", "font/woff2"),
+        Some("png") => ("image", "image/png"),
+        _ => ("document", "text/html"),
+    }
+}
+
+/// Returns a response with the content type of `path`.
+pub(crate) fn file(path: &str, body: &str, cache_control: &str) -> MockResponse {
+    let response = MockResponse::bytes(body.to_owned()).header("content-type", kind_of(path).1);
+    response.header("cache-control", cache_control)
+}
+
+fn hinting(link: &str) -> Script {
+    let response = "HTTP/1.1 200 OK\r\ncache-control: private\r\ncontent-length: 2\r\n\r\nok";
+    Script::Raw(format!("HTTP/1.1 103 Early Hints\r\nlink: {link}\r\n\r\n{response}").into())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_http2_stream_gets_the_origins_hints_for_its_own_request() {
+    let origin = Origin::start().await.unwrap();
+    let cluster = started(Plan::standalone(&origin.url())).await;
+    let link = |path: &str| format!("<{path}{}.css>", "-long".repeat(100));
+    let paths = Vec::from_iter((0..40).map(|number| format!("/{number}")));
+    for path in &paths {
+        origin.route(path, hinting(&link(path)));
+    }
+    let browser = Browser::at(&cluster.edges[0], 1).await;
+    let all = join_all(paths.iter().map(|path| browser.open(path, &[]))).await;
+    for (path, hints) in paths.iter().zip(all) {
+        assert_eq!(hints, [link(path)]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_origins_hints_reach_an_http3_client() {
+    let fixture = Http3Edge::start().await;
+    fixture.origin.route("/", hinting("</a.css>"));
+    let (client, request) = (
+        fixture.client().await,
+        Request::get(fixture.url("/")).body(()),
+    );
+    let mut exchange = client.begin(request.unwrap()).await.unwrap();
+    exchange.finish().await.unwrap();
+    let hints = exchange.recv_response().await.unwrap();
+    assert_eq!(
+        (hints.status().as_u16(), &hints.headers()["link"]),
+        (103, &"</a.css>".parse().unwrap())
+    );
+    assert_eq!(read_response(&mut exchange).await.unwrap().body, "ok");
+}
+
+/// Starts an edge, at which two browsers then view the private pages `/a` and `/b`.
+async fn after_two_visitors(change: fn(&mut Site)) -> (Origin, Cluster) {
+    let origin = Origin::start().await.unwrap();
+    for path in ["/a", "/b", "/c", "/private.js"] {
+        origin.route(path, file(path, "private", "private"));
+    }
+    for path in [
+        "/site.css",
+        "/a.js",
+        "/a.woff2",
+        "/a.png",
+        "/user-1.css",
+        "/user-2.css",
+    ] {
+        origin.route(path, file(path, "shared", "max-age=600"));
+    }
+    let cluster = settled(Plan::new(1, &origin.url()).site(change)).await;
+    for number in [1, 2] {
+        let (browser, personal) = (
+            Browser::at(&cluster.edges[0], number).await,
+            format!("/user-{number}.css"),
+        );
+        assert_eq!(
+            browser.open("/a", &[]).await,
+            [""; 0],
+            "one client is not enough"
+        );
+        for path in ["/site.css", "/a.js", "/a.png", "/private.js", &personal] {
+            browser.load(path, "/a", &[]).await;
+        }
+        browser
+            .load("/a.woff2", "/site.css", &[("sec-fetch-mode", "cors")])
+            .await;
+        browser.load("/site.css", "/b", &[]).await;
+    }
+    (origin, cluster)
+}
+
+const STYLE: &str = "</site.css>; rel=preload; as=style";
+const FONT: &str = "</a.woff2>; rel=preload; as=font; crossorigin";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_browser_gets_the_shared_files_of_a_page_while_the_origin_works() {
+    let (origin, cluster) = after_two_visitors(|site| site.early_hints = Some(true)).await;
+    let browser = Browser::at(&cluster.edges[0], 3).await;
+    let (release, released) = watch::channel(false);
+    origin.route("/a", file("/a", "private", "private").held(released));
+    let request = Browser::request("/a", &[("sec-fetch-dest", "document")]);
+    let on_link = |link| {
+        assert_eq!(
+            link,
+            format!("{STYLE}, </a.js>; rel=preload; as=script, {FONT}")
+        );
+        release.send_replace(true);
+    };
+    assert_eq!(
+        browser.0.send(request, on_link).await.unwrap().body(),
+        "private"
+    );
+
+    assert_eq!(
+        browser.open("/c", &[]).await,
+        [format!("{STYLE}, {FONT}")],
+        "a new page gets the common files"
+    );
+    let other = browser.0.send(Browser::request("/a", &[]), |link| {
+        panic!("not a navigation: {link}")
+    });
+    other.await.unwrap();
+
+    let (control, purge) = (
+        cluster.control.as_ref().unwrap(),
+        json!({ "site": "site", "all": true }),
+    );
+    let purged = control
+        .send(Method::POST, "/v1/purges", &[], &purge)
+        .await
+        .unwrap();
+    assert_eq!(purged.json().unwrap()["complete"], true);
+    assert_eq!(browser.open("/a", &[]).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hints_are_off_by_default() {
+    let (_origin, cluster) = after_two_visitors(|_| ()).await;
+    let browser = Browser::at(&cluster.edges[0], 3).await;
+    assert_eq!(browser.open("/a", &[]).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hints_follow_the_access_rules() {
+    let (_origin, cluster) = after_two_visitors(|site| {
+        site.early_hints = Some(true);
+        let rules = json!([
+            { "action": "deny", "addresses": ["127.0.1.3/32"] },
+            { "action": "deny", "addresses": ["127.0.1.4/32"], "paths": ["/a.js"] },
+        ]);
+        site.access = serde_json::from_value(rules).unwrap();
+    })
+    .await;
+    for (number, expected) in [(3, vec![]), (4, vec![format!("{STYLE}, {FONT}")])] {
+        let browser = Browser::at(&cluster.edges[0], number).await;
+        assert_eq!(browser.open("/a", &[]).await, expected);
+    }
+}

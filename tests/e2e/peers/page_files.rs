@@ -1,0 +1,245 @@
+//! A page's files follow the page from Virginia, beside the origin, to Singapore.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::ensure;
+use harness::{
+    doubles::origin::{MockResponse, Origin},
+    nodes::{
+        cluster::{Cluster, Node},
+        process::Binaries,
+        process::eventually,
+    },
+};
+use http::Method;
+use serde_json::json;
+
+use super::routes::{SINGAPORE, VIRGINIA, wait_for_routes, world, world_with};
+use crate::http::early_hints::{Browser, file};
+
+const SHARED: &str = "max-age=600";
+/// The files of `/page`, each with the file that loads it. A script loads the last, so only a visitor reveals it.
+const FILES: [(&str, &str); 4] = [
+    ("/site.css", "/page"),
+    ("/theme.css", "/site.css"),
+    ("/a.woff2", "/theme.css"),
+    ("/late.js", "/page"),
+];
+
+fn publish(origin: &Origin, page_cache_control: &str) {
+    origin.route(
+        "/page",
+        file(
+            "/page",
+            "<link rel=stylesheet href=site.css>",
+            page_cache_control,
+        ),
+    );
+    for (path, body) in [
+        ("/site.css", "@import 'theme.css';"),
+        ("/theme.css", "@font-face{src:url(a.woff2)}"),
+        ("/a.woff2", "font"),
+        ("/late.js", "script"),
+    ] {
+        origin.route(path, file(path, body, SHARED));
+    }
+}
+
+async fn view(edge: &Node, number: u8) {
+    let browser = Browser::at(edge, number).await;
+    browser.open("/page", &[]).await;
+    for (path, referer) in FILES {
+        assert_eq!(browser.load(path, referer, &[]).await.status(), 200);
+    }
+}
+
+/// Opens `/page` in Singapore, and waits until Virginia has sent all that it is going to.
+async fn open_in_singapore(cluster: &Cluster, headers: &[(&str, &str)]) -> Browser {
+    let (edge, browser) = (
+        &cluster.edges[SINGAPORE],
+        Browser::at(&cluster.edges[SINGAPORE], 9).await,
+    );
+    browser.open("/page", headers).await;
+    let has_ended = async || {
+        ensure!(
+            edge.metric("edge_peer_requests_total", &["result=\"page_files\""])
+                .await?
+                == 1.0
+        );
+        Ok(())
+    };
+    eventually("the files have arrived", has_ended)
+        .await
+        .unwrap();
+    browser
+}
+
+/// Returns the files that are in the cache of Singapore.
+async fn cached(browser: &Browser) -> Vec<&'static str> {
+    let mut cached = Vec::new();
+    for (path, referer) in FILES {
+        let response = browser
+            .load(path, referer, &[("cache-control", "only-if-cached")])
+            .await;
+        cached.extend(response.status().is_success().then_some(path));
+    }
+    cached
+}
+
+fn origin_requests(origin: &Origin) -> [usize; 4] {
+    FILES.map(|(path, _)| origin.received(path).len())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_that_a_visitor_needed_follow_a_shared_or_private_page() {
+    for cache_control in [SHARED, "private"] {
+        let (origin, cluster) = world().await;
+        publish(&origin, cache_control);
+        view(&cluster.edges[VIRGINIA], 1).await;
+        let browser = open_in_singapore(&cluster, &[]).await;
+        assert_eq!(cached(&browser).await, FILES.map(|(path, _)| path));
+        assert_eq!(
+            browser.load("/a.woff2", "/theme.css", &[]).await.body(),
+            "font"
+        );
+        assert_eq!(origin_requests(&origin), [1; 4]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purged_file_is_neither_sent_nor_fetched_and_one_that_the_edge_has_is_not_sent() {
+    let (origin, cluster) = world().await;
+    publish(&origin, SHARED);
+    view(&cluster.edges[VIRGINIA], 1).await;
+    Browser::at(&cluster.edges[SINGAPORE], 2)
+        .await
+        .load("/site.css", "/other", &[])
+        .await;
+    let (control, purge) = (
+        cluster.control.as_ref().unwrap(),
+        json!({ "site": "site", "urls": ["/late.js"] }),
+    );
+    let purged = control
+        .send(Method::POST, "/v1/purges", &[], &purge)
+        .await
+        .unwrap();
+    assert_eq!(purged.json().unwrap()["complete"], true);
+    let browser = open_in_singapore(&cluster, &[]).await;
+    assert_eq!(
+        cached(&browser).await,
+        ["/site.css", "/theme.css", "/a.woff2"]
+    );
+    assert_eq!(origin_requests(&origin), [1; 4]);
+    let sent = cluster.edges[VIRGINIA].metric("edge_page_file_bytes_total", &["result=\"sent\""]);
+    assert_eq!(
+        sent.await.unwrap(),
+        "@font-face{src:url(a.woff2)}font".len() as f64
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_links_of_an_unknown_page_are_fetched_only_if_it_is_shared_and_for_a_guest() {
+    for (cache_control, headers, count) in [
+        (SHARED, &[][..], 3),
+        ("private", &[], 0),
+        (SHARED, &[("cookie", "id=1")], 0),
+    ] {
+        let (origin, cluster) = world().await;
+        publish(&origin, cache_control);
+        let browser = open_in_singapore(&cluster, headers).await;
+        assert_eq!(cached(&browser).await, FILES.map(|(path, _)| path)[..count]);
+        assert_eq!(
+            origin.requests() as usize - origin.received("/probe").len(),
+            1 + count
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_sent_or_fetched_without_a_budget() {
+    let (origin, cluster) = world_with(|plan| plan.edge_setting("cluster", "offers", "0B")).await;
+    publish(&origin, SHARED);
+    let browser = open_in_singapore(&cluster, &[]).await;
+    assert_eq!(
+        (cached(&browser).await, origin_requests(&origin)),
+        (vec![], [0; 4])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_time_links_and_private_files_work_as_they_do_without_an_edge() {
+    let (origin, cluster) = world().await;
+    let html = "<img src=/once.png><img src=/always-checked.png><img src=/avatar.png><img src=/logout><img src=/a.png?token=1>";
+    origin.route("/page", file("/page", html, SHARED));
+    for (path, cache_control) in [
+        ("/once.png", "no-store"),
+        ("/always-checked.png", "no-cache"),
+    ] {
+        let is_used = AtomicBool::new(false);
+        origin.route_by(path, move |_| match is_used.swap(true, Ordering::Relaxed) {
+            false => file(path, "secret", cache_control).into(),
+            true => MockResponse::status(410)
+                .header("cache-control", "no-store")
+                .into(),
+        });
+    }
+    origin.route_by("/avatar.png", |request| {
+        file(
+            "/avatar.png",
+            request.header("cookie").unwrap_or("guest"),
+            "private",
+        )
+        .into()
+    });
+    let browser = open_in_singapore(&cluster, &[]).await;
+    assert_eq!(
+        origin.received("/once.png").len(),
+        1,
+        "it was fetched ahead"
+    );
+    for path in ["/once.png", "/always-checked.png"] {
+        assert_eq!(
+            browser.load(path, "/page", &[]).await.body(),
+            "secret",
+            "{path}"
+        );
+        assert_eq!(origin.received(path).len(), 1);
+        assert_eq!(browser.load(path, "/page", &[]).await.status(), 410);
+    }
+    assert_eq!(
+        browser
+            .load("/avatar.png", "/page", &[("cookie", "me")])
+            .await
+            .body(),
+        "me"
+    );
+    Browser::at(&cluster.edges[SINGAPORE], 3)
+        .await
+        .load("/avatar.png", "/page", &[])
+        .await;
+    assert_eq!(
+        origin.received("/avatar.png").len(),
+        3,
+        "another visitor has a request of its own"
+    );
+    assert!(origin.received("/logout").is_empty() && origin.received("/a.png").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+async fn a_last_hop_of_the_latest_release_serves_the_files_one_by_one() {
+    let (origin, mut cluster) = world().await;
+    let virginia = &mut cluster.edges[VIRGINIA];
+    virginia.terminate().await.unwrap();
+    virginia.run_with(&Binaries::latest());
+    virginia.start().await.unwrap();
+    cluster.settled().await.unwrap();
+    wait_for_routes(&cluster).await;
+    publish(&origin, SHARED);
+    for (number, edge) in [(1, VIRGINIA), (2, SINGAPORE)] {
+        view(&cluster.edges[edge], number).await;
+    }
+    assert_eq!(origin_requests(&origin), [1; 4]);
+    let log = cluster.edges[SINGAPORE].log();
+    assert_eq!(log.matching("peer ejected"), [""; 0]);
+}
