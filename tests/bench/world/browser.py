@@ -4,7 +4,7 @@ The page has 24 images of 200 kB. While they load, it needs two urgent files of 
 sheet needs a font.
 """
 import base64, hashlib, json, os, random, re, signal, statistics, subprocess, tempfile, time
-from cluster import SITE, nginx
+from cluster import SITE, make_certificate, nginx
 from network import Host, World
 
 # The port of each server, and whether it is visited over HTTP/3.
@@ -32,8 +32,7 @@ def bitmap(rng, side=258):
 
 def start_servers(world, server, programs):
     work, www, rng = world.work, world.work / "www", random.Random(1)
-    subprocess.run(f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN={SITE} -addext subjectAltName=DNS:{SITE}"
-                   f" -keyout {work}/key.pem -out {work}/cert.pem", shell=True, check=True, capture_output=True)
+    make_certificate(work, SITE)
     www.mkdir()
     (www / "index.html").write_text(PAGE)
     for name, data in [("urgent.bin", rng.randbytes(30_000)), *((f"{i}.bmp", bitmap(rng)) for i in range(24))]:
@@ -52,13 +51,14 @@ https = "{server.ip}:{port}"\nhttp3 = {http3}\n[[certificate]]\ncert = "{work}/c
     time.sleep(3)
 
 
-def visit(world, visitor, server, port, http3):
+def visit(world, visitor, server, host, url, http3_port=None):
+    """Opens `url` with a new profile, and returns the result that the page logs. `server` has the address of `host`."""
     key = subprocess.check_output(["openssl", "pkey", "-in", world.work / "key.pem", "-pubout", "-outform", "der"])
     flags = ["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync",
              "--no-proxy-server", "--enable-logging=stderr", "--remote-debugging-port=0", f"--user-data-dir={tempfile.mkdtemp(dir=world.work)}",
-             f"--host-resolver-rules=MAP {SITE} {server.ip}, MAP * ~NOTFOUND", f"--origin-to-force-quic-on={SITE}:{port}" if http3 else "--disable-quic",
+             f"--host-resolver-rules=MAP {host} {server.ip}, MAP * ~NOTFOUND", f"--origin-to-force-quic-on={host}:{http3_port}" if http3_port else "--disable-quic",
              "--ignore-certificate-errors-spki-list=" + base64.b64encode(hashlib.sha256(key).digest()).decode()]
-    browser = subprocess.Popen(["ip", "netns", "exec", visitor.ns, "nice", "-n", "-10", "timeout", "90", "chromium", *flags, f"https://{SITE}:{port}/index.html"],
+    browser = subprocess.Popen(["ip", "netns", "exec", visitor.ns, "nice", "-n", "-10", "timeout", "90", "chromium", *flags, url],
                                stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
     try:
         return next((json.loads(base64.b64decode(m[1])) for line in browser.stderr if (m := re.search(r"RESULT ([\w+/=]+)", line))), None)
@@ -80,7 +80,8 @@ def measure(work, programs, servers, scenario, rounds, congestion, report):
             world.run(server, "curl", "-skf", "--noproxy", "*", "--resolve", f"{SITE}:{port}:{server.ip}", *urls, stdout=subprocess.DEVNULL)
         for _ in range(rounds):
             for name in servers:
-                seen[name].append(visit(world, visitor, server, *SERVERS[name]))
+                port, is_http3 = SERVERS[name]
+                seen[name].append(visit(world, visitor, server, SITE, f"https://{SITE}:{port}/index.html", is_http3 and port))
     for name, rows in seen.items():
         good = [r for r in rows if r and r["protocol"] == name[-2:]]
         medians = {k: statistics.median(r[k] for r in good) for k in ("urgent ms", "page ms") if good}

@@ -31,10 +31,14 @@ def nginx(world, host, name, body):
     return world.start(host, f"{name}.log", "nginx", "-c", folder / "nginx.conf")
 
 
+def make_certificate(work, name):
+    subprocess.run(f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN={SITE} -addext 'subjectAltName=DNS:{name}'"
+                   f" -addext basicConstraints=CA:FALSE -keyout {work}/key.pem -out {work}/cert.pem", shell=True, check=True, capture_output=True)
+
+
 def start_origin(world, fleet):
     work, rng = world.work, random.Random(fleet.seed)
-    subprocess.run(f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN={SITE} -addext subjectAltName=DNS:{SITE}"
-                   f" -addext basicConstraints=CA:FALSE -keyout {work}/key.pem -out {work}/cert.pem", shell=True, check=True, capture_output=True)
+    make_certificate(work, SITE)
     (work / "www").mkdir()
     for i in range(OBJECTS):  # a median of 24 kB, as on the web
         (work / "www" / f"{i}.bin").write_bytes(rng.randbytes(min(int(rng.lognormvariate(10.1, 1.3)) + 200, 2_000_000)))
@@ -55,20 +59,21 @@ def start_nginx(world, fleet, name, tiered):
               location = /page.bin {{ proxy_pass https://up; }} }}""")
 
 
-def start_cdn(world, fleet, name, programs, cluster_extra=""):
+def start_cdn(world, fleet, name, programs, cluster_extra="", hosts=SITE, site_extra=""):
     folder = world.work / name
     folder.mkdir()
     (folder / "secret").write_text("0123456789abcdef0123456789abcdef\n")
     (folder / "secret").chmod(0o600)
     cluster = f'[cluster]\nname = "world"\nsecret_file = "{folder}/secret"\n'
     (folder / "control.toml").write_text(f"""[node]\nid = "control"\ndata_dir = "{folder}/control"
-[listen]\nhttp = "{fleet.origin.ip}:7900"\ngossip = "{fleet.origin.ip}:7946"\n{cluster}[[site]]\nname = "www"\nhosts = ["{SITE}"]
-origins = [{{ url = "https://{fleet.origin.ip}", sni = "{SITE}" }}]\nca_file = "{world.work}/cert.pem"\n""")
+[listen]\nhttp = "{fleet.origin.ip}:7900"\ngossip = "{fleet.origin.ip}:7946"\n{cluster}[[site]]\nname = "www"\nhosts = ["{hosts}"]
+origins = [{{ url = "https://{fleet.origin.ip}", sni = "{SITE}" }}]\nhttp = "allow"\nca_file = "{world.work}/cert.pem"\n{site_extra}\n""")
     yield world.start(fleet.origin, f"{name}-control.log", programs / "control-plane", "serve", "--config", folder / "control.toml")
     for e in fleet.edges:
         (folder / f"{e.name}.toml").write_text(f"""[node]\nid = "{e.name}"\nregion = "{e.region}"\nlatitude = {PLACE[e.city][0]}\nlongitude = {PLACE[e.city][1]}
-data_dir = "{folder}/{e.name}"\n[listen]\nhttp = "127.0.0.1:8080"\npeer = "{e.ip}:7947"\ngossip = "{e.ip}:7946"
-{cluster}{cluster_extra}\nseeds = ["{fleet.origin.ip}:7946"]\ncontrol_plane = ["http://{fleet.origin.ip}:7900"]\n""")
+data_dir = "{folder}/{e.name}"\n[listen]\nhttp = "127.0.0.1:8080"\nhttps = "{e.ip}:443"\npeer = "{e.ip}:7947"\ngossip = "{e.ip}:7946"
+{cluster}{cluster_extra}\nseeds = ["{fleet.origin.ip}:7946"]\ncontrol_plane = ["http://{fleet.origin.ip}:7900"]
+[[certificate]]\ncert = "{world.work}/cert.pem"\nkey = "{world.work}/key.pem"\n""")
         yield world.start(e, f"{name}-{e.name}.log", programs / "edge-node", "--config", folder / f"{e.name}.toml")
     time.sleep(15)  # the nodes find and measure each other
 

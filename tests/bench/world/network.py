@@ -89,10 +89,10 @@ class World:
 class Client:
     """A plain HTTP/1.1 client with keep-alive, from a host to a port of the same host."""
 
-    def __init__(self, world, host, port, site):
-        self.world, self.host, self.port, self.site, self.idle = world, host, port, site, []
+    def __init__(self, world, host, port, site, address="127.0.0.1"):
+        self.world, self.host, self.port, self.site, self.address, self.idle = world, host, port, site, address, []
 
-    async def get(self, path):
+    async def get(self, path, headers=""):
         """Returns the seconds to the headers and to the last byte, the status, the body length and the headers."""
         began = time.monotonic()
         while self.idle and began - self.idle[-1][2] > 4:
@@ -101,9 +101,9 @@ class Client:
             reader, writer, _ = self.idle.pop()
         else:
             with self.world.at(self.host):
-                sock = socket.create_connection(("127.0.0.1", self.port))
+                sock = socket.create_connection(("127.0.0.1", self.port), source_address=(self.address, 0))
             reader, writer = await asyncio.open_connection(sock=sock, limit=1 << 20)
-        writer.write(f"GET {path} HTTP/1.1\r\nHost: {self.site}\r\n\r\n".encode())
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: {self.site}\r\n{headers}\r\n".encode())
         head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
         first = time.monotonic() - began
         left = length = int(head.split("content-length:")[1].split()[0])
