@@ -1,6 +1,7 @@
 //! The body of a visitor's request, independent of the HTTP version.
 
 mod hyper_body;
+pub(crate) mod interim_frames;
 
 use std::{
     pin::Pin,
@@ -16,8 +17,7 @@ use http_body_util::{BodyExt as _, BodyStream, StreamBody, combinators::UnsyncBo
 use hyper::body::Incoming;
 use tokio::time::timeout;
 
-use self::hyper_body::HyperBody;
-use crate::connection::interim_frames::FrameSender;
+use self::{hyper_body::HyperBody, interim_frames::FrameSender};
 
 /// How long to wait for the first frame of a body that may be empty. A streaming client may send none before it has the
 /// response headers.

@@ -2,7 +2,6 @@
 
 pub mod country;
 pub mod framing;
-pub(crate) mod interim_frames;
 pub mod interim_responses;
 pub(crate) mod observer;
 pub(crate) mod priority;
@@ -30,12 +29,14 @@ use upstream::http_client::login::Login;
 
 use self::{
     framing::Flaw,
-    interim_frames::{FrameQueue, InterimGuard},
     interim_responses::{Channel, InterimQueue, InterimSender},
     priority::scheduler::Scheduler,
     responses::{ResponseCounts, ResponseGuard},
 };
-use super::body::{RequestBody, expects_continue};
+use super::body::{
+    RequestBody, expects_continue,
+    interim_frames::{FrameQueue, InterimGuard},
+};
 use crate::{
     connection::{country::LastCountry, protocol::ProtocolVersions},
     floods::Flood,

@@ -7,7 +7,6 @@ use std::{io::Read as _, time::Duration};
 
 use cache::{Cache, coding::encoder::decoder, entry::Entry};
 use cluster::site::compression::Coding;
-use cssparser::{ParseError, Parser, Token as CssToken};
 use futures_util::StreamExt as _;
 use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
 use http::{Uri, header};
@@ -171,7 +170,7 @@ fn link_of(tag: &StartTag<()>) -> Option<Link> {
 }
 
 fn css_links(css: &str) -> Vec<Link> {
-    let mut references = css_references(&mut Parser::new(css), true);
+    let mut references = css_references(css);
     references.dedup();
     let link = |reference: String| {
         kind_of(&reference).map(|kind| (reference, kind, kind == FileKind::Font))
@@ -186,21 +185,25 @@ fn css_links(css: &str) -> Vec<Link> {
 }
 
 /// Returns the URLs in imports and top-level rules. Rules within `@media` and the like may not apply.
-fn css_references(parser: &mut Parser<'_>, is_top_level: bool) -> Vec<String> {
-    let mut found = Vec::new();
-    while let Ok(token) = parser.next().cloned() {
-        let urls: Result<_, ParseError<()>> = match token {
-            CssToken::UnquotedUrl(url) => Ok(vec![url.to_string()]),
-            CssToken::QuotedString(url) if is_top_level => Ok(vec![url.to_string()]),
-            CssToken::Function(name) if name.eq_ignore_ascii_case("url") => {
-                parser.parse_nested_block(|url| Ok(vec![url.expect_string()?.to_string()]))
+fn css_references(css: &str) -> Vec<String> {
+    let (mut found, mut depth, mut rest) = (Vec::new(), 0_usize, css);
+    while let Some(at) = rest.find(['/', '"', '\'', '(', '{', '}', '\\']) {
+        let (before, (mark, after)) = (&rest[..at], rest[at..].split_at(1));
+        let (end, is_url) = match mark {
+            "/" if after.starts_with('*') => ("*/", false),
+            "(" if before.ends_with("url") => (")", depth <= 1),
+            "\"" | "'" => (mark, before.trim_end().ends_with("@import")),
+            "\\" => (after.get(..1).unwrap_or_default(), false),
+            _ => {
+                depth = (depth + usize::from(mark == "{")).saturating_sub((mark == "}").into());
+                ("", false)
             }
-            CssToken::CurlyBracketBlock if is_top_level => {
-                parser.parse_nested_block(|rule| Ok(css_references(rule, false)))
-            }
-            _ => continue,
         };
-        found.extend(urls.unwrap_or_default());
+        let Some((text, behind)) = after.split_once(end) else {
+            break;
+        };
+        found.extend(is_url.then(|| text.trim().trim_matches(['"', '\'']).to_owned()));
+        rest = behind;
     }
     found
 }

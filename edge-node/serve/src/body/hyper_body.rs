@@ -9,8 +9,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::LINGER;
-use crate::connection::interim_frames::FrameSender;
+use super::{LINGER, interim_frames::FrameSender};
 
 pub(super) struct HyperBody {
     /// The body; `None` only during drop.

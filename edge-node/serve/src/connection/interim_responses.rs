@@ -10,7 +10,7 @@
 //! - has no byte of the final response before the service has returned it; and the service returns it after
 //!   [`InterimSender::end`], when the queue is empty.
 //!
-//! HTTP/2 has [its own queue](super::interim_frames), and HTTP/3 a channel. HTTP/1.0 has no interim responses (§15.2).
+//! HTTP/2 has [its own queue](crate::body::interim_frames), and HTTP/3 a channel. HTTP/1.0 has no interim responses (§15.2).
 
 use std::{
     future::poll_fn,
@@ -26,7 +26,7 @@ use http::{HeaderMap, Response, StatusCode};
 use runtime::sync::locked;
 use tokio::sync::mpsc;
 
-use super::interim_frames::FrameSender;
+use crate::body::interim_frames::FrameSender;
 
 /// Maximum bytes of interim responses queued for a client that is not reading: several times what a page of early hints
 /// needs. A response that does not fit is dropped, because interim responses are only advisory.

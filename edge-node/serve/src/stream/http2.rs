@@ -11,7 +11,7 @@ use http::Version;
 use tokio::time::Instant;
 
 use super::{ConnectionStream, frame_batch::FrameBatch, frames::FrameTracker};
-use crate::connection::interim_frames;
+use crate::body::interim_frames;
 
 impl ConnectionStream {
     /// Switches the stream to HTTP/2.

@@ -8,10 +8,12 @@
 
 use std::time::Duration;
 
-use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES, wire};
+use cluster::{membership::node::NodeId, wire};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use serde::{Deserialize, Serialize};
 
+pub use super::protocol::page_file::{
+    FILE_BYTES_MAX, FILE_RESPONSE_BYTES_MAX, FILES_MAX, FileKind, PageFile,
+};
 use super::{
     Shields,
     protocol::{self, AUTHORS_HEADER, Frame, ShieldRequest, ShieldResponse},
@@ -19,74 +21,10 @@ use super::{
 };
 use crate::peers::{BodyReader, PeerError, Peers};
 
-/// Maximum number of files of one page, and the maximum size of each.
-pub const FILES_MAX: usize = 64;
-/// See [`FILES_MAX`].
-pub const FILE_BYTES_MAX: u64 = PIECE_BYTES as u64;
-/// Maximum size of the frames for one file.
-pub const FILE_RESPONSE_BYTES_MAX: usize = PIECE_BYTES + (64 << 10);
 /// A nearer node is not asked for a page's files, because a round trip to it costs little.
 const DISTANT_MS: f64 = 10.0;
 /// Request: fingerprints in hexadecimal, separated by commas.
 const HAS_HEADER: &str = "cdn-has";
-
-/// What a page uses a file for, the most urgent first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum FileKind {
-    /// A style sheet.
-    Style,
-    /// A script.
-    Script,
-    /// A font.
-    Font,
-    /// Data that a script loads.
-    Data,
-    /// An image.
-    Image,
-}
-
-impl FileKind {
-    /// All kinds.
-    pub const ALL: [Self; 5] = [
-        Self::Style,
-        Self::Script,
-        Self::Font,
-        Self::Data,
-        Self::Image,
-    ];
-
-    /// Returns the value of `Sec-Fetch-Dest`, which is also that of `as` in a `preload` link.
-    pub fn destination(self) -> &'static str {
-        match self {
-            Self::Style => "style",
-            Self::Script => "script",
-            Self::Font => "font",
-            Self::Data => "empty",
-            Self::Image => "image",
-        }
-    }
-}
-
-/// A file on the same host as the page that needs it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PageFile {
-    /// Path and query.
-    pub target: String,
-    /// What the page uses it for.
-    pub kind: FileKind,
-    /// Whether browsers request it with CORS, as they do for fonts and modules.
-    pub is_cors: bool,
-    /// The request's `Accept`, if the response varies by it.
-    pub accept: Option<String>,
-}
-
-impl PageFile {
-    /// Returns a short hash of the target. A collision only means that a file is not sent ahead.
-    pub fn fingerprint(&self) -> u32 {
-        let [a, b, c, ..] = *blake3::hash(self.target.as_bytes()).as_bytes();
-        u32::from_le_bytes([a, b, c, 0])
-    }
-}
 
 /// Returns the fingerprints of the files that a requester has.
 pub fn parse_fingerprints(headers: &HeaderMap) -> Vec<u32> {

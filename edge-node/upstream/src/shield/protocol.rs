@@ -30,6 +30,7 @@
 //! send. Until then, [`Frame::Wait`] distinguishes a shield that is waiting from one that is down.
 
 mod frame;
+pub(super) mod page_file;
 mod private;
 mod request;
 

@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     invalid_response,
+    page_file::{FILE_RESPONSE_BYTES_MAX, PageFile},
     private::{ResponseHead, WireHeaders},
 };
 use crate::{
     origin::OriginError,
     peers::{BodyReader, PeerError},
-    shield::page_files::{FILE_RESPONSE_BYTES_MAX, PageFile},
 };
 
 /// Size of the body blocks that are verified and forwarded: less than a piece, so that the first byte does not wait for
