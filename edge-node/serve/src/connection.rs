@@ -432,6 +432,7 @@ impl Connection {
     /// Ends a poll of the connection's task, which `waker` wakes. Unless a write is blocked, h2 has written all it can,
     /// so further responses may send.
     pub(super) fn end_turn(&self, waker: &Waker) {
+        self.interim_frames.end_turn();
         if let Some(scheduler) = self.scheduler.get()
             && !self.is_write_blocked.load(Ordering::Relaxed)
         {

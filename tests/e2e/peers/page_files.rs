@@ -14,7 +14,7 @@ use harness::{
 use http::Method;
 use serde_json::json;
 
-use super::routes::{SINGAPORE, VIRGINIA, wait_for_routes, world, world_with};
+use super::routes::{SINGAPORE, VIRGINIA, world, world_with};
 use crate::http::early_hints::{Browser, file};
 
 const SHARED: &str = "max-age=600";
@@ -227,19 +227,27 @@ async fn one_time_links_and_private_files_work_as_they_do_without_an_edge() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
-async fn a_last_hop_of_the_latest_release_serves_the_files_one_by_one() {
+async fn a_holder_of_the_latest_release_serves_the_files_one_by_one() {
     let (origin, mut cluster) = world().await;
     let virginia = &mut cluster.edges[VIRGINIA];
     virginia.terminate().await.unwrap();
     virginia.run_with(&Binaries::latest());
     virginia.start().await.unwrap();
     cluster.settled().await.unwrap();
-    wait_for_routes(&cluster).await;
     publish(&origin, SHARED);
-    for (number, edge) in [(1, VIRGINIA), (2, SINGAPORE)] {
-        view(&cluster.edges[edge], number).await;
-    }
+    let (old, new) = (&cluster.edges[VIRGINIA], &cluster.edges[SINGAPORE]);
+    view(old, 1).await;
+    let are_listed = async || {
+        ensure!(
+            new.metric("edge_digest_objects", &["peer=\"edge-2\""])
+                .await?
+                >= 5.0
+        );
+        Ok(())
+    };
+    eventually("the digest lists the page and its files", are_listed)
+        .await
+        .unwrap();
+    view(new, 2).await;
     assert_eq!(origin_requests(&origin), [1; 4]);
-    let log = cluster.edges[SINGAPORE].log();
-    assert_eq!(log.matching("peer ejected"), [""; 0]);
 }

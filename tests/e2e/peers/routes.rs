@@ -44,11 +44,6 @@ pub(super) async fn world_with(change: fn(Plan) -> Plan) -> (Origin, Cluster) {
         .links(links)
         .site(|site| (site.shield, site.server_timing) = (None, true));
     let cluster = settled(change(plan)).await;
-    wait_for_routes(&cluster).await;
-    (origin, cluster)
-}
-
-pub(super) async fn wait_for_routes(cluster: &Cluster) {
     for edge in [FRANKFURT, SINGAPORE].map(|at| &cluster.edges[at]) {
         eventually("the link is warm", async || {
             ensure!(source(&post(edge, "/probe").await) == "home:edge-2");
@@ -57,6 +52,7 @@ pub(super) async fn wait_for_routes(cluster: &Cluster) {
         .await
         .unwrap();
     }
+    (origin, cluster)
 }
 
 async fn post(edge: &Node, path: &str) -> Response {

@@ -106,14 +106,19 @@ impl FrameQueue {
                 blocks.take_while(|block| request.stream.is_some_and(|id| write(id, block)));
             let count = written.count();
             request.blocks.drain(..count);
-            request.was_matched = true;
-            if request.is_done()
-                && let Some(ending) = request.ending.take()
-            {
-                ending.wake();
-            }
+            request.wake_if_done();
         }
         state.connection.get_or_insert_with(|| connection.clone());
+    }
+
+    /// Ends a turn of the connection's task. A request whose stream is still unknown stops waiting for it.
+    pub(crate) fn end_turn(&self) {
+        if self.is_used.load(Ordering::Acquire) {
+            for request in &mut locked(&self.state).requests {
+                request.was_matched = true;
+                request.wake_if_done();
+            }
+        }
     }
 }
 
@@ -121,6 +126,14 @@ impl PendingRequest {
     /// Checks whether all blocks are written that can be.
     fn is_done(&self) -> bool {
         self.blocks.is_empty() || self.was_matched && self.stream.is_none()
+    }
+
+    fn wake_if_done(&mut self) {
+        if self.is_done()
+            && let Some(ending) = self.ending.take()
+        {
+            ending.wake();
+        }
     }
 }
 
