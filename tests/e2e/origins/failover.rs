@@ -99,9 +99,16 @@ async fn objects_are_distributed_by_weight_and_fail_over_when_an_origin_is_gone(
     drop(a);
     let bodies = fetched(edge, 300..OBJECTS).await;
     assert_eq!(count(&bodies, "backup"), 100);
-    let reported = explained(edge, "/o/300").await;
-    assert_eq!(reported[0]["url"], last.url(), "{reported}");
-    assert_eq!(reported[1]["standing"], "unreachable", "{reported}");
+    // An origin counts as unreachable only for a few seconds after a request has tried it.
+    eventually("the backup is reported first", async || {
+        edge.get("/health").await?;
+        let reported = explained(edge, "/o/300").await;
+        ensure!(reported[0]["url"] == last.url(), "{reported}");
+        ensure!(reported[1]["standing"] == "unreachable", "{reported}");
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
 /// If an origin responds with a status that the site lists as a failure, the next origin is tried, provided that
