@@ -15,6 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum number of encrypted bytes waiting for the socket. They stay in the CPU cache until the kernel copies them.
 const UNSENT_BYTES_MAX: usize = 128 << 10;
+/// A client cannot read a record before it has all of it. While the congestion window is small, a full record would
+/// often wait for the next round trip, so the first bytes of a connection go in small ones.
+const SMALL_RECORD_BYTES: usize = 4 << 10;
+const SMALL_RECORDS_MAX: u32 = 64;
 
 /// A TLS connection as a stream of plaintext.
 pub struct TlsStream {
@@ -22,6 +26,8 @@ pub struct TlsStream {
     tls: ServerConnection,
     /// Whether encrypted bytes are waiting for the socket.
     is_full: bool,
+    /// How many small records were sent.
+    small_records: u32,
     /// Whether `close_notify` was sent.
     is_closed: bool,
 }
@@ -42,6 +48,7 @@ impl TlsStream {
             stream,
             tls,
             is_full: false,
+            small_records: 0,
             is_closed: false,
         }
     }
@@ -91,6 +98,27 @@ impl TlsStream {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
         }
         Poll::Ready(Ok(count))
+    }
+
+    /// Encrypts as much of `slices` as fits into the buffer, and returns its length.
+    fn encrypt(&mut self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        let is_small = slices.iter().all(|slice| slice.len() <= SMALL_RECORD_BYTES);
+        if is_small || self.small_records >= SMALL_RECORDS_MAX {
+            return self.tls.writer().write_vectored(slices);
+        }
+        let mut taken = 0;
+        for record in slices
+            .iter()
+            .flat_map(|slice| slice.chunks(SMALL_RECORD_BYTES))
+        {
+            let count = self.tls.writer().write(record)?;
+            self.small_records += 1;
+            taken += count;
+            if count < record.len() {
+                break;
+            }
+        }
+        Ok(taken)
     }
 
     /// Writes all encrypted bytes.
@@ -163,7 +191,7 @@ impl AsyncWrite for TlsStream {
         if self.is_full {
             ready!(self.poll_send(context))?;
         }
-        let taken = self.tls.writer().write_vectored(slices)?;
+        let taken = self.encrypt(slices)?;
         if let Poll::Ready(sent) = self.poll_send(context) {
             sent?;
         }

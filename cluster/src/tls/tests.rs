@@ -223,6 +223,26 @@ proptest! {
 }
 
 #[tokio::test]
+async fn a_client_can_read_the_start_of_a_response_before_a_full_record_has_arrived() {
+    const SENT_BYTES: usize = 5 << 10;
+    let (identities, (near, far)) = (TestIdentities::new(), duplex(SENT_BYTES));
+    let (acceptor, client) = (
+        acceptor(&identities, b"0123456789abcdef"),
+        client(&identities, &TLS13),
+    );
+    let accepting = acceptor.accept(Box::new(far), BytesMut::new(), None);
+    let (Ok(mut server), Ok(mut client)) =
+        tokio::join!(accepting, connect(&client, "a.test", near))
+    else {
+        panic!("no handshake");
+    };
+    // Without a flush, the server sends only what the wire accepts at once.
+    server.write_all(&[7; 32 << 10]).await.unwrap();
+    drop(server);
+    assert_eq!(client.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
 async fn sni_selects_the_certificate_and_unknown_names_get_an_alert() {
     let identities = TestIdentities::new();
     let (acceptor, client) = (
