@@ -6,13 +6,14 @@
 use std::{
     io,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
+use rustix::net::SendFlags;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
     net::TcpStream,
     time::Instant,
 };
@@ -24,6 +25,8 @@ const QUEUE_BYTES_MIN: usize = 16 << 10;
 /// Maximum size of a send queue. A smaller one wakes the sender more often: with 512 KiB, a 1 MiB body costs a third
 /// more CPU time at 10 Gbit/s. Only `tcp_wmem` limits the bytes in flight, and with them the throughput over distance.
 pub(super) const QUEUE_BYTES_MAX: usize = 2 << 20;
+/// The kernel checks a queue's limit only when it has filled a buffer of this size. A smaller queue needs short buffers.
+const KERNEL_BUFFER_BYTES: usize = 64 << 10;
 /// The send rate is measured over this many times the queue size.
 const QUEUES_PER_SAMPLE: usize = 4;
 
@@ -86,6 +89,8 @@ fn use_bbr(_: &SockRef<'_>) -> bool {
 pub(super) struct RemoteStream {
     stream: TcpStream,
     queue: QueueSize,
+    /// The bytes that still fit into the current short buffer.
+    buffer_room: usize,
 }
 
 impl RemoteStream {
@@ -93,8 +98,11 @@ impl RemoteStream {
     /// works without the tuning, so errors are ignored.
     pub(super) fn new(stream: TcpStream) -> Self {
         use_bbr(&SockRef::from(&stream));
-        let queue = QueueSize::default();
-        let remote = Self { stream, queue };
+        let remote = Self {
+            queue: QueueSize::default(),
+            buffer_room: short_buffer_bytes(&SockRef::from(&stream)),
+            stream,
+        };
         remote.limit_queue();
         remote
     }
@@ -104,16 +112,42 @@ impl RemoteStream {
         let _ = SockRef::from(&self.stream).set_tcp_notsent_lowat(self.queue.bytes() as u32);
     }
 
-    fn record(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Ok(bytes)) = written {
-            let before = self.queue.bytes();
-            self.queue.record(bytes, Instant::now);
-            if self.queue.bytes() != before {
-                self.limit_queue();
+    /// Writes up to the end of the current short buffer, and then closes it.
+    fn poll_write_short(
+        &mut self,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut room = self.buffer_room;
+        let fitting = Vec::from_iter(slices.iter().map_while(|slice| {
+            let part = slice.get(..slice.len().min(room)).filter(|_| room > 0)?;
+            room -= part.len();
+            Some(io::IoSlice::new(part))
+        }));
+        let mut flags = SendFlags::NOSIGNAL;
+        flags.set(SendFlags::EOR, room == 0);
+        let socket = SockRef::from(&self.stream);
+        let send = || socket.send_vectored_with_flags(&fitting, flags.bits().cast_signed());
+        let bytes = loop {
+            ready!(self.stream.poll_write_ready(context))?;
+            match self.stream.try_io(Interest::WRITABLE, send) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                written => break written?,
             }
+        };
+        self.buffer_room -= bytes;
+        if self.buffer_room == 0 {
+            self.buffer_room = short_buffer_bytes(&socket);
         }
-        written
+        Poll::Ready(Ok(bytes))
     }
+}
+
+/// Returns the size of a short buffer. It holds whole packets, because BBR takes each packet for a full one, and would
+/// send too fast.
+fn short_buffer_bytes(socket: &SockRef<'_>) -> usize {
+    let packet = socket.tcp_mss().map_or(1, |bytes| bytes.max(1) as usize);
+    QUEUE_BYTES_MIN.next_multiple_of(packet)
 }
 
 impl AsyncRead for RemoteStream {
@@ -128,12 +162,11 @@ impl AsyncRead for RemoteStream {
 
 impl AsyncWrite for RemoteStream {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.record(written)
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -141,8 +174,16 @@ impl AsyncWrite for RemoteStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.record(written)
+        let before = self.queue.bytes();
+        let bytes = ready!(match before < KERNEL_BUFFER_BYTES {
+            true => self.poll_write_short(context, slices),
+            false => Pin::new(&mut self.stream).poll_write_vectored(context, slices),
+        })?;
+        self.queue.record(bytes, Instant::now);
+        if self.queue.bytes() != before {
+            self.limit_queue();
+        }
+        Poll::Ready(Ok(bytes))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -191,5 +232,35 @@ mod tests {
         let algorithm = socket.tcp_congestion().unwrap();
         assert_eq!(algorithm.starts_with(b"bbr"), allows_bbr());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), 32 << 10);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn the_kernel_queues_at_most_one_short_buffer_beyond_the_limit() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        SockRef::from(&listener).set_tcp_mss(1_400).unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let mut remote = RemoteStream::new(stream.unwrap());
+        let (mut client, _) = listener.accept().await.unwrap();
+        let data = Vec::from_iter((0..=250).cycle().take(1 << 20));
+        let mut written = 0;
+        // The client does not read, so the writes stop when its buffer and the queue are full.
+        let pause = Duration::from_millis(300);
+        while let Ok(count) =
+            tokio::time::timeout(pause, remote.write(&data[written..][..5_000])).await
+        {
+            written += count.unwrap();
+            // Loopback is fast enough to make the queue grow.
+            remote.queue = QueueSize::default();
+        }
+        let queued = written - rustix::io::ioctl_fionread(&client).unwrap() as usize;
+        let limit = remote.queue.bytes() + QUEUE_BYTES_MIN + 1_400;
+        assert!(queued <= limit, "{queued}");
+        drop(remote);
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert!(received == data[..written]);
     }
 }
