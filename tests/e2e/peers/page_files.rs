@@ -156,6 +156,21 @@ async fn the_links_of_an_unknown_page_are_fetched_only_if_it_is_shared_and_for_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_imports_of_an_unknown_pages_modules_are_fetched() {
+    let (origin, cluster) = world().await;
+    for (path, body) in [
+        ("/page", "<script type=module src=app.js></script>"),
+        ("/app.js", "import './late.js'; import('./lazy.js')"),
+        ("/late.js", "script"),
+    ] {
+        origin.route(path, file(path, body, SHARED));
+    }
+    let browser = open_in_singapore(&cluster, &[]).await;
+    assert_eq!(cached(&browser).await, ["/late.js"]);
+    assert!(origin.received("/lazy.js").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_sent_or_fetched_without_a_budget() {
     let (origin, cluster) = world_with(|plan| plan.edge_setting("cluster", "offers", "0B")).await;
     publish(&origin, SHARED);

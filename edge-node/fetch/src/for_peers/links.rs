@@ -1,4 +1,4 @@
-//! Finds the static files that a page or style sheet makes every browser load.
+//! Finds the static files that a page, style sheet or module makes every browser load.
 //!
 //! A link counts only if it has the same host, the extension of a static file, and no query but a version. Anything that
 //! a browser may skip is left out, such as lazy images and alternatives.
@@ -30,7 +30,7 @@ const VERSION_PARAMETERS: [&str; 4] = ["v", "ver", "version", "dpl"];
 /// A reference as it is written, the kind of file, and whether it is requested with CORS.
 type Link = (String, FileKind, bool);
 
-/// Returns the files that `entry` links to, if it is HTML or CSS. `base` and `host` are its URL.
+/// Returns the files that `entry` links to, if it is HTML, CSS or JavaScript. `base` and `host` are its URL.
 pub(super) async fn read(
     entry: &Entry,
     cache: &Cache,
@@ -47,6 +47,7 @@ pub(super) async fn read(
     let parse = match text_of(header::CONTENT_TYPE)?.split(';').next()? {
         "text/html" => html_links,
         "text/css" => css_links,
+        "text/javascript" | "application/javascript" => module_links,
         _ => return None,
     };
     let coding = match text_of(header::CONTENT_ENCODING) {
@@ -208,6 +209,34 @@ fn css_references(css: &str) -> Vec<String> {
     found
 }
 
+/// Returns the imports at the start of a module, where authors and bundlers put them. No other code is parsed.
+fn module_links(mut code: &str) -> Vec<Link> {
+    let mut links = Vec::new();
+    while let Some((reference, rest)) = next_import(code) {
+        // Other references are package names, which only the page's import map can resolve.
+        if reference.starts_with(['.', '/']) {
+            links.push((reference.to_owned(), FileKind::Script, true));
+        }
+        code = rest;
+    }
+    links
+}
+
+/// If the first statement of `code` is a static import, returns its reference and the code after that.
+fn next_import(mut code: &str) -> Option<(&str, &str)> {
+    loop {
+        code = code.trim_start_matches(|c: char| c.is_whitespace() || c == ';');
+        code = match code.get(..2)? {
+            "//" => code.split_once('\n')?.1,
+            "/*" => code.split_once("*/")?.1,
+            _ => break,
+        };
+    }
+    let (names, rest) = code.strip_prefix("import")?.split_once(['"', '\''])?;
+    let is_static = names.trim().is_empty() || names.trim_end().ends_with("from");
+    rest.split_once(['"', '\'']).filter(|_| is_static)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,6 +305,24 @@ mod tests {
             (&"{(".repeat(100_000), ""),
         ] {
             assert_eq!(targets(css_links(css)), expected, "{css:.80}");
+        }
+    }
+
+    #[test]
+    fn a_module_links_to_the_static_imports_at_its_start() {
+        for (code, expected) in [
+            (
+                "/*! licence */ // note\nimport './a.js'\nimport {\n b,\n} from \"../b.mjs\";import*as c from'/c.js';c()",
+                "/docs/a.js /b.mjs /c.js",
+            ),
+            ("import a from 'a.js'; import './b.js'", "/docs/b.js"),
+            ("import('./a.js'); import './b.js'", ""),
+            ("importScripts('./a.js')", ""),
+            ("const text = \"import './a.js'\"", ""),
+            ("import './logout'; import './a.js?token=1'", ""),
+            ("/* import './a.js'", ""),
+        ] {
+            assert_eq!(targets(module_links(code)), expected, "{code}");
         }
     }
 }

@@ -196,7 +196,7 @@ impl PeerService {
                 ShieldResult::Entry(entry, mut delivery)
                     if entry.length().is_none_or(|bytes| bytes <= FILE_BYTES_MAX) =>
                 {
-                    if let (FileKind::Style, Some(depth)) = (kind, depth) {
+                    if let (FileKind::Style | FileKind::Script, Some(depth)) = (kind, depth) {
                         links = self.read_links(&request, &entry, depth + 1).await;
                     }
                     // With these headers, the response is only for the visitor whose request it anticipates.
