@@ -14,7 +14,7 @@ use state::pages::NeededFile;
 use tokio::time::timeout;
 use tracing::debug;
 use upstream::shield::{
-    page_files::{FILES_MAX, FileKind, PageFile, PagePart},
+    page_files::{FILES_MAX, PageFile, PagePart},
     route::{Level, ShieldTarget},
 };
 
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Maximum size of the `Link` header of Early Hints.
-const HINT_BYTES_MAX: usize = 1 << 10;
+const HINT_BYTES_MAX: usize = 2 << 10;
 /// Timeout for all files of a page. Visitors that still wait then fetch the files themselves.
 const FILES_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -210,23 +210,19 @@ impl Fetcher {
     }
 }
 
-/// Returns a `Link` header for the style sheets, scripts and fonts among `files` that two clients have needed.
+/// Returns a `Link` header for those of `files` that may be hinted.
 fn preload_links(
     files: &[NeededFile],
     is_allowed: impl Fn(&PageFile) -> bool,
 ) -> Option<HeaderValue> {
     let mut links = String::new();
-    for NeededFile {
-        file,
-        has_two_clients,
-    } in files
-    {
+    for NeededFile { file, may_hint } in files {
         let separator = if links.is_empty() { "" } else { ", " };
         let (target, kind) = (&file.target, file.kind.destination());
         let cors = if file.is_cors { "; crossorigin" } else { "" };
         let link = format!("{separator}<{target}>; rel=preload; as={kind}{cors}");
         let fits = links.len() + link.len() <= HINT_BYTES_MAX;
-        if *has_two_clients && file.kind <= FileKind::Font && fits && is_allowed(file) {
+        if *may_hint && fits && is_allowed(file) {
             links.push_str(&link);
         }
     }
@@ -237,36 +233,34 @@ fn preload_links(
 
 #[cfg(test)]
 mod tests {
+    use upstream::shield::page_files::FileKind;
+
     use super::*;
 
-    fn needed(target: &str, kind: FileKind, has_two_clients: bool) -> NeededFile {
+    fn needed(target: &str, kind: FileKind, may_hint: bool) -> NeededFile {
         let file = PageFile {
             target: target.to_owned(),
             kind,
             is_cors: kind == FileKind::Font,
             accept: None,
         };
-        NeededFile {
-            file,
-            has_two_clients,
-        }
+        NeededFile { file, may_hint }
     }
 
     #[test]
-    fn hints_name_only_shared_files_that_block_a_page() {
+    fn hints_name_only_shared_and_allowed_files() {
         let files = [
             needed("/a.css", FileKind::Style, true),
             needed("/personal.css", FileKind::Style, false),
             needed("/denied.js", FileKind::Script, true),
             needed("/a.woff2", FileKind::Font, true),
-            needed("/a.png", FileKind::Image, true),
         ];
         assert_eq!(
             preload_links(&files, |file| file.target != "/denied.js").unwrap(),
             "</a.css>; rel=preload; as=style, </a.woff2>; rel=preload; as=font; crossorigin"
         );
         assert_eq!(preload_links(&files, |_| false), None);
-        let many = vec![files[0].clone(); FILES_MAX];
+        let many = vec![files[0].clone(); 2 * FILES_MAX];
         assert!(
             (HINT_BYTES_MAX - 40..=HINT_BYTES_MAX)
                 .contains(&preload_links(&many, |_| true).unwrap().len())

@@ -153,6 +153,7 @@ async fn after_two_visitors(change: fn(&mut Site)) -> (Origin, Cluster) {
 
 const STYLE: &str = "</site.css>; rel=preload; as=style";
 const FONT: &str = "</a.woff2>; rel=preload; as=font; crossorigin";
+const IMAGE: &str = "</a.png>; rel=preload; as=image";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_gets_the_shared_files_of_a_page_while_the_origin_works() {
@@ -164,7 +165,7 @@ async fn a_browser_gets_the_shared_files_of_a_page_while_the_origin_works() {
     let on_link = |link| {
         assert_eq!(
             link,
-            format!("{STYLE}, </a.js>; rel=preload; as=script, {FONT}")
+            format!("{STYLE}, </a.js>; rel=preload; as=script, {FONT}, {IMAGE}")
         );
         release.send_replace(true);
     };
@@ -213,7 +214,7 @@ async fn hints_follow_the_access_rules() {
         site.access = serde_json::from_value(rules).unwrap();
     })
     .await;
-    for (number, expected) in [(3, vec![]), (4, vec![format!("{STYLE}, {FONT}")])] {
+    for (number, expected) in [(3, vec![]), (4, vec![format!("{STYLE}, {FONT}, {IMAGE}")])] {
         let browser = Browser::at(&cluster.edges[0], number).await;
         assert_eq!(browser.open("/a", &[]).await, expected);
     }

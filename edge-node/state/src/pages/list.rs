@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use cluster::purge::Position;
-use upstream::shield::page_files::{FILES_MAX, PageFile};
+use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
 /// When a file has this many votes, all votes are halved. Files that are no longer needed drop out this way.
 const VOTES_MAX: u8 = 16;
@@ -21,8 +21,8 @@ const HINT_ECHO_MS: u64 = 2_000;
 pub struct NeededFile {
     /// The file.
     pub file: PageFile,
-    /// Whether at least two clients have requested it, so that its URL is not personal.
-    pub has_two_clients: bool,
+    /// Whether a browser may be told to load it.
+    pub may_hint: bool,
 }
 
 /// The kind of list, which decides what counts as a vote.
@@ -47,8 +47,10 @@ pub(super) struct FileList {
 
 #[derive(Debug)]
 struct ListedFile {
-    needed: NeededFile,
+    file: PageFile,
     votes: u8,
+    /// Whether at least two clients have requested it, so that its URL is not personal.
+    has_two_clients: bool,
     last_client: Option<IpAddr>,
 }
 
@@ -73,13 +75,13 @@ impl FileList {
             return false;
         }
         let mut files = self.files.iter_mut();
-        let Some(listed) = files.find(|listed| listed.needed.file.target == file.target) else {
+        let Some(listed) = files.find(|listed| listed.file.target == file.target) else {
             self.add(scope, file, client);
             return true;
         };
         let is_other = client.is_some() && client != listed.last_client;
-        listed.needed.has_two_clients |= is_other && listed.last_client.is_some();
-        listed.needed.file.clone_from(file);
+        listed.has_two_clients |= is_other && listed.last_client.is_some();
+        listed.file.clone_from(file);
         listed.last_client = client.or(listed.last_client);
         listed.votes += u8::from(match scope {
             Scope::Page => is_other,
@@ -106,11 +108,9 @@ impl FileList {
             self.files.remove(weakest);
         }
         self.files.push(ListedFile {
-            needed: NeededFile {
-                file: file.clone(),
-                has_two_clients: false,
-            },
+            file: file.clone(),
             votes: 1,
+            has_two_clients: false,
             last_client: client,
         });
     }
@@ -146,27 +146,32 @@ impl FileList {
     }
 
     fn with_votes(&self, votes_min: u8) -> Vec<NeededFile> {
+        let votes_max = self.votes_max();
+        let needed = |listed: &ListedFile| NeededFile {
+            file: listed.file.clone(),
+            may_hint: listed.has_two_clients
+                && match listed.file.kind {
+                    FileKind::Style | FileKind::Script | FileKind::Font => true,
+                    FileKind::Data => false,
+                    // Other images are lazy or have alternatives, and would waste the traffic of many visitors.
+                    FileKind::Image => listed.votes >= (votes_max * 7).div_ceil(8),
+                },
+        };
         let files = self.files.iter().filter(|listed| listed.votes >= votes_min);
-        files.map(|listed| listed.needed.clone()).collect()
+        files.map(needed).collect()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         let text = |file: &PageFile| {
             file.target.capacity() + file.accept.as_ref().map_or(0, String::capacity)
         };
-        let texts: usize = self
-            .files
-            .iter()
-            .map(|listed| text(&listed.needed.file))
-            .sum();
+        let texts: usize = self.files.iter().map(|listed| text(&listed.file)).sum();
         2 * size_of::<Self>() + self.files.capacity() * size_of::<ListedFile>() + texts
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use upstream::shield::page_files::FileKind;
-
     use super::*;
 
     const NOW_MS: u64 = 1_000_000;
@@ -175,7 +180,11 @@ mod tests {
         for target in targets.split(' ') {
             let file = PageFile {
                 target: target.to_owned(),
-                kind: FileKind::Style,
+                kind: match target.split_once('.') {
+                    Some((_, "png")) => FileKind::Image,
+                    Some((_, "json")) => FileKind::Data,
+                    _ => FileKind::Style,
+                },
                 is_cors: false,
                 accept: None,
             };
@@ -193,10 +202,9 @@ mod tests {
         list
     }
 
-    /// Returns the targets, each with a `!` if two clients have requested it.
+    /// Returns the targets, each with a `!` if it may be hinted.
     fn text(files: Vec<NeededFile>) -> String {
-        let text =
-            |needed: NeededFile| needed.file.target + if needed.has_two_clients { "!" } else { "" };
+        let text = |needed: NeededFile| needed.file.target + if needed.may_hint { "!" } else { "" };
         Vec::from_iter(files.into_iter().map(text)).join(" ")
     }
 
@@ -211,6 +219,13 @@ mod tests {
         ] {
             assert_eq!(text(page(views.iter().copied()).for_page()), expected);
         }
+    }
+
+    #[test]
+    fn an_image_is_hinted_only_if_nearly_all_clients_need_it() {
+        let all = "a logo.png lazy.png a.json";
+        let list = page([(1, all), (2, all), (3, "logo.png a.json")]);
+        assert_eq!(text(list.for_page()), "a! logo.png! lazy.png a.json");
     }
 
     #[test]
