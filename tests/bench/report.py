@@ -12,6 +12,8 @@ SERVERS = {"edge": "Skerry", "nginx": "nginx", "nginx copying": "nginx, no sendf
            "Traffic Server": "Traffic Server", "HAProxy": "HAProxy", "h2o": "h2o"}
 STRATEGIES = {"this project": "Skerry", "nearest by distance": "nearest by distance", "consistent hashing": "consistent hashing", "no peers": "no peers"}
 SCENARIOS = {"1k": "1 KiB hit", "64k": "64 KiB hit", "1m": "1 MiB hit", "disk": "disk hit", "miss": "miss", "tls-h2": "HTTP/2 hit"}
+VIEWS = {"warm": "Sydney has everything", "elsewhere": "only Virginia has seen the page",
+         "private": "private HTML that takes 200 ms", "cold": "no edge has anything"}
 
 # The label, scenario and figure of each row.
 MEAN = "150 requests/s, cold caches: mean, ms", "web", "mean ms"
@@ -30,6 +32,9 @@ SIMULATED = {"first byte: mean, ms": 2, "first byte: p99, ms": 5, "first byte: p
 def render(root, runs):
     """Regenerates every region and chart whose parts are all in `runs`."""
     for path, make, parts in [
+        ("README.md", first_view, ["view", "manual"]),
+        ("docs/first-view.svg", first_view_chart, ["view", "manual"]),
+        ("docs/performance.md", ahead, ["ahead"]),
         ("README.md", summary, ["world", "bbr", "loopback"]),
         ("docs/performance.md", world, ["world", "bbr", "none-near"]),
         ("docs/performance.md", browser, ["browser"]),
@@ -44,7 +49,7 @@ def render(root, runs):
             print(f"{path}: {make.__name__} is unchanged; measure {' '.join(missing)}")
             continue
         content = make(*([run["results"] for run in runs[part]] for part in parts))
-        if path.startswith("docs/") and path.endswith(".md"):
+        if path.endswith(".md") and make is not summary:
             content.append(conditions([run for part in parts for run in runs[part]]))
         file = root / path
         file.write_text(content if path.endswith(".svg") else replace(file.read_text(), make.__name__, content))
@@ -65,6 +70,23 @@ def conditions(runs):
 
 
 # --- regions
+
+
+def first_view(generated, manual):
+    def columns(runs, scenario, page):
+        row = samples(runs, CLUSTERS, scenario, "all files ms")
+        return {f"{page}: Skerry": row["Skerry"], f"{page}: nginx": row["nginx"]}
+
+    rows = {label: columns(generated, scenario, "generated page") | columns(manual, scenario, "Python's manual") for scenario, label in VIEWS.items()}
+    return [table(rows, corner="ms until all files have arrived")]
+
+
+def ahead(runs):
+    figure = lambda key: spread([run["ahead"]["cdn"][key] for run in runs])
+    received, sent, requested = map(figure, ["visitors' MB", "sent ahead, MB", "requested, %"])
+    return [f"Five distant edges serve a site with 1,000 pages and Zipf popularity for a minute, starting with empty caches. In {len(runs)} runs, "
+            f"visitors received {received} MB, and the edges sent each other {sent} MB ahead. Of these bytes, {requested}% were requested "
+            "within that minute, so they would have crossed anyway. The rest is the extra traffic."]
 
 
 def summary(eight, bbr, rivals):
@@ -142,6 +164,12 @@ def simulation(runs):
             f"Each figure is the median of {len(runs)} seeds, with the range in parentheses.", table(rows)]
 
 
+def first_view_chart(generated, manual):
+    panels = {f"{page}: {label}, ms": samples(runs, CLUSTERS, scenario, "all files ms")
+              for scenario, label in VIEWS.items() for page, runs in (("generated", generated), ("manual", manual))}
+    return chart(panels, "A first page view in Melbourne, with the origin in Virginia.")
+
+
 def world_chart(eight, browsers):
     panels = {label: samples(eight, CLUSTERS, *key) for label, *key in (MEAN, P99, UNCACHEABLE, LARGE)}
     over_http2 = {key: name for key, name in BROWSERS.items() if key.endswith("h2")}
@@ -208,7 +236,8 @@ def table(rows, best=None, corner=""):
 
 def chart(panels, caption):
     """Draws panels in two columns. A bar is a sample's median, and a line its range."""
-    panel_width, panel_height, label_width, bar_width, step = 440, 122, 135, 155, 21
+    panel_width, label_width, bar_width, step = 440, 135, 155, 21
+    panel_height = 38 + step * max(map(len, panels.values()))
     width, height = 2 * panel_width + 24, math.ceil(len(panels) / 2) * panel_height + 44
     caption = f"Medians and ranges; shorter is better. {caption}"
     parts = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="system-ui, sans-serif" font-size="13" fill="#24292f" role="img">',

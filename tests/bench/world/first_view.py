@@ -58,7 +58,7 @@ def generate(www):
 def start_origin(world, folder, page):
     work, www = world.work, world.work / "www"
     cluster.make_certificate(work, f"*.{DOMAIN}")
-    shutil.copytree(folder, www, ignore_dangling_symlinks=True) if folder else generate(www)
+    shutil.copytree(folder, www) if folder else generate(www)
     with open(www / page, "a") as html:
         html.write(REPORT)
     world.start(ORIGIN, "application.log", sys.executable, "-c", APPLICATION, www / page)
@@ -83,10 +83,10 @@ def view(world, visitor, edge, host, page):
     return browser.visit(world, visitor, edge, host, start_page)
 
 
-def measure(work, programs, systems, scenarios, site, rounds, congestion, report):
+def measure(work, programs, systems, scenarios, site, seed, rounds, congestion, report):
     """`site` is a name in SITES, or FOLDER:PAGE. Calls `report` with each scenario, the system and its medians."""
     folder, page = SITES.get(site) or site.split(":")
-    work, hosts = work / "first-view", (f"v{number}.{DOMAIN}" for number in itertools.count())
+    work, hosts = work / "first-view", (f"v{seed}-{number}.{DOMAIN}" for number in itertools.count())
     work.mkdir()
     with World([ORIGIN, NEAR, FAR, NEIGHBOUR, VISITOR, OTHER], work, congestion=congestion) as world:
         start_origin(world, folder, page)
