@@ -1,8 +1,10 @@
 //! Keys and encryption. The cluster [`secret`] authenticates nodes and encrypts stored keys ([`sealed`]). A node joins
-//! with an [`invitation`], and has a key pair as its [`identity`].
+//! with an [`invitation`], and has a key pair as its [`identity`]. A connector proves the secret of its [`tunnel`].
 
 pub(crate) mod aead;
 pub mod identity;
 pub mod invitation;
 pub mod sealed;
 pub mod secret;
+pub mod token;
+pub mod tunnel;

@@ -23,6 +23,7 @@ mod stats;
 pub mod steering;
 #[cfg(test)]
 mod tests;
+pub mod tunnels;
 mod updater;
 pub mod view;
 

@@ -128,7 +128,8 @@ pub fn origin_label(site: &Site) -> Option<Cow<'_, str>> {
         Shield::None | Shield::Region => None,
         Shield::Cluster => Some(Cow::Borrowed(&site.name)),
         Shield::Auto => {
-            let urls = site.origins.iter().map(|origin| &origin.url);
+            let urls =
+                (site.origins.iter()).flat_map(|origin| origin.tunnel.iter().chain([&origin.url]));
             let hash = urls.fold(0, |all, url| hash(Key(all.into()), url));
             Some(Cow::Owned(format!("~{:08x}", hash as u32)))
         }

@@ -403,6 +403,17 @@ impl Site {
         self.origins.iter().chain(of_rules)
     }
 
+    /// Returns the tunnels that the site's origins use.
+    pub fn tunnels(&self) -> impl Iterator<Item = &str> {
+        self.all_origins()
+            .filter_map(|origin| origin.tunnel.as_deref())
+    }
+
+    /// Checks whether an origin is behind a tunnel.
+    pub fn has_tunnel(&self) -> bool {
+        self.tunnels().next().is_some()
+    }
+
     /// Checks whether a path of a rule is more than a prefix.
     pub fn has_patterns(&self) -> bool {
         let of_access = self.access.iter().flat_map(|rule| &*rule.paths);
@@ -633,8 +644,15 @@ fn check_origin_list(origins: &[Origin]) -> Result<(), FieldError> {
     origins.iter().try_for_each(Origin::check)?;
     for (n, origin) in origins.iter().enumerate() {
         let mut others = origins[..n].iter();
-        if others.any(|other| other.url == origin.url) {
-            return Err(("origins", format!("{:?} is listed twice", origin.url)));
+        if let Some(other) = others.find(|other| other.url == origin.url) {
+            let advice = match other.tunnel == origin.tunnel {
+                true => "",
+                false => "; for several machines, run a connector of one tunnel on each",
+            };
+            return Err((
+                "origins",
+                format!("{:?} is listed twice{advice}", origin.url),
+            ));
         }
     }
     if origins.iter().all(|origin| origin.backup) {

@@ -1,23 +1,53 @@
 //! TLS for visitors, other servers and other nodes. The only module that uses rustls.
 
 pub mod accept;
+mod any_certificate;
 pub mod client;
 pub(crate) mod link;
 pub mod quic;
 pub mod stream;
 pub mod tickets;
+pub mod tunnel;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use runtime::debug_by_name;
 use rustls::{
-    SignatureScheme,
-    crypto::ring::sign::any_supported_type,
+    CipherSuite, SignatureScheme,
+    crypto::{
+        CryptoProvider,
+        aws_lc_rs::{default_provider, kx_group::X25519MLKEM768, sign::any_supported_type},
+    },
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
 use settings::text;
+
+/// Returns the cryptography for visitors, nodes and connectors. It prefers post-quantum key exchange, and AES-128, the
+/// fastest cipher. A client sends an X25519 share as well, so that an older node needs no second round trip.
+fn provider() -> Arc<CryptoProvider> {
+    let is_slower = |suite: CipherSuite| {
+        !matches!(
+            suite,
+            CipherSuite::TLS13_AES_128_GCM_SHA256
+                | CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
+                | CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
+        )
+    };
+    let mut provider = default_provider();
+    (provider.cipher_suites).sort_by_key(|suite| is_slower(suite.suite()));
+    (provider.kx_groups).sort_by_key(|group| group.name() != X25519MLKEM768.name());
+    Arc::new(provider)
+}
+
+/// Returns the cryptography for other servers. It sends only an X25519 share, because the large ClientHello of
+/// post-quantum key exchange breaks some firewalls. A server can still ask for that.
+fn provider_for_other_servers() -> Arc<CryptoProvider> {
+    let mut provider = default_provider();
+    (provider.kx_groups).sort_by_key(|group| group.name() == X25519MLKEM768.name());
+    Arc::new(provider)
+}
 
 /// Converts ALPN protocol names to the form that rustls expects.
 fn alpn(protocols: &[&str]) -> Vec<Vec<u8>> {

@@ -44,7 +44,7 @@ pub use self::{
     store_id::StoreId,
     trust::{
         ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode,
-        SECRET, TRUST, TRUST_BYTES_MAX, Trust, UNTRUSTED_MAX,
+        SECRET, TRUST, TRUST_BYTES_MAX, TUNNEL, Trust, Tunnel, UNTRUSTED_MAX,
     },
     usage::{
         Figures, LatencyHistogram, Machine, MissingEdge, NamedFigures, Part, Period, SHARES_MAX,

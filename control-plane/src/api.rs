@@ -30,6 +30,7 @@ pub(crate) mod sites;
 pub(crate) mod steering;
 mod tokens;
 pub(crate) mod trust;
+pub(crate) mod tunnels;
 mod unread;
 mod usage;
 pub(crate) mod warm;
@@ -215,13 +216,17 @@ impl App {
         self.live.end();
     }
 
-    /// Returns a function that lists operator warnings about a site and the certificates that it needs.
+    /// Returns a function that lists operator warnings about a site, and the certificates and tunnels that it needs.
     fn site_warnings(&self) -> impl Fn(&Site) -> Vec<String> + use<> {
         let environment = self.certificate_context(&self.topology());
-        let certificates = self.certificates.snapshot();
+        let (certificates, trust) = (self.certificates.snapshot(), self.trust.snapshot());
         move |site: &Site| {
             let mut warnings = site.warnings();
             warnings.extend(needs::warnings(site, &environment, &certificates));
+            let unknown = site.tunnels().find(|name| trust.tunnel(name).is_none());
+            warnings.extend(unknown.map(|name| {
+                format!("there is no tunnel {name}: create it with `control-plane tunnels create {name}`")
+            }));
             warnings
         }
     }
@@ -327,6 +332,7 @@ fn resources() -> Router<Arc<App>> {
         .merge(usage::routes())
         .merge(tokens::routes())
         .merge(trust::routes())
+        .merge(tunnels::routes())
         .merge(recovery::routes())
         .merge(invitations::routes())
         .merge(session::routes())
@@ -383,6 +389,7 @@ async fn count_responses(State(app): State<Arc<App>>, request: Request, next: Ne
         USAGE | TOP => "usage",
         path if path.starts_with(TOKENS) => "tokens",
         TRUST | trust::ROTATE => "trust",
+        path if path.starts_with(tunnels::TUNNELS) => "tunnels",
         path if path.starts_with(INVITATIONS) => "invitations",
         ADMISSIONS => "invitations",
         SESSION => "session",

@@ -18,6 +18,7 @@ mod sites;
 mod tables;
 mod tokens;
 mod top;
+mod tunnels;
 mod usage;
 mod warm;
 mod watch;
@@ -153,6 +154,11 @@ enum Command {
     Tokens {
         #[command(subcommand)]
         command: tokens::Tokens,
+    },
+    /// Show and change the tunnels, which lead to origins without a public address.
+    Tunnels {
+        #[command(subcommand)]
+        command: tunnels::Tunnels,
     },
     /// Write a backup of a running control plane's store to a file.
     Backup(backup::BackupArgs),
@@ -368,6 +374,7 @@ pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
         Command::Hash(hash) => hash.run(),
         Command::Sign(sign) => sign.run(),
         Command::Tokens { command } => command.run(env),
+        Command::Tunnels { command } => command.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(env),
         Command::Healthy(api) => api.get("/readyz").map(|_| ()),

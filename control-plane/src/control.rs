@@ -306,6 +306,7 @@ fn start_trust(
         key: edges.links.key().public(),
     };
     tasks.spawn(app.trust.clone().register_self(me));
+    tasks.spawn(app.trust.clone().follow_secret(app.config.secret.clone()));
     let enforcing = trust::enforce(
         app.trust.subscribe(),
         edges.links.clone(),

@@ -55,8 +55,8 @@ pub(crate) struct Entry {
     /// Time of the change, in Unix milliseconds.
     pub at: u64,
     pub by: String,
-    /// `site`, `switch`, `purge`, `token`, `invitation`, `certificate`, `edge`, `node` or `secret`.
-    #[schemars(extend("enum" = ["site", "switch", "purge", "certificate", "token", "invitation", "edge", "node", "secret"]))]
+    /// `site`, `switch`, `purge`, `token`, `invitation`, `certificate`, `edge`, `node`, `secret` or `tunnel`.
+    #[schemars(extend("enum" = ["site", "switch", "purge", "certificate", "token", "invitation", "edge", "node", "secret", "tunnel"]))]
     pub kind: String,
     pub what: String,
     pub subject: String,

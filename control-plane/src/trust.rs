@@ -1,6 +1,7 @@
 //! Cluster trust: the untrusted nodes, the known control planes, and the state of secret rotation.
 //!
-//! The store holds `trust/list` with the revoked and quarantined nodes and the control planes' keys; `trust/change`
+//! The store holds `trust/list` with the revoked and quarantined nodes, the control planes' keys and the
+//! [`tunnels`]; `trust/change`
 //! with the latest secret rotation ([`change`]); `trust/taken/NODE` with the last rotation step that each control
 //! plane has applied; and `trust/exposed` with the secrets that the last revoked node knows. All control planes watch
 //! these keys. [`rotation`] rotates the secret on running nodes, [`delivery`] sends it to them, and [`proxied`] finds
@@ -14,6 +15,7 @@ pub(crate) mod delivery;
 pub(crate) mod invitations;
 pub(crate) mod proxied;
 pub(crate) mod rotation;
+mod tunnels;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -464,6 +466,14 @@ mod tests {
                 })
                 .collect(),
             control_planes: (0..LISTED_MAX).map(|n| control(long(n))).collect(),
+            tunnels: (0..cluster::membership::tunnels::TUNNELS_MAX)
+                .map(|n| cluster::wire::Tunnel {
+                    name: long(n).to_string(),
+                    sealed_secret: "x".repeat(108),
+                    created_at: u64::MAX,
+                    created_by: "x".repeat(64),
+                })
+                .collect(),
             store: StoreId(u64::MAX),
         };
         let put = vec![Change::put(LIST_KEY, json(&full))];

@@ -1,8 +1,9 @@
-// What a site needs before visitors reach it: its DNS records and its certificates, with their progress.
+// What a site needs before visitors reach it: its tunnels, its DNS records and its certificates, with their progress.
 
 import { ask, nodes, query } from './api.js';
 import * as api from './api-sites.js';
 import { copy } from './forms.js';
+import { tunnelSection } from './tunnel.js';
 import { coded, h, plural, press, put, redraw, state } from './ui.js';
 import { ends, follow, renewal, renews, term, trouble, uploadForm, urgentFirst } from './views/certificates.js';
 import { problemList, recordTable, zoneFile } from './views/dns.js';
@@ -71,7 +72,9 @@ export function siteSetup({ name, site, uploaded, signal, until }) {
       h('small', { class: 'apart' }, h('span', [isEverywhere(one) && spread, renews(one)].filter(Boolean).join('; ')), h('span', ends(one))), trouble(one), api.mayCertify() && h('p', { class: 'row' }, renewal(one, checkCertificates)));
   }
 
-  const element = h('div', { class: 'settings' },
+  const origins = [site(), ...site().rule ?? []].flatMap((table) => table.origins ?? []).filter((origin) => origin.tunnel);
+  const tunnels = [...Map.groupBy(origins, (origin) => origin.tunnel)].map(([tunnel, own]) => tunnelSection(tunnel, [...new Set(own.map(({ url }) => url))], until));
+  const element = h('div', { class: 'settings' }, tunnels,
     h('section', h('h3', 'DNS records'), dns),
     h('section', { id: 'certificates' }, h('h3', 'Certificates'), h('div', owned,
       api.mayCertify() && h('details', h('summary', 'Upload a certificate'), uploadForm(name, ({ id }) => uploaded(id))))));

@@ -2,3 +2,4 @@
 
 pub(crate) mod flags;
 pub(crate) mod join;
+pub(crate) mod tunnels;

@@ -35,6 +35,7 @@ use tokio::{
 use tracing::{info, warn};
 use upstream::distances::Distances;
 
+pub use self::advertise::connector_address;
 use self::{
     listeners::{Listeners, PublicListeners, Sockets, acceptor},
     parts::Parts,

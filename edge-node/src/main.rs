@@ -36,6 +36,7 @@ use toml::Value;
 use self::cli::{
     flags::{CertificateArgs, TimeoutArgs},
     join::JoinArgs,
+    tunnels::{ConnectArgs, TokenArgs},
 };
 
 /// The end of the help text.
@@ -44,7 +45,8 @@ Examples:
   edge-node --origin http://127.0.0.1:3000
   edge-node check --config /etc/cdn/edge.toml
   edge-node --config /etc/cdn/edge.toml
-  edge-node join TOKEN";
+  edge-node join TOKEN
+  edge-node connect TOKEN --to http://localhost:3000";
 
 /// An edge node of the CDN: caches in front of an origin, alone or with its peers.
 #[derive(Parser)]
@@ -64,6 +66,10 @@ enum Command {
     /// Join a cluster with a token from `control-plane nodes invite`: write this node's configuration and the cluster
     /// secret, and run the node. If the node is already configured for that cluster, only update the secret.
     Join(Box<JoinArgs>),
+    /// Connect an origin without a public address to the edges. Run this beside the origin; it only dials out.
+    Connect(ConnectArgs),
+    /// Print the token for `connect`, on an edge without a control plane.
+    Token(Box<TokenArgs>),
     /// Print the root certificate of this node's internal CA, to be installed by visitors of sites with
     /// tls = "internal".
     Root(Box<ServeArgs>),
@@ -231,6 +237,8 @@ fn main() -> ExitCode {
     let done = match cli.command {
         Some(Command::Check(args)) => check(&args),
         Some(Command::Join(args)) => cli::join::join(&args),
+        Some(Command::Connect(args)) => cli::tunnels::connect(args),
+        Some(Command::Token(args)) => cli::tunnels::token(*args),
         Some(Command::Root(args)) => root(&args),
         Some(Command::Healthy { admin }) => healthy(admin),
         Some(Command::Completions { shell }) => {

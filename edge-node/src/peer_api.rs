@@ -6,7 +6,7 @@
 //!   ([`PeerService::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
 //!   requests between nodes cannot loop.
 //! - `page-files` is served from storage, or like a `fill` for each file.
-//! - `pass` goes straight to the origin, and [padding] contacts no other node.
+//! - `pass` goes straight to the origin, [`tunnels`] to this edge's own connectors, and [padding] contacts no other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
 //!   [popular](state::popularity::announce) objects, each at most once a minute. This node fetches them as
@@ -30,6 +30,7 @@ mod pieces;
 mod prefetch;
 mod purges;
 mod trust;
+mod tunnels;
 pub(crate) mod upload_limits;
 
 use std::{
@@ -102,6 +103,7 @@ pub(crate) struct PeerApi {
     timeouts: Arc<Timeouts>,
     warmer: Warmer,
     announcer: Announcer,
+    tunnels: tunnel::Tunnels,
     batches: Arc<Semaphore>,
     pushes: Semaphore,
     unconfirmed_pushes: Semaphore,
@@ -140,6 +142,7 @@ impl PeerApi {
         Self {
             timeouts: fetcher.services().upstream.timeouts.clone(),
             announcer: fetcher.services().announcer.clone(),
+            tunnels: fetcher.services().upstream.origins.tunnels().clone(),
             service: PeerService::new(fetcher.clone()),
             auditor: Auditor::new(fetcher.clone()),
             warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),
@@ -196,6 +199,9 @@ impl PeerApi {
             (&Method::POST, wire::AUDIT) => Box::pin(self.audit(connection, request)).await,
             (&Method::POST, wire::PADDING) => padding::discard(request.into_body()).await,
             (&Method::POST, path) if path.starts_with(wire::PASS) => self.pass(request),
+            (&Method::GET, path) if path.starts_with(wire::TUNNEL) => {
+                self.lend(request, connection)
+            }
             (&Method::GET, _) => self.get(from, request, connection.arrival.from.ip()).await,
             _ => response_with(StatusCode::METHOD_NOT_ALLOWED, PeerBody::Empty),
         })

@@ -35,7 +35,7 @@ use state::{
     sites::{forward, rules::origin_plan::FALLBACK},
 };
 use tokio::sync::watch;
-use upstream::origin::wants_event_stream;
+use upstream::{http_client::grpc, origin::wants_event_stream};
 
 use self::{
     access::AccessControl,
@@ -174,6 +174,7 @@ impl Proxy {
             return Box::pin(self.respond_to_visit(request, connection, is_own)).await;
         }
         let is_head = request.method() == Method::HEAD;
+        let is_call = grpc::is_native(request.headers());
         let mut in_flight = self.start_accounting(&request, connection);
         let mut response = self.dispatch(request, connection, &mut in_flight).await;
         if is_head {
@@ -181,6 +182,10 @@ impl Proxy {
             response.body_mut().discard();
         }
         in_flight.attach_to(&mut response, &self.services().me);
+        if is_call {
+            // Logs and metrics keep the HTTP status.
+            respond::convert_error_for_grpc(&mut response);
+        }
         response
     }
 

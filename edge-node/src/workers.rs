@@ -14,3 +14,4 @@ pub(crate) mod seeds;
 pub(crate) mod sites;
 pub(crate) mod summaries;
 pub(crate) mod trust;
+pub(crate) mod tunnels;

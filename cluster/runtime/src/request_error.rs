@@ -107,6 +107,8 @@ kinds! {
         "The request body is too large.";
     /// The origin cannot be reached.
     Unreachable: Origin, BAD_GATEWAY, "origin-unreachable", "The origin cannot be reached.";
+    /// The origin's tunnel has no connector.
+    NoConnector: Origin, BAD_GATEWAY, "tunnel-not-connected", "The origin is offline: its tunnel is not connected.";
     /// The origin's name resolves to a private address that the site may not use.
     PrivateOrigin: Origin, BAD_GATEWAY, "origin-at-private-address; list its network in origins.allow_private",
         "The origin is at a private address, which this site must not use.";

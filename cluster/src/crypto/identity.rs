@@ -5,10 +5,10 @@
 
 use std::{fmt, fs, io, path::Path, str::FromStr, sync::Arc};
 
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Verifier as _, VerifyingKey};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ED25519};
-use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use runtime::{conditions::Condition, debug_by_name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,38 +1,34 @@
 //! Invitations: the token with which a new machine proves that it may join a cluster, and the keys that both sides
 //! derive from it.
 //!
-//! ```text
-//! cdnjoin_ and, in base64: version 1 | id, name of the cluster, URLs of control planes, secret | checksum 4
-//! ```
-//!
 //! A token's secret acts as a separate [`ClusterSecret`] that authenticates the join request and its response
 //! ([`crate::link::auth`]), so both may pass through plain HTTP and proxies. The response contains the cluster secret.
 //! Its encryption key also depends on an [`Exchange`], so a token that leaks later cannot decrypt a recorded response.
 
 use std::str::FromStr;
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use data_encoding::HEXLOWER;
-use ring::{
+use aws_lc_rs::{
     agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral},
     rand::SystemRandom,
 };
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use data_encoding::HEXLOWER;
 use runtime::debug_by_name;
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::secret::ClusterSecret;
+use super::{
+    secret::ClusterSecret,
+    token::{BadToken, TokenKind},
+};
 
-/// Token prefix, by which people and secret scanners recognise a token.
-const PREFIX: &str = "cdnjoin_";
-/// Prefix of API tokens, which users may supply by mistake.
-const API_TOKEN_PREFIX: &str = "cdn_";
-const VERSION: u8 = 1;
+const KIND: &TokenKind = &TokenKind {
+    name: "join",
+    prefix: "cdnjoin_",
+    command: "control-plane nodes invite",
+};
 const ID_BYTES: usize = 6;
 /// Length of a join token's secret: 128 random bits.
 const SECRET_BYTES: usize = 16;
-const CHECKSUM_BYTES: usize = 4;
-/// Maximum token length in characters: enough for [`URLS_MAX`] URLs of the maximum length that gossip allows.
-const TOKEN_BYTES_MAX: usize = 8 << 10;
 /// Maximum number of URLs in a token.
 pub const URLS_MAX: usize = 4;
 /// Maximum length of a URL in a token, in bytes.
@@ -48,31 +44,6 @@ pub struct Token {
 }
 
 debug_by_name!(Token);
-
-/// The reason why a string is not a valid token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadToken {
-    /// The string is not a token at all.
-    #[error(
-        "not a join token: a join token begins with {PREFIX}; create one with `control-plane nodes invite`"
-    )]
-    NotAToken,
-    /// The string is a token for the control plane API.
-    #[error(
-        "this is an API token, not a join token: create a join token with `control-plane nodes invite`"
-    )]
-    ApiToken,
-    /// The token is truncated or corrupt.
-    #[error(
-        "this token is truncated or corrupt: copy the whole token that `control-plane nodes invite` printed"
-    )]
-    Damaged,
-    /// The token has an unsupported version.
-    #[error(
-        "this token is from a newer version: install the same version as the control plane on this machine"
-    )]
-    NewerVersion,
-}
 
 impl Token {
     /// Generates a token for a cluster whose control planes are at these base URLs.
@@ -107,46 +78,16 @@ impl Token {
 
     /// Returns the token as text, including its secret: one word of letters, digits, `-` and `_`.
     pub fn reveal(&self) -> String {
-        let mut bytes = vec![VERSION];
-        bytes.extend(postcard::to_stdvec(self).expect("plain data always serializes"));
-        let checksum = checksum(&bytes);
-        bytes.extend(checksum);
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        KIND.write(self)
     }
 }
 
 impl FromStr for Token {
     type Err = BadToken;
 
-    /// Parses a pasted token. Ignores line breaks, quotes, email quote markers and a preceding command.
     fn from_str(text: &str) -> Result<Self, BadToken> {
-        let is_letter = |c: &char| c.is_ascii_alphanumeric() || matches!(*c, '-' | '_');
-        let letters = text.chars().filter(is_letter);
-        let text: String = letters.take(TOKEN_BYTES_MAX).collect();
-        let Some((_, encoded)) = text.split_once(PREFIX) else {
-            return Err(match text.starts_with(API_TOKEN_PREFIX) {
-                true => BadToken::ApiToken,
-                false => BadToken::NotAToken,
-            });
-        };
-        let bytes = URL_SAFE_NO_PAD.decode(encoded);
-        let bytes = bytes.map_err(|_| BadToken::Damaged)?;
-        let parts = bytes.split_last_chunk::<CHECKSUM_BYTES>();
-        let whole = parts.filter(|(content, found)| checksum(content) == **found);
-        match whole.and_then(|(content, _)| content.split_first()) {
-            Some((&VERSION, content)) => {
-                postcard::from_bytes(content).map_err(|_| BadToken::Damaged)
-            }
-            Some(_) => Err(BadToken::NewerVersion),
-            None => Err(BadToken::Damaged),
-        }
+        KIND.read(text)
     }
-}
-
-fn checksum(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    let mut checksum = [0; CHECKSUM_BYTES];
-    checksum.copy_from_slice(&blake3::hash(content).as_bytes()[..CHECKSUM_BYTES]);
-    checksum
 }
 
 /// Derives the keys with which both sides authenticate each other from a token's secret.
@@ -192,7 +133,9 @@ impl Exchange {
     pub fn agree(self, secret: &[u8], other: &str) -> Option<ClusterSecret> {
         let other = URL_SAFE_NO_PAD.decode(other).ok()?;
         let other = UnparsedPublicKey::new(&X25519, other);
-        let both = agree_ephemeral(self.private, &other, |shared| [secret, shared].concat());
+        let both = agree_ephemeral(self.private, other, (), |shared| {
+            Ok([secret, shared].concat())
+        });
         both.ok().map(|both| keys(&both))
     }
 }
@@ -200,7 +143,7 @@ impl Exchange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::sealed;
+    use crate::crypto::{sealed, token::checksum};
 
     fn token() -> Token {
         let url = "http://control.example.com:7900".to_owned();
@@ -230,18 +173,18 @@ mod tests {
     fn invalid_tokens_are_classified() {
         let text = token().reveal();
         let rejected = |text: &str| text.parse::<Token>().unwrap_err();
-        for end in PREFIX.len()..text.len() {
-            assert_eq!(rejected(&text[..end]), BadToken::Damaged, "{end}");
+        for end in KIND.prefix.len()..text.len() {
+            assert_eq!(rejected(&text[..end]), BadToken::Damaged(KIND), "{end}");
         }
-        assert_eq!(rejected(&text.to_lowercase()), BadToken::Damaged);
-        assert_eq!(rejected(&format!("{text}a")), BadToken::Damaged);
-        assert_eq!(rejected(&text[1..]), BadToken::NotAToken);
-        assert_eq!(rejected(""), BadToken::NotAToken);
-        assert_eq!(rejected("cdn_0123456789ab_00"), BadToken::ApiToken);
-        let mut later = vec![VERSION + 1, 7];
+        assert_eq!(rejected(&text.to_lowercase()), BadToken::Damaged(KIND));
+        assert_eq!(rejected(&format!("{text}a")), BadToken::Damaged(KIND));
+        assert_eq!(rejected(&text[1..]), BadToken::NotAToken(KIND));
+        assert_eq!(rejected(""), BadToken::NotAToken(KIND));
+        assert_eq!(rejected("cdn_0123456789ab_00"), BadToken::ApiToken(KIND));
+        let mut later = vec![2, 7];
         let checksum = checksum(&later);
         later.extend(checksum);
-        let later = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(later));
+        let later = format!("{}{}", KIND.prefix, URL_SAFE_NO_PAD.encode(later));
         assert_eq!(rejected(&later), BadToken::NewerVersion);
     }
 

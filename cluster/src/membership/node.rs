@@ -4,13 +4,13 @@
 //! because chitchat sends keys one after another, and a long value would delay the rest. For large data, gossip carries
 //! only the version; the data itself is sent over HTTP.
 
-use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc};
+use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr, sync::Arc};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, bad};
 
-use super::steering::SteeringInfo;
+use super::{steering::SteeringInfo, tunnels::ConnectedTunnels};
 use crate::{
     crypto::identity::PublicKey,
     geo::{GeoPoint, coordinates::Coordinate},
@@ -18,9 +18,11 @@ use crate::{
 };
 
 /// Maximum number of gossip keys per node.
-const KEYS_MAX: usize = 22;
+const KEYS_MAX: usize = 23;
 /// The newest generation of [site keys](crate::site::keys) that this version knows, and announces in gossip.
-pub(crate) const SITE_KEYS: u32 = 9;
+pub(crate) const SITE_KEYS: u32 = 10;
+/// The first generation of site keys that knows tunnels, and HTTP/2 to origins.
+pub const TUNNELS_SINCE: u32 = 10;
 /// Maximum length of a gossip value, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 1024;
 /// Maximum number of round-trip times that a node publishes, for the peers that it measured most recently.
@@ -186,6 +188,9 @@ pub struct NodeInfo {
     pub origins_ms: BTreeMap<String, f64>,
     /// The edge's state for steering by DNS.
     pub steering: SteeringInfo,
+    /// The tunnels that have a connector on the edge.
+    #[serde(skip)]
+    pub tunnels: ConnectedTunnels,
 }
 
 impl NodeInfo {
@@ -217,6 +222,7 @@ impl NodeInfo {
             clock_ahead_s: 0,
             origins_ms: BTreeMap::new(),
             steering: SteeringInfo::default(),
+            tunnels: ConnectedTunnels::default(),
         }
     }
 
@@ -268,6 +274,21 @@ impl NodeInfo {
             .or(by_others)
     }
 
+    /// Returns the `host:port` at which connectors reach the edge, if it accepts any.
+    pub fn connector_address(&self) -> Option<String> {
+        let authority = settings::host::authority(&self.https);
+        let host = settings::host::without_port(authority);
+        let port = authority[host.len()..].strip_prefix(':').unwrap_or("443");
+        let host = match (host.contains("{host}"), self.steering.addresses.first()) {
+            (false, _) => host.to_owned(),
+            (true, Some(IpAddr::V6(address))) => format!("[{address}]"),
+            (true, Some(address)) => address.to_string(),
+            (true, None) => settings::host::without_port(&self.peer).to_owned(),
+        };
+        let accepts = self.role == Role::Edge && self.site_keys >= TUNNELS_SINCE;
+        (accepts && !host.is_empty()).then(|| format!("{host}:{port}"))
+    }
+
     /// Returns this node's gossip keys and values. `id`, `generation` and `gossip` are part of chitchat's own node ID.
     pub(crate) fn to_keys(&self) -> Vec<(&'static str, String)> {
         let mut keys = vec![
@@ -306,6 +327,7 @@ impl NodeInfo {
             ("drained", u8::from(self.drained).to_string()),
             ("key", self.key.map_or_else(String::new, String::from)),
             ("steering", self.steering.to_text()),
+            ("tunnels", self.tunnels.0.clone()),
         ] {
             // Omit default values; a missing key means the same.
             if !matches!(&*value, "" | "0") {
@@ -341,6 +363,7 @@ impl NodeInfo {
         node.steering = get("steering")
             .map(SteeringInfo::from_text)
             .unwrap_or_default();
+        node.tunnels = ConnectedTunnels(get("tunnels").unwrap_or_default().to_owned());
         if let Some(text) = get("geo") {
             let (latitude, longitude): (f64, f64) = pair("geo", text)?;
             node.location =

@@ -9,8 +9,8 @@
 
 use std::fmt;
 
+use aws_lc_rs::digest::{Algorithm, Context, SHA256, SHA512};
 use http::{HeaderMap, header};
-use ring::digest::{Algorithm, Context, SHA256, SHA512};
 use sfv::{BareItem, Dictionary, ListEntry, Parser};
 
 /// The header with the digest of the bytes in a response.

@@ -47,6 +47,8 @@ pub struct Routes<'a> {
     direct: Hop<'a>,
     /// All serving edges.
     hops: Vec<Hop<'a>>,
+    /// Whether the origin is behind a tunnel.
+    has_tunnel: bool,
 }
 
 impl<'a> Routes<'a> {
@@ -81,7 +83,15 @@ impl<'a> Routes<'a> {
         Self {
             direct: hop(me),
             hops,
+            has_tunnel: false,
         }
+    }
+
+    /// Sets whether the origin is behind a tunnel. An object must then cross its uplink only once, so all edges use the
+    /// same last hops, whatever that costs each of them. A tunnel is as warm as a link, so there are no relays.
+    #[must_use]
+    pub fn with_tunnel(self, has_tunnel: bool) -> Self {
+        Self { has_tunnel, ..self }
     }
 
     /// Returns the route without another edge.
@@ -101,7 +111,7 @@ impl<'a> Routes<'a> {
         let mut fast: Vec<_> = self
             .hops
             .iter()
-            .filter(|hop| hop.cost_ms() <= limit)
+            .filter(|hop| self.has_tunnel || hop.cost_ms() <= limit)
             .copied()
             .collect();
         let distances = fast.iter().map(|hop| hop.origin_ms);
@@ -138,7 +148,9 @@ impl<'a> Routes<'a> {
     /// Returns the edges through which an uncacheable request is faster than directly, fastest first.
     pub fn relays(&self) -> Vec<Hop<'a>> {
         let mut relays = self.last_hops();
-        relays.retain(|hop| hop.is_measured && hop.cost_ms() + DETOUR_MS < self.direct.cost_ms());
+        relays.retain(|hop| {
+            !self.has_tunnel && hop.is_measured && hop.cost_ms() + DETOUR_MS < self.direct.cost_ms()
+        });
         relays.sort_by(|a, b| a.cost_ms().total_cmp(&b.cost_ms()));
         relays
     }
@@ -178,6 +190,20 @@ mod tests {
         });
         let relay = routes.relays().first().map(|hop| hop.node.id.to_string());
         [on_the_way, last, relay.unwrap_or_default()]
+    }
+
+    #[test]
+    fn all_edges_use_the_same_last_hops_for_an_origin_behind_a_tunnel() {
+        let nodes = nodes(&[("east", 100., 0.), ("west", -110., 0.), ("far", 0., 400.)]);
+        let last_hops = |me, has_tunnel| {
+            let routes = Routes::new(me, &nodes, "o", |_| Some(210.)).with_tunnel(has_tunnel);
+            assert!(!has_tunnel || routes.relays().is_empty());
+            Vec::from_iter(routes.last_hops().iter().map(|hop| hop.node.id.to_string()))
+        };
+        assert_ne!(last_hops(&nodes[0], false), last_hops(&nodes[1], false));
+        for me in &nodes {
+            assert_eq!(last_hops(me, true), ["east", "west"]);
+        }
     }
 
     #[test]

@@ -198,6 +198,12 @@ impl Site {
                     .describe_bucket()
                     .map(|bucket| format!("{origin} serves {bucket}")),
             );
+            if let Some(name) = &origin.tunnel {
+                sentences.push(format!("{origin} is reached through the tunnel {name}"));
+            }
+            if origin.http2 {
+                sentences.push(format!("requests to {origin} use HTTP/2"));
+            }
             if let Some(host) = &origin.host {
                 sentences.push(format!("requests to {origin} are sent with Host {host}"));
             }

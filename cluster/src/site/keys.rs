@@ -21,7 +21,7 @@ use super::{
     redirects::Redirects,
     rules::{PathRule, Shield},
 };
-use crate::membership::node::SITE_KEYS;
+use crate::membership::node::{SITE_KEYS, TUNNELS_SINCE};
 
 /// The newest generation of site config keys that this version knows. Nodes of the first preview release send no
 /// generation; that counts as 1.
@@ -71,6 +71,7 @@ const IN_SITE: Required<Site> = required!("":
     maintenance develop_until_ms
 );
 const IN_ORIGIN: Required<Origin> = required!("origins.": s3);
+const IN_ORIGIN_SINCE_TUNNELS: Required<Origin> = required!("origins.": tunnel http2);
 const IN_RULE: Required<PathRule> = required!("rule.":
     origins headers request_headers cors errors index fallback rewrite ttl_max withhold_cookies purge_on_write
 );
@@ -84,11 +85,11 @@ const NO_ORIGIN: &str = "http://127.0.0.1:1";
 impl Site {
     /// Returns a key of this site that nodes of `generation` do not know and must not ignore.
     pub fn required_key(&self, generation: u32) -> Option<&'static str> {
-        match generation {
-            ..REQUIRED_SINCE => self.first_required_key().or_else(|| self.newer_form()),
-            REQUIRED_SINCE..MORE_FORMS_SINCE => self.newer_form(),
-            _ => None,
-        }
+        let in_origin = |origin| first_set(IN_ORIGIN_SINCE_TUNNELS, std::slice::from_ref(origin));
+        let unknown = |since: u32| (generation < since).then_some(self);
+        (unknown(REQUIRED_SINCE).and_then(Self::first_required_key))
+            .or_else(|| unknown(MORE_FORMS_SINCE)?.newer_form())
+            .or_else(|| unknown(TUNNELS_SINCE)?.all_origins().find_map(in_origin))
     }
 
     /// Returns a value that nodes before [`MORE_FORMS_SINCE`] would refuse or misread.
@@ -269,6 +270,7 @@ mod tests {
         let required = IN_SITE.iter().map(|(key, _)| *key);
         let required = required
             .chain(IN_ORIGIN.iter().map(|(key, _)| *key))
+            .chain(IN_ORIGIN_SINCE_TUNNELS.iter().map(|(key, _)| *key))
             .chain(IN_RULE.iter().map(|(key, _)| *key))
             .chain(IN_ACCESS.iter().map(|(key, _)| *key));
         for key in required {
@@ -339,6 +341,8 @@ mod tests {
             "origins = ['http://o']\npreset = 'app'",
             "origins = ['http://o']\nredirect_existing = false",
             "origins = [{ url = 'https://b.s3.test', s3 = { bucket = 'b' } }]",
+            "origins = [{ url = 'http://o', tunnel = 'home' }]",
+            "origins = ['http://o']\nrule = [{ path = '/a/', origins = [{ url = 'http://p', http2 = true }] }]",
         ] {
             assert_eq!(json_for_old(text)["origins"], json!([NO_ORIGIN]), "{text}");
         }

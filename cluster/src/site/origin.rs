@@ -48,6 +48,10 @@ pub struct Origin {
     pub sni: Option<String>,
     /// The S3-compatible bucket to serve, if the URL is an S3 endpoint.
     pub s3: Option<Bucket>,
+    /// The tunnel that leads to the origin. The URL is then the one that its connector uses.
+    pub tunnel: Option<String>,
+    /// Whether to use HTTP/2, as gRPC needs. An `h2c://` URL is short for `http://` with this key.
+    pub http2: bool,
 }
 
 /// An origin written as a TOML table.
@@ -65,6 +69,10 @@ struct Table {
     sni: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     s3: Option<Bucket>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tunnel: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    http2: bool,
 }
 
 const fn one() -> u32 {
@@ -88,6 +96,8 @@ impl From<&str> for Origin {
             host: None,
             sni: None,
             s3: None,
+            tunnel: None,
+            http2: false,
         }
     }
 }
@@ -112,6 +122,11 @@ impl Origin {
         Some((host, uri.port_u16().unwrap_or(usual)))
     }
 
+    /// Returns the host and port, unless they are in the network behind a tunnel.
+    pub fn direct_address(&self) -> Option<(String, u16)> {
+        self.address().filter(|_| self.tunnel.is_none())
+    }
+
     /// Describes the origin's bucket, if it has one: `bucket "site" (public)`.
     pub fn describe_bucket(&self) -> Option<String> {
         let bucket = self.s3.as_ref()?;
@@ -123,8 +138,11 @@ impl Origin {
     }
 
     /// Normalises the URL, the host, the SNI name and the bucket's settings.
-    pub(super) fn normalise(&mut self) {
+    pub fn normalise(&mut self) {
         self.url = normalize_url(&self.url);
+        if let Some(rest) = self.url.strip_prefix("h2c://") {
+            (self.url, self.http2) = (format!("http://{rest}"), true);
+        }
         self.host = self.host.as_deref().map(parse_authority_input);
         self.sni = self.sni.as_deref().map(parse_host_input);
         self.s3.iter_mut().for_each(Bucket::normalise);
@@ -158,7 +176,12 @@ impl Origin {
         Some(format!("{url:?} {reason}"))
     }
 
-    pub(super) fn check(&self) -> Result<(), FieldError> {
+    /// Checks the normalised origin.
+    ///
+    /// # Errors
+    ///
+    /// The first invalid key, and the reason.
+    pub fn check(&self) -> Result<(), FieldError> {
         let here = |reason: String| format!("{:?}: {reason}", self.url);
         check_url(&self.url).map_err(|reason| ("origins", here(reason)))?;
         if !(1..=WEIGHT_MAX).contains(&self.weight) {
@@ -181,6 +204,9 @@ impl Origin {
                 return Err(("origins.sni", here(format!("{name:?} {problem}"))));
             }
         }
+        if let Some(name) = &self.tunnel {
+            check_tunnel_name(name).map_err(|reason| ("origins.tunnel", here(reason)))?;
+        }
         if let Some(bucket) = &self.s3 {
             let checked = bucket.check(self.bucket_host());
             checked.map_err(|(field, reason)| (field, here(reason)))?;
@@ -193,6 +219,22 @@ impl Origin {
         let endpoint = || self.url.split('/').nth(2).unwrap_or_default();
         self.host.as_deref().unwrap_or_else(endpoint)
     }
+}
+
+/// Checks the name of a tunnel.
+///
+/// # Errors
+///
+/// The rule that the name breaks.
+pub fn check_tunnel_name(name: &str) -> Result<(), String> {
+    let reason = || {
+        format!(
+            "a tunnel's name is 1 to 64 characters from a-z, 0-9, '.', '_' and '-', such as \"home\", not {:?}",
+            // A token that was pasted by mistake is a secret.
+            format!("{name:.16}")
+        )
+    };
+    super::is_name(name).then_some(()).ok_or_else(reason)
 }
 
 /// Checks the hosts in a site's `follow_redirects`.

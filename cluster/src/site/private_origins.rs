@@ -87,6 +87,10 @@ impl PrivateOrigins {
     ///
     /// The origin is not allowed; the message describes its kind of address.
     pub fn allow(&self, origin: &Origin) -> Result<(), &'static str> {
+        if origin.tunnel.is_some() {
+            // The connector decides what edges may reach.
+            return Ok(());
+        }
         let Some((host, _)) = origin.address() else {
             return Err("has no host");
         };

@@ -5,10 +5,10 @@
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
+use aws_lc_rs::{digest, hmac};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::Uri;
 use memchr::memmem;
-use ring::{digest, hmac};
 use settings::{network::masked, path::decoded};
 
 use super::path_pattern::escape;

@@ -132,7 +132,7 @@ impl Site {
     /// Returns warnings about origins that use one of the site's own hosts, which usually resolves to the edges.
     pub(super) fn looping_origins(&self) -> Vec<String> {
         let own = self.all_origins().filter(|origin| {
-            origin.address().is_some_and(|(host, port)| {
+            origin.direct_address().is_some_and(|(host, port)| {
                 // Only ports 80 and 443 can lead back to the edges; another port on the same host is a different
                 // server.
                 let is_public = matches!(port, 80 | 443) && host != "localhost";

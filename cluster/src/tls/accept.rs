@@ -7,16 +7,18 @@ use bytes::{Buf as _, BytesMut};
 use runtime::{debug_by_name, net::BoxStream};
 use rustls::{
     CipherSuite, ServerConfig,
-    crypto::{CryptoProvider, ring},
     server::{self, ClientHello, NoServerSessionStorage, ResolvesServerCert},
     sign::CertifiedKey,
 };
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     time::timeout,
 };
 
-use super::{ClientSchemes, Identities, Identity, alpn, stream::TlsStream, tickets::Tickets};
+use super::{
+    ClientSchemes, Identities, Identity, alpn, provider, stream::TlsStream, tickets::Tickets,
+    tunnel,
+};
 
 /// Timeout for the ClientHello, and again for the rest of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,6 +28,8 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
 const HELLO_BYTES_USUAL: usize = 2 << 10;
 /// Number of tickets sent per new TLS 1.3 session. Clients use a ticket once, and get the next when they resume.
 const TICKETS: usize = 1;
+/// Read buffer size for a connector. On its own, rustls would read 4 KiB at a time.
+const TUNNEL_READ_BYTES: usize = 32 << 10;
 /// The first byte of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 22;
 /// The TLS record of a fatal `unrecognized_name` alert (RFC 6066 §3).
@@ -39,6 +43,7 @@ pub struct Acceptor {
     config: Arc<ServerConfig>,
     /// A configuration that follows the client's cipher order, for clients that lack AES hardware and prefer ChaCha20.
     as_client_prefers: Arc<ServerConfig>,
+    accepts_connectors: bool,
 }
 
 /// The reason why a connection did not complete a TLS handshake.
@@ -65,9 +70,7 @@ impl From<io::Error> for AcceptError {
 impl Acceptor {
     /// Creates an acceptor that uses `identities` and offers the ALPN `protocols`, in order of preference.
     pub fn new(identities: Arc<dyn Identities>, tickets: Tickets, protocols: &[&str]) -> Self {
-        let mut provider = ring::default_provider();
-        fastest_first(&mut provider);
-        let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
+        let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .expect("the provider has ciphers for both versions")
             .with_no_client_auth()
@@ -82,7 +85,15 @@ impl Acceptor {
             identities,
             config: Arc::new(config),
             as_client_prefers,
+            accepts_connectors: false,
         }
+    }
+
+    /// Also accepts the connectors of tunnels. Their streams have a [binding](TlsStream::tunnel_binding).
+    #[must_use]
+    pub fn with_connectors(mut self) -> Self {
+        self.accepts_connectors = true;
+        self
     }
 
     /// Returns a copy of the rustls configuration.
@@ -107,6 +118,12 @@ impl Acceptor {
             return Err(AcceptError::NotTls(stream, read));
         };
         let hello = accepted.client_hello();
+        let protocol = hello.alpn().and_then(|mut offered| offered.next());
+        if self.accepts_connectors && protocol == Some(tunnel::PROTOCOL.as_bytes()) {
+            let stream = Box::new(BufReader::with_capacity(TUNNEL_READ_BYTES, stream));
+            let config = Arc::new(tunnel::server_config());
+            return Ok(handshake(accepted, config, stream, HANDSHAKE_TIMEOUT).await?);
+        }
         let prefers_chacha =
             hello.cipher_suites().first() == Some(&CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
         let mut config = match prefers_chacha {
@@ -187,20 +204,6 @@ pub(super) async fn handshake(
     let handshake = poll_fn(|context| stream.poll_handshake(context));
     timeout(limit, handshake).await??;
     Ok(stream)
-}
-
-/// Moves AES-128, the fastest cipher, to the front of the provider's list.
-pub(super) fn fastest_first(provider: &mut CryptoProvider) {
-    let is_slower = |suite: CipherSuite| {
-        !matches!(
-            suite,
-            CipherSuite::TLS13_AES_128_GCM_SHA256
-                | CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
-                | CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
-        )
-    };
-    let suites = &mut provider.cipher_suites;
-    suites.sort_by_key(|suite| is_slower(suite.suite()));
 }
 
 /// Reads the ClientHello. Returns `None` if the client does not use TLS; its bytes are then left in `read`.

@@ -12,7 +12,7 @@ use rustls::{
         ResolvesClientCert, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 pub use self::files::{TlsFileError, TlsFiles};
-use super::Identity;
+use super::{Identity, provider_for_other_servers};
 
 /// A function that returns the current client certificate, for servers that request one.
 pub type ClientCertSource = Arc<dyn Fn() -> Option<Identity> + Send + Sync>;
@@ -57,7 +57,7 @@ impl Connector {
                 roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
             }
         }
-        let config = config(Arc::new(ring::default_provider()))
+        let config = config(provider_for_other_servers())
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Self::with_config(config))
@@ -69,7 +69,7 @@ impl Connector {
         trusted: Option<TrustedCerts>,
         client_cert: Option<ClientCertSource>,
     ) -> Self {
-        let provider = Arc::new(ring::default_provider());
+        let provider = provider_for_other_servers();
         let config = config(provider.clone());
         let config = match trusted {
             Some(trusted) => config
@@ -101,6 +101,17 @@ impl Connector {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         Ok(Box::new(self.0.connect(name, stream).await?))
     }
+
+    /// Performs the handshake like [`Self::connect`], and asks for HTTP/2.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::connect`].
+    pub async fn connect_http2(&self, stream: BoxStream, host: &str) -> io::Result<BoxStream> {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let connecting = self.0.with_alpn(super::alpn(&["h2"])).connect(name, stream);
+        Ok(Box::new(connecting.await?))
+    }
 }
 
 fn public_roots() -> RootCertStore {
@@ -110,7 +121,7 @@ fn public_roots() -> RootCertStore {
 fn config(provider: Arc<CryptoProvider>) -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("ring offers the default protocol versions")
+        .expect("the provider offers the default protocol versions")
 }
 
 /// The certificates that the operator configured as trusted: CAs, or servers' own certificates. Clones share them.

@@ -18,18 +18,11 @@ use arc_swap::ArcSwap;
 use bytes::BytesMut;
 use runtime::{debug_by_name, net::BoxStream};
 use rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, HandshakeKind, ServerConfig,
-    SignatureScheme,
-    client::{
-        ResolvesClientCert, Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime},
-    server::{
-        ClientHello, ProducesTickets, ResolvesServerCert,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    ClientConfig, HandshakeKind, ServerConfig, SignatureScheme,
+    client::{ResolvesClientCert, Resumption},
+    crypto::aws_lc_rs,
+    pki_types::{CertificateDer, ServerName},
+    server::{ClientHello, ProducesTickets, ResolvesServerCert},
     sign::CertifiedKey,
     version::TLS13,
 };
@@ -41,8 +34,10 @@ use tokio_rustls::TlsConnector;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
 use super::{
-    accept::{fastest_first, handshake, hello},
+    accept::{handshake, hello},
     alpn,
+    any_certificate::{AnyCertVerifier, certified},
+    provider,
 };
 use crate::crypto::identity::{NodeKey, PublicKey};
 
@@ -51,7 +46,7 @@ const PROTOCOL: &str = "cdn-link";
 /// Timeout for the other end's part of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial buffer size for the ClientHello.
-const HELLO_BYTES_USUAL: usize = 1 << 10;
+const HELLO_BYTES_USUAL: usize = 2 << 10;
 /// Read buffer size for a link. On its own, rustls would read 4 KiB at a time, a quarter of a full record.
 const READ_BYTES: usize = 32 << 10;
 /// Number of tickets sent per connection. A node uses each ticket once, and may open several connections at a time.
@@ -92,9 +87,7 @@ debug_by_name!(LinkTls);
 impl LinkTls {
     /// Creates the TLS state, with a certificate for `key` that contains `name` and `proof`.
     pub(crate) fn new(key: &NodeKey, name: &str, proof: &str) -> Self {
-        let mut provider = ring::default_provider();
-        fastest_first(&mut provider);
-        let provider = Arc::new(provider);
+        let provider = provider();
         let certificate = Arc::new(ArcSwap::from_pointee(certified(key, name, proof)));
         let (mine, any) = (
             Arc::new(NodeCertResolver(certificate.clone())),
@@ -102,7 +95,7 @@ impl LinkTls {
         );
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
-            .expect("ring offers TLS 1.3")
+            .expect("the provider offers TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(any.clone())
             .with_client_cert_resolver(mine.clone());
@@ -111,7 +104,7 @@ impl LinkTls {
         client.resumption = Resumption::in_memory_sessions(SESSIONS_MAX);
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .expect("ring offers TLS 1.3")
+            .expect("the provider offers TLS 1.3")
             .with_client_cert_verifier(any)
             .with_cert_resolver(mine);
         server.alpn_protocols = alpn(&[PROTOCOL]);
@@ -174,7 +167,7 @@ impl LinkTls {
 }
 
 fn ticketer() -> Arc<dyn ProducesTickets> {
-    ring::Ticketer::new().expect("the system random number generator is available")
+    aws_lc_rs::Ticketer::new().expect("the system random number generator is available")
 }
 
 /// Checks whether a handshake failed because the other end lacks the necessary keys, as with an intercepting proxy or a replay.
@@ -188,13 +181,6 @@ pub(crate) fn is_forged(error: &io::Error) -> bool {
         error,
         Some(DecryptError | InvalidCertificate(_) | PeerMisbehaved(_))
     )
-}
-
-fn certified(key: &NodeKey, name: &str, proof: &str) -> CertifiedKey {
-    let (certificate, key) = key.certificate(name, proof);
-    let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key));
-    let key = ring::sign::any_supported_type(&key).expect("ring supports Ed25519");
-    CertifiedKey::new(vec![CertificateDer::from(certificate)], key)
 }
 
 /// Extracts the other end's identity from its certificate chain.
@@ -265,97 +251,5 @@ impl ResolvesClientCert for NodeCertResolver {
 
     fn has_certs(&self) -> bool {
         true
-    }
-}
-
-/// A verifier that accepts any certificate, provided that the other end has its private key.
-#[derive(Debug)]
-struct AnyCertVerifier(Arc<CryptoProvider>);
-
-impl AnyCertVerifier {
-    fn verify(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, known)
-    }
-
-    fn no_tls12() -> rustls::Error {
-        rustls::Error::General("links use TLS 1.3".to_owned())
-    }
-}
-
-impl ServerCertVerifier for AnyCertVerifier {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(Self::no_tls12())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verify(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ED25519]
-    }
-}
-
-impl ClientCertVerifier for AnyCertVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(Self::no_tls12())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verify(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ED25519]
     }
 }

@@ -80,6 +80,11 @@ impl TlsStream {
         self.tls.server_name()
     }
 
+    /// Returns the binding of the connection, if the client is a connector.
+    pub fn tunnel_binding(&self) -> Option<super::tunnel::Binding> {
+        super::tunnel::binding(&self.tls)
+    }
+
     /// Returns the client's certificate chain, leaf first.
     pub(super) fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
         self.tls.peer_certificates()

@@ -78,7 +78,7 @@ fn acceptor(identities: &Arc<TestIdentities>, secret: &[u8]) -> Acceptor {
 fn client(identities: &TestIdentities, version: &'static SupportedProtocolVersion) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(identities.roots.clone());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[version])
         .unwrap()
@@ -345,4 +345,34 @@ fn the_hint_for_an_encrypted_key_does_not_overwrite_the_key_file() {
     let error = Identity::read(made.cert.pem().as_bytes(), key.as_bytes()).unwrap_err();
     // OpenSSL truncates its output file before it reads the key, so the advice must name a new file.
     assert!(error.ends_with("-in FILE -out NEW_FILE`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_client_that_offers_post_quantum_key_exchange_gets_it_in_one_round_trip() {
+    use rustls::{HandshakeKind, NamedGroup};
+
+    let identities = TestIdentities::new();
+    let acceptor = acceptor(&identities, b"0123456789abcdef");
+    for (provider, expected) in [
+        (super::provider(), NamedGroup::X25519MLKEM768),
+        (super::provider_for_other_servers(), NamedGroup::X25519),
+    ] {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(identities.roots.clone());
+        let config =
+            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let config = config
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let (client, (near, far)) = (Arc::new(config).into(), duplex(64 << 10));
+        let accepting = acceptor.accept(Box::new(far), BytesMut::new(), None);
+        let (_accepted, connected) = tokio::join!(accepting, connect(&client, "a.test", near));
+        let (_, tls) = connected.unwrap().into_inner();
+        assert_eq!(
+            tls.negotiated_key_exchange_group().unwrap().name(),
+            expected
+        );
+        assert_eq!(tls.handshake_kind(), Some(HandshakeKind::Full));
+    }
 }

@@ -1,4 +1,4 @@
-//! Messages that list untrusted nodes and control planes, and that rotate the cluster secret.
+//! Messages that list untrusted nodes, control planes and tunnels, and that rotate the cluster secret.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 use super::StoreId;
 use crate::{
     crypto::identity::PublicKey,
-    membership::node::{NodeId, NodeInfo},
+    membership::{
+        node::{NodeId, NodeInfo},
+        tunnels::TUNNELS_MAX,
+    },
 };
 
 /// Control plane: `GET {TRUST}` returns a [`Trust`] with a MAC. Peer listener: `GET {TRUST}?version=V` announces a new
@@ -24,7 +27,10 @@ pub const LISTED_MAX: usize = 64;
 /// Returns 204 once the secret is in use and on disk.
 pub const SECRET: &str = "/v1/secret";
 
-/// The lists of untrusted nodes and of control planes. Gossip carries the version.
+/// Peer listener: `GET {TUNNEL}/{name}` upgrades the connection to a session through the edge's connectors.
+pub const TUNNEL: &str = "/v1/tunnel";
+
+/// The lists of untrusted nodes, of control planes and of tunnels. Gossip carries the version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Trust {
@@ -38,6 +44,9 @@ pub struct Trust {
     pub readmitted: Vec<ReadmittedNode>,
     /// The control planes, oldest first.
     pub control_planes: Vec<ControlPlane>,
+    /// The tunnels, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tunnels: Vec<Tunnel>,
     /// The identity of the store. Absent if the store may remove anything from edges.
     #[serde(skip_serializing_if = "StoreId::is_none")]
     #[schemars(with = "u64")]
@@ -46,7 +55,7 @@ pub struct Trust {
 
 impl Trust {
     /// Adds the revocations and quarantines of `other` that this list neither has nor has lifted, and the readmissions
-    /// of nodes that it does not know. Returns whether there were any.
+    /// and tunnels that it does not know. Returns whether there were any.
     pub fn keep_untrusted(&mut self, other: &Self) -> bool {
         let own = self.clone();
         let is_lifted = |node: &NodeId, at: u64| {
@@ -71,6 +80,11 @@ impl Trust {
                 self.readmitted.push(one.clone());
             }
         }
+        for one in &other.tunnels {
+            if own.tunnel(&one.name).is_none() && self.tunnels.len() < TUNNELS_MAX {
+                self.tunnels.push(one.clone());
+            }
+        }
         *self != own
     }
 
@@ -90,6 +104,23 @@ impl Trust {
         let surplus = self.readmitted.len().saturating_sub(READMITTED_MAX);
         self.readmitted.drain(..surplus);
         true
+    }
+
+    /// Returns the tunnel with this name.
+    pub fn tunnel(&self, name: &str) -> Option<&Tunnel> {
+        self.tunnels.iter().find(|one| one.name == name)
+    }
+
+    /// Returns the tunnels that are older than a revocation, each with the revoked node.
+    pub fn exposed_tunnels(&self) -> Vec<(String, NodeId)> {
+        let exposed = self.tunnels.iter().filter_map(|tunnel| {
+            let revoked = self
+                .revoked
+                .iter()
+                .find(|one| one.at >= tunnel.created_at)?;
+            Some((tunnel.name.clone(), revoked.node.clone()))
+        });
+        exposed.collect()
     }
 
     /// Returns the revoked and quarantined nodes.
@@ -119,6 +150,19 @@ pub struct ControlPlane {
     pub node: NodeId,
     /// The control plane's public key.
     pub key: PublicKey,
+}
+
+/// A tunnel to origins without an open port.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Tunnel {
+    /// The tunnel's name.
+    pub name: String,
+    /// The secret in its token, encrypted with the cluster secret.
+    pub sealed_secret: String,
+    /// When the token was created, in Unix milliseconds.
+    pub created_at: u64,
+    /// The user or token that created it.
+    pub created_by: String,
 }
 
 /// A node that an operator has revoked.

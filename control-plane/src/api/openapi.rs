@@ -7,7 +7,7 @@ mod schemas;
 use serde_json::{Map, Value, json};
 
 /// The parts of the description. Each may have `paths`, `responses`, and `schemas` that have no Rust type.
-const PARTS: [&str; 15] = [
+const PARTS: [&str; 16] = [
     include_str!("openapi/common.json"),
     include_str!("openapi/nodes.json"),
     include_str!("openapi/dns.json"),
@@ -19,6 +19,7 @@ const PARTS: [&str; 15] = [
     include_str!("openapi/live.json"),
     include_str!("openapi/tokens.json"),
     include_str!("openapi/trust.json"),
+    include_str!("openapi/tunnels.json"),
     include_str!("openapi/recovery.json"),
     include_str!("openapi/invitations.json"),
     include_str!("openapi/health.json"),

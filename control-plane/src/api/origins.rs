@@ -57,7 +57,7 @@ fn statuses(app: &App) -> Vec<OriginStatus> {
     let origins = origins.filter(|(site, origin)| seen.insert((&site.name, &origin.url)));
     let statuses = origins.filter_map(|(site, origin)| {
         let (host, _) = origin.address()?;
-        let place = locate(app, &facts, &host);
+        let place = locate(app, &facts, &host).filter(|_| origin.tunnel.is_none());
         let trouble = failure_map.get(&(&*site.name, &*origin.url));
         Some(OriginStatus {
             id: origin_id(&site.name, &origin.url),

@@ -132,6 +132,7 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
         left_behind: app.rotation.status().recently_left_behind(now_ms),
         without_gossip: app.rotation.edges_without_gossip(),
         exposed_to: app.rotation.exposure().map(|one| (one.node, one.at)),
+        exposed_tunnels: trust.exposed_tunnels(),
         store_id: trust.store,
         certificates: certificates.map_or_else(|_| Vec::new(), |(_, statuses)| statuses),
         uncovered: all_uncovered(app),

@@ -51,6 +51,8 @@ pub(crate) struct Facts {
     pub without_gossip: BTreeMap<NodeId, u64>,
     /// A revoked node that knows the cluster secret, and when it was revoked, in Unix milliseconds.
     pub exposed_to: Option<(NodeId, u64)>,
+    /// The tunnels whose secret a revoked node knows, each with such a node.
+    pub exposed_tunnels: Vec<(String, NodeId)>,
     /// The identity of the store.
     pub store_id: cluster::wire::StoreId,
     pub sites: Vec<Arc<Site>>,

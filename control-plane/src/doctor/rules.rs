@@ -95,6 +95,7 @@ const RULES: &[Rule] = &[
     links::refused,
     links::left_behind,
     links::exposed_secret,
+    links::exposed_tunnels,
     misbehaviour_reports::quarantined,
     misbehaviour_reports::unproven,
     misbehaviour_reports::false_reports,

@@ -401,7 +401,7 @@ fn check_origin_loop(
     nodes: &BTreeSet<(String, u16)>,
 ) -> Result<(), BadSite> {
     for origin in site.all_origins() {
-        let Some((host, port)) = origin.address() else {
+        let Some((host, port)) = origin.direct_address() else {
             continue;
         };
         let host = normalize_host(&host);

@@ -413,6 +413,7 @@ impl Rotation {
     /// Re-encrypts stored keys and site secrets with the new secret, before the old one is discarded. Then waits until
     /// the edges have the updated sites.
     async fn reseal(&self) {
+        self.trust_store.reseal_tunnels(&self.secret).await;
         loop {
             match self.certificates.reseal(None).await {
                 Ok(()) => break,

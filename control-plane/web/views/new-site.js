@@ -5,29 +5,36 @@ import * as api from '../api-sites.js';
 import { field, form, input, select } from '../forms.js';
 import { HTTPS, PRESETS, edited, nameFor } from '../settings.js';
 import { written } from '../toml.js';
+import { wanted } from '../tunnel.js';
 import { asSentence, band, coded, h, icon, toast } from '../ui.js';
 
 export default async function newSite() {
   const hosts = input('hosts', 'www.example.com', { autofocus: true }), origins = input('origins', 'http://203.0.113.5');
   const name = input('name', 'example.com'), tls = select('tls', HTTPS);
   hosts.addEventListener('input', () => { name.placeholder = nameFor(hosts.value) || 'example.com'; });
+  const isPrivate = h('input', { type: 'checkbox', name: 'tunnel' });
+  isPrivate.addEventListener('change', () => { origins.placeholder = isPrivate.checked ? 'http://localhost:3000' : 'http://203.0.113.5'; });
   const presets = h('fieldset', { class: 'presets' }, h('legend', 'Preset'), h('div', Object.entries(PRESETS).map(([value, [title, about]]) =>
     h('label', h('input', { type: 'radio', name: 'preset', value, checked: !value }), h('b', title), ' ', h('small', about)))));
 
   const create = form('card new-site', 'Create the site', async () => {
-    for (const [control, message] of [[hosts, 'Enter a host, such as www.example.com.'], [origins, 'Enter an origin, such as http://203.0.113.5.']]) {
+    for (const [control, message] of [[hosts, 'Enter a host, such as www.example.com.'], [origins, `Enter an origin, such as ${origins.placeholder}.`]]) {
       if (!control.value.trim()) throw new Refused(message, { status: 422, field: control.name });
     }
     const id = name.value.trim() || nameFor(hosts.value) || 'site';
     const site = edited({ name: id }, { hosts: hosts.value, origins: origins.value, preset: create.elements.preset.value, tls: tls.value });
+    if (isPrivate.checked) site.origins = site.origins.map((url) => ({ url, tunnel: id }));
     const answer = await api.save(id, written(site)).catch((error) => {
       throw error.status === 412 ? new Refused(`A site named ${id} already exists. Enter another name.`, { status: 412, field: 'name' }) : error;
     });
-    toast(h('b', `Site ${id} created. `), (answer.warnings ?? []).map((warning) => h('p', coded(asSentence(warning)))));
+    if (isPrivate.checked) wanted.add(id);
+    const warnings = (answer.warnings ?? []).filter((warning) => !warning.includes('tunnels create'));
+    toast(h('b', `Site ${id} created. `), warnings.map((warning) => h('p', coded(asSentence(warning)))));
     location.hash = `#/sites/${encodeURIComponent(id)}?tab=setup`;
   },
   h('div', { class: 'fields' }, field('Host', hosts, 'The domain name that visitors use. Separate several with commas.'),
     field('Origin', origins, 'Your server, by an address or a name other than the host.')),
+  h('label', { class: 'check' }, isPrivate, h('span', 'No public address', h('small', 'The origin is at home or in an office, and connects to the edges through a tunnel.'))),
   presets,
   h('details', h('summary', 'More options'), h('div', { class: 'fields' }, field('Name', name, 'Used in commands and the API. It cannot be changed later.'), field('Certificate', tls))));
 

@@ -60,6 +60,10 @@ impl Fetcher {
         headers: &HeaderMap,
         moment: Moment,
     ) {
+        // A gRPC call is a POST even if it only reads, and its path names no object.
+        if http_client::grpc::is_grpc(&request.head.headers) {
+            return;
+        }
         let invalidation = &self.invalidation;
         if policy::invalidates(&request.head.method, status) {
             invalidation.invalidate_changed(request, headers).await;

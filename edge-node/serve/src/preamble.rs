@@ -15,6 +15,7 @@ use cluster::{
 use runtime::net::BoxStream;
 use settings::network::Network;
 use tracing::debug;
+use tunnel::Tunnels;
 
 pub use self::tls::{Handshake, HandshakeObserver};
 pub(super) use self::{proxy_header::begins as has_proxy_header, tls::UNEXPECTED_PROXY_HEADER};
@@ -41,10 +42,15 @@ pub struct Preamble {
 }
 
 impl Preamble {
-    /// Creates a preamble for TLS. `port` is the port that visitors use.
-    pub fn with_tls(acceptor: Acceptor, events: Arc<dyn HandshakeObserver>, port: u16) -> Self {
+    /// Creates a preamble for TLS, which passes connectors to `tunnels`. `port` is the port that visitors use.
+    pub fn with_tls(
+        acceptor: Acceptor,
+        tunnels: Tunnels,
+        events: Arc<dyn HandshakeObserver>,
+        port: u16,
+    ) -> Self {
         Self {
-            tls: Some(Tls::new(acceptor, events, port)),
+            tls: Some(Tls::new(acceptor, tunnels, events, port)),
             ..Self::default()
         }
     }

@@ -6,13 +6,19 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use cluster::membership::{node::NodeInfo, outward_address};
+use cluster::membership::{
+    node::{NodeInfo, Role},
+    outward_address,
+};
 use serve::visitor::Scheme;
 use settings::{host::authority, network::is_private};
 use state::sites::rules::own_names::with_port;
 
 use super::{Addresses, StartError};
-use crate::{config::AdvertiseSection, dns::public_addresses};
+use crate::{
+    config::{AdvertiseSection, Config},
+    dns::public_addresses,
+};
 
 /// The clients of a listener.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +52,24 @@ pub(super) fn advertise(
     }
     me.steering.addresses = public_addresses(me, configured, listening.http.ip(), outward_address);
     Ok(())
+}
+
+/// Returns the address at which connectors reach an edge with this configuration; `None` if it has no HTTPS.
+///
+/// # Errors
+///
+/// This host's address cannot be determined.
+pub fn connector_address(config: &Config) -> Result<Option<String>, StartError> {
+    let (mut me, listen) = (NodeInfo::new(config.id.clone(), Role::Edge), &config.listen);
+    let listening = Addresses {
+        http: listen.http,
+        https: listen.https,
+        admin: listen.admin,
+        peer: Some(listen.http),
+        gossip: None,
+    };
+    advertise(&mut me, &config.advertise, &listening, listen.gossip.ip())?;
+    Ok(me.connector_address())
 }
 
 /// Returns the address at which a listener's clients reach it.

@@ -228,6 +228,7 @@ impl Listeners {
             listener,
             preamble: Preamble::with_tls(
                 tls,
+                parts.upstream.origins.tunnels().clone(),
                 Arc::new(proxy.clone()),
                 parts.public_endpoints.https_port(),
             )

@@ -35,6 +35,7 @@ use crate::{
     workers::{
         self,
         summaries::{Reports, ReportsParts},
+        tunnels::SecretSource,
     },
 };
 
@@ -172,6 +173,17 @@ impl Parts {
         let mut tasks = JoinSet::new();
         tasks.spawn(workers::checks::run(upstream.clone(), sites.clone()));
         let data_dir = self.config.load().data_dir.clone();
+        let secrets = match &self.trust {
+            Some(trust) if self.config.load().has_control_plane() => {
+                SecretSource::Listed(trust.clone())
+            }
+            _ => SecretSource::Derived(sites.clone(), data_dir.clone()),
+        };
+        tasks.spawn(workers::tunnels::run(
+            upstream.clone(),
+            secrets,
+            membership.clone(),
+        ));
         tasks.spawn(workers::address_files::follow(sites.clone(), data_dir));
         tasks.spawn(workers::geo::follow(sites.clone()));
         tasks.spawn(workers::cleanup::run(

@@ -77,12 +77,15 @@ impl RunningEdge {
             membership.update(NodeInfo::set_leaving);
         }
         self.listeners.stop();
+        self.parts.upstream.origins.tunnels().leave();
         let _ = self.listeners.join().await;
         self.proxy.close_tunnels().await;
         // A client may receive its last byte before the object is committed.
         self.proxy.drain().await;
         self.parts.records.flush().await;
         self.workers.shutdown().await;
+        let limits = &self.parts.config.load_full().limits;
+        (self.parts.upstream.origins.tunnels().close(limits.drain.0)).await;
         self.parts.dns.save().await;
         if let Some(reports) = &self.parts.reports {
             reports.end().await;
@@ -115,6 +118,7 @@ impl RunningEdge {
         self.handover.begin();
         self.listeners.stop();
         self.admin.stop();
+        self.parts.upstream.origins.tunnels().leave();
         self.parts.purges.retire();
         self.workers.shutdown().await;
         if let Some(reports) = &self.parts.reports {
@@ -146,6 +150,8 @@ impl RunningEdge {
                 self.proxy.close_tunnels().await;
             }
             self.proxy.drain().await;
+            let limits = &self.parts.config.load_full().limits;
+            (self.parts.upstream.origins.tunnels().close(limits.drain.0)).await;
             self.parts.records.flush().await;
             reporting.shutdown().await;
             if let Some(reports) = &self.parts.reports {

@@ -13,10 +13,14 @@ use cache::{
 };
 use fetch::{DeliveryInfo, SiteRequest, StoreResult, origin_error};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header};
+use http_body::Body as _;
 use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
 use state::{Moment, sites::forward};
-use upstream::{http_client, origin::OriginBody};
+use upstream::{
+    http_client,
+    origin::{OriginBody, is_call},
+};
 
 use self::upload::Contention;
 use super::{Proxy, respond::body::Payload};
@@ -150,7 +154,13 @@ impl Proxy {
         fwd: Fwd,
     ) -> Result<PassResponse, ServeError> {
         self.count_miss(site_request)?;
-        let body = upload::content(body, &site_request.head, &mut headers).await;
+        let site = site_request.site();
+        let is_call = site.all_origins().any(|origin| is_call(origin, &headers));
+        let body = match is_call {
+            // The server may speak first, so do not wait for the client's first message.
+            true => body.filter(|body| !body.is_end_stream()),
+            false => upload::content(body, &site_request.head, &mut headers).await,
+        };
         // RFC 9110 §10.1.1: `Expect` applies only to requests with content, and not to HTTP/1.0.
         if body.is_none() || site_request.head.version == Version::HTTP_10 {
             policy::headers::remove(&mut headers, |name| name == header::EXPECT);
@@ -160,7 +170,7 @@ impl Proxy {
             let chunked = HeaderValue::from_static("chunked");
             headers.insert(header::TRANSFER_ENCODING, chunked);
         }
-        let limits = **self.state.upload.load();
+        let limits = self.state.upload.load().adapted(site.has_tunnel(), is_call);
         if body.is_some()
             && entry::content_length(&headers).is_some_and(|length| length > limits.bytes_max)
         {

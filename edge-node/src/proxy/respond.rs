@@ -24,7 +24,7 @@ use fetch::{DeliveryInfo, FetchingShield, SiteRequest};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use runtime::request_error::{ERROR_TYPE, Kind, RETRY_AFTER, ServeError};
 use state::{metrics::Outcome, sites::forward};
-use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
+use upstream::{http_client::grpc, origin::OriginBody, shield::protocol::ConditionsSent};
 
 use self::{
     body::{Payload, Trace},
@@ -317,7 +317,24 @@ impl Proxy {
             true => Payload::empty(trace),
             false => Payload::whole(text.into(), trace),
         };
-        build_response(status, headers, payload)
+        let mut response = build_response(status, headers, payload);
+        response.extensions_mut().insert(OwnError(message));
+        response
+    }
+}
+
+/// A response extension that marks an error of this node, with its message.
+#[derive(Clone, Copy)]
+struct OwnError(&'static str);
+
+/// Turns an error of this node into the response that gRPC clients expect: status 200, and no body.
+pub(super) fn convert_error_for_grpc(response: &mut Response<Payload>) {
+    if let Some(OwnError(message)) = response.extensions_mut().remove() {
+        let status = std::mem::take(response.status_mut());
+        response.body_mut().discard();
+        let headers = response.headers_mut();
+        headers.remove(header::CONTENT_LENGTH);
+        headers.extend(grpc::error_headers(status, message));
     }
 }
 

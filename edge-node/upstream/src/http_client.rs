@@ -1,7 +1,8 @@
 //! The HTTP client for origins, peers and control planes. Only this module and its children use hyper's client.
 //!
 //! HTTP/1.1 over the connections that [`Net`] opens, with TLS for `https`. Under load, requests to a node
-//! [share](shared) connections, and distant nodes have a [warm] one. Every wait has a timeout, every header block has a size limit, and every error says
+//! [share](shared) connections, and distant nodes have a [warm] one. Origins may use [`http2`].
+//! Every wait has a timeout, every header block has a size limit, and every error says
 //! which side is at fault (see [`Fault`]).
 
 mod checkout;
@@ -10,7 +11,9 @@ pub(crate) mod dial;
 mod early_response;
 mod error;
 pub mod fast;
+pub mod grpc;
 pub mod header_case;
+mod http2;
 mod idle;
 mod idle_timeout;
 mod keep_alive;
@@ -40,6 +43,7 @@ use self::{
     connect::Destination,
     error::{classify, fault_of},
     fast::{Exchange, HandoffStream, HeaderCase, PlainOutcome, PlainPool},
+    http2::Http2Pool,
     idle::{DISTANT_OPENING, IdlePool},
     login::Login,
     opener::{Link, Opener, Tls, http1_builder},
@@ -144,6 +148,8 @@ pub(crate) struct Pool {
     /// Multiplexed connections to nodes, used under load.
     shared: Arc<MultiplexedPool>,
     plain_pool: Arc<PlainPool>,
+    /// The HTTP/2 connections, if the pool is for origins that use it.
+    http2: Option<Arc<Http2Pool>>,
 }
 
 impl Pool {
@@ -191,14 +197,30 @@ impl Pool {
         net: Arc<dyn Net>,
         name: Option<&str>,
         tls: Option<Arc<dyn TlsSettings>>,
+        limits: KeepAliveLimits,
     ) -> Self {
         Self::with_opener(Opener {
             net,
             links: None,
             tls: tls.map_or_else(|| self.opener.tls.clone(), Tls::Custom),
             name: name.map(Arc::from),
-            limits: self.opener.limits,
+            limits,
         })
+    }
+
+    /// Sets whether requests use HTTP/2. Upgrades and connection-based logins never do.
+    #[must_use]
+    pub(super) fn with_http2(self, uses_http2: bool) -> Self {
+        let http2 = uses_http2.then(|| Arc::new(Http2Pool::new(self.opener.clone())));
+        Self { http2, ..self }
+    }
+
+    /// Checks whether the server at `url` accepts an HTTP/2 connection. The caller sets the deadline.
+    pub(super) async fn accepts_http2(&self, url: &str) -> bool {
+        match url.parse().ok().and_then(|uri| Destination::of(&uri)) {
+            Some(to) => http2::Connection::open(&self.opener, &to).await.is_ok(),
+            None => false,
+        }
     }
 
     fn with_opener(opener: Opener) -> Self {
@@ -206,6 +228,7 @@ impl Pool {
             plain_pool: Arc::new(PlainPool::new(opener.limits)),
             idle: Arc::new(IdlePool::new(opener.clone())),
             shared: Arc::new(MultiplexedPool::new(opener.limits)),
+            http2: None,
             opener,
         }
     }
@@ -246,8 +269,12 @@ impl Pool {
         *request.uri_mut() = path
             .unwrap_or_else(|| PathAndQuery::from_static("/"))
             .into();
-        let sent = self.exchange(request, &upload, to, login.as_ref(), timeouts, reuse);
-        sent.await.map_err(|error| SendError {
+        let needs_http1 = || login.is_some() || request.headers().contains_key(header::UPGRADE);
+        let sent = match self.http2.as_ref().filter(|_| !needs_http1()) {
+            Some(http2) => Box::pin(http2.send(request, &to, timeouts, reuse)).await,
+            None => (self.exchange(request, &upload, to, login.as_ref(), timeouts, reuse)).await,
+        };
+        sent.map_err(|error| SendError {
             body: upload.reclaim(),
             ..error
         })
@@ -257,7 +284,7 @@ impl Pool {
     /// HTTP server gets none before it has kept a connection alive, because an idle one may block its only worker.
     pub(crate) fn expect_requests(&self, url: &str) {
         let to = url.parse().ok().and_then(|uri| Destination::of(&uri));
-        if let Some(to) = to.filter(|to| to.is_tls) {
+        if let Some(to) = to.filter(|to| to.is_tls && self.http2.is_none()) {
             self.idle.expect_requests(to);
         }
     }

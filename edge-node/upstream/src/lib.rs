@@ -160,10 +160,11 @@ impl Upstream {
             health: Arc::new(Health::new(timeouts.clone(), distances.clone())),
             shares_headers,
         });
+        let tunnels = tunnel::Tunnels::new(&me, limits.stream_window());
         let me = peers::Identity { me, key: own };
         let peers = Peers::new(me, view, reach, client, data_dir, hedge, events.clone());
         Self {
-            origins: Arc::new(Origins::new(net, events, credentials, distances)),
+            origins: Arc::new(Origins::new(net, tunnels, events, credentials, distances)),
             shields: Shields::new(peers.clone(), !two_witnesses, shares_headers),
             transfers: Transfers::new(peers.clone()),
             peers,

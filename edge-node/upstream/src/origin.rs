@@ -2,7 +2,7 @@
 //! valid headers, framing, timing and body digests ([`digest_mismatch`]). [`queue`] limits concurrent requests to a
 //! site's origins. [`health_check`] and [`latency`] measure the origins, and [`probe`] probes their reachability for
 //! operators. [`misconfiguration`] reports setup mistakes. [`bucket`] and [`redirect`] fetch from object [`storage`], and
-//! [`overrides`] protects ordinary origins that turn out to be buckets.
+//! [`overrides`] protects ordinary origins that turn out to be buckets. [`pools`] has the connections.
 
 mod bucket;
 pub mod credentials;
@@ -15,22 +15,25 @@ mod latency;
 mod misconfiguration;
 mod overrides;
 mod own_urls;
+mod pools;
 mod probe;
 pub mod queue;
 mod redirect;
 mod response;
 pub mod selection;
 mod storage;
+mod through_tunnel;
 
 use std::{
     collections::HashMap,
     net::IpAddr,
+    pin::pin,
     sync::{Arc, Mutex},
 };
 
 use cluster::{
     object::key::Key,
-    site::{Site, origin::Origin, private_origins::PrivateOrigins, rules::Statuses},
+    site::{Site, origin::Origin, rules::Statuses},
     wire::{HEALTH_PROBLEMS_MAX, OriginProblem},
 };
 use http::{
@@ -43,6 +46,7 @@ use http_body::Body as _;
 use runtime::{clients, net::Net};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tunnel::Tunnels;
 
 pub(crate) use self::response::hold_slot;
 use self::{
@@ -52,11 +56,12 @@ use self::{
     fast_path::StartedExchange,
     latency::Latencies,
     misconfiguration::Misconfigurations,
+    pools::PoolKey,
     queue::{Limits, OriginQueue, OriginSlot, QueueError, Traffic},
     selection::{OriginReport, OriginState, OriginStates},
 };
 pub use self::{
-    framing::{is_event_stream, wants_event_stream},
+    framing::{is_endless, is_event_stream, wants_event_stream},
     own_urls::OwnUrls,
     redirect::Followed,
     response::OriginBody,
@@ -68,7 +73,7 @@ use crate::{
         Body, Fault, IncomingBody, KeepAliveLimits, Pool, RequestTimeouts, Reuse, SendError,
         WithheldBody, destination,
         dial::Dialer,
-        empty,
+        empty, grpc,
         login::{self, Login},
     },
     locked,
@@ -76,9 +81,6 @@ use crate::{
 
 /// Maximum number of origins tried for one request, because the client waits for each in turn.
 const ORIGINS_TRIED_MAX: usize = 4;
-/// Maximum number of pools for origins with their own TLS settings or address rules. Each is small; at the limit, all
-/// are dropped and rebuilt.
-const CUSTOM_POOLS_MAX: usize = 256;
 
 /// The reason why an origin sent no complete response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -95,8 +97,9 @@ pub struct OriginError {
 /// Sends requests to origins.
 pub struct Origins {
     dialer: Dialer,
+    tunnels: Tunnels,
     pool: Pool,
-    /// Pools for connections with TLS settings or address rules of their own.
+    /// Pools for connections with settings of their own.
     custom_pools: Mutex<HashMap<PoolKey, Pool>>,
     credentials: Credentials,
     events: Arc<dyn Events>,
@@ -109,28 +112,6 @@ pub struct Origins {
     queues: Mutex<HashMap<String, OriginQueue>>,
 }
 
-/// Connection settings. Requests share connections only if all of these are equal.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct PoolKey {
-    /// The name in the origin's certificate, where it differs from the URL's.
-    name: Option<String>,
-    ca_file: Option<String>,
-    client_certificate: Option<String>,
-    private: Option<PrivateOrigins>,
-}
-
-impl PoolKey {
-    /// Returns the default settings, restricted to the addresses that the site may use.
-    fn addresses_of(site: &Site) -> Self {
-        // A site that may use all private addresses needs no address check.
-        let private = site.private_origins.clone();
-        Self {
-            private: private.filter(|private| *private != PrivateOrigins::All(true)),
-            ..Self::default()
-        }
-    }
-}
-
 /// A response, and the unsent request body if the origin responded without reading it.
 type Received = (Response<IncomingBody>, Option<WithheldBody>);
 
@@ -138,6 +119,7 @@ impl Origins {
     /// Creates the client without opening any connection.
     pub(crate) fn new(
         net: Arc<dyn Net>,
+        tunnels: Tunnels,
         events: Arc<dyn Events>,
         credentials: Credentials,
         distances: Distances,
@@ -146,6 +128,7 @@ impl Origins {
         Self {
             pool: Pool::new(Arc::new(dialer.clone()), KeepAliveLimits::ORIGINS),
             dialer,
+            tunnels,
             custom_pools: Mutex::default(),
             credentials,
             events,
@@ -214,7 +197,8 @@ impl Origins {
         for origin in &mut report {
             let remote_failure = || self.failures.describe_remote(&site.name, &origin.url);
             let own = || self.digest_mismatches.describe(key, &origin.url);
-            let failure = self.failures.describe(&site.name, &origin.url);
+            let failure = self.tunnel_problem(site, &origin.url);
+            let failure = failure.or_else(|| self.failures.describe(&site.name, &origin.url));
             let mistake = || {
                 let found = self.misconfigurations.of(&site.name, &origin.url)?;
                 Some(format!(
@@ -228,6 +212,14 @@ impl Origins {
                 .or_else(remote_failure);
         }
         report
+    }
+
+    /// Describes why the tunnel of the origin at `url` is not connected, if it has such a tunnel.
+    fn tunnel_problem(&self, site: &Site, url: &str) -> Option<String> {
+        let origin = site.origins.iter().find(|origin| origin.url == url)?;
+        let problem = self.tunnels.problem(origin.tunnel.as_ref()?)?;
+        let fault = Fault::from(problem.refusal);
+        Some(format!("it {fault} ({problem}): {}", fault.hint()))
     }
 
     /// Returns the origins that currently fail requests or health checks; at most [`HEALTH_PROBLEMS_MAX`].
@@ -267,42 +259,6 @@ impl Origins {
         }
     }
 
-    /// Returns the network, restricted to the addresses that the site may use.
-    fn net(&self, site: &Site) -> Dialer {
-        self.dialer.restricted_to(site.private_origins.clone())
-    }
-
-    /// Returns the connection pool for an origin of a site.
-    fn pool(&self, site: &Site, origin: &Origin) -> Pool {
-        let pool_key = PoolKey {
-            name: origin.sni.clone(),
-            ca_file: site.ca_file.clone(),
-            client_certificate: site.client_certificate.clone(),
-            ..PoolKey::addresses_of(site)
-        };
-        self.pool_with(site, pool_key)
-    }
-
-    /// Returns the pool for connections with these settings, which must come from `site`.
-    fn pool_with(&self, site: &Site, pool_key: PoolKey) -> Pool {
-        if pool_key == PoolKey::default() {
-            return self.pool.clone();
-        }
-        let mut own = locked(&self.custom_pools);
-        if let Some(pool) = own.get(&pool_key) {
-            return pool.clone();
-        }
-        if own.len() >= CUSTOM_POOLS_MAX {
-            own.clear();
-        }
-        let net = Arc::new(self.dialer.restricted_to(pool_key.private.clone()));
-        let has_tls = pool_key.ca_file.is_some() || pool_key.client_certificate.is_some();
-        let tls = self.credentials.tls(site).filter(|_| has_tls);
-        let pool = self.pool.with_settings(net, pool_key.name.as_deref(), tls);
-        own.insert(pool_key, pool.clone());
-        pool
-    }
-
     /// Sends `request` for the object `key` to the site's first origin for that key, and returns the response. Uses the
     /// method, path, query, headers, extensions and body of `request`. The headers must already be prepared for the
     /// origin, and the method must not be `CONNECT`. `Host` is the one that the origin or the site sets, or else
@@ -327,7 +283,7 @@ impl Origins {
         key: Key,
         host: &str,
         request: Request<Body>,
-        slot: OriginSlot,
+        mut slot: OriginSlot,
     ) -> Result<Response<OriginBody>, OriginError> {
         let (mut parts, mut body) = request.into_parts();
         let has_no_body = body.is_end_stream();
@@ -342,16 +298,19 @@ impl Origins {
                 continue;
             }
             let host = site.origin_host_header(origin, host);
-            let result = self
-                .fetch_from(site, origin, host, &mut parts, body, repeatable)
-                .await;
+            let is_call = is_call(origin, &parts.headers);
+            let fetching = self.fetch_from(site, origin, host, &mut parts, body, repeatable);
+            let result =
+                response::wait_for_head(pin!(fetching), is_call.then_some(&mut slot)).await;
             let (response, withheld) = match result {
                 Ok(received) => received,
                 Err(error) => {
                     let (fault, untouched) = (error.fault, error.body);
                     last_error = Some(self.record_failure(site, &origin.url, fault, error.detail));
                     if fault.is_connect() && site.origins.len() > 1 {
-                        let site = fault.is_site_specific().then_some(site);
+                        // The same URL is another server in each tunnel.
+                        let is_own = fault.is_site_specific() || origin.tunnel.is_some();
+                        let site = is_own.then_some(site);
                         self.states.mark_unreachable(site, origin, Instant::now());
                     }
                     body = match untouched {
@@ -482,7 +441,10 @@ impl Origins {
         body: Body,
         repeatable: bool,
     ) -> Result<Received, SendError> {
-        let timeouts = timeouts(site);
+        let mut timeouts = timeouts(site);
+        if is_call(origin, &parts.headers) {
+            timeouts.head = grpc::NO_TIMEOUT;
+        }
         if let Some(urls) = parts.extensions.get::<OwnUrls>() {
             urls.set(origin, host, &mut parts.headers);
         }
@@ -496,7 +458,8 @@ impl Origins {
                 ..SendError::new(Fault::Credentials, reason)
             });
         }
-        if repeatable && !login::is_login_request(&parts.headers) {
+        if repeatable && fast_path::is_possible(origin) && !login::is_login_request(&parts.headers)
+        {
             parts.headers.insert(HOST, host.clone());
             let sending = self.send_plain(site, &pool, &origin.url, parts, timeouts);
             if let Some(outcome) = sending.await {
@@ -587,6 +550,11 @@ fn timeouts(site: &Site) -> RequestTimeouts {
         connect: site.connect_timeout.0,
         head: site.first_byte_timeout.0,
     }
+}
+
+/// Checks whether a request with these headers is a gRPC call to an origin that can stream it.
+pub fn is_call(origin: &Origin, headers: &HeaderMap) -> bool {
+    origin.http2 && grpc::is_grpc(headers)
 }
 
 /// Checks whether this status makes the site fail over to another origin.

@@ -337,7 +337,7 @@ impl Peers {
     }
 
     /// Returns all other edges, nearest first.
-    fn nearest(&self) -> Vec<NodeId> {
+    pub fn nearest(&self) -> Vec<NodeId> {
         let mut peers = self.ranked_peers();
         peers.sort_by(|a, b| a.cost_ms.total_cmp(&b.cost_ms));
         peers.into_iter().map(|p| p.node.id.clone()).collect()

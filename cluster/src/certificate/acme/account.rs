@@ -1,16 +1,17 @@
-//! The ACME account key and the signed registration request, built on ring. All directories share one key, so that one
+//! The ACME account key and the signed registration request, because instant-acme creates accounts only with
+//! its own keys. All directories share one key, so that one
 //! thumbprint works for every challenge.
 
 use std::{fmt, fmt::Write as _, sync::Arc};
 
-use base64::{
-    Engine,
-    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
-};
-use ring::{
+use aws_lc_rs::{
     digest, hmac,
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
+};
+use base64::{
+    Engine,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use serde_json::json;
 
@@ -36,7 +37,7 @@ impl AccountKey {
     pub fn generate() -> Self {
         let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random());
         let made = made.expect("the system random number generator is available");
-        Self::from_pkcs8(made.as_ref().to_vec()).expect("ring can parse a key that it generated")
+        Self::from_pkcs8(made.as_ref().to_vec()).expect("a newly generated key is valid")
     }
 
     /// Reads a key as [`pem`](Self::pem) writes it.
@@ -55,7 +56,7 @@ impl AccountKey {
 
     fn from_pkcs8(pkcs8: Vec<u8>) -> Result<Self, BadKey> {
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
-        let pair = EcdsaKeyPair::from_pkcs8(algorithm, &pkcs8, &random()).map_err(|_| BadKey)?;
+        let pair = EcdsaKeyPair::from_pkcs8(algorithm, &pkcs8).map_err(|_| BadKey)?;
         let thumbprint = digest::digest(&digest::SHA256, jwk(&pair).as_bytes());
         Ok(Self(Arc::new(Inner {
             thumbprint: URL_SAFE_NO_PAD.encode(thumbprint),

@@ -25,7 +25,7 @@ async fn serve(responses: fn(&str, &str) -> Option<(&'static str, String)>) -> (
     let own = authority.issue(&["127.0.0.1".to_owned()], now).unwrap();
     let chain = CertificateDer::pem_slice_iter(own.chain().as_bytes());
     let key = PrivateKeyDer::from_pem_slice(own.key().as_bytes()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

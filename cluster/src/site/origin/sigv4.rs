@@ -1,8 +1,8 @@
 //! AWS Signature Version 4, for S3 requests without a query or a body. No I/O.
 
+use aws_lc_rs::{digest, hmac};
 use data_encoding::HEXLOWER;
 use http::Method;
-use ring::{digest, hmac};
 use runtime::clock::civil_date;
 
 /// SHA-256 of the empty body.

@@ -1,17 +1,14 @@
 //! The TLS files for connections to etcd and from CLI commands to a control plane: trusted CAs and the client
 //! certificate.
 
-use std::sync::Arc;
-
 use runtime::debug_by_name;
 use rustls::{
     RootCertStore,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use settings::text;
 
-use super::{Connector, config, public_roots};
+use super::{Connector, config, provider_for_other_servers, public_roots};
 
 /// The first bytes of a DER certificate: a SEQUENCE with a two-byte length.
 const DER: &[u8] = &[0x30, 0x82];
@@ -52,7 +49,7 @@ impl TlsFiles {
             None => public_roots(),
             Some(pem) => roots(pem).map_err(TlsFileError::Ca)?,
         };
-        let builder = config(Arc::new(ring::default_provider())).with_root_certificates(roots);
+        let builder = config(provider_for_other_servers()).with_root_certificates(roots);
         let Some((chain, key)) = &self.identity else {
             return Ok(Connector::with_config(builder.with_no_client_auth()));
         };

@@ -23,6 +23,7 @@ use crate::{
         dns, explain, invitations, nodes, origins, session,
         sites::{brief, switches},
         trust::TrustOutcome,
+        tunnels,
     },
     doctor, journal,
     trust::{change::RotationStatus, invitations::InvitationRequest},
@@ -44,6 +45,7 @@ fn requests() -> SchemaGenerator {
     types.subschema_for::<switches::DevelopRequest>();
     types.subschema_for::<tokens::TokenRequest>();
     types.subschema_for::<tokens::TokenRotation>();
+    types.subschema_for::<tunnels::TunnelRequest>();
     types.subschema_for::<wire::Admission>();
     types.subschema_for::<wire::CertificatePut>();
     types.subschema_for::<wire::PurgeRequest>();
@@ -76,6 +78,7 @@ fn responses() -> SchemaGenerator {
     types.subschema_for::<session::SessionStatus>();
     types.subschema_for::<tokens::NewToken>();
     types.subschema_for::<tokens::TokenList>();
+    types.subschema_for::<tunnels::TunnelList>();
     types.subschema_for::<wire::AdmissionResponse>();
     types.subschema_for::<wire::CertificatePutResponse>();
     types.subschema_for::<wire::CertificatesResponse>();

@@ -43,7 +43,7 @@ pub(super) async fn check(
         wanted.extend(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
     }
     let origins = sites.iter().flat_map(|site| site.all_origins());
-    let origins = origins.filter_map(|origin| Some(origin.address()?.0));
+    let origins = origins.filter_map(|origin| Some(origin.direct_address()?.0));
     wanted.extend(origins.filter(|host| is_public(host)));
     let report = app.doctor.follow().borrow().clone();
     let problems = report.problems.iter();

@@ -76,6 +76,19 @@ pub(super) fn exposed_secret(facts: &Facts) -> Vec<Finding> {
     found.collect()
 }
 
+/// Finds tunnels whose token a revoked node knows.
+pub(super) fn exposed_tunnels(facts: &Facts) -> Vec<Finding> {
+    let found = facts.exposed_tunnels.iter().map(|(name, node)| {
+        let summary = format!("the revoked node {node} knows the token of the tunnel {name}");
+        let hint = format!(
+            "It can pose as the origin or as an edge. Get a new token with `control-plane tunnels delete {name}` and \
+             `control-plane tunnels create {name}`, and restart the connectors with it."
+        );
+        Finding::new(format!("tunnel-{name}"), Severity::Bad, summary, hint)
+    });
+    found.collect()
+}
+
 /// Finds nodes that have only an old cluster secret.
 pub(super) fn left_behind(facts: &Facts) -> Vec<Finding> {
     let nodes = facts.nodes.iter().map(|node| &node.status);

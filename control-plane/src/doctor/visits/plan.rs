@@ -155,7 +155,9 @@ impl Targets {
 
     /// Checks whether an origin of the site listens on a standard port of this address.
     fn is_origin(&self, site: &Site, address: IpAddr) -> bool {
-        let mut origins = site.all_origins().filter_map(|origin| origin.address());
+        let mut origins = site
+            .all_origins()
+            .filter_map(|origin| origin.direct_address());
         origins.any(|(host, port)| {
             let resolved = self.addresses.get(&host);
             let resolves = resolved.is_some_and(|all| all.contains(&address));

@@ -331,7 +331,9 @@ impl Fetcher {
 pub fn origin_error(error: OriginError) -> ServeError {
     let kind = match error.kind {
         Fault::PrivateAddress => Kind::PrivateOrigin,
+        Fault::NoConnector | Fault::WrongToken | Fault::UnknownTunnel => Kind::NoConnector,
         Fault::NoSuchName
+        | Fault::NotAllowed
         | Fault::Refused
         | Fault::Connect
         | Fault::UnknownCa
@@ -344,6 +346,8 @@ pub fn origin_error(error: OriginError) -> ServeError {
         Fault::InvalidHttp
         | Fault::ClosedEarly
         | Fault::DigestMismatch
+        | Fault::NoHttp2
+        | Fault::OnlyHttp2
         | Fault::Bucket
         | Fault::Redirect => Kind::BadResponse,
         Fault::TooLarge => Kind::ResponseTooLarge,

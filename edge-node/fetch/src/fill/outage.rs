@@ -65,7 +65,10 @@ impl Drop for AttemptGuard {
 impl Outages {
     /// Records a failed origin request. Only connection failures and timeouts mark the origin as unresponsive.
     pub(crate) fn failed(&self, site: &str, error: &ServeError) {
-        if matches!(error.kind, Kind::Unreachable | Kind::Timeout) {
+        if matches!(
+            error.kind,
+            Kind::Unreachable | Kind::NoConnector | Kind::Timeout
+        ) {
             self.change(site, |outage| outage.last_error = Some(error.clone()));
         }
     }

@@ -578,13 +578,12 @@ async fn small_body(incoming: &mut ShieldBody, length: u64) -> Option<Bytes> {
 
 pub(crate) fn kind_of(fault: OriginFault, detail: &str) -> Kind {
     match fault {
-        // Older nodes have no separate fault code for a private origin, so it is read from the detail.
-        OriginFault::Unreachable
-            if Fault::find_in_message(detail) == Some(Fault::PrivateAddress) =>
-        {
-            Kind::PrivateOrigin
-        }
-        OriginFault::Unreachable => Kind::Unreachable,
+        // Older nodes have no separate fault codes for these, so they are read from the detail.
+        OriginFault::Unreachable => match Fault::find_in_message(detail) {
+            Some(Fault::PrivateAddress) => Kind::PrivateOrigin,
+            Some(fault) if fault.lacks_connector() => Kind::NoConnector,
+            _ => Kind::Unreachable,
+        },
         OriginFault::BadAnswer => Kind::BadResponse,
         OriginFault::Timeout => Kind::Timeout,
     }

@@ -209,9 +209,8 @@ fn may_wait_for(request: &SiteRequest, entry: &Entry) -> bool {
 /// Maps a local error to the refusal that the requesting node gets.
 fn refusal_of(error: &ServeError) -> Refusal {
     let fault = match error.kind {
-        // Report a private origin address as unreachable, because older nodes do not know `PrivateOrigin`. The error
-        // detail tells the two apart.
-        Kind::Unreachable | Kind::PrivateOrigin => OriginFault::Unreachable,
+        // Older nodes know only one fault for these. The error detail tells them apart.
+        Kind::Unreachable | Kind::PrivateOrigin | Kind::NoConnector => OriginFault::Unreachable,
         Kind::BadResponse | Kind::ResponseTooLarge | Kind::ResponseLength => OriginFault::BadAnswer,
         Kind::Timeout => OriginFault::Timeout,
         Kind::Blocked => return Refusal::TakenDown,

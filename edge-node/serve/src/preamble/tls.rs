@@ -9,6 +9,7 @@ use cluster::tls::{
 use http::Version;
 use runtime::{log_limit::LogLimit, request_error::Kind};
 use tracing::{debug, warn};
+use tunnel::Tunnels;
 
 use super::{proxy_header, without_tls};
 use crate::{
@@ -63,6 +64,7 @@ impl Handshake {
 /// The TLS acceptor of a listener.
 pub(super) struct Tls {
     acceptor: Acceptor,
+    tunnels: Tunnels,
     events: Arc<dyn HandshakeObserver>,
     /// The port that visitors use.
     port: u16,
@@ -71,16 +73,23 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    pub(super) fn new(acceptor: Acceptor, events: Arc<dyn HandshakeObserver>, port: u16) -> Self {
+    pub(super) fn new(
+        acceptor: Acceptor,
+        tunnels: Tunnels,
+        events: Arc<dyn HandshakeObserver>,
+        port: u16,
+    ) -> Self {
         Self {
-            acceptor,
+            acceptor: acceptor.with_connectors(),
+            tunnels,
             events,
             port,
             log_limit: LogLimit::default(),
         }
     }
 
-    /// Performs the handshake. Returns `None` if it failed; any error response has then been sent.
+    /// Performs the handshake. Returns `None` if the client is a connector, or if it failed; any error
+    /// response has then been sent.
     pub(super) async fn accept(
         &self,
         opened: OpenedConnection,
@@ -94,6 +103,11 @@ impl Tls {
             .await
         {
             Ok(stream) => {
+                if let Some(binding) = stream.tunnel_binding() {
+                    let from = arrival.from.ip();
+                    Box::pin(self.tunnels.accept(Box::new(stream), binding, from)).await;
+                    return None;
+                }
                 let negotiated = stream.session_info();
                 self.events.ended(Handshake::Done, Some(negotiated));
                 let arrival = ConnectionInfo {

@@ -25,12 +25,14 @@ use serve::{
 };
 use tokio::time::Instant;
 use upstream::{
-    http_client::{self, BoxError},
+    http_client::{self, BoxError, grpc},
     origin::Origins,
 };
 
 /// The window over which a client's upload rate is measured. Only time spent waiting for the client counts.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
+/// Maximum size of a request body where the default limit does not apply.
+const LARGE_BYTES_MAX: u64 = 1 << 40;
 
 /// The limits for request bodies.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +53,18 @@ impl UploadLimits {
             idle_timeout: limits.body_timeout.0,
             rate_min: limits.rate_min.0,
         }
+    }
+
+    /// Returns the limits for one request. The default size limit does not apply to a site that `has_tunnel`, where
+    /// backups and videos are usual, and a gRPC call may also pause for any time.
+    pub(super) fn adapted(mut self, has_tunnel: bool, is_call: bool) -> Self {
+        if (has_tunnel || is_call) && self.bytes_max == LimitsSection::default().body.0 {
+            self.bytes_max = LARGE_BYTES_MAX;
+        }
+        if is_call {
+            (self.idle_timeout, self.rate_min) = (grpc::NO_TIMEOUT, 0);
+        }
+        self
     }
 }
 

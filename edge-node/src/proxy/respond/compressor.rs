@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tracing::debug;
-use upstream::{origin::is_event_stream, peers::FIRST_PIECES};
+use upstream::{origin::is_endless, peers::FIRST_PIECES};
 
 use super::body::Payload;
 
@@ -290,7 +290,7 @@ impl Compressor {
             StatusCode::NOT_MODIFIED => request.client.has_weakened_etag,
             _ => {
                 choice::is_compressible(compression, status, headers, length)
-                    && !is_event_stream(headers)
+                    && !is_endless(headers)
             }
         };
         if !is_compressible {

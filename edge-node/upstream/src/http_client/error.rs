@@ -1,9 +1,10 @@
 //! Failures of exchanges, and which side is at fault.
 
-use std::io;
+use std::{error::Error, io};
 
 use cluster::tls::client::HandshakeFailure;
 use serde::{Deserialize, Serialize};
+use tunnel::{Refusal, TunnelError};
 
 use super::{Body, connect::ReadCounter, dial::DialError};
 
@@ -79,11 +80,29 @@ pub enum Fault {
     /// The response is an event stream, and this node has too many of the site's.
     #[error("has too many open event streams")]
     TooManyStreams,
+    /// No connector of the origin's tunnel is connected.
+    #[error("is behind a tunnel without a connector")]
+    NoConnector,
+    /// The only connector of the origin's tunnel has a wrong token.
+    #[error("is behind a tunnel whose connector has a wrong token")]
+    WrongToken,
+    /// The origin's tunnel does not exist.
+    #[error("is behind a tunnel that does not exist")]
+    UnknownTunnel,
+    /// The connector has no `--to` for the origin.
+    #[error("is not allowed by the connector of its tunnel")]
+    NotAllowed,
+    /// The origin has `http2`, but does not support it.
+    #[error("does not support HTTP/2")]
+    NoHttp2,
+    /// The origin supports only HTTP/2, but does not have `http2`.
+    #[error("speaks only HTTP/2")]
+    OnlyHttp2,
 }
 
 impl Fault {
     /// Faults that occur before any request can have reached the server.
-    const CONNECT_FAULTS: [Self; 11] = [
+    const CONNECT_FAULTS: [Self; 16] = [
         Self::NoSuchName,
         Self::Refused,
         Self::Connect,
@@ -95,6 +114,11 @@ impl Fault {
         Self::ClientCertificate,
         Self::Tls,
         Self::Credentials,
+        Self::NoConnector,
+        Self::WrongToken,
+        Self::UnknownTunnel,
+        Self::NotAllowed,
+        Self::NoHttp2,
     ];
 
     /// Checks whether the fault occurred before any request could reach the server.
@@ -111,6 +135,23 @@ impl Fault {
                 | Self::Connect
                 | Self::PrivateAddress
                 | Self::ConnectTimeout
+                | Self::NotAllowed
+        ) || self.lacks_connector()
+    }
+
+    /// Checks whether the origin's tunnel is not connected.
+    pub fn lacks_connector(self) -> bool {
+        matches!(
+            self,
+            Self::NoConnector | Self::WrongToken | Self::UnknownTunnel
+        )
+    }
+
+    /// Checks whether an origin that speaks only HTTP/2 can cause this fault.
+    pub(crate) fn may_be_http2(self) -> bool {
+        matches!(
+            self,
+            Self::InvalidHttp | Self::ClosedEarly | Self::Tls | Self::OnlyHttp2
         )
     }
 
@@ -123,6 +164,7 @@ impl Fault {
                 | Self::NameMismatch
                 | Self::ClientCertificate
                 | Self::Credentials
+                | Self::NoHttp2
         )
     }
 
@@ -175,16 +217,26 @@ impl Fault {
             Self::Bucket => "check the origin's `s3` settings, and this node's clock",
             Self::Redirect => "check the host that the origin redirects to, and `follow_redirects`",
             Self::TooManyStreams => "spread the site's visitors over more edges",
+            Self::NoConnector => {
+                "run `edge-node connect` beside the origin; if it is running, its log says why it cannot connect"
+            }
+            Self::WrongToken => "restart `edge-node connect` with the tunnel's latest token",
+            Self::UnknownTunnel => {
+                "create it with `control-plane tunnels create`, or correct the origin's `tunnel`"
+            }
+            Self::NotAllowed => "use the same URL in `origins` and in the connector's --to",
+            Self::NoHttp2 => "enable HTTP/2 at the origin, or remove its `http2`",
+            Self::OnlyHttp2 => "set `http2 = true` for the origin",
             Self::RequestBody => "",
         }
     }
 
     /// Classifies a connection error.
     pub(crate) fn from_connect_error(error: &io::Error) -> Self {
-        let own = error
-            .get_ref()
-            .and_then(|own| own.downcast_ref::<DialError>());
-        match own {
+        if let Some(error) = cause::<TunnelError>(error) {
+            return error.refusal.into();
+        }
+        match cause::<DialError>(error) {
             Some(DialError::Unresolved(_)) => return Self::NoSuchName,
             Some(DialError::Private { .. }) => return Self::PrivateAddress,
             None => {}
@@ -197,7 +249,7 @@ impl Fault {
     }
 
     /// Classifies a TLS error.
-    pub(super) fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+    pub(super) fn from_tls_error(error: &(dyn Error + 'static)) -> Option<Self> {
         Some(match HandshakeFailure::of(error)? {
             HandshakeFailure::UnknownIssuer => Self::UnknownCa,
             HandshakeFailure::Expired => Self::CertificateExpired,
@@ -206,6 +258,40 @@ impl Fault {
             HandshakeFailure::NotTls | HandshakeFailure::Other => Self::Tls,
         })
     }
+}
+
+impl From<Refusal> for Fault {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::WrongToken => Self::WrongToken,
+            Refusal::NotAllowed => Self::NotAllowed,
+            Refusal::UnknownTunnel => Self::UnknownTunnel,
+            Refusal::Refused => Self::Refused,
+            Refusal::NoConnector => Self::NoConnector,
+            Refusal::Unreachable => Self::Connect,
+        }
+    }
+}
+
+/// Returns the first error of type `E` among `error` and its causes.
+fn cause<'a, E: Error + 'static>(mut error: &'a (dyn Error + 'static)) -> Option<&'a E> {
+    while !error.is::<E>() {
+        error = match error.downcast_ref::<io::Error>() {
+            // `io::Error::source` skips the wrapped error itself.
+            Some(io) => io.get_ref()?,
+            None => error.source()?,
+        };
+    }
+    error.downcast_ref()
+}
+
+/// The failure of a response body.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BodyError {
+    #[error(transparent)]
+    Hyper(#[from] hyper::Error),
+    #[error(transparent)]
+    Http2(#[from] h2::Error),
 }
 
 /// The failure of a request.
@@ -242,16 +328,15 @@ impl From<SendError> for String {
 }
 
 /// Classifies an error in a response body.
-pub(crate) fn body_fault(error: &hyper::Error) -> Fault {
-    if error.is_parse() {
-        Fault::InvalidHttp
-    } else {
-        Fault::ClosedEarly
+pub(crate) fn body_fault(error: &BodyError) -> Fault {
+    match error {
+        BodyError::Hyper(error) if error.is_parse() => Fault::InvalidHttp,
+        _ => Fault::ClosedEarly,
     }
 }
 
 /// Formats an error with all its causes.
-pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -267,14 +352,20 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
 
 /// Classifies a failure from the HTTP client's error and the connection's byte counts.
 pub(super) fn classify(error: &hyper::Error, counter: &ReadCounter) -> SendError {
+    // A stream that was used before the connector confirmed it reports a refusal only now.
+    let refusal = cause::<TunnelError>(error).map(|error| error.refusal);
+    let is_tunnel_lost =
+        refusal == Some(Refusal::NoConnector) || cause::<h2::Error>(error).is_some();
     let fault = match fault_of(error) {
+        _ if let Some(refusal) = refusal.filter(|_| !is_tunnel_lost) => refusal.into(),
         Fault::ClosedEarly if counter.has_unsolicited_data() => Fault::InvalidHttp,
         // With TLS 1.3, a server rejects a client certificate only after the handshake.
         Fault::ClosedEarly => Fault::from_tls_error(error).unwrap_or(Fault::ClosedEarly),
         fault => fault,
     };
     SendError {
-        reused: fault == Fault::ClosedEarly && counter.is_reused_without_response(),
+        reused: fault == Fault::ClosedEarly
+            && (is_tunnel_lost || counter.is_reused_without_response()),
         ..SendError::new(fault, error_chain(error))
     }
 }

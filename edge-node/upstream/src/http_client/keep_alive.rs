@@ -15,6 +15,10 @@ const IDLE_MAX: Duration = Duration::from_secs(120);
 const FRESH_IDLE_MAX: Duration = Duration::from_secs(1);
 /// The share of a server's observed idle timeout that counts as safe. The rest is for the request's travel time.
 const SAFE_SHARE: f64 = 0.75;
+/// Flow-control window of a stream: one piece, or 80 Mbit/s over 100 ms. A request thus buffers at most 1 MiB.
+pub(super) const STREAM_WINDOW: u32 = 1 << 20;
+/// Largest window of a stream on a warm connection: more than Linux lets a TCP connection have in flight by default.
+const WARM_WINDOW_MAX: u32 = 8 << 20;
 /// Maximum age of a connection.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(3_600);
 
@@ -46,6 +50,12 @@ impl KeepAliveLimits {
         warm_window: 0,
     };
 
+    /// Limits for origins behind a tunnel, whose names only the connector resolves.
+    pub(crate) const TUNNELS: Self = Self {
+        address_ttl: AGE_MAX,
+        ..Self::ORIGINS
+    };
+
     /// Limits for cluster nodes, whose keep-alive timeout is two minutes. Gossip reports address changes.
     pub(crate) const NODES: Self = Self {
         idle_max: Duration::from_secs(100),
@@ -55,6 +65,11 @@ impl KeepAliveLimits {
         stall_timeout: Duration::MAX,
         warm_window: u32::MAX,
     };
+
+    /// Returns the flow-control window of a stream on a warm connection or in a tunnel.
+    pub(crate) fn stream_window(self) -> u32 {
+        self.warm_window.clamp(STREAM_WINDOW, WARM_WINDOW_MAX)
+    }
 
     /// Closes the surplus connections in `idle`, which is sorted by last use, most recent last.
     pub(super) fn trim<T>(self, idle: &mut Vec<T>, idle_time: impl Fn(&T) -> Duration) {

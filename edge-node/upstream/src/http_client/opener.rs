@@ -98,20 +98,36 @@ impl Opener {
         connected.map_err(|e| SendError::new(Fault::from_connect_error(&e), e.to_string()))
     }
 
-    /// Opens a connection for one request at a time. The caller sets the deadline.
-    pub(super) async fn open(
-        &self,
-        to: &Destination,
-        slot: Option<OwnedSemaphorePermit>,
-    ) -> Result<Link, SendError> {
-        let tls = match (&self.tls, to.is_tls) {
+    /// Returns the TLS configuration, if the destination needs one.
+    async fn tls_for(&self, to: &Destination) -> Result<Option<Connector>, SendError> {
+        Ok(match (&self.tls, to.is_tls) {
             (_, false) => None,
             (Tls::Default(tls), true) => Some(tls.clone()),
             (Tls::Custom(own), true) => {
                 let tls = own.current().await;
                 Some(tls.map_err(|reason| SendError::new(Fault::Credentials, reason))?)
             }
+        })
+    }
+
+    /// Opens a stream for HTTP/2. The caller sets the deadline.
+    pub(super) async fn open_for_http2(&self, to: &Destination) -> Result<BoxStream, SendError> {
+        let tls = self.tls_for(to).await?;
+        let (stream, _) = self.connect(to).await?;
+        let Some(tls) = tls else {
+            return Ok(stream);
         };
+        let name = self.name.as_deref().unwrap_or(&to.host);
+        tls.connect_http2(stream, name).await.map_err(tls_error)
+    }
+
+    /// Opens a connection for one request at a time. The caller sets the deadline.
+    pub(super) async fn open(
+        &self,
+        to: &Destination,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Result<Link, SendError> {
+        let tls = self.tls_for(to).await?;
         let opened = Instant::now();
         let link = self
             .establish(to, self.connect(to).await?, tls, opened)
@@ -130,10 +146,7 @@ impl Opener {
         let mut stream: BoxStream = Box::new(EarlyResponseStream::new(stream));
         if let Some(tls) = tls {
             let name = self.name.as_deref().unwrap_or(&to.host);
-            stream = tls.connect(stream, name).await.map_err(|error| {
-                let fault = Fault::from_tls_error(&error).unwrap_or(Fault::Tls);
-                SendError::new(fault, error_chain(&error))
-            })?;
+            stream = tls.connect(stream, name).await.map_err(tls_error)?;
         }
         let (stream, counter) = CountingStream::new(stream);
         let builder = match self.links {
@@ -156,6 +169,16 @@ impl Opener {
             slot: None,
         })
     }
+}
+
+fn tls_error(error: std::io::Error) -> SendError {
+    let detail = error_chain(&error);
+    let fault = match Fault::from_tls_error(&error) {
+        // rustls reports this alert only as text, and only HTTP/2 is ever asked for.
+        _ if detail.contains("NoApplicationProtocol") => Fault::NoHttp2,
+        fault => fault.unwrap_or(Fault::Tls),
+    };
+    SendError::new(fault, detail)
 }
 
 /// Configures HTTP/1.1 with our limits, preserving the case of header names.

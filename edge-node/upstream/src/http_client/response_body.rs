@@ -14,6 +14,8 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::{error::BodyError, http2::Http2Body};
+
 /// A response is large if it declares this length, or once this much of it has been read.
 const LARGE_BYTES: usize = 4 << 20;
 
@@ -27,11 +29,18 @@ pub(crate) enum IncomingBody {
         incoming: Incoming,
         slot: StreamSlot,
     },
+    /// A body streamed from an HTTP/2 origin.
+    Http2(Box<Http2Body>),
     /// The whole body; empty once it was taken.
     Whole(Bytes),
 }
 
 impl IncomingBody {
+    /// Checks whether the body arrived with the headers.
+    pub(crate) fn is_whole(&self) -> bool {
+        matches!(self, Self::Whole(_))
+    }
+
     /// Describes the rest of a body on a shared connection. A tunnel or event stream `is_endless`, and does not count as
     /// large, because its bytes come slowly.
     pub(crate) fn expect(&mut self, length: Option<u64>, is_endless: bool) {
@@ -46,18 +55,22 @@ impl IncomingBody {
 
 impl Body for IncomingBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BodyError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut *self {
-            Self::Stream(incoming) => Pin::new(incoming).poll_frame(cx),
-            Self::Shared { incoming, slot } => Pin::new(incoming).poll_frame(cx).map_ok(|frame| {
-                slot.count(frame.data_ref().map_or(0, Bytes::len));
-                frame
-            }),
+            Self::Stream(incoming) => Pin::new(incoming).poll_frame(cx).map_err(Into::into),
+            Self::Http2(body) => body.poll_frame(cx).map_err(Into::into),
+            Self::Shared { incoming, slot } => Pin::new(incoming)
+                .poll_frame(cx)
+                .map_err(Into::into)
+                .map_ok(|frame| {
+                    slot.count(frame.data_ref().map_or(0, Bytes::len));
+                    frame
+                }),
             Self::Whole(bytes) => {
                 let bytes = std::mem::take(bytes);
                 Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
@@ -68,6 +81,7 @@ impl Body for IncomingBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Stream(incoming) | Self::Shared { incoming, .. } => incoming.is_end_stream(),
+            Self::Http2(body) => body.is_end_stream(),
             Self::Whole(bytes) => bytes.is_empty(),
         }
     }
@@ -75,6 +89,7 @@ impl Body for IncomingBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Stream(incoming) | Self::Shared { incoming, .. } => incoming.size_hint(),
+            Self::Http2(body) => body.size_hint(),
             Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
         }
     }

@@ -29,7 +29,7 @@ use super::{
     HEAD_READ_MAX, HEADER_COUNT_MAX, IncomingBody, KeepAliveLimits, RequestTimeouts, TimedResponse,
     connect::{CountingStream, ReadCounter},
     error::{Fault, SendError, classify_shared, error_chain},
-    keep_alive::AGE_MAX,
+    keep_alive::{AGE_MAX, STREAM_WINDOW},
     response_body::StreamSlot,
     sweeper::Sweeper,
     upload::Upload,
@@ -43,17 +43,13 @@ const STREAMS_MAX: usize = 64;
 /// Maximum number of shared connections to a node. When all are full, requests wait for a slot.
 const CONNECTIONS_MAX: usize = 16;
 
-/// Flow-control window of a stream: one piece, or 80 Mbit/s over 100 ms. A request thus buffers at most 1 MiB.
-pub(super) const STREAM_WINDOW: u32 = 1 << 20;
-/// Largest window of a stream on a warm connection: more than Linux lets a TCP connection have in flight by default.
-pub(super) const WARM_WINDOW_MAX: u32 = 8 << 20;
 /// A warm connection takes no further requests while it carries this many large responses. They would have to share
 /// the throughput of one TCP connection, and each may buffer a whole window.
 const LARGE_RESPONSES_MAX: usize = 2;
 /// Maximum frame size. Larger frames would delay small responses.
 const FRAME_BYTES_MAX: u32 = 64 << 10;
 /// Maximum header list size as HTTP/2 counts it, with 32 extra bytes per header (RFC 9113 §6.5.2).
-const HEADER_LIST_BYTES_MAX: u32 = (HEAD_READ_MAX + 32 * HEADER_COUNT_MAX) as u32;
+pub(super) const HEADER_LIST_BYTES_MAX: u32 = (HEAD_READ_MAX + 32 * HEADER_COUNT_MAX) as u32;
 
 /// Ping interval while requests are pending and the node sends nothing.
 const PING_INTERVAL: Duration = Duration::from_millis(250);

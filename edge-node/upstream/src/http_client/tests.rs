@@ -14,7 +14,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use runtime::{clock::Clock, net::SystemNet};
 use rustls::{
     RootCertStore, ServerConfig, ServerConnection, StreamOwned,
-    crypto::ring,
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::WebPkiClientVerifier,
 };
@@ -31,7 +31,7 @@ fn now() -> SystemTime {
 /// Starts a TLS server with this certificate that responds with the SNI name that the client sent. With a CA in
 /// `client_ca`, it requires a client certificate signed by that CA.
 fn tls_server(certificate: &Certificate, client_ca: Option<&Authority>) -> u16 {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let config = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .unwrap();

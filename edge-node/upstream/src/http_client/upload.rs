@@ -56,6 +56,7 @@ pub(super) fn track_upload(request: Request<Body>) -> (Request<Upload>, Upload) 
     let upload = Upload(Arc::new(Mutex::new(UploadState {
         body,
         hold,
+        on_interim,
         writer: None,
         touched: false,
         sender_is_late: false,
@@ -65,11 +66,7 @@ pub(super) fn track_upload(request: Request<Body>) -> (Request<Upload>, Upload) 
     *request.version_mut() = Version::HTTP_11;
     let held = upload.clone();
     hyper::ext::on_informational(&mut request, move |interim| {
-        if interim.status() == StatusCode::CONTINUE {
-            held.set_hold(Hold::Released);
-        } else if let Some(OnInterim(callback)) = &on_interim {
-            callback(interim.status(), interim.headers());
-        }
+        held.receive_interim(interim.status(), interim.headers());
     });
     (request, upload)
 }
@@ -88,6 +85,7 @@ pub(super) struct Upload(Arc<Mutex<UploadState>>);
 struct UploadState {
     body: Body,
     hold: Hold,
+    on_interim: Option<OnInterim>,
     /// The waker of the connection's task, while the request body is held back for `100 Continue`.
     writer: Option<Waker>,
     touched: bool,
@@ -120,6 +118,15 @@ impl Drop for WithheldBody {
 }
 
 impl Upload {
+    /// Handles an interim response.
+    pub(super) fn receive_interim(&self, status: StatusCode, headers: &HeaderMap) {
+        if status == StatusCode::CONTINUE {
+            self.set_hold(Hold::Released);
+        } else if let Some(callback) = self.with(|u| u.on_interim.clone()) {
+            callback.send(status, headers);
+        }
+    }
+
     /// Keeps a body that is still held back from being sent. Called when the response has arrived.
     pub(super) fn withhold(&self) -> Option<WithheldBody> {
         let held = self.with(|u| {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{
     Body, Fault, Pool, RequestTimeouts, SendError, TimedResponse,
     connect::Destination,
-    shared::{Connection, STREAM_WINDOW, SendOutcome, Stream, WARM_WINDOW_MAX},
+    shared::{Connection, SendOutcome, Stream},
     upload::track_upload,
 };
 
@@ -45,8 +45,7 @@ impl Pool {
             let connected = tokio::time::timeout(timeouts.connect, opener.connect(&to)).await;
             Ok(connected.map_err(|_| timeouts.connect_timeout_error())??.0)
         };
-        let window = limits.warm_window.clamp(STREAM_WINDOW, WARM_WINDOW_MAX);
-        let connection = Connection::open(connect, window, limits, Instant::now());
+        let connection = Connection::open(connect, limits.stream_window(), limits, Instant::now());
         let exchanges = padding.map(|request| async {
             let stream = connection.join().ok_or_else(no_stream)?.stream().await?;
             let mut body = WarmStream(stream)

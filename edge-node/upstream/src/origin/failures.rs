@@ -70,6 +70,12 @@ impl FailureState {
 
     /// Records the result of a request, and returns what the log should report.
     fn record(&mut self, failed: Option<(Fault, &str)>, now: Instant) -> Option<StateChange> {
+        // Requests cannot tell that the origin speaks only HTTP/2, so they do not replace a probe's finding.
+        let known = self.failure.as_ref().map(|failure| failure.fault);
+        let failed = failed.map(|(fault, detail)| match known {
+            Some(Fault::OnlyHttp2) if fault.may_be_http2() => (Fault::OnlyHttp2, detail),
+            _ => (fault, detail),
+        });
         let fault = failed.map(|(fault, _)| fault);
         match (failed, &mut self.failure) {
             (None, _) => self.failure = None,
@@ -165,20 +171,19 @@ impl Failures {
         }
     }
 
-    /// Checks whether the last attempt to connect to an origin failed.
-    pub(super) fn is_unreachable(&self, site: &str, origin: &str) -> bool {
+    /// Returns the fault of the last attempt to use an origin, if it failed.
+    pub(super) fn fault(&self, site: &str, origin: &str) -> Option<Fault> {
         if !self.any.load(Ordering::Acquire) {
-            return false;
+            return None;
         }
         let existing = locked(&self.states);
-        let existing = existing.get(&(site.to_owned(), origin.to_owned()));
-        let failure = existing.and_then(|existing| existing.failure.as_ref());
-        failure.is_some_and(|failure| failure.fault.is_unreachable())
+        let existing = existing.get(&(site.to_owned(), origin.to_owned()))?;
+        Some(existing.failure.as_ref()?.fault)
     }
 
     /// Records that an origin accepts connections, which clears only connection failures.
     pub(super) fn record_connect(&self, site: &str, origin: &str) {
-        if self.is_unreachable(site, origin) {
+        if self.fault(site, origin).is_some_and(Fault::is_unreachable) {
             self.record_response(site, origin);
         }
     }

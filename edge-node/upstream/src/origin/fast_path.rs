@@ -4,7 +4,7 @@
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use cluster::site::Site;
+use cluster::site::{Site, origin::Origin};
 use http::HeaderValue;
 use tokio::time::Instant;
 
@@ -34,13 +34,18 @@ pub struct OriginFastPath {
     misconfigurations: Arc<Misconfigurations>,
 }
 
+/// Checks whether the origin's settings allow plain exchanges.
+pub(super) fn is_possible(origin: &Origin) -> bool {
+    origin.s3.is_none() && origin.tunnel.is_none() && !origin.http2
+}
+
 impl Origins {
-    /// Returns the fast path to the origin of a site; `None` if the origin needs TLS or is a bucket, or the site follows
+    /// Returns the fast path to the origin of a site; `None` if the origin needs more than plain HTTP/1.1, or the site follows
     /// redirects. It uses the first origin and sends requests as the caller writes them, so the caller decides whether
     /// the site's other settings allow that.
     pub fn fast_path(&self, site: &Site) -> Option<OriginFastPath> {
         let origin = site.origins.first()?;
-        if origin.s3.is_some() || !site.follow_redirects.is_empty() {
+        if !is_possible(origin) || !site.follow_redirects.is_empty() {
             return None;
         }
         let queue = self.queue(&site.name);

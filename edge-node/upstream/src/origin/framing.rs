@@ -71,6 +71,11 @@ pub fn is_event_stream(headers: &HeaderMap) -> bool {
     media.is_some_and(|media| media.trim_ascii().eq_ignore_ascii_case(EVENT_STREAM))
 }
 
+/// Checks whether a response with these headers is a stream of messages, which may be idle for any time.
+pub fn is_endless(headers: &HeaderMap) -> bool {
+    is_event_stream(headers) || crate::http_client::grpc::is_grpc(headers)
+}
+
 /// Checks whether a client requests server-sent events, as `EventSource` in browsers does.
 pub fn wants_event_stream(headers: &HeaderMap) -> bool {
     let mut accepted = headers.get_all(ACCEPT).iter();

@@ -5,7 +5,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     ops::Range,
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -109,7 +109,9 @@ impl Origins {
     /// recently. `sites` must be all sites. An edge that `is_alone` has no routes to compare.
     pub async fn measure(&self, sites: impl Iterator<Item = &Site>, is_alone: bool) {
         let sites = sites.filter(|site| !is_alone || site.shield() != Shield::Auto);
-        self.latencies.measure(|site| self.net(site), sites).await;
+        self.latencies
+            .measure(|site, origin| self.net(site, origin), sites)
+            .await;
     }
 
     /// Returns the origin latencies in milliseconds, by label, to publish through gossip.
@@ -153,10 +155,10 @@ impl Latencies {
     }
 
     /// Measures those of `sites` that are due. `sites` are all sites; forgets any other. Skips sites beyond
-    /// [`ORIGINS_MAX`], because their times could not be advertised. `net` is the network as a site may use it.
-    pub(super) async fn measure<N: Net>(
+    /// [`ORIGINS_MAX`], because their times could not be advertised. `net` returns the network for an origin.
+    pub(super) async fn measure(
         &self,
-        net: impl Fn(&Site) -> N,
+        net: impl Fn(&Site, &Origin) -> Arc<dyn Net>,
         sites: impl Iterator<Item = &Site>,
     ) {
         let now = Instant::now();
@@ -175,10 +177,10 @@ impl Latencies {
         let net = &net;
         stream::iter(sites)
             .for_each_concurrent(CONCURRENCY_MAX, |(label, site)| async move {
-                let mut took = connect_time(&net(site), site).await;
+                let mut took = connect_time(net, site).await;
                 if !locked(&self.by_label).contains_key(&label) {
                     // The first result moves shields at once, so it must not rest on one sample.
-                    let again = connect_time(&net(site), site).await;
+                    let again = connect_time(net, site).await;
                     took = took.into_iter().chain(again).min();
                 }
                 let ms = took.map(|took| self.distances.origin_ms(took));
@@ -192,11 +194,14 @@ impl Latencies {
 }
 
 /// Measures the time to connect to the site's nearest origin.
-async fn connect_time(net: &dyn Net, site: &Site) -> Option<Duration> {
-    let addresses = site.origins.iter().filter_map(Origin::address);
+async fn connect_time(
+    net: impl Fn(&Site, &Origin) -> Arc<dyn Net>,
+    site: &Site,
+) -> Option<Duration> {
     let mut times = Vec::new();
-    for (host, port) in addresses.take(ORIGINS_MEASURED_MAX) {
-        times.extend(round_trip(net, &format!("{host}:{port}")).await);
+    for origin in site.origins.iter().take(ORIGINS_MEASURED_MAX) {
+        let (host, port) = origin.address()?;
+        times.extend(round_trip(&*net(site, origin), &format!("{host}:{port}")).await);
     }
     times.into_iter().min()
 }
@@ -297,13 +302,17 @@ mod tests {
             site("own", &[&here], Shield::Region),
         ];
         let existing = Latencies::new(Distances::Measured);
-        existing.measure(|_| SystemNet, sites.iter()).await;
+        existing
+            .measure(|_, _| Arc::new(SystemNet), sites.iter())
+            .await;
         let advertised = existing.advertised();
         assert_eq!(advertised.keys().collect::<Vec<_>>(), ["both", "gone"]);
         assert!((0.0..1e3).contains(&advertised["both"]), "{advertised:?}");
         assert!(advertised["gone"] >= UNREACHABLE_MS);
         // The measured sites are removed from the registry, so their latencies are forgotten.
-        existing.measure(|_| SystemNet, sites[2..].iter()).await;
+        existing
+            .measure(|_, _| Arc::new(SystemNet), sites[2..].iter())
+            .await;
         assert!(existing.advertised().is_empty());
     }
 }

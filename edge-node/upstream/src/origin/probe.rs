@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use cluster::site::{Site, origin::Origin};
 use futures_util::{StreamExt as _, stream};
-use runtime::net::Net as _;
+use http::{Method, Request, header::HOST};
 use tokio::time::timeout;
 
-use super::Origins;
-use crate::http_client::Fault;
+use super::{Origins, timeouts};
+use crate::http_client::{Fault, Reuse, empty};
 
 /// Connect timeout of a probe.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,12 +21,14 @@ const PROBE_FAILING_TIMEOUT: Duration = Duration::from_millis(700);
 const CONCURRENCY_MAX: usize = 64;
 
 impl Origins {
-    /// Probes `all` origins of these sites, or only those that were last unreachable. Records the results like those of
+    /// Probes `all` origins of these sites, or only those whose last failure a probe may clear or explain.
+    /// Records the results like those of
     /// requests.
     pub async fn probe(&self, sites: impl Iterator<Item = &Site>, all: bool) {
         let origins = sites.flat_map(|site| site.all_origins().map(move |origin| (site, origin)));
         let is_due = |(site, origin): &(&Site, &Origin)| {
-            all || self.failures.is_unreachable(&site.name, &origin.url)
+            let fault = self.failures.fault(&site.name, &origin.url);
+            all || fault.is_some_and(|fault| fault.is_unreachable() || fault.may_be_http2())
         };
         let mut due: Vec<(&Site, &Origin)> = origins.filter(is_due).collect();
         // Start at a random origin, so that with thousands of them each run covers different ones.
@@ -49,9 +51,19 @@ impl Origins {
         let Some((host, port)) = origin.address() else {
             return;
         };
-        let (net, address) = (self.net(site), format!("{host}:{port}"));
+        let (net, address) = (self.net(site, origin), format!("{host}:{port}"));
         let (fault, detail) = match timeout(CONNECT_TIMEOUT, net.connect(&address)).await {
-            Ok(Ok(_)) => return self.failures.record_connect(&site.name, &origin.url),
+            Ok(Ok(stream)) => {
+                drop(stream);
+                self.failures.record_connect(&site.name, &origin.url);
+                if !self.speaks_only_http2(site, origin, &address).await {
+                    return;
+                }
+                (
+                    Fault::OnlyHttp2,
+                    "HTTP/1.1 fails, but HTTP/2 works".to_owned(),
+                )
+            }
             Ok(Err(error)) => (Fault::from_connect_error(&error), error.to_string()),
             Err(_) => {
                 let detail = format!("no connection within {CONNECT_TIMEOUT:?}");
@@ -60,5 +72,23 @@ impl Origins {
         };
         self.failures
             .record_failure(&site.name, &origin.url, fault, &detail);
+    }
+
+    /// Checks whether requests to the origin have failed because they use HTTP/1.1.
+    async fn speaks_only_http2(&self, site: &Site, origin: &Origin, host: &str) -> bool {
+        let (pool, fault) = (
+            self.pool(site, origin),
+            self.failures.fault(&site.name, &origin.url),
+        );
+        let is_suspect = !origin.http2 && fault.is_some_and(Fault::may_be_http2);
+        if !is_suspect || !pool.accepts_http2(&origin.url).await {
+            return false;
+        }
+        let request = Request::builder().method(Method::OPTIONS).uri(&origin.url);
+        let Ok(request) = request.header(HOST, host).body(empty()) else {
+            return false;
+        };
+        let sent = pool.send(request, timeouts(site), Reuse::Never).await;
+        sent.is_err_and(|error| error.fault.may_be_http2())
     }
 }

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use super::{
     OriginError, Origins,
     digest_mismatch::{BodyVerifier, Source},
-    framing::{header_bytes, is_event_stream, normalize_framing},
+    framing::{header_bytes, is_endless, normalize_framing},
     misconfiguration::Exchange,
     queue::OriginSlot,
 };
@@ -146,8 +146,7 @@ pub(super) fn validate_response(
             None
         }
     };
-    // An event stream may be idle indefinitely.
-    let idle_timer = match is_event_stream(response.headers()) {
+    let idle_timer = match is_endless(response.headers()) {
         true => Duration::MAX,
         false => site.between_bytes_timeout.0,
     };
@@ -155,7 +154,7 @@ pub(super) fn validate_response(
         // A 204 must not have `Content-Length` (RFC 9110 §8.6). HTTP/2 clients would treat the body as missing.
         response.headers_mut().remove(CONTENT_LENGTH);
     }
-    let is_streaming = matches!(response.body(), IncomingBody::Stream(s) if !s.is_end_stream());
+    let is_streaming = has_body && !response.body().is_whole();
     let mut response = response.map(|incoming| OriginBody {
         incoming,
         remaining: left,
@@ -171,25 +170,40 @@ pub(super) fn validate_response(
     Ok(response)
 }
 
+/// Waits for the response headers. Those of a gRPC call may come only with its end, so its `slot` becomes that of a
+/// long-lived response meanwhile.
+pub(super) async fn wait_for_head<F: Future>(
+    mut head: Pin<&mut F>,
+    slot: Option<&mut OriginSlot>,
+) -> F::Output {
+    if let Some(slot) = slot {
+        if let Ok(head) = tokio::time::timeout(LONG_LIVED_AFTER, &mut head).await {
+            return head;
+        }
+        slot.make_long_lived();
+    }
+    head.await
+}
+
 /// Makes the body of `response` keep `slot` until it ends or turns out to be long-lived.
 ///
 /// # Errors
 ///
-/// The response is an event stream, and the site has too many.
+/// The response is a stream of messages, and the site has too many.
 pub(crate) fn hold_slot(
     response: &mut Response<OriginBody>,
     mut slot: OriginSlot,
 ) -> Result<(), OriginError> {
-    let is_event_stream = is_event_stream(response.headers());
+    let is_endless = is_endless(response.headers());
     let body = response.body_mut();
-    if is_event_stream && !slot.make_long_lived() {
+    if is_endless && !slot.make_long_lived() {
         return Err(OriginError {
             kind: Fault::TooManyStreams,
             origin: body.origin.clone(),
             detail: Fault::TooManyStreams.hint().to_owned(),
         });
     }
-    if !is_event_stream && body.size_hint().exact().is_none() {
+    if !is_endless && body.size_hint().exact().is_none() {
         body.long_lived_at = Some((Instant::now() + LONG_LIVED_AFTER, Alarm::default()));
     }
     body.slot = Some(slot);
@@ -326,7 +340,7 @@ impl OriginBody {
             }
             ReadOutcome::Frame(Some(Ok(frame))) => {
                 // A body that arrived whole is already counted.
-                if let (Some(counter), IncomingBody::Stream(_)) = (counter, &*incoming) {
+                if let Some(counter) = counter.as_mut().filter(|_| !incoming.is_whole()) {
                     counter.add(frame.data_ref().map_or(0, Bytes::len));
                 }
                 let Some(left) = left else {

@@ -43,7 +43,13 @@ impl Fixture {
         site.first_byte_timeout = Span(Duration::from_secs(20));
         site.between_bytes_timeout = Span(Duration::from_secs(20));
         Self {
-            origins: Origins::new(net, events.clone(), credentials, Distances::Measured),
+            origins: Origins::new(
+                net,
+                Tunnels::new(&"edge".parse().unwrap(), 1 << 20),
+                events.clone(),
+                credentials,
+                Distances::Measured,
+            ),
             events,
             site,
         }
@@ -850,3 +856,5 @@ async fn requests_queued_by_their_client_limit_count_as_congestion() {
     assert!((&mut next).now_or_never().is_none());
     assert!(fixture.origins.has_queued_requests("www"));
 }
+
+mod http2;

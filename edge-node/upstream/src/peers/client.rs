@@ -8,13 +8,14 @@ use cluster::{
     object::key::Key,
     wire,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use runtime::clock::Clock;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use runtime::{clock::Clock, net::BoxStream};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::{PeerError, Peers, headers::is_impersonal, health::Health};
-use crate::http_client::{self, Pool, RequestTimeouts, TimedResponse};
+use crate::http_client::{self, Pool, RequestTimeouts, Reuse, TimedResponse};
 
 /// Timeout for a whole document.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -124,6 +125,31 @@ impl Peers {
             StatusCode::OK => serde_json::from_slice(&document.body)
                 .map_err(|error| PeerError::InvalidResponse(error.to_string())),
             other => Err(PeerError::InvalidResponse(format!("status {other}"))),
+        }
+    }
+
+    /// Opens a connection for a session through the connectors that `node` has for the tunnel `name`.
+    ///
+    /// # Errors
+    ///
+    /// The peer is unreachable, or has no connector.
+    pub async fn open_tunnel(&self, node: &NodeInfo, name: &str) -> Result<BoxStream, PeerError> {
+        let (client, path) = (self.client()?, format!("{}/{name}", wire::TUNNEL));
+        let mut request = client.request(&node.id, self.address(node), &path, HeaderMap::new())?;
+        let upgrade = [
+            (header::CONNECTION, "upgrade"),
+            (header::UPGRADE, "cdn-tunnel"),
+        ];
+        (request.headers_mut())
+            .extend(upgrade.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        let sending = client
+            .pool
+            .send(request, client.timeouts(&node.id), Reuse::Never);
+        let response = sending.await?.response;
+        let status = response.status();
+        match hyper::upgrade::on(response).await {
+            Ok(upgraded) => Ok(Box::new(TokioIo::new(upgraded))),
+            Err(_) => Err(PeerError::InvalidResponse(format!("status {status}"))),
         }
     }
 

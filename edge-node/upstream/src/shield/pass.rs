@@ -92,7 +92,8 @@ impl From<PeerError> for Failure {
 
 impl Shields {
     /// Returns the relay for `request`, if one is faster than the direct route and has a warm link. Logins belong to one
-    /// origin connection, and WebDAV headers depend on the origin that is chosen, so such requests have none.
+    /// origin connection, and WebDAV headers depend on the origin that is chosen, and gRPC calls have no
+    /// timeouts, so such requests have none.
     pub fn relay(&self, site: &Site, request: &Request<Body>) -> Option<Relay> {
         let view = self.peers.view();
         let relays = self.routes(&view, site)?.relays();
@@ -100,6 +101,7 @@ impl Shields {
         let target = request.uri().path_and_query()?.as_str();
         if relays.is_empty()
             || !self.shares_headers
+            || http_client::grpc::is_grpc(headers)
             || !protocol::can_forward(target, headers)
             || login::is_login_request(headers)
             || extensions.get::<Login>().is_some()

@@ -275,7 +275,7 @@ impl Shields {
         let me = view.node(self.peers.me()).filter(|_| is_routed)?;
         let (nodes, label) = (view.nodes_for(site), placement::origin_label(site)?);
         let routes = |distance: &dyn Fn(&NodeId) -> _| Routes::new(me, nodes, &label, distance);
-        Some(self.peers.health().with_distances(routes))
+        Some((self.peers.health().with_distances(routes)).with_tunnel(site.has_tunnel()))
     }
 
     /// Returns the edges that make the last hop from this node to the origin of `site`, which may include this node.

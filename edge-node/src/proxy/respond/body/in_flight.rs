@@ -8,7 +8,7 @@ use cluster::{membership::node::NodeId, site::privacy::Privacy};
 use http::{Response, StatusCode};
 use serve::{fast_path::SentBytesRecorder, visitor::identity::Identity};
 use state::metrics::{Outcome, SiteMetrics};
-use upstream::origin::is_event_stream;
+use upstream::origin::is_endless;
 
 use super::{
     Payload, Trace,
@@ -56,11 +56,11 @@ impl InFlightRequest {
             cache_status::detail(response.headers(), me.as_str())
         });
         let detail = detail.to_owned();
-        let is_event_stream = is_event_stream(response.headers());
+        let is_endless = is_endless(response.headers());
         if let Some(trace) = response.body_mut().trace_mut() {
             (trace.status, trace.detail) = (status, detail);
             trace.begin(account, guard);
-            if is_event_stream {
+            if is_endless {
                 // Like a tunnel, it is mostly idle, and must not make the edge look busy.
                 trace.end_in_flight();
             }

@@ -1,0 +1,167 @@
+//! `GET` and `POST /v1/tunnels`, `DELETE /v1/tunnels/{name}`.
+
+use std::sync::Arc;
+
+use axum::{
+    Json, Router,
+    extract::State,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+    routing::{delete, get},
+};
+use cluster::{
+    crypto::tunnel::{TOKEN_EDGES_MAX, TunnelSecret, TunnelToken},
+    membership::node::{NodeId, NodeInfo, Role, TUNNELS_SINCE},
+    site::origin::check_tunnel_name,
+    wire::Tunnel,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ApiError, App,
+    error::truncated,
+    extract::{JsonBody, PathName},
+    location,
+    trust::check_trusted,
+};
+use crate::access::rights::Caller;
+
+/// The API path for tunnels.
+pub(crate) const TUNNELS: &str = "/v1/tunnels";
+
+/// A request for a new tunnel.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TunnelRequest {
+    /// The name by which origins refer to the tunnel.
+    pub name: String,
+}
+
+/// A tunnel and its state.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct TunnelStatus {
+    pub name: String,
+    /// When the token was created, in Unix milliseconds.
+    pub created_at: u64,
+    /// The user or token that created it.
+    pub created_by: String,
+    /// The edges that have a connector. The others use the tunnel through them.
+    pub edges: Vec<NodeId>,
+    /// The sites that use the tunnel.
+    pub sites: Vec<String>,
+    /// The token for `edge-node connect`. Only the response that creates the tunnel has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+}
+
+/// All tunnels, oldest first.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct TunnelList {
+    pub tunnels: Vec<TunnelStatus>,
+}
+
+/// Returns the routes of [`TUNNELS`].
+pub(super) fn routes() -> Router<Arc<App>> {
+    Router::new()
+        .route(TUNNELS, get(list).post(create))
+        .route(&format!("{TUNNELS}/{{name}}"), delete(remove))
+}
+
+fn status(app: &App, tunnel: &Tunnel) -> TunnelStatus {
+    let (topology, sites, name) = (app.topology(), app.sites.snapshot(), &tunnel.name);
+    let edges = topology
+        .live_edges()
+        .filter(|edge| edge.tunnels.contains(name));
+    let sites = sites.map().sites().iter();
+    let sites = sites.filter(|site| site.tunnels().any(|used| used == name));
+    TunnelStatus {
+        name: name.clone(),
+        created_at: tunnel.created_at,
+        created_by: tunnel.created_by.clone(),
+        edges: edges.map(|edge| edge.id.clone()).collect(),
+        sites: sites.map(|site| site.name.clone()).collect(),
+        token: None,
+    }
+}
+
+async fn list(State(app): State<Arc<App>>) -> Json<TunnelList> {
+    let trust = app.trust.snapshot();
+    let tunnels = trust.tunnels.iter().map(|one| status(&app, one)).collect();
+    Json(TunnelList { tunnels })
+}
+
+async fn create(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    JsonBody(TunnelRequest { name }): JsonBody<TunnelRequest>,
+) -> Result<Response, ApiError> {
+    check_trusted(&app)?;
+    check_tunnel_name(&name).map_err(|reason| ApiError::from_validation(("name", reason)))?;
+    let token = TunnelToken {
+        name: name.clone(),
+        secret: TunnelSecret::generate(),
+        edges: first_edges(&app).map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?,
+    };
+    let tunnel = Tunnel {
+        sealed_secret: token.secret.seal(&app.config.secret, &name),
+        name,
+        created_at: app.clock.unix_ms(),
+        created_by: caller.name,
+    };
+    app.trust.add_tunnel(&tunnel).await?;
+    let created = TunnelStatus {
+        token: Some(token.reveal()),
+        ..status(&app, &tunnel)
+    };
+    Ok((
+        StatusCode::CREATED,
+        location(TUNNELS, &tunnel.name),
+        Json(created),
+    )
+        .into_response())
+}
+
+/// Returns the addresses for a new token, or the reason why the cluster cannot have tunnels.
+fn first_edges(app: &App) -> Result<Vec<String>, String> {
+    let topology = app.topology();
+    let is_older = |node: &&NodeInfo| node.role == Role::Control && node.site_keys < TUNNELS_SINCE;
+    if let Some(older) = topology
+        .live_nodes()
+        .map(|placed| placed.node)
+        .find(is_older)
+    {
+        let id = &older.id;
+        return Err(format!(
+            "the control plane {id} is too old to keep tunnels: upgrade it first"
+        ));
+    }
+    let addresses = topology
+        .live_edges()
+        .filter_map(NodeInfo::connector_address);
+    let addresses: Vec<_> = addresses.take(TOKEN_EDGES_MAX).collect();
+    if addresses.is_empty() {
+        let reason = "no edge accepts connectors: one must be up, be newer than 0.2.0, and have `listen.https`";
+        return Err(reason.to_owned());
+    }
+    Ok(addresses)
+}
+
+async fn remove(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    PathName(name): PathName,
+) -> Result<Json<TunnelStatus>, ApiError> {
+    let unknown = || {
+        ApiError::not_found(format!(
+            "no tunnel {:?}; `control-plane tunnels list` shows them",
+            truncated(&name)
+        ))
+    };
+    let deleted = status(
+        &app,
+        app.trust.snapshot().tunnel(&name).ok_or_else(unknown)?,
+    );
+    app.trust.delete_tunnel(&name, &caller.name).await?;
+    Ok(Json(deleted))
+}

@@ -1,0 +1,150 @@
+//! `edge-node connect`, which runs a tunnel's connector, and `edge-node token`, which prints the token of a tunnel on
+//! an edge without a control plane.
+
+use std::{
+    io::{self, Write as _},
+    sync::Arc,
+};
+
+use anyhow::{Context, anyhow, bail};
+use clap::Args;
+use cluster::{
+    crypto::{
+        identity::NodeKey,
+        tunnel::{TunnelSecret, TunnelToken},
+    },
+    site::{Site, origin::Origin},
+};
+use runtime::{
+    net::{SystemNet, allows_bbr},
+    process::{self, notify},
+};
+use settings::host::{authority, without_port};
+use tracing::{info, warn};
+use tunnel::connector::Connector;
+
+use crate::{ServeArgs, load, print};
+
+/// The environment variable for the token. Other users of the machine can read a command line.
+const TOKEN_VARIABLE: &str = "TUNNEL_TOKEN";
+
+#[derive(Args)]
+pub(crate) struct ConnectArgs {
+    /// Token printed by `control-plane tunnels create` or `edge-node token`. Default: TUNNEL_TOKEN from the
+    /// environment.
+    token: Vec<String>,
+    /// Origin that edges may reach, as in the site's `origins`: http://localhost:3000. May be repeated.
+    #[arg(long, value_name = "URL", required = true, value_delimiter = ',', value_parser = origin_address)]
+    to: Vec<String>,
+    /// HTTPS address of an edge to connect to, instead of those in the token. May be repeated.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = edge_address)]
+    edge: Vec<String>,
+    /// Lowest level to log. RUST_LOG takes precedence.
+    #[arg(long, value_name = "FILTER", default_value = "info")]
+    log: String,
+    /// Log as JSON, one object per line.
+    #[arg(long)]
+    log_json: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct TokenArgs {
+    /// Name of the tunnel, as in the `tunnel` of an origin.
+    name: String,
+    #[command(flatten)]
+    node: ServeArgs,
+}
+
+/// Returns the `host:port` of an origin's URL.
+fn origin_address(url: &str) -> Result<String, String> {
+    let mut origin = Origin::from(url);
+    if url.trim_start_matches(':').parse::<u16>().is_ok() {
+        return Err(format!(
+            "write http://localhost:{}",
+            url.trim_start_matches(':')
+        ));
+    }
+    origin.normalise();
+    origin.check().map_err(|(_, reason)| reason)?;
+    let (host, port) = origin.address().ok_or("not a URL")?;
+    Ok(format!("{host}:{port}"))
+}
+
+fn edge_address(text: &str) -> Result<String, String> {
+    origin_address(&format!("https://{}", authority(text)))
+}
+
+/// Runs a connector until the process is asked to stop.
+pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
+    let text = match args.token.is_empty() {
+        false => args.token.concat(),
+        true => std::env::var(TOKEN_VARIABLE).map_err(|_| {
+            anyhow!("no token: give the one from `control-plane tunnels create`, or set {TOKEN_VARIABLE}")
+        })?,
+    };
+    let mut token: TunnelToken = text.parse()?;
+    if !args.edge.is_empty() {
+        token.edges = args.edge;
+    }
+    process::init_telemetry(&args.log, "RUST_LOG", args.log_json)?;
+    // Each connection to an origin needs a descriptor.
+    process::raise_descriptor_limit();
+    if !allows_bbr() {
+        warn!(
+            "this process may not use BBR, so a lossy line will be slow: run `modprobe tcp_bbr`, and add bbr to the \
+             sysctl net.ipv4.tcp_allowed_congestion_control"
+        );
+    }
+    info!(tunnel = token.name, to = args.to.join(", "), "connecting");
+    let connector = Connector {
+        token,
+        origins: args.to,
+        net: Arc::new(SystemNet),
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let shutdown = process::shutdown_signal()?;
+        notify::ready();
+        connector.run(shutdown).await;
+        Ok(())
+    })
+}
+
+/// Prints the token of one of this edge's tunnels.
+pub(crate) fn token(TokenArgs { name, node }: TokenArgs) -> anyhow::Result<()> {
+    let config = load(&node)?.config;
+    if config.has_control_plane() {
+        bail!(
+            "this cluster's tunnels are on the control plane: run `control-plane tunnels create {name}`"
+        );
+    }
+    if !config
+        .sites
+        .sites
+        .iter()
+        .flat_map(Site::tunnels)
+        .any(|used| used == name)
+    {
+        bail!(
+            "no origin uses this tunnel: write origins = [{{ url = \"http://localhost:3000\", tunnel = {name:?} }}] in a site"
+        );
+    }
+    let address = edge_node::edge::connector_address(&config)?;
+    let address = address.context("connectors need HTTPS: set listen.https")?;
+    let in_dir = || format!("node.data_dir {}", config.data_dir.display());
+    let key = NodeKey::open(&config.data_dir).with_context(in_dir)?;
+    // The token is printed even if standard error is closed.
+    let _ = writeln!(
+        io::stderr(),
+        "Connectors will dial {address}. If they cannot reach {}, set advertise.https, or give them --edge.",
+        without_port(&address)
+    );
+    let token = TunnelToken {
+        secret: TunnelSecret::derive(&key, &name),
+        name,
+        edges: vec![address],
+    };
+    print(format!("{}\n", token.reveal()).as_bytes())
+}

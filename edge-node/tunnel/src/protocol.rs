@@ -1,0 +1,120 @@
+//! The messages of a session, and its pings.
+//!
+//! `CONNECT host:port` opens a stream to an origin. The response is 200 once the connector has connected, or else a
+//! [`Refusal`]. One `POST` lasts as long as the session: its body is the edge's [`Notice`]s, one JSON line each. Its
+//! response is padding, and the end of that response asks the edge to drain the session.
+
+use std::{io, time::Duration};
+
+use h2::{Ping, PingPong};
+use http::{HeaderValue, Response, StatusCode};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Maximum number of edges that a connector connects to.
+pub(crate) const EDGES_MAX: usize = 16;
+/// Maximum number of streams in a session: as many as the visitors' connections that an edge accepts by default.
+pub(crate) const STREAMS_MAX: u32 = 16_384;
+/// The flow-control window of a session. It is the largest possible, so that streams that are not being read do not
+/// block the others.
+pub(crate) const SESSION_WINDOW: u32 = i32::MAX as u32;
+/// Interval between pings. They also keep the connection in the tables of NAT routers.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// A session ends when a ping gets no reply for this long.
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(7);
+/// The response header with the details of a refusal, and their maximum length.
+const DETAIL_HEADER: &str = "cdn-detail";
+const DETAIL_CHARS_MAX: usize = 300;
+
+/// An edge that accepts connectors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Edge {
+    /// The edge's node ID.
+    pub id: String,
+    /// The `host:port` of its HTTPS listener.
+    pub address: String,
+}
+
+/// What an edge tells its connectors.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Notice {
+    /// The edge's node ID.
+    pub id: String,
+    /// The other edges, nearest first.
+    pub edges: Vec<Edge>,
+    /// Whether this process is ending. The session continues, but a successor needs one of its own.
+    pub is_leaving: bool,
+}
+
+/// The reason why there is no stream to an origin. The number is the status of the response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// No connector is connected, and one has presented a wrong token.
+    WrongToken = 401,
+    /// The connector has no `--to` for the origin.
+    NotAllowed = 403,
+    /// The tunnel does not exist.
+    UnknownTunnel = 404,
+    /// The origin refuses the connector's connection.
+    Refused = 502,
+    /// No connector is connected.
+    NoConnector = 503,
+    /// The connector cannot reach the origin.
+    Unreachable = 504,
+}
+
+/// A refusal with its details.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}")]
+pub struct TunnelError {
+    /// The kind of refusal.
+    pub refusal: Refusal,
+    /// The details, for the operator.
+    pub detail: String,
+}
+
+impl Refusal {
+    pub(crate) fn because(self, detail: impl ToString) -> TunnelError {
+        TunnelError {
+            refusal: self,
+            detail: detail.to_string(),
+        }
+    }
+}
+
+impl TunnelError {
+    pub(crate) fn to_response(&self) -> Response<()> {
+        let mut response = Response::new(());
+        *response.status_mut() =
+            StatusCode::from_u16(self.refusal as u16).expect("each refusal is a status");
+        if let Ok(detail) = HeaderValue::try_from(&self.detail) {
+            response.headers_mut().insert(DETAIL_HEADER, detail);
+        }
+        response
+    }
+
+    pub(crate) fn from_response<B>(response: &Response<B>) -> Self {
+        use Refusal::{NoConnector, NotAllowed, Refused, UnknownTunnel, Unreachable, WrongToken};
+        let mut all = [WrongToken, NotAllowed, UnknownTunnel, Refused, NoConnector].into_iter();
+        let refusal = all.find(|one| response.status() == *one as u16);
+        let detail = response.headers().get(DETAIL_HEADER);
+        let detail = detail.and_then(|detail| detail.to_str().ok());
+        let detail = format!("{:.DETAIL_CHARS_MAX$}", detail.unwrap_or_default());
+        refusal.unwrap_or(Unreachable).because(detail)
+    }
+}
+
+/// Pings the other end until it stops replying, and reports each round trip.
+pub(crate) async fn keep_alive(pings: Option<PingPong>, report: impl Fn(Duration)) -> io::Error {
+    let mut pings = pings.expect("only this function takes the pings of a connection");
+    loop {
+        let sent = Instant::now();
+        match timeout(PING_TIMEOUT, pings.ping(Ping::opaque())).await {
+            Ok(Ok(_)) => report(sent.elapsed()),
+            Ok(Err(error)) => return io::Error::other(error),
+            Err(_) => return io::Error::other(format!("no reply to a ping in {PING_TIMEOUT:?}")),
+        }
+        sleep(PING_INTERVAL).await;
+    }
+}

@@ -1,0 +1,179 @@
+//! Sessions over pipes, on a paused clock.
+
+use std::{collections::BTreeMap, io, net::Ipv4Addr, sync::Arc, time::Duration};
+
+use cluster::crypto::tunnel::{TunnelSecret, TunnelToken};
+use futures_util::{FutureExt as _, future::pending};
+use runtime::net::BoxStream;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    sync::{mpsc, watch},
+    time::sleep,
+};
+
+use crate::{
+    Confirmation, Refusal, Tunnels,
+    handshake::{self, Introduction},
+    service::{self, Dial},
+};
+
+const WINDOW: u32 = 1 << 20;
+const BINDING: [u8; 32] = [7; 32];
+
+/// Returns an edge with the tunnel `home`, and its token.
+fn edge() -> (Tunnels, TunnelToken) {
+    let tunnels = Tunnels::new(&"edge".parse().unwrap(), WINDOW);
+    let (name, secret) = ("home".to_owned(), TunnelSecret::generate());
+    tunnels.set(&BTreeMap::from([(name.clone(), secret)]));
+    let edges = Vec::new();
+    (
+        tunnels,
+        TunnelToken {
+            name,
+            secret,
+            edges,
+        },
+    )
+}
+
+/// Performs the handshake, and returns the connector's end.
+async fn introduce(
+    tunnels: &Tunnels,
+    token: &TunnelToken,
+    binding: [u8; 32],
+) -> io::Result<BoxStream> {
+    let (near, far) = duplex(64 << 10);
+    let mut near: BoxStream = Box::new(near);
+    let accepting = tunnels.accept(Box::new(far), BINDING, Ipv4Addr::LOCALHOST.into());
+    let ((), introduced) =
+        tokio::join!(accepting, handshake::introduce(&mut near, token, &binding));
+    introduced.map(|()| near)
+}
+
+/// Starts a connector, and returns the connections that its origin gets.
+async fn connect(tunnels: &Tunnels, token: &TunnelToken) -> mpsc::UnboundedReceiver<DuplexStream> {
+    let (accept, accepted) = mpsc::unbounded_channel();
+    let dial: Dial = Arc::new(move |_| {
+        let (near, far) = duplex(64 << 10);
+        let sent = accept
+            .send(far)
+            .map_err(|_| Refusal::Refused.because("closed"));
+        async move { sent.map(|()| Box::new(near) as BoxStream) }.boxed()
+    });
+    let stream = introduce(tunnels, token, BINDING).await.unwrap();
+    tokio::spawn(service::serve(
+        stream,
+        dial,
+        watch::Sender::default(),
+        pending(),
+    ));
+    accepted
+}
+
+async fn dial(tunnels: &Tunnels) -> Result<BoxStream, Refusal> {
+    let dialled = tunnels.dial("home", "localhost:80", Confirmation::Required);
+    dialled.await.map_err(|error| error.refusal)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_half_close_passes_in_both_directions() {
+    let (tunnels, token) = edge();
+    let mut accepted = connect(&tunnels, &token).await;
+    for edge_closes_first in [true, false] {
+        let mut first = dial(&tunnels).await.unwrap();
+        let mut second: BoxStream = Box::new(accepted.recv().await.unwrap());
+        if !edge_closes_first {
+            std::mem::swap(&mut first, &mut second);
+        }
+        first.write_all(b"question").await.unwrap();
+        first.shutdown().await.unwrap();
+        let mut text = String::new();
+        second.read_to_string(&mut text).await.unwrap();
+        second.write_all(b", answer").await.unwrap();
+        second.shutdown().await.unwrap();
+        first.read_to_string(&mut text).await.unwrap();
+        assert_eq!(text, "question, answer");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_downloads_buffer_one_window_and_block_no_other_stream() {
+    let (tunnels, token) = edge();
+    let (mut accepted, mut paused) = (connect(&tunnels, &token).await, Vec::new());
+    for _ in 0..3 {
+        let stream = dial(&tunnels).await.unwrap();
+        let (mut origin, mut sent) = (accepted.recv().await.unwrap(), 0);
+        let pause = Duration::from_secs(1);
+        while let Ok(count) = tokio::time::timeout(pause, origin.write(&[0; 16 << 10])).await {
+            sent += count.unwrap();
+            assert!(sent < 2 * WINDOW as usize);
+        }
+        assert!(sent >= WINDOW as usize);
+        paused.push((stream, origin));
+    }
+    let mut stream = dial(&tunnels).await.unwrap();
+    accepted.recv().await.unwrap().write_u8(7).await.unwrap();
+    assert_eq!(stream.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_ends_detect_silence_within_ten_seconds() {
+    let (tunnels, token) = edge();
+    let _silent = introduce(&tunnels, &token, BINDING).await.unwrap();
+    assert_eq!(tunnels.connected(), ["home"]);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::NoConnector));
+
+    let (near, mut silent) = duplex(64 << 10);
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    silent.write_all(preface).await.unwrap();
+    let dial: Dial = Arc::new(|_| pending().boxed());
+    let serving = service::serve(Box::new(near), dial, watch::Sender::default(), pending());
+    let ended = tokio::time::timeout(Duration::from_secs(10), serving).await;
+    assert!(ended.unwrap().unwrap_err().to_string().contains("no reply"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn connectors_share_the_load_and_one_without_an_origin_is_skipped() {
+    let (tunnels, token) = edge();
+    let mut origins = [
+        connect(&tunnels, &token).await,
+        connect(&tunnels, &token).await,
+    ];
+    let mut open = Vec::new();
+    for _ in 0..10 {
+        open.push(dial(&tunnels).await.unwrap());
+    }
+    assert_eq!(origins.each_ref().map(|accepted| accepted.len()), [5, 5]);
+    origins[0].close();
+    for _ in 0..10 {
+        open.push(dial(&tunnels).await.unwrap());
+    }
+    origins[1].close();
+    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::Refused));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proof_holds_only_for_its_secret_and_its_connection() {
+    let (tunnels, token) = edge();
+    let secret = TunnelSecret::generate();
+    let forged = TunnelToken {
+        secret,
+        ..token.clone()
+    };
+    for (token, binding) in [(&forged, BINDING), (&token, [8; 32])] {
+        let error = introduce(&tunnels, token, binding).await.err().unwrap();
+        assert!(error.to_string().contains("rejects the token"), "{error}");
+    }
+    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::WrongToken));
+
+    // A server that accepts every connector does not get to reach the origin.
+    let (near, far) = duplex(1 << 10);
+    let (mut near, mut far): (BoxStream, BoxStream) = (Box::new(near), Box::new(far));
+    let posing = async {
+        let claim = Introduction::read(&mut far, BINDING).await.unwrap();
+        claim.reply(&mut far, Ok(secret)).await.unwrap();
+    };
+    let ((), introduced) = tokio::join!(posing, handshake::introduce(&mut near, &token, &BINDING));
+    assert!(introduced.unwrap_err().to_string().contains("cannot prove"));
+}

@@ -1,0 +1,49 @@
+//! The parts of gRPC that a proxy must know: how to recognise a call, and how to report an error. No I/O.
+
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderValue, StatusCode, header::CONTENT_TYPE};
+
+/// The timeout of anything in a call. Its client sets the deadline, and its streams may be silent for days.
+pub const NO_TIMEOUT: Duration = Duration::from_hours(24 * 365);
+const MEDIA_TYPE: &str = "application/grpc";
+
+/// Checks whether these are the headers of a gRPC or gRPC-Web message.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    subtype(headers).is_some()
+}
+
+/// Checks whether these are the headers of a gRPC message that ends with HTTP trailers, unlike gRPC-Web.
+pub fn is_native(headers: &HeaderMap) -> bool {
+    subtype(headers).is_some_and(|rest| !rest.starts_with(b"-"))
+}
+
+fn subtype(headers: &HeaderMap) -> Option<&[u8]> {
+    (headers.get(CONTENT_TYPE)?.as_bytes()).strip_prefix(MEDIA_TYPE.as_bytes())
+}
+
+/// Returns the trailers that end a call with the equivalent of an HTTP error.
+pub fn error_trailers(status: StatusCode, message: &str) -> HeaderMap {
+    let code = match status.as_u16() {
+        400 | 500 => 13,       // INTERNAL
+        401 => 16,             // UNAUTHENTICATED
+        403 | 451 => 7,        // PERMISSION_DENIED
+        404 | 421 => 12,       // UNIMPLEMENTED
+        413 | 431 => 8,        // RESOURCE_EXHAUSTED
+        429 | 502..=504 => 14, // UNAVAILABLE
+        _ => 2,                // UNKNOWN
+    };
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", code.into());
+    if let Ok(message) = HeaderValue::try_from(message.replace('%', "%25")) {
+        trailers.insert("grpc-message", message);
+    }
+    trailers
+}
+
+/// Returns the headers of a response without a body that ends a call with the equivalent of an HTTP error.
+pub fn error_headers(status: StatusCode, message: &str) -> HeaderMap {
+    let mut headers = error_trailers(status, message);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
+    headers
+}

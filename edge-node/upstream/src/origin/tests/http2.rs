@@ -1,0 +1,197 @@
+//! Requests to scripted HTTP/2 origins.
+
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+use futures_util::future::join_all;
+use h2::{Reason, RecvStream, server::SendResponse};
+use tokio::{net::TcpListener, sync::Barrier};
+
+use super::*;
+
+type Exchange = (Request<RecvStream>, SendResponse<Bytes>);
+
+/// An origin whose requests the test responds to.
+struct Server {
+    fixture: Fixture,
+    connections: Arc<AtomicUsize>,
+    /// Makes the existing connections send GOAWAY.
+    go_away: Arc<tokio::sync::Notify>,
+}
+
+async fn start(streams_max: u32) -> (Server, mpsc::UnboundedReceiver<Exchange>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut fixture = Fixture::new(&[&format!("http://{}", listener.local_addr().unwrap())]);
+    fixture.site.origins[0].http2 = true;
+    let (connections, go_away) = (
+        Arc::<AtomicUsize>::default(),
+        Arc::<tokio::sync::Notify>::default(),
+    );
+    let (count, notify, (sender, requests)) = (
+        connections.clone(),
+        go_away.clone(),
+        mpsc::unbounded_channel(),
+    );
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            count.fetch_add(1, SeqCst);
+            let (sender, notify) = (sender.clone(), notify.clone());
+            tokio::spawn(async move {
+                let handshake = h2::server::Builder::new()
+                    .max_concurrent_streams(streams_max)
+                    .handshake(stream);
+                let mut connection = handshake.await.ok()?;
+                loop {
+                    tokio::select! {
+                        accepted = connection.accept() => sender.send(accepted?.ok()?).ok()?,
+                        () = notify.notified() => connection.graceful_shutdown(),
+                    }
+                    if sender.is_closed() {
+                        return Some(());
+                    }
+                }
+            });
+        }
+    });
+    (
+        Server {
+            fixture,
+            connections,
+            go_away,
+        },
+        requests,
+    )
+}
+
+fn post_of(length: usize) -> Request<Body> {
+    let body = Full::new(Bytes::from(vec![7; length])).map_err(Into::into);
+    Request::post("/").body(body.boxed_unsync()).unwrap()
+}
+
+async fn body_length(request: Request<RecvStream>) -> usize {
+    let (mut body, mut length) = (request.into_body(), 0);
+    while let Some(data) = body.data().await {
+        let count = data.unwrap().len();
+        body.flow_control().release_capacity(count).unwrap();
+        length += count;
+    }
+    length
+}
+
+#[tokio::test]
+async fn requests_beyond_the_origins_stream_limit_get_further_connections() {
+    let (server, mut requests) = start(2).await;
+    let all_arrived = Arc::new(Barrier::new(6));
+    tokio::spawn(async move {
+        while let Some((request, mut respond)) = requests.recv().await {
+            assert_eq!(request.uri(), "http://www.example.com/");
+            let all_arrived = all_arrived.clone();
+            tokio::spawn(async move {
+                all_arrived.wait().await;
+                respond.send_response(Response::new(()), true).unwrap();
+            });
+        }
+    });
+    for _ in 0..2 {
+        let results = join_all((0..6).map(|_| server.fixture.whole(post_of(0)))).await;
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        assert_eq!(server.connections.load(SeqCst), 3);
+    }
+}
+
+#[tokio::test]
+async fn only_unprocessed_requests_are_sent_again() {
+    for (reason, length, is_repeated) in [
+        (Reason::REFUSED_STREAM, 0, true),
+        (Reason::REFUSED_STREAM, 60_000, true),
+        (Reason::REFUSED_STREAM, 100_000, false),
+        (Reason::INTERNAL_ERROR, 0, false),
+    ] {
+        let (server, mut requests) = start(100).await;
+        let origin = tokio::spawn(async move {
+            let (request, mut respond) = requests.recv().await.unwrap();
+            assert_eq!(body_length(request).await, length);
+            respond.send_reset(reason);
+            let (request, mut respond) = requests.recv().await.unwrap();
+            assert_eq!(body_length(request).await, length);
+            respond.send_response(Response::new(()), true).unwrap();
+            requests
+        });
+        let result = server.fixture.whole(post_of(length)).await;
+        assert_eq!(
+            result.is_ok(),
+            is_repeated,
+            "{reason:?} {length}: {result:?}"
+        );
+        origin.abort();
+    }
+}
+
+#[tokio::test]
+async fn no_request_is_lost_or_repeated_while_the_origin_sends_goaway() {
+    let (server, mut requests) = start(100).await;
+    let (received, go_away) = (Arc::<AtomicUsize>::default(), server.go_away.clone());
+    let count = received.clone();
+    tokio::spawn(async move {
+        while let Some((request, mut respond)) = requests.recv().await {
+            if count.fetch_add(1, SeqCst) % 10 == 9 {
+                go_away.notify_waiters();
+            }
+            assert_eq!(body_length(request).await, 1_000);
+            respond.send_response(Response::new(()), true).unwrap();
+        }
+    });
+    let client = async || {
+        for _ in 0..50 {
+            server.fixture.whole(post_of(1_000)).await.unwrap();
+        }
+    };
+    tokio::join!(client(), client(), client());
+    assert_eq!(received.load(SeqCst), 150);
+    assert!(server.connections.load(SeqCst) > 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_outlasts_all_timeouts_without_holding_an_origin_slot() {
+    let (mut server, mut requests) = start(100).await;
+    // The paused clock jumps whenever all tasks wait for a socket.
+    server.fixture.site.connect_timeout = Span(Duration::MAX / 2);
+    let (fixture, silence) = (&server.fixture, Duration::from_secs(600));
+    let grpc = HeaderValue::from_static("application/grpc");
+    let mut call = post_of(5);
+    call.headers_mut().insert("content-type", grpc.clone());
+    let origin = async {
+        let (_request, mut respond) = requests.recv().await.unwrap();
+        tokio::time::sleep(silence).await;
+        assert_eq!(fixture.origins.traffic()[0].1.active, 0);
+        let head = Response::builder().header("content-type", grpc).body(());
+        let mut stream = respond.send_response(head.unwrap(), false).unwrap();
+        tokio::time::sleep(silence).await;
+        stream.send_data("late".into(), true).unwrap();
+    };
+    let ticks = async {
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::select! {
+        (body, ()) = async { tokio::join!(fixture.whole(call), origin) } => assert_eq!(body.unwrap(), "late"),
+        () = ticks => {}
+    }
+}
+
+#[tokio::test]
+async fn an_origin_without_http2_gets_no_request() {
+    let origin = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut fixture = Fixture::new(&[&format!("http://{}", origin.local_addr().unwrap())]);
+    fixture.site.origins[0].http2 = true;
+    let refusing = async {
+        let (mut stream, _) = origin.accept().await.unwrap();
+        stream
+            .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            .await
+            .unwrap();
+        stream
+    };
+    let (result, _stream) = tokio::join!(fixture.whole(post_of(5)), refusing);
+    assert_eq!(result.unwrap_err().kind, Fault::NoHttp2);
+}

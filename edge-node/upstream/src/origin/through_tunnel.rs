@@ -1,0 +1,39 @@
+//! A tunnel as a network: connecting opens a stream through one of its connectors.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use async_trait::async_trait;
+use runtime::net::{BoxStream, Datagrams, Listener, Net};
+use tunnel::{Confirmation, Tunnels};
+
+/// The network behind a tunnel.
+pub(super) struct TunnelNet {
+    pub(super) tunnels: Tunnels,
+    pub(super) name: String,
+    pub(super) confirmation: Confirmation,
+}
+
+#[async_trait]
+impl Net for TunnelNet {
+    async fn connect(&self, to: &str) -> io::Result<BoxStream> {
+        let dialled = self.tunnels.dial(&self.name, to, self.confirmation).await;
+        dialled.map_err(io::Error::other)
+    }
+
+    /// The address means nothing on this side of the tunnel.
+    async fn dial(&self, to: &str) -> io::Result<(BoxStream, Option<SocketAddr>)> {
+        Ok((self.connect(to).await?, None))
+    }
+
+    async fn listen(&self, _: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn datagrams(&self, _: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn resolve(&self, _: &str) -> io::Result<Vec<SocketAddr>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
