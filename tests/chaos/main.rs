@@ -10,11 +10,22 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: every fault once"]
     async fn every_response_is_correct_or_explained_by_an_injected_fault() {
+        inject_every_fault(false).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: every fault once"]
+    async fn every_response_through_a_tunnel_is_correct_or_explained_by_an_injected_fault() {
+        inject_every_fault(true).await;
+    }
+
+    async fn inject_every_fault(has_tunnel: bool) {
         let options = Options {
             seed: 1,
             length: Duration::ZERO,
             per_s: 80.0,
             slow_share_max: 0.3,
+            has_tunnel,
             is_verbose: true,
             print: |line| println!("{line}"),
         };

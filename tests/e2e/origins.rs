@@ -1,4 +1,6 @@
-//! Connections to origins, and failover between them.
+//! Connections to origins: directly or through tunnels, over HTTP/1.1 or HTTP/2, and failover between them.
 
 mod connections;
 mod failover;
+mod grpc;
+mod tunnels;

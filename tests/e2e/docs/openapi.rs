@@ -123,6 +123,7 @@ async fn responses_match_the_openapi_document() {
     cluster.edges[0]
         .configure("listen", "dns", format!("127.0.0.1:{}", free_port()))
         .unwrap();
+    cluster.accept_connectors(1).unwrap();
     cluster.start().await.unwrap();
     cluster.settled().await.unwrap();
     let control = cluster.control.as_ref().unwrap();
@@ -150,6 +151,7 @@ async fn responses_match_the_openapi_document() {
     check_dns(&mut client).await;
     check_drain(&mut client).await;
     check_invitations(&mut client).await;
+    check_tunnels(&mut client).await;
     check_tokens(&mut client).await;
     check_trust(&mut client).await;
     check_recovery(&mut client).await;
@@ -541,6 +543,23 @@ async fn check_invitations(client: &mut SchemaClient<'_>) {
         .request(Method::POST, admissions, admissions, json!({}), 400)
         .await;
     client.seen.insert("admit".to_owned());
+}
+
+async fn check_tunnels(client: &mut SchemaClient<'_>) {
+    let tunnels = "/v1/tunnels";
+    for (name, status) in [("home", 201), ("home", 409), ("At Home", 400)] {
+        let body = json!({ "name": name });
+        client
+            .request(Method::POST, tunnels, tunnels, body, status)
+            .await;
+    }
+    client.get(tunnels, tunnels).await;
+    for status in [200, 404] {
+        let (template, path) = ("/v1/tunnels/{name}", "/v1/tunnels/home");
+        client
+            .request(Method::DELETE, template, path, Value::Null, status)
+            .await;
+    }
 }
 
 async fn check_tokens(client: &mut SchemaClient<'_>) {

@@ -62,6 +62,20 @@ async fn applications_behave_the_same_if_edges_do_not_share_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn applications_behave_the_same_through_a_tunnel() {
+    let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
+    let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
+    check_scenarios(first, count, Layout::Tunnel).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applications_behave_the_same_with_an_http2_origin() {
+    let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
+    let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
+    check_scenarios(first, count, Layout::Http2Origin).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
 async fn more_applications_behave_the_same_behind_edges() {
     check_scenarios(SCENARIOS_DEFAULT, SCENARIOS_SLOW, Layout::Near).await;

@@ -34,6 +34,9 @@ struct Arguments {
     /// Percentage of responses unaffected by faults that may take over a second.
     #[arg(long, value_name = "PERCENT", default_value_t = 100.0 * SLOW_SHARE_MAX)]
     slow: f64,
+    /// Put the origin behind a tunnel with two connectors, and kill these too.
+    #[arg(long)]
+    tunnel: bool,
     /// Run the programs in this directory instead of newly built ones.
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
@@ -66,6 +69,7 @@ async fn main() -> Result<ExitCode> {
         length: Duration::from_secs_f64(60.0 * arguments.minutes),
         per_s: arguments.rate,
         slow_share_max: arguments.slow / 100.0,
+        has_tunnel: arguments.tunnel,
         is_verbose: arguments.verbose,
         print: |line| println!("{line}"),
     };

@@ -268,6 +268,11 @@ impl Judge {
                 }
                 _ => is_cut,
             },
+            // The other connector takes all new requests. Those in progress are lost, unless they can be repeated.
+            Fault::ConnectorKilled => {
+                (is_cut || exchange.request.kind == RequestKind::Post)
+                    && exchange.begun < period.begun + SLOW
+            }
             fault => fault.stops(exchange.edge),
         })
     }

@@ -32,6 +32,8 @@ pub struct Options {
     pub per_s: f64,
     /// The run fails above this fraction of slow responses; see [`SLOW_SHARE_MAX`].
     pub slow_share_max: f64,
+    /// Whether the origin is behind a tunnel with two connectors, which fail too.
+    pub has_tunnel: bool,
     /// Whether the beginning and the end of each fault are shown.
     pub is_verbose: bool,
     /// Prints a line of output.
@@ -54,8 +56,8 @@ pub struct Outcome {
 /// Fails if the cluster does not start. Later failures are part of the verdict.
 pub async fn run(options: &Options, interrupted: impl Future<Output = ()>) -> Result<Outcome> {
     let logs = tempfile::Builder::new().prefix("cdn-chaos-").tempdir()?;
-    let steps = schedule(options.seed, options.length);
-    let mut stage = Stage::new(logs.path()).await?;
+    let steps = schedule(options.seed, options.length, options.has_tunnel);
+    let mut stage = Stage::new(logs.path(), options.has_tunnel).await?;
     let scene = Arc::new(Scene::new(options.print, options.is_verbose));
     stage.start_origin(&scene).await?;
 
@@ -146,13 +148,14 @@ fn verdict(options: &Options, scene: &Scene, notes: &[&str]) -> Outcome {
     let _ = writeln!(
         report,
         "{}: {findings} findings; {:.1} % of undisturbed answers over 1 s (allowed: {:.1} %)\n\
-         again: cargo chaos --seed {} --minutes {} --rate {}",
+         again: cargo chaos --seed {} --minutes {} --rate {}{}",
         if is_good { "good" } else { "NOT GOOD" },
         100.0 * slow,
         100.0 * options.slow_share_max,
         options.seed,
         options.length.as_secs_f64() / 60.0,
         options.per_s,
+        if options.has_tunnel { " --tunnel" } else { "" },
     );
     Outcome { report, is_good }
 }

@@ -43,6 +43,10 @@ pub enum Fault {
     ControlFrozen,
     /// The origin fails.
     OriginFails(OriginFault),
+    /// One of the two connectors of the origin's tunnel is shut down gracefully, and started again.
+    ConnectorRestarted,
+    /// One of the two connectors is killed by SIGKILL, and started again.
+    ConnectorKilled,
     /// The link from the first edge to the second stalls.
     LinkStalls(usize, usize),
     /// The link from the first edge to the second is cut.
@@ -84,14 +88,14 @@ pub struct Step {
 
 /// Returns the steps of a run. Every kind of fault occurs once before any repeats, and this first round is completed
 /// even if it takes longer than `length`.
-pub fn schedule(seed: u64, length: Duration) -> Vec<Step> {
+pub fn schedule(seed: u64, length: Duration, has_tunnel: bool) -> Vec<Step> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let (mut steps, mut at) = (Vec::new(), WARM_UP);
     let [first, later] = LASTS_S;
     let mut lasts_s = first;
     loop {
         let is_first = steps.is_empty();
-        for faults in round(&mut rng) {
+        for faults in round(&mut rng, has_tunnel) {
             if !is_first && at >= length {
                 return steps;
             }
@@ -108,8 +112,11 @@ pub fn schedule(seed: u64, length: Duration) -> Vec<Step> {
 }
 
 /// Returns one fault of every kind, in groups of one or two.
-fn round(rng: &mut impl Rng) -> Vec<Vec<Fault>> {
+fn round(rng: &mut impl Rng, has_tunnel: bool) -> Vec<Vec<Fault>> {
     let mut left = kinds(rng);
+    if has_tunnel {
+        left.extend([Fault::ConnectorRestarted, Fault::ConnectorKilled]);
+    }
     left.shuffle(rng);
     let mut groups: Vec<Vec<Fault>> = Vec::new();
     while let Some(fault) = left.pop() {
@@ -169,7 +176,9 @@ impl Fault {
             | Self::ControlLosesDisk
             | Self::ControlRestarted
             | Self::ControlFrozen => Target::Control,
-            Self::OriginFails(_) => Target::Origin,
+            Self::OriginFails(_) | Self::ConnectorRestarted | Self::ConnectorKilled => {
+                Target::Origin
+            }
             Self::LinkStalls(..) | Self::LinkCut(..) => Target::Link,
         }
     }
@@ -226,6 +235,8 @@ impl fmt::Display for Fault {
             }
             Self::OriginFails(OriginFault::Hangs) => f.write_str("the origin hangs"),
             Self::OriginFails(OriginFault::Cuts) => f.write_str("the origin cuts bodies"),
+            Self::ConnectorRestarted => f.write_str("a connector restarts"),
+            Self::ConnectorKilled => f.write_str("a connector is killed"),
             Self::LinkStalls(from, to) => {
                 write!(f, "the line {} - {} stalls", edge_id(from), edge_id(to))
             }
@@ -244,10 +255,19 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_schedule() {
-        assert_eq!(schedule(7, 10 * MINUTE), schedule(7, 10 * MINUTE));
-        assert_ne!(schedule(7, 10 * MINUTE), schedule(8, 10 * MINUTE));
+        assert_eq!(
+            schedule(7, 10 * MINUTE, false),
+            schedule(7, 10 * MINUTE, false)
+        );
+        assert_ne!(
+            schedule(7, 10 * MINUTE, false),
+            schedule(8, 10 * MINUTE, false)
+        );
         // A longer run begins like a shorter one.
-        let (short, long) = (schedule(7, 5 * MINUTE), schedule(7, 10 * MINUTE));
+        let (short, long) = (
+            schedule(7, 5 * MINUTE, false),
+            schedule(7, 10 * MINUTE, false),
+        );
         assert_eq!(short, long[..short.len()]);
         assert!(long.len() > short.len());
     }
@@ -255,7 +275,7 @@ mod tests {
     #[test]
     fn the_shortest_run_has_every_kind_of_fault_once() {
         for seed in 0..50 {
-            let steps = schedule(seed, Duration::ZERO);
+            let steps = schedule(seed, Duration::ZERO, false);
             let mut faults: Vec<Fault> = steps.iter().flat_map(|s| s.faults.clone()).collect();
             // Strip the node numbers from a fault, so that kinds can be compared.
             let kind = |fault: &Fault| {
@@ -277,7 +297,7 @@ mod tests {
     #[test]
     fn steps_have_pauses_and_concurrent_faults_have_different_targets() {
         for seed in 0..50 {
-            let steps = schedule(seed, 20 * MINUTE);
+            let steps = schedule(seed, 20 * MINUTE, false);
             for pair in steps.windows(2) {
                 assert!(
                     pair[0].at + pair[0].duration + 2 * Duration::from_secs(1) <= pair[1].at,

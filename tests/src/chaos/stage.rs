@@ -27,6 +27,7 @@ use crate::{
     nodes::{
         cluster::{Cluster, EdgeLinks, Node, Plan},
         process::{Log, Process, eventually, free_port},
+        tunnels::TUNNEL,
     },
 };
 
@@ -34,6 +35,8 @@ use crate::{
 pub(super) const MEMORY_MIB: u64 = 32;
 /// Size of the file system of [`TIGHT`]: its disk cache plus the other files in its data directory.
 const TIGHT_MIB: u64 = 96;
+/// The number of edges that accept connectors. The last edge uses the tunnel through its peers.
+const CONNECTED_EDGES: usize = EDGES - 1;
 /// Minimum time between faults, even if recovery from the last one was slow.
 const CALM: Duration = Duration::from_secs(2);
 
@@ -44,6 +47,9 @@ pub(super) struct Stage {
     pub(super) cluster: Cluster,
     origin: Option<Origin>,
     origin_at: SocketAddr,
+    /// The token of the origin's tunnel, if it has one, and its connectors.
+    token: String,
+    connectors: Vec<Process>,
     /// Old processes that were replaced by an upgrade.
     replaced: Vec<Process>,
     /// Where the logs of ended processes go.
@@ -71,12 +77,13 @@ pub(super) const fn disk_mib(edge: usize) -> u64 {
 impl Stage {
     /// Starts a control plane and five edges in two regions, and waits until all know each other. There is no origin
     /// yet.
-    pub(super) async fn new(logs: &Path) -> Result<Self> {
+    pub(super) async fn new(logs: &Path, has_tunnel: bool) -> Result<Self> {
         let origin_at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
         let mut plan = Plan::new(EDGES, &format!("http://{origin_at}"))
             .production_timing()
             .links(EdgeLinks::Perfect)
             .site(|site| site.shield = None)
+            .site(|site| site.origins[0].tunnel = has_tunnel.then(|| TUNNEL.to_owned()))
             .edge_setting("cache", "memory", format!("{MEMORY_MIB}MiB"));
         // Two regions, so that popular objects are offered within each.
         plan.regions = [0, 0, 0, 1, 1].map(|at| REGIONS[at]).to_vec();
@@ -85,9 +92,10 @@ impl Stage {
             edge.configure("cache", "disk", format!("{}MiB", disk_mib(number)))?;
         }
         let tight = Mount::new(&cluster.edges[TIGHT].data_dir).await?;
+        cluster.accept_connectors(if has_tunnel { CONNECTED_EDGES } else { 0 })?;
         cluster.start().await?;
         cluster.settled().await?;
-        Ok(Self {
+        let mut stage = Self {
             tight,
             cluster,
             origin: None,
@@ -95,7 +103,23 @@ impl Stage {
             replaced: Vec::new(),
             logs: logs.to_owned(),
             panics: Vec::new(),
-        })
+            token: String::new(),
+            connectors: Vec::new(),
+        };
+        if has_tunnel {
+            stage.token = stage.cluster.create_tunnel().await?;
+            stage.start_connector(CONNECTED_EDGES).await?;
+            stage.start_connector(CONNECTED_EDGES).await?;
+        }
+        Ok(stage)
+    }
+
+    /// Starts a connector, and waits until this many edges have accepted it.
+    async fn start_connector(&mut self, edges: usize) -> Result<()> {
+        let url = format!("http://{}", self.origin_at);
+        let connector = self.cluster.connect(&self.token, &url, edges).await?;
+        self.connectors.push(connector);
+        Ok(())
     }
 
     /// Whether a disk can be filled here: only root may mount a small one.
@@ -167,6 +191,18 @@ impl Stage {
             // Dropping the origin also closes its connections.
             Fault::OriginFails(OriginFault::Refuses) => self.origin = None,
             Fault::OriginFails(trouble) => scene.world.fail(Some(trouble)),
+            Fault::ConnectorRestarted | Fault::ConnectorKilled => {
+                let mut connector = self.connectors.remove(0);
+                if fault == Fault::ConnectorKilled {
+                    connector.kill9().await?;
+                } else {
+                    ensure!(
+                        connector.terminate().await?.success(),
+                        "the connector failed"
+                    );
+                }
+                self.save_log("connector", connector.log())?;
+            }
             Fault::LinkStalls(from, to) => self.cluster.link(from, to).set(Conditions {
                 stalled: true,
                 ..Conditions::default()
@@ -197,6 +233,8 @@ impl Stage {
             Fault::ControlFrozen => self.cluster.control().process().thaw(),
             Fault::OriginFails(OriginFault::Refuses) => self.start_origin(scene).await?,
             Fault::OriginFails(_) => scene.world.fail(None),
+            // An edge may be down because of a concurrent fault.
+            Fault::ConnectorRestarted | Fault::ConnectorKilled => self.start_connector(1).await?,
             Fault::LinkStalls(from, to) | Fault::LinkCut(from, to) => {
                 self.cluster.link(from, to).set(Conditions::default());
             }

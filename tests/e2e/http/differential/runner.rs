@@ -11,9 +11,16 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use harness::{
-    doubles::origin::{MockResponse, Origin, ReceivedRequest, Script},
+    doubles::{
+        gateway::Gateway,
+        origin::{MockResponse, Origin, ReceivedRequest, Script},
+    },
     links::{proxy::Proxy, region::REGIONS},
-    nodes::cluster::{Cluster, EdgeLinks, Plan},
+    nodes::{
+        cluster::{Cluster, EdgeLinks, Plan},
+        process::Process,
+        tunnels::TUNNEL,
+    },
 };
 use runtime::clock::Clock;
 use toml::{Table, Value};
@@ -89,6 +96,10 @@ pub(super) enum Layout {
     Distant,
     /// The edges have `peer.share_headers = false`.
     SeparateOwners,
+    /// The origin is behind a tunnel. Two edges have no connector of their own.
+    Tunnel,
+    /// The origin speaks only HTTP/2.
+    Http2Origin,
 }
 
 /// One origin with its storage, one standalone edge and one cluster, shared by all runs. The cluster has each site once
@@ -96,6 +107,8 @@ pub(super) enum Layout {
 pub(super) struct Testbed {
     origin: Origin,
     _storage: Origin,
+    _gateway: Gateway,
+    _connector: Option<Process>,
     alone: Cluster,
     cluster: Cluster,
     runs: Runs,
@@ -113,12 +126,15 @@ impl Testbed {
         let origin = server(&runs, move |run, seen| run.respond(seen, &url)).await;
 
         let mut alone = Plan::standalone(&origin.url());
-        (alone.edge_settings).insert("site".into(), sites(&origin.url(), &SHIELD_MODES[..1]));
+        (alone.edge_settings).insert(
+            "site".into(),
+            sites(&format!("'{}'", origin.url()), &SHIELD_MODES[..1]),
+        );
         // With two regions of two edges, a request can pass through both levels of shields.
         let mut cluster = Plan::new(4, &origin.url()).edge_setting("peer", "audits", "10%");
         cluster.regions = [0, 0, 1, 1].map(|region| REGIONS[region]).to_vec();
         match layout {
-            Layout::Near => {}
+            Layout::Near | Layout::Tunnel | Layout::Http2Origin => {}
             Layout::Distant => cluster.links = EdgeLinks::Delayed { origin: REGIONS[1] },
             Layout::SeparateOwners => {
                 cluster = cluster.edge_setting("peer", "share_headers", false)
@@ -129,16 +145,29 @@ impl Testbed {
             .origin_link()
             .map_or_else(|| origin.address(), Proxy::address);
         let mut config = cluster.control().read_config().unwrap();
-        config.insert(
-            "site".into(),
-            sites(&format!("http://{address}"), &SHIELD_MODES),
-        );
+        let gateway = Gateway::start(address).await.unwrap();
+        let written = match layout {
+            Layout::Tunnel => {
+                cluster.accept_connectors(2).unwrap();
+                format!("{{ url = 'http://{address}', tunnel = '{TUNNEL}' }}")
+            }
+            Layout::Http2Origin => format!("'h2c://{}'", gateway.address),
+            _ => format!("'http://{address}'"),
+        };
+        config.insert("site".into(), sites(&written, &SHIELD_MODES));
         cluster.control().write_config(&config).unwrap();
         let (alone, result) = tokio::join!(started(alone), cluster.start());
         result.unwrap();
         cluster.settled().await.unwrap();
+        let mut connector = None;
+        if layout == Layout::Tunnel {
+            let token = cluster.create_tunnel().await.unwrap();
+            connector = Some(cluster.connect(&token, &origin.url(), 2).await.unwrap());
+        }
         Self {
             origin,
+            _gateway: gateway,
+            _connector: connector,
             _storage: storage,
             alone,
             cluster,
@@ -250,7 +279,7 @@ fn sites(origin: &str, shields: &[&str]) -> Value {
         for site in Site::ALL {
             let (host, rules) = (host(site, shield), site.rules());
             let text = format!(
-                "name = '{host}'\nhosts = ['{host}']\norigins = ['{origin}']\nshield = '{shield}'\n{rules}"
+                "name = '{host}'\nhosts = ['{host}']\norigins = [{origin}]\nshield = '{shield}'\n{rules}"
             );
             sites.push(text.parse::<Table>().unwrap());
         }

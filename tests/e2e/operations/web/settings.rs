@@ -8,6 +8,7 @@ use harness::{
     nodes::{
         cluster::{Cluster, Node, Plan},
         process::{eventually, free_port},
+        tunnels::start_connector,
     },
 };
 use http::Method;
@@ -67,6 +68,39 @@ async fn a_new_site_shows_its_dns_records_and_its_certificate() {
         assert_page_clean(&mut page).await;
         page.close().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
+async fn a_new_site_without_a_public_address_shows_its_command_and_turns_green() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/", MockResponse::bytes("at home"));
+    let https = format!("127.0.0.1:{}", free_port());
+    let cluster = started(Plan::new(1, &origin.url()).edge_setting("listen", "https", https)).await;
+    let control = cluster.control.as_ref().unwrap();
+    control.wait_for_edges(1).await.unwrap();
+    let (mut page, _) = signed_in(control, &installed("chromium")).await;
+    show(&mut page, control, "#/sites/new").await.unwrap();
+    page.fill("Host", "home.test").await.unwrap();
+    page.click("No public address").await.unwrap();
+    page.fill("Origin", &origin.url()).await.unwrap();
+    page.click("Create the site").await.unwrap();
+    let waiting = ["edge-node connect cdntunnel_", "Waiting for the connector"];
+    page.wait_for_text(&waiting).await.unwrap();
+    let command = page.evaluate("document.querySelector('code.secret').textContent");
+    let command = command.await.unwrap();
+    let words: Vec<_> = command.as_str().unwrap().split(' ').collect();
+    let ["edge-node", "connect", token, "--to", url] = words[..] else {
+        panic!("{command}");
+    };
+    let _connector = start_connector(token, url).await.unwrap();
+    page.wait_for_text(&["Connected to 1 edge"]).await.unwrap();
+    let response = cluster.edges[0]
+        .get_with("/", &[("host", "home.test")])
+        .await;
+    assert_eq!(response.unwrap().text(), "at home");
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
