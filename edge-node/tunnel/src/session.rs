@@ -185,7 +185,7 @@ async fn send_notices(mut notices: watch::Receiver<Notice>, mut body: Writer) ->
 
 /// Sorts sessions in the order to try: healthy ones first, and of these the near ones, the least busy first.
 pub(crate) fn sort<T>(sessions: &mut [(Standing, T)]) {
-    let health = |one: &Standing| (one.has_refused, one.is_draining);
+    let health = |one: &Standing| (one.is_draining, one.has_refused);
     let best = sessions
         .iter()
         .map(|(one, _)| (health(one), one.round_trip));
@@ -231,8 +231,8 @@ mod tests {
             "nearest",
             "far",
             "farthest",
-            "draining",
             "refusing",
+            "draining",
         ];
         assert_eq!(sessions.map(|(_, name)| name), expected);
     }

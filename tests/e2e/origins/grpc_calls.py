@@ -31,9 +31,9 @@ def serve(address):
     def wait(_, context):
         """Sends one message, and reports when the call has ended."""
         has_ended = threading.Event()
-        context.add_callback(has_ended.set)
+        context.add_callback(lambda: (events.put(b"cancelled"), has_ended.set()))
         yield b"deadline" if (context.time_remaining() or 1e9) < 1e6 else b"no deadline"
-        events.put(b"cancelled" if has_ended.wait(WAIT_S) else b"still running")
+        has_ended.wait()
 
     def hang(_, context):
         has_ended = threading.Event()
@@ -43,7 +43,7 @@ def serve(address):
 
     server = grpc.server(ThreadPoolExecutor(2 * STREAMS), [grpc.method_handlers_generic_handler("t.T", {
         "Echo": grpc.unary_unary_rpc_method_handler(echo), "Fail": grpc.unary_unary_rpc_method_handler(fail),
-        "Hang": grpc.unary_unary_rpc_method_handler(hang), "Event": grpc.unary_unary_rpc_method_handler(lambda *_: events.get()),
+        "Hang": grpc.unary_unary_rpc_method_handler(hang), "Event": grpc.unary_unary_rpc_method_handler(lambda *_: events.get(timeout=WAIT_S)),
         "Count": grpc.unary_stream_rpc_method_handler(count), "Wait": grpc.stream_stream_rpc_method_handler(wait),
         "Sum": grpc.stream_unary_rpc_method_handler(lambda requests, _: b"%d" % sum(map(len, requests))),
         "Refuse": grpc.stream_unary_rpc_method_handler(fail), "Chat": grpc.stream_stream_rpc_method_handler(chat)})])
