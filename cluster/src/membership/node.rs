@@ -10,7 +10,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{BadConfig, bad};
 
-use super::{steering::SteeringInfo, tunnels::ConnectedTunnels};
+use super::{
+    steering::SteeringInfo,
+    tunnels::{ConnectedTunnels, LABEL_CHARS, TUNNELS_MAX},
+};
 use crate::{
     crypto::identity::PublicKey,
     geo::{GeoPoint, coordinates::Coordinate},
@@ -25,6 +28,7 @@ pub(crate) const SITE_KEYS: u32 = 10;
 pub const TUNNELS_SINCE: u32 = 10;
 /// Maximum length of a gossip value, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 1024;
+const _: () = assert!(TUNNELS_MAX * (LABEL_CHARS + 1) <= VALUE_BYTES_MAX);
 /// Maximum number of round-trip times that a node publishes, for the peers that it measured most recently.
 pub const ROUND_TRIPS_MAX: usize = 32;
 /// The latency that a node publishes for an unreachable origin, in milliseconds: higher than any real one.

@@ -1,8 +1,8 @@
 //! The tunnels that have a connector on an edge, as gossip carries them.
 
 /// Maximum number of tunnels in a cluster: as many as fit in one gossip value.
-pub const TUNNELS_MAX: usize = super::node::VALUE_BYTES_MAX / (LABEL_CHARS + 1);
-const LABEL_CHARS: usize = 7;
+pub const TUNNELS_MAX: usize = 128;
+pub(super) const LABEL_CHARS: usize = 7;
 
 /// A set of tunnels, as short hashes of their names. After a collision, an edge asks a peer in vain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -192,25 +192,7 @@ impl Site {
             let hosts = or(&self.follow_redirects);
             sentences.push(format!("edges follow an origin's redirects to {hosts}"));
         }
-        for origin in self.all_origins() {
-            sentences.extend(
-                origin
-                    .describe_bucket()
-                    .map(|bucket| format!("{origin} serves {bucket}")),
-            );
-            if let Some(name) = &origin.tunnel {
-                sentences.push(format!("{origin} is reached through the tunnel {name}"));
-            }
-            if origin.http2 {
-                sentences.push(format!("requests to {origin} use HTTP/2"));
-            }
-            if let Some(host) = &origin.host {
-                sentences.push(format!("requests to {origin} are sent with Host {host}"));
-            }
-            if let Some(name) = &origin.sni {
-                sentences.push(format!("the certificate of {origin} must be for {name}"));
-            }
-        }
+        sentences.extend(self.all_origins().flat_map(describe_origin));
         sentences.extend(self.looping_origins());
         sentences.extend(self.origins_on_wrong_port());
         sentences.extend(self.health.as_ref().map(|health| {
@@ -511,6 +493,28 @@ fn joined(list: &[impl Display], last: &str) -> String {
         [one] => one.clone(),
         [first @ .., end] => format!("{} {last} {end}", first.join(", ")),
     }
+}
+
+fn describe_origin(origin: &super::origin::Origin) -> Vec<String> {
+    let mut sentences = Vec::new();
+    sentences.extend(
+        origin
+            .describe_bucket()
+            .map(|bucket| format!("{origin} serves {bucket}")),
+    );
+    if let Some(name) = &origin.tunnel {
+        sentences.push(format!("{origin} is reached through the tunnel {name}"));
+    }
+    if origin.http2 {
+        sentences.push(format!("requests to {origin} use HTTP/2"));
+    }
+    if let Some(host) = &origin.host {
+        sentences.push(format!("requests to {origin} are sent with Host {host}"));
+    }
+    if let Some(name) = &origin.sni {
+        sentences.push(format!("the certificate of {origin} must be for {name}"));
+    }
+    sentences
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use settings::host::{authority, without_port};
 use tracing::{info, warn};
 use tunnel::connector::Connector;
 
-use crate::{ServeArgs, load, print};
+use crate::{ServeArgs, load, print, variables};
 
 /// The environment variable for the token. Other users of the machine can read a command line.
 const TOKEN_VARIABLE: &str = "TUNNEL_TOKEN";
@@ -78,7 +78,7 @@ fn edge_address(text: &str) -> Result<String, String> {
 pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
     let text = match args.token.is_empty() {
         false => args.token.concat(),
-        true => std::env::var(TOKEN_VARIABLE).map_err(|_| {
+        true => variables().find_map(|(name, value)| (name == TOKEN_VARIABLE).then_some(value)).ok_or_else(|| {
             anyhow!("no token: give the one from `control-plane tunnels create`, or set {TOKEN_VARIABLE}")
         })?,
     };

@@ -173,17 +173,7 @@ impl Parts {
         let mut tasks = JoinSet::new();
         tasks.spawn(workers::checks::run(upstream.clone(), sites.clone()));
         let data_dir = self.config.load().data_dir.clone();
-        let secrets = match &self.trust {
-            Some(trust) if self.config.load().has_control_plane() => {
-                SecretSource::Listed(trust.clone())
-            }
-            _ => SecretSource::Derived(sites.clone(), data_dir.clone()),
-        };
-        tasks.spawn(workers::tunnels::run(
-            upstream.clone(),
-            secrets,
-            membership.clone(),
-        ));
+        tasks.spawn(self.tunnels_worker());
         tasks.spawn(workers::address_files::follow(sites.clone(), data_dir));
         tasks.spawn(workers::geo::follow(sites.clone()));
         tasks.spawn(workers::cleanup::run(
@@ -233,6 +223,15 @@ impl Parts {
         };
         tasks.spawn(following.run(upstream.clone(), is_settled, readiness.clone()));
         tasks
+    }
+
+    fn tunnels_worker(&self) -> impl Future<Output = ()> + use<> {
+        let config = self.config.load();
+        let secrets = match &self.trust {
+            Some(trust) if config.has_control_plane() => SecretSource::Listed(trust.clone()),
+            _ => SecretSource::Derived(self.sites.clone(), config.data_dir.clone()),
+        };
+        workers::tunnels::run(self.upstream.clone(), secrets, self.membership.clone())
     }
 
     /// Starts the cluster workers, except the one for purges.

@@ -76,7 +76,7 @@ impl SecretSource {
                     // While the cluster secret is rotated, the list may be ahead of this edge or behind it.
                     Some((
                         one.name.clone(),
-                        opened.ok().or(previous.remove(&one.name))?,
+                        opened.ok().or_else(|| previous.remove(&one.name))?,
                     ))
                 });
                 return secrets.collect();
@@ -117,7 +117,7 @@ async fn use_peers(upstream: &Upstream) {
     let nearest = &nearest;
     let borrow = |name: String| async move {
         let lenders = nearest.iter().filter(|node| node.tunnels.contains(&name));
-        for node in lenders.take(LENDERS_MAX).collect::<Vec<_>>() {
+        for node in lenders.take(LENDERS_MAX) {
             match peers.open_tunnel(node, &name).await {
                 Ok(stream) => return tunnels.borrow(name, stream, node.id.clone()).await,
                 Err(error) => debug!(peer = %node.id, %error, "no session through a peer"),

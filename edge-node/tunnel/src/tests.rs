@@ -51,12 +51,12 @@ async fn introduce(
 }
 
 /// Starts a connector, and returns the connections that its origin gets.
-async fn connect(tunnels: &Tunnels, token: &TunnelToken) -> mpsc::UnboundedReceiver<DuplexStream> {
-    let (accept, accepted) = mpsc::unbounded_channel();
+async fn connect(tunnels: &Tunnels, token: &TunnelToken) -> mpsc::Receiver<DuplexStream> {
+    let (accept, accepted) = mpsc::channel(100);
     let dial: Dial = Arc::new(move |_| {
         let (near, far) = duplex(64 << 10);
         let sent = accept
-            .send(far)
+            .try_send(far)
             .map_err(|_| Refusal::Refused.because("closed"));
         async move { sent.map(|()| Box::new(near) as BoxStream) }.boxed()
     });

@@ -70,6 +70,8 @@ pub const HEADER_COUNT_MAX: usize = cluster::object::manifest::STORED_HEADERS_MA
 /// Read buffer limit for response headers. A slightly larger header block may pass, depending on how it arrives, so the
 /// size of origin responses is checked again later.
 const HEAD_READ_MAX: usize = HEAD_BYTES_MAX + (64 << 10);
+/// Maximum header list size as HTTP/2 counts it, with 32 extra bytes per header (RFC 9113 §6.5.2).
+const HEADER_LIST_BYTES_MAX: u32 = (HEAD_READ_MAX + 32 * HEADER_COUNT_MAX) as u32;
 /// Maximum number of idle connections for each host: enough that a mirror run finds open ones, few enough that a
 /// thousand origins do not use up the file descriptors.
 pub(super) const IDLE_PER_HOST_MAX: usize = 256;

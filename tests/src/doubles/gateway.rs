@@ -16,6 +16,9 @@ use tokio::{
     task::JoinSet,
 };
 
+/// Maximum number of interim responses that wait to be passed on.
+const INTERIM_RESPONSES_MAX: usize = 16;
+
 /// A running gateway. Dropping it closes its socket.
 pub struct Gateway {
     /// The address that it listens on.
@@ -81,10 +84,12 @@ async fn pass(
             })
         })))
     };
-    let (mut request, (interim, mut interims)) =
-        (Request::from_parts(head, body), mpsc::unbounded_channel());
+    let (mut request, (interim, mut interims)) = (
+        Request::from_parts(head, body),
+        mpsc::channel(INTERIM_RESPONSES_MAX),
+    );
     hyper::ext::on_informational(&mut request, move |response| {
-        let _ = interim.send(converted(response.status(), response.headers().clone()));
+        let _ = interim.try_send(converted(response.status(), response.headers().clone()));
     });
     let mut sending = Box::pin(sender.send_request(request));
     let response = loop {

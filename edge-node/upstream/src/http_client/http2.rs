@@ -24,11 +24,10 @@ use tokio::{
 };
 
 use self::body::BodySender;
-pub(crate) use self::body::Http2Body;
 use super::{
-    Fault, IncomingBody, RequestTimeouts, Reuse, SendError, TimedResponse, connect::Destination,
-    error::error_chain, keep_alive::STREAM_WINDOW, opener::Opener, shared::HEADER_LIST_BYTES_MAX,
-    sweeper::Sweeper, upload::Upload,
+    Fault, HEADER_LIST_BYTES_MAX, IncomingBody, RequestTimeouts, Reuse, SendError, TimedResponse,
+    connect::Destination, error::error_chain, keep_alive::STREAM_WINDOW, opener::Opener,
+    response_body::Http2Body, sweeper::Sweeper, upload::Upload,
 };
 use crate::locked;
 

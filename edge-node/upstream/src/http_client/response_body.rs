@@ -1,5 +1,7 @@
 //! A response body, streamed or buffered.
 
+mod http2;
+
 use std::{
     pin::Pin,
     sync::{
@@ -14,7 +16,8 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{error::BodyError, http2::Http2Body};
+pub(super) use self::http2::Http2Body;
+use super::error::BodyError;
 
 /// A response is large if it declares this length, or once this much of it has been read.
 const LARGE_BYTES: usize = 4 << 20;

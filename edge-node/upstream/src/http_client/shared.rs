@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{
-    HEAD_READ_MAX, HEADER_COUNT_MAX, IncomingBody, KeepAliveLimits, RequestTimeouts, TimedResponse,
+    HEADER_LIST_BYTES_MAX, IncomingBody, KeepAliveLimits, RequestTimeouts, TimedResponse,
     connect::{CountingStream, ReadCounter},
     error::{Fault, SendError, classify_shared, error_chain},
     keep_alive::{AGE_MAX, STREAM_WINDOW},
@@ -48,8 +48,6 @@ const CONNECTIONS_MAX: usize = 16;
 const LARGE_RESPONSES_MAX: usize = 2;
 /// Maximum frame size. Larger frames would delay small responses.
 const FRAME_BYTES_MAX: u32 = 64 << 10;
-/// Maximum header list size as HTTP/2 counts it, with 32 extra bytes per header (RFC 9113 §6.5.2).
-pub(super) const HEADER_LIST_BYTES_MAX: u32 = (HEAD_READ_MAX + 32 * HEADER_COUNT_MAX) as u32;
 
 /// Ping interval while requests are pending and the node sends nothing.
 const PING_INTERVAL: Duration = Duration::from_millis(250);

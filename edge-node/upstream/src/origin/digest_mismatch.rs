@@ -109,7 +109,7 @@ impl Source {
     /// # Errors
     ///
     /// The body does not match its digest header.
-    pub(super) fn verify(&self, mut check: Box<Check>, body: &[u8]) -> Result<(), OriginError> {
+    pub(super) fn verify(&self, mut check: Check, body: &[u8]) -> Result<(), OriginError> {
         check.add(body);
         check
             .end()

@@ -76,8 +76,8 @@ impl Origins {
                 events: self.events.clone(),
             };
             match response.body().whole() {
-                Some(bytes) => source.verify(check, &bytes)?,
-                None if response.body().is_end_stream() => source.verify(check, b"")?,
+                Some(bytes) => source.verify(*check, &bytes)?,
+                None if response.body().is_end_stream() => source.verify(*check, b"")?,
                 None => {
                     response.body_mut().verifier = Some(Box::new(BodyVerifier::new(check, source)))
                 }

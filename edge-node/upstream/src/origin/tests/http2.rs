@@ -18,7 +18,7 @@ struct Server {
     go_away: Arc<tokio::sync::Notify>,
 }
 
-async fn start(streams_max: u32) -> (Server, mpsc::UnboundedReceiver<Exchange>) {
+async fn start(streams_max: u32) -> (Server, mpsc::Receiver<Exchange>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut fixture = Fixture::new(&[&format!("http://{}", listener.local_addr().unwrap())]);
     fixture.site.origins[0].http2 = true;
@@ -26,11 +26,8 @@ async fn start(streams_max: u32) -> (Server, mpsc::UnboundedReceiver<Exchange>) 
         Arc::<AtomicUsize>::default(),
         Arc::<tokio::sync::Notify>::default(),
     );
-    let (count, notify, (sender, requests)) = (
-        connections.clone(),
-        go_away.clone(),
-        mpsc::unbounded_channel(),
-    );
+    let (count, notify, (sender, requests)) =
+        (connections.clone(), go_away.clone(), mpsc::channel(100));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             count.fetch_add(1, SeqCst);
@@ -42,7 +39,7 @@ async fn start(streams_max: u32) -> (Server, mpsc::UnboundedReceiver<Exchange>) 
                 let mut connection = handshake.await.ok()?;
                 loop {
                     tokio::select! {
-                        accepted = connection.accept() => sender.send(accepted?.ok()?).ok()?,
+                        accepted = connection.accept() => sender.try_send(accepted?.ok()?).ok()?,
                         () = notify.notified() => connection.graceful_shutdown(),
                     }
                     if sender.is_closed() {
