@@ -610,4 +610,30 @@ mod tests {
         }
         assert!(node_id(Some("fra 1"), "h").is_err());
     }
+
+    #[test]
+    fn connectors_get_an_address_without_a_placeholder() {
+        for (https, public, expected) in [
+            ("", "", None),
+            (
+                "https://fra.example.com",
+                "192.0.2.1",
+                Some("fra.example.com:443"),
+            ),
+            ("https://[2001:db8::1]:8443", "", Some("[2001:db8::1]:8443")),
+            (
+                "https://{host}.fra.example.com",
+                "2001:db8::1",
+                Some("[2001:db8::1]:443"),
+            ),
+            ("https://{host}:8443", "", Some("peer.example.com:8443")),
+        ] {
+            let mut node = NodeInfo::new("a".parse().unwrap(), Role::Edge);
+            (node.https, node.peer) = (https.to_owned(), "peer.example.com:7947".to_owned());
+            node.steering.addresses.extend(public.parse::<IpAddr>());
+            assert_eq!(node.connector_address().as_deref(), expected, "{https}");
+            node.site_keys = TUNNELS_SINCE - 1;
+            assert_eq!(node.connector_address(), None);
+        }
+    }
 }

@@ -191,3 +191,26 @@ fn is_same(one: &str, other: &str) -> bool {
     let same_port = one.rsplit(':').next() == other.rsplit(':').next();
     one.eq_ignore_ascii_case(other) || same_port && is_loopback(one) && is_loopback(other)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_server_is_allowed() {
+        for (wanted, is_allowed) in [
+            ("localhost:3000", true),
+            ("LOCALHOST:3000", true),
+            ("127.0.0.1:3000", true),
+            ("[::1]:3000", true),
+            ("localhost:22", false),
+            ("localhost:13000", false),
+            ("localhost", false),
+            ("localhost.example.com:3000", false),
+            ("192.168.1.1:3000", false),
+        ] {
+            assert_eq!(is_same("localhost:3000", wanted), is_allowed, "{wanted}");
+        }
+        assert!(!is_same("app:3000", "localhost:3000"));
+    }
+}

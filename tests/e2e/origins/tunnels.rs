@@ -318,6 +318,20 @@ async fn doctor_and_explain_name_each_mistake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn doctor_asks_for_a_new_token_after_a_revocation() {
+    let origin = home().await;
+    let (cluster, _) = with_tunnel(Plan::new(2, &origin.url()), 1).await;
+    let control = cluster.control.as_ref().unwrap();
+    let (code, output) = command(control, &["nodes", "revoke", "edge-2"], None).await;
+    assert_eq!(code, 0, "{output}");
+    let exposed = ["edge-2 knows the token of the tunnel home"];
+    doctor_finds(control, &exposed).await;
+    command(control, &["tunnels", "delete", TUNNEL], None).await;
+    cluster.create_tunnel().await.unwrap();
+    doctor_prints(control, &[], &exposed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_edge_has_tunnels_too() {
     let origin = home().await;
     let (cluster, token) = with_tunnel(Plan::standalone(&origin.url()), 1).await;

@@ -67,11 +67,14 @@ impl BodySender {
     ) -> Poll<Result<(), BoxError>> {
         while !self.is_done && stream.poll_reset(cx).is_pending() {
             if let Some(chunk) = self.chunks.get(self.next) {
-                // h2 buffers the rest of the chunk, and has no capacity again before most of it is sent.
-                stream.reserve_capacity(1);
-                if stream.capacity() == 0 {
-                    self.is_done = !matches!(ready!(stream.poll_capacity(cx)), Some(Ok(_)));
-                    continue;
+                // The start of the body is in memory anyway, and goes out with the headers. Later, h2 buffers the rest of
+                // a chunk, and has no capacity again before most of it is sent.
+                if self.bytes_read > REPLAY_BYTES_MAX {
+                    stream.reserve_capacity(1);
+                    if stream.capacity() == 0 {
+                        self.is_done = !matches!(ready!(stream.poll_capacity(cx)), Some(Ok(_)));
+                        continue;
+                    }
                 }
                 self.next += 1;
                 let is_last = self.next == self.chunks.len()
