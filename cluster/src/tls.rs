@@ -17,12 +17,22 @@ use rustls::{
     CipherSuite, SignatureScheme,
     crypto::{
         CryptoProvider,
-        aws_lc_rs::{default_provider, kx_group::X25519MLKEM768, sign::any_supported_type},
+        aws_lc_rs::{self, kx_group::X25519MLKEM768, sign::any_supported_type},
+        ring,
     },
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
 use settings::text;
+
+/// Returns aws-lc's key exchange and signatures with ring's ciphers. On CPUs without AVX-512, ring's AES is so much
+/// faster that a large response takes a fifth less CPU time.
+fn default_provider() -> CryptoProvider {
+    CryptoProvider {
+        cipher_suites: ring::DEFAULT_CIPHER_SUITES.to_vec(),
+        ..aws_lc_rs::default_provider()
+    }
+}
 
 /// Returns the cryptography for visitors, nodes and connectors. It prefers post-quantum key exchange, and AES-128, the
 /// fastest cipher. A client sends an X25519 share as well, so that an older node needs no second round trip.
