@@ -317,25 +317,29 @@ impl Proxy {
             true => Payload::empty(trace),
             false => Payload::whole(text.into(), trace),
         };
-        let mut response = build_response(status, headers, payload);
-        response.extensions_mut().insert(OwnError(message));
-        response
+        build_response(status, headers, payload)
     }
 }
 
-/// A response extension that marks an error of this node, with its message.
-#[derive(Clone, Copy)]
-struct OwnError(&'static str);
-
 /// Turns an error of this node into the response that gRPC clients expect: status 200, and no body.
 pub(super) fn convert_error_for_grpc(response: &mut Response<Payload>) {
-    if let Some(OwnError(message)) = response.extensions_mut().remove() {
-        let status = std::mem::take(response.status_mut());
-        response.body_mut().discard();
-        let headers = response.headers_mut();
-        headers.remove(header::CONTENT_LENGTH);
-        headers.extend(grpc::error_headers(status, message));
+    let trace = response.body_mut().trace_mut();
+    if !trace.is_some_and(|trace| trace.outcome == Outcome::Error) {
+        return;
     }
+    let status = std::mem::take(response.status_mut());
+    // The site may have replaced the text with a page.
+    let is_text = response.headers().get(header::CONTENT_TYPE) == Some(&ERROR_TYPE);
+    let text = response.body_mut().take_whole().filter(|_| is_text);
+    let message = text.as_deref().and_then(|text| str::from_utf8(text).ok());
+    let message = message.or_else(|| status.canonical_reason());
+    response.body_mut().discard();
+    let headers = response.headers_mut();
+    headers.remove(header::CONTENT_LENGTH);
+    headers.extend(grpc::error_headers(
+        status,
+        message.unwrap_or_default().trim_end(),
+    ));
 }
 
 /// Returns the source of an entry's body, apart from disk reads, which are counted as they happen.

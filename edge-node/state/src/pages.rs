@@ -1,6 +1,6 @@
 //! The files that each page needs, learned from the `Referer` of requests.
 //!
-//! Each page, style sheet and script has a [list](list) of the files that it loads. Each host has one more, with the
+//! Each page, style sheet and script has a [list] of the files that it loads. Each host has one more, with the
 //! files that its pages have in common.
 
 mod file_request;

@@ -322,7 +322,7 @@ async fn doctor_asks_for_a_new_token_after_a_revocation() {
     let origin = home().await;
     let (cluster, _) = with_tunnel(Plan::new(2, &origin.url()), 1).await;
     let control = cluster.control.as_ref().unwrap();
-    let (code, output) = command(control, &["nodes", "revoke", "edge-2"], None).await;
+    let (code, output) = command(control, &["nodes", "revoke", "edge-2", "--yes"], None).await;
     assert_eq!(code, 0, "{output}");
     let exposed = ["edge-2 knows the token of the tunnel home"];
     doctor_finds(control, &exposed).await;

@@ -203,7 +203,8 @@ async fn no_traffic_between_nodes_is_readable() {
         assert!(is_tls(&track.bytes), "not only TLS at {}", track.at);
         // A server names version 1.3 in an extension of its hello (RFC 8446 §4.2.1).
         if let (false, [22, ..]) = (track.is_to_target, &track.bytes[..]) {
-            let hello = &track.bytes[..track.bytes.len().min(300)];
+            let length = usize::from(u16::from_be_bytes([track.bytes[3], track.bytes[4]]));
+            let hello = &track.bytes[5..5 + length];
             let mut windows = hello.windows(6);
             let is_named = windows.any(|bytes| bytes == [0, 43, 0, 2, 3, 4]);
             assert!(is_named, "not TLS 1.3 at {}", track.at);
