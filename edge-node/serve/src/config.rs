@@ -52,8 +52,9 @@ pub struct LimitsSection {
     pub head_fields: usize,
     /// Timeout for receiving a request's header block, from first to last byte. Also the keep-alive timeout.
     pub head_timeout: Span,
-    /// Maximum size of a request body.
-    pub body: Bytes,
+    /// Maximum size of a request body. The default depends on the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub body: Option<Bytes>,
     /// Timeout between two reads of a request body.
     pub body_timeout: Span,
     /// Timeout for a client that reads nothing of a response.
@@ -91,7 +92,7 @@ impl Default for LimitsSection {
             head: Bytes(HEAD_BYTES_MAX as u64),
             head_fields: HEADER_COUNT_MAX,
             head_timeout: Span(Duration::from_secs(60)),
-            body: Bytes(1 << 30),
+            body: None,
             body_timeout: Span(Duration::from_secs(60)),
             write_timeout: Span(Duration::from_secs(60)),
             // The default minimum transfer rate is below that of the slowest mobile links.
@@ -126,7 +127,7 @@ impl LimitsSection {
         require_range("limits.head", Bytes(8 << 10)..=Bytes(1 << 20), self.head)?;
         let fields = HEAD_FIELDS_MIN..=HEADER_COUNT_MAX;
         require_range("limits.head_fields", fields, self.head_fields)?;
-        check_size_unit("limits.body", self.body)?;
+        (self.body).map_or(Ok(()), |size| check_size_unit("limits.body", size))?;
         for (key, span) in [
             ("limits.head_timeout", self.head_timeout),
             ("limits.body_timeout", self.body_timeout),

@@ -31,7 +31,8 @@ use upstream::{
 
 /// The window over which a client's upload rate is measured. Only time spent waiting for the client counts.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum size of a request body where the default limit does not apply.
+/// The default size limits of a request body: the usual one, and that for tunnels and gRPC.
+const BYTES_MAX: u64 = 1 << 30;
 const LARGE_BYTES_MAX: u64 = 1 << 40;
 
 /// The limits for request bodies.
@@ -39,6 +40,8 @@ const LARGE_BYTES_MAX: u64 = 1 << 40;
 pub(crate) struct UploadLimits {
     /// Maximum body size in bytes.
     pub bytes_max: u64,
+    /// Maximum body size for tunnels and gRPC.
+    large_bytes_max: u64,
     /// Maximum idle time within the body.
     pub idle_timeout: Duration,
     /// The rate, in bytes per second, below which a client counts as slow.
@@ -49,7 +52,8 @@ impl UploadLimits {
     /// Reads the limits from the configuration.
     pub(crate) fn of(limits: &LimitsSection) -> Self {
         Self {
-            bytes_max: limits.body.0,
+            bytes_max: limits.body.map_or(BYTES_MAX, |size| size.0),
+            large_bytes_max: limits.body.map_or(LARGE_BYTES_MAX, |size| size.0),
             idle_timeout: limits.body_timeout.0,
             rate_min: limits.rate_min.0,
         }
@@ -58,8 +62,8 @@ impl UploadLimits {
     /// Returns the limits for one request. The default size limit does not apply to a site that `has_tunnel`, where
     /// backups and videos are usual, and a gRPC call may also pause for any time.
     pub(super) fn adapted(mut self, has_tunnel: bool, is_call: bool) -> Self {
-        if (has_tunnel || is_call) && self.bytes_max == LimitsSection::default().body.0 {
-            self.bytes_max = LARGE_BYTES_MAX;
+        if has_tunnel || is_call {
+            self.bytes_max = self.large_bytes_max;
         }
         if is_call {
             (self.idle_timeout, self.rate_min) = (grpc::NO_TIMEOUT, 0);
