@@ -240,7 +240,7 @@ async fn a_413_from_nginx_reaches_the_client() {
     let (port, root) = (free_port(), dir.path().display());
     let config = dir.path().join("nginx.conf");
     let text = format!(
-        "daemon off; pid {root}/pid; error_log {root}/error.log;\nevents {{}}\nhttp {{ access_log off;\n\
+        "daemon off; master_process off; pid {root}/pid; error_log {root}/error.log;\nevents {{}}\nhttp {{ access_log off;\n\
          client_body_temp_path {root}/body; proxy_temp_path {root}/proxy; fastcgi_temp_path {root}/fastcgi;\n\
          uwsgi_temp_path {root}/uwsgi; scgi_temp_path {root}/scgi; client_max_body_size 1m;\n\
          server {{ listen 127.0.0.1:{port}; location / {{ return 200; }} }} }}"

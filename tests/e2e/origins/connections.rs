@@ -17,8 +17,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use cluster::{certificate::authority::Authority, site::credentials::OriginHeader};
 use harness::{
-    clients::client::Client,
-    doubles::origin::{MockResponse, Origin},
+    clients::{client::Client, wire::Wire},
+    doubles::origin::{MockResponse, Origin, Script},
     nodes::{
         cluster::{Cluster, HOST, Plan},
         process::{Process, eventually, free_port, run},
@@ -464,11 +464,14 @@ struct MutualTlsOrigin {
     port: u16,
     client: (String, String),
     _process: Process,
+    _echo: Origin,
 }
 
 impl MutualTlsOrigin {
     async fn start() -> Self {
-        let nginx = installed("nginx");
+        let (nginx, echo) = (installed("nginx"), Origin::start().await.unwrap());
+        echo.route("/socket", Script::Echo);
+        let sockets = echo.url();
         let dir = tempfile::tempdir().unwrap();
         let (root, port) = (dir.path().display(), free_port());
         let now = UNIX_EPOCH + std::time::Duration::from_millis(Clock::system().unix_ms());
@@ -489,9 +492,14 @@ impl MutualTlsOrigin {
                client_body_temp_path {root}/a; proxy_temp_path {root}/b; fastcgi_temp_path {root}/c;
                uwsgi_temp_path {root}/d; scgi_temp_path {root}/e;
                server {{
-                 listen 127.0.0.1:{port} ssl;
+                 listen 127.0.0.1:{port} ssl http2;
                  ssl_certificate {root}/server.pem; ssl_certificate_key {root}/server.key;
                  ssl_client_certificate {root}/ca.pem; ssl_verify_client on;
+                 location /protocol {{ return 200 \"$server_protocol $connection\"; }}
+                 location /socket {{
+                   proxy_pass {sockets}; proxy_http_version 1.1;
+                   proxy_set_header Connection upgrade; proxy_set_header Upgrade $http_upgrade;
+                 }}
                  location / {{
                    if ($http_x_origin_secret != \"s3cret\") {{ return 403 \"a stranger\"; }}
                    add_header cache-control no-store;
@@ -516,6 +524,7 @@ impl MutualTlsOrigin {
             port,
             client,
             _process: process,
+            _echo: echo,
         }
     }
 
@@ -537,6 +546,63 @@ fn client_certificate(authority: &Authority) -> (String, String) {
     let key = rcgen::KeyPair::generate().unwrap();
     let signed = params.signed_by(&key, &issuer).unwrap();
     (signed.pem(), key.serialize_pem())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs nginx")]
+async fn an_http2_origin_over_tls_gets_websockets_and_ntlm_over_http1() {
+    let origin = MutualTlsOrigin::start().await;
+    let plan = Plan::new(1, &origin.url()).site(|site| {
+        site.origins[0].http2 = true;
+        site.ca_file = Some(origin.file("ca.pem"));
+        site.client_certificate = Some("to-origins".to_owned());
+    });
+    let cluster = started(plan).await;
+    let (edge, control) = (&cluster.edges[0], cluster.control.as_ref().unwrap());
+    let certificate = json!({"certificate": origin.client.0, "key": origin.client.1});
+    let uploaded = control.send(
+        Method::PUT,
+        "/v1/certificates/to-origins",
+        &[],
+        &certificate,
+    );
+    assert!(uploaded.await.unwrap().status < 300);
+    eventually("the origin is asked over HTTP/2", async || {
+        let text = edge.get("/protocol").await?.text();
+        ensure!(text.starts_with("HTTP/2.0"), "{text}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+
+    // A login keeps one origin connection for its visitor, also for later requests without the header.
+    let (address, mut seen) = (edge.http.to_string(), Vec::new());
+    for _ in 0..2 {
+        let mut visitor = Visitor::new(&address).await;
+        for headers in ["Authorization: NTLM TlRMTVNTUAAB\r\n", ""] {
+            seen.push(visitor.request("GET /protocol", headers).await.body);
+        }
+    }
+    assert!(
+        seen.iter().all(|one| one.starts_with("HTTP/1.1")),
+        "{seen:?}"
+    );
+    assert!(
+        seen[0] == seen[1] && seen[1] != seen[2] && seen[2] == seen[3],
+        "{seen:?}"
+    );
+
+    let mut socket = Wire::open(edge.http).await.unwrap();
+    let upgrade = "connection: upgrade\r\nupgrade: websocket";
+    socket
+        .send(format!(
+            "GET /socket HTTP/1.1\r\nhost: {HOST}\r\n{upgrade}\r\n\r\n"
+        ))
+        .await
+        .unwrap();
+    assert!(socket.head().await.unwrap().starts_with("HTTP/1.1 101"));
+    socket.send("ping").await.unwrap();
+    assert_eq!(socket.exactly(4).await.unwrap(), "ping");
 }
 
 /// An origin may refuse every client but the CDN. The API never shows the secrets for that: edges get them with the
