@@ -6,10 +6,11 @@
 //! - [`request_error`] lists the errors that a request can end with; the listeners, the cache and the proxy all raise them.
 //! - [`log_limit`] limits the rate of log messages, and a [`token_bucket`] any other rate.
 //! - [`conditions`] lists the failures after which a node keeps old state or drops work.
-//! - [`sync`] has helpers for mutexes and watch channels.
+//! - [`sync`] has helpers for mutexes and watch channels, and [`causes`] one for errors.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
+pub mod causes;
 pub mod clients;
 pub mod clock;
 pub mod conditions;

@@ -28,8 +28,6 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
 const HELLO_BYTES_USUAL: usize = 2 << 10;
 /// Number of tickets sent per new TLS 1.3 session. Clients use a ticket once, and get the next when they resume.
 const TICKETS: usize = 1;
-/// Read buffer size for a connector. On its own, rustls would read 4 KiB at a time.
-const TUNNEL_READ_BYTES: usize = 32 << 10;
 /// The first byte of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 22;
 /// The TLS record of a fatal `unrecognized_name` alert (RFC 6066 §3).
@@ -120,7 +118,7 @@ impl Acceptor {
         let hello = accepted.client_hello();
         let protocol = hello.alpn().and_then(|mut offered| offered.next());
         if self.accepts_connectors && protocol == Some(tunnel::PROTOCOL.as_bytes()) {
-            let stream = Box::new(BufReader::with_capacity(TUNNEL_READ_BYTES, stream));
+            let stream = Box::new(BufReader::with_capacity(super::link::READ_BYTES, stream));
             let config = Arc::new(tunnel::server_config());
             return Ok(handshake(accepted, config, stream, HANDSHAKE_TIMEOUT).await?);
         }

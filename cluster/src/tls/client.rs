@@ -289,20 +289,7 @@ pub enum HandshakeFailure {
 impl HandshakeFailure {
     /// Classifies the error of a TLS stream. Returns `None` if it is not a TLS error.
     pub fn of(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
-        let mut next = Some(error);
-        while let Some(error) = next {
-            if let Some(found) = error.downcast_ref::<rustls::Error>() {
-                return Some(Self::from(found));
-            }
-            next = match error.downcast_ref::<io::Error>() {
-                // `io::Error::source` skips the wrapped error itself.
-                Some(io) => io
-                    .get_ref()
-                    .map(|inner| inner as &(dyn std::error::Error + 'static)),
-                None => error.source(),
-            };
-        }
-        None
+        runtime::causes::cause::<rustls::Error>(error).map(Self::from)
     }
 }
 

@@ -47,8 +47,8 @@ const PROTOCOL: &str = "cdn-link";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial buffer size for the ClientHello.
 const HELLO_BYTES_USUAL: usize = 2 << 10;
-/// Read buffer size for a link. On its own, rustls would read 4 KiB at a time, a quarter of a full record.
-const READ_BYTES: usize = 32 << 10;
+/// Read buffer size for a link or a tunnel. On its own, rustls would read 4 KiB at a time, a quarter of a full record.
+pub(super) const READ_BYTES: usize = 32 << 10;
 /// Number of tickets sent per connection. A node uses each ticket once, and may open several connections at a time.
 const TICKETS: usize = 4;
 /// Maximum number of stored tickets: eight from each of 1,024 nodes.

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::crypto::identity::NodeKey;
 
-/// The ALPN protocol name that distinguishes connectors from visitors.
-pub(super) const PROTOCOL: &str = "cdn-tunnel";
+/// The ALPN protocol name that distinguishes connectors from visitors, and the `Upgrade` for a session through a peer.
+pub const PROTOCOL: &str = "cdn-tunnel";
 
 /// A value that only the two ends of one TLS connection share (RFC 8446 §7.5).
 pub type Binding = [u8; 32];

@@ -28,7 +28,10 @@ impl PeerApi {
             }
         });
         let mut response = response_with(StatusCode::SWITCHING_PROTOCOLS, PeerBody::Empty);
-        (response.headers_mut()).insert(header::UPGRADE, HeaderValue::from_static("cdn-tunnel"));
+        (response.headers_mut()).insert(
+            header::UPGRADE,
+            HeaderValue::from_static(cluster::tls::tunnel::PROTOCOL),
+        );
         response
     }
 }

@@ -35,7 +35,7 @@ pub struct Edge {
     pub address: String,
 }
 
-/// What an edge tells its connectors.
+/// A message from an edge to its connectors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Notice {

@@ -12,8 +12,8 @@ use crate::{
     locked,
 };
 
-/// Maximum number of pools for origins with settings of their own. Each is small; at the limit, all are dropped and
-/// rebuilt.
+/// Maximum number of pools for origins with settings of their own. Each tunnel needs at least one. At the limit, all are
+/// dropped and rebuilt.
 const CUSTOM_POOLS_MAX: usize = 1_024;
 
 /// Connection settings. Requests share connections only if all of these are equal.

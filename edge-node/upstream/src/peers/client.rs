@@ -138,7 +138,7 @@ impl Peers {
         let mut request = client.request(&node.id, self.address(node), &path, HeaderMap::new())?;
         let upgrade = [
             (header::CONNECTION, "upgrade"),
-            (header::UPGRADE, "cdn-tunnel"),
+            (header::UPGRADE, cluster::tls::tunnel::PROTOCOL),
         ];
         (request.headers_mut())
             .extend(upgrade.map(|(name, value)| (name, HeaderValue::from_static(value))));
