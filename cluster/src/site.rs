@@ -379,7 +379,11 @@ impl Site {
     /// Checks whether access or purge permissions depend on the visitor's address.
     pub fn uses_client_address(&self) -> bool {
         let is_about = |rule: &Access| {
-            rule.selects_by_address() || matches!(rule.action, Action::Limit | Action::Challenge)
+            rule.selects_by_address()
+                || matches!(
+                    rule.action,
+                    Action::Limit | Action::Challenge | Action::Check
+                )
         };
         !self.purge_from.is_empty() || self.access.iter().any(is_about)
     }
@@ -403,15 +407,26 @@ impl Site {
         self.origins.iter().chain(of_rules)
     }
 
-    /// Returns the tunnels that the site's origins use.
+    /// Returns the services of the site's `check` rules.
+    pub fn services(&self) -> impl Iterator<Item = &Origin> {
+        self.access.iter().flat_map(|rule| &rule.service)
+    }
+
+    /// Returns all servers to which edges connect for this site, each with the key that names it.
+    pub fn servers(&self) -> impl Iterator<Item = (&'static str, &Origin)> {
+        let origins = self.all_origins().map(|origin| ("origins", origin));
+        origins.chain(self.services().map(|service| ("access.service", service)))
+    }
+
+    /// Returns the tunnels that the site's origins and services use.
     pub fn tunnels(&self) -> impl Iterator<Item = &str> {
-        self.all_origins()
-            .filter_map(|origin| origin.tunnel.as_deref())
+        self.servers()
+            .filter_map(|(_, server)| server.tunnel.as_deref())
     }
 
     /// Checks whether an origin is behind a tunnel.
     pub fn has_tunnel(&self) -> bool {
-        self.tunnels().next().is_some()
+        self.all_origins().any(|origin| origin.tunnel.is_some())
     }
 
     /// Checks whether a path of a rule is more than a prefix.
@@ -530,12 +545,12 @@ impl Site {
             );
             return Err(("client_certificate", reason));
         }
-        let is_secure = |origin: &Origin| origin.url.starts_with("https://");
+        let is_secure = |(_, server): (_, &Origin)| server.url.starts_with("https://");
         for (field, is_set) in [
             ("ca_file", self.ca_file.is_some()),
             ("client_certificate", self.client_certificate.is_some()),
         ] {
-            if is_set && !self.all_origins().any(is_secure) {
+            if is_set && !self.servers().any(is_secure) {
                 let reason = "requires TLS, but no origin is https://".to_owned();
                 return Err((field, reason));
             }

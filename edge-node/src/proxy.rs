@@ -7,7 +7,7 @@
 //!
 //! 1. [`fast`]: [`FastProxy`] serves plain client requests, and leaves the rest to `Proxy`.
 //! 2. [`receive`], [`cached`], [`pass`], [`respond`]: the steps by which [`Proxy`] serves a client.
-//! 3. [`access`]: rate limits, logins, signed links and the browser challenge.
+//! 3. [`access`]: rate limits, logins, signed links, the browser challenge and the protocols of access services.
 
 mod access;
 mod cached;
@@ -221,8 +221,8 @@ impl Proxy {
             &site_request.site().privacy,
             &site_request.object.host,
         );
-        let site_request = Arc::new(site_request);
-        let origin_response = self.serve(&site_request, upgrade, Some(body)).await;
+        let mut site_request = Arc::new(site_request);
+        let origin_response = self.serve(&mut site_request, upgrade, Some(body)).await;
         let response = self.finish(&site_request, origin_response, closes).await;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             connection.set_tunnel();
@@ -234,7 +234,7 @@ impl Proxy {
     /// the request leads that fill.
     async fn serve_bodiless(
         &self,
-        request: &Arc<SiteRequest>,
+        request: &mut Arc<SiteRequest>,
         filler: Option<Filler>,
     ) -> Response<Payload> {
         let origin_response = match filler {
@@ -261,8 +261,10 @@ impl Proxy {
                     && response.headers().contains_key(FALLBACK) =>
             {
                 let (verdict, checks) = request.decisions.fallback;
-                let checking = Box::pin(self.check_access(request, verdict, checks, false));
-                checking.await.map(|()| response)
+                let (checks, mut body) = (checks.without(request.decisions.checks), None);
+                let checking =
+                    Box::pin(self.check_access(request, verdict, checks, false, &mut body));
+                checking.await.map(|_| response)
             }
             result => result,
         };
@@ -290,12 +292,12 @@ impl Proxy {
     /// Serves a request from the cache, or forwards it to the origin if it bypasses the cache.
     async fn serve(
         &self,
-        request: &Arc<SiteRequest>,
+        request: &mut Arc<SiteRequest>,
         upgrade: Option<hyper::upgrade::OnUpgrade>,
-        body: Option<RequestBody>,
+        mut body: Option<RequestBody>,
     ) -> Result<Response<Payload>, ServeError> {
         let has_body = body.as_ref().is_some_and(|body| !body.is_end_stream());
-        if let Some(mut response) = self.apply_rules(request).await? {
+        if let Some(mut response) = self.apply_rules(request, &mut body).await? {
             // On HTTP/1.1, the next request cannot be found if this body is not read.
             if has_body && request.head.version < Version::HTTP_2 {
                 (response.headers_mut())
@@ -307,7 +309,7 @@ impl Proxy {
             return last;
         }
         if let Some(upgrade) = upgrade {
-            self.count_miss(request)?;
+            self.admit_miss(request, &mut None).await?;
             return self.tunnel(request, upgrade).await;
         }
         let cacheable_method = matches!(request.head.method, Method::GET | Method::HEAD);

@@ -2,5 +2,5 @@
 
 mod connections;
 mod failover;
-mod grpc;
-mod tunnels;
+pub(crate) mod grpc;
+pub(crate) mod tunnels;

@@ -3,6 +3,7 @@
 mod access;
 mod applications;
 mod buckets;
+mod checks;
 mod commands;
 mod examples;
 mod files;

@@ -88,6 +88,8 @@ kinds! {
     ExpiredLink: Client, FORBIDDEN, "expired-link", "This link has expired.";
     /// The browser has not solved the site's challenge.
     Challenge: Client, FORBIDDEN, "challenge", "This page needs a browser with JavaScript and cookies.";
+    /// An access service refuses the request. Its own response replaces this one.
+    ServiceRefusal: Client, FORBIDDEN, "refused-by-service", "Access denied.";
     /// Servers may read the path in ways that select different origins or rewrites.
     AmbiguousPath: Client, BAD_REQUEST, "ambiguous-path",
         "The path is ambiguous: remove dot segments, repeated slashes and encoded slashes.";
@@ -124,6 +126,9 @@ kinds! {
     Timeout: Origin, GATEWAY_TIMEOUT, "origin-timeout", "The origin did not respond in time.";
     /// The site is in maintenance.
     Maintenance: Node, SERVICE_UNAVAILABLE, "maintenance", "The site is down for maintenance.";
+    /// An access service has failed, so the request cannot be checked.
+    ServiceFailure: Node, SERVICE_UNAVAILABLE, "access-service-failed",
+        "The service that checks access to this site is not available.";
     /// This node has reached its limit of concurrent requests.
     Overloaded: Node, SERVICE_UNAVAILABLE, "overloaded", "There are too many requests right now.";
     /// The limit of concurrent requests to the origin is reached, on this node or on the object's shield.

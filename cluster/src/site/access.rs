@@ -1,14 +1,21 @@
-//! Access rules: which requests a site serves, limits, or serves only after a login, a signature or a challenge. No I/O.
+//! Access rules: which requests a site serves, limits, or serves only after a login, a signature, a challenge or
+//! another service's decision. No I/O.
 
+mod check;
 mod condition;
 mod limit;
 
 use http::Method;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use settings::{host::host_error, network::Network};
+use settings::{
+    host::host_error,
+    network::Network,
+    quantity::{Bytes, Span},
+};
 
 pub use self::{
+    check::{OnError, Protocol, Remember, Scope},
     condition::Condition,
     limit::{Count, Per, Rate},
 };
@@ -17,6 +24,7 @@ use super::{
     field_error::{FieldError, TEXT_BYTES_MAX, bounded, each, patterns},
     headers::{self, HeaderSetting, HeaderSettings},
     htpasswd,
+    origin::Origin,
     path_pattern::{DecodedPath, PathPattern},
     secret,
 };
@@ -83,13 +91,13 @@ pub struct Access {
     /// For `limit`: who shares a counter: `address` (the default), `site` or `header:NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<Per>,
-    /// For `limit`: which requests count. Absent: all.
+    /// For `limit` and `check`: which requests count. Absent: all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<Count>,
     /// For `login`: the users, in the format of `htpasswd`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub users: Option<Content>,
-    /// For `signed`: the keys, any of which may have signed a link.
+    /// For `signed`: the keys, any of which may have signed a link. For `check`: CrowdSec's API key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<Content>,
     /// For `signed`: whether Bunny's older SHA-256 tokens are accepted too.
@@ -98,6 +106,30 @@ pub struct Access {
     /// For `challenge`: the proof of work in bits; each doubles the time. Absent: 17.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub difficulty: Option<u8>,
+    /// For `check`: the service that decides. It is written like an origin, but its URL may have a path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<Origin>,
+    /// For `check`: the service's protocol. Absent: `forward`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<Protocol>,
+    /// For `check`: the headers of the service's response that the origin gets. Visitors cannot send them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copy: Vec<String>,
+    /// For `check`: the page to which browsers are redirected instead of a 401.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sign_in: Option<String>,
+    /// For `check`: how permissions are remembered. Absent: every request is checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remember: Option<Remember>,
+    /// For `check`: how long to wait for the service. Absent: 3s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Span>,
+    /// For `check`: what happens while the service fails. Absent: requests get 503.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_error: Option<OnError>,
+    /// For `check`: how much of a request body CrowdSec inspects. Absent: 64KiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_max: Option<Bytes>,
 }
 
 /// The action of an access rule.
@@ -117,6 +149,8 @@ pub enum Action {
     Signed,
     /// The browser must solve a proof of work first.
     Challenge,
+    /// Another service decides.
+    Check,
 }
 
 /// Reads a table of headers, or a list of names that match with any value, as in `bypass.headers`.
@@ -201,6 +235,7 @@ impl Access {
 
     pub(super) fn check(&self) -> Result<(), FieldError> {
         self.check_action()?;
+        self.check_service()?;
         patterns("access.paths", &self.paths)?;
         bounded("access.methods", &self.methods)?;
         bounded("access.addresses", &self.addresses)?;
@@ -234,51 +269,40 @@ impl Access {
         each("access.countries", &self.countries, wanted, is_country)
     }
 
-    /// Checks the keys that belong to one action.
+    /// Checks the keys that belong to some actions only.
     fn check_action(&self) -> Result<(), FieldError> {
-        for (field, action, is_set, example) in [
-            ("access.status", Action::Deny, self.status.is_some(), None),
-            (
-                "access.rate",
-                Action::Limit,
-                self.rate.is_some(),
-                Some("\"10/s\""),
-            ),
-            ("access.burst", Action::Limit, self.burst.is_some(), None),
-            ("access.per", Action::Limit, self.per.is_some(), None),
-            ("access.count", Action::Limit, self.count.is_some(), None),
-            (
-                "access.users",
-                Action::Login,
-                self.users.is_some(),
-                Some("{ file = \"htpasswd\" }"),
-            ),
-            (
-                "access.keys",
-                Action::Signed,
-                !self.keys.is_empty(),
-                Some("[{ file = \"link.key\" }]"),
-            ),
-            ("access.legacy", Action::Signed, self.legacy, None),
-            (
-                "access.difficulty",
-                Action::Challenge,
-                self.difficulty.is_some(),
-                None,
-            ),
-        ] {
-            let name = format!("{action:?}").to_lowercase();
-            match (self.action == action, is_set, example) {
-                (false, true, _) => {
-                    return Err((field, format!("only possible with action = {name:?}")));
-                }
-                (true, false, Some(example)) => {
-                    return Err((
-                        field,
-                        format!("required with action = {name:?}; for example {example}"),
-                    ));
-                }
-                _ => {}
+        use Action::{Challenge, Check, Deny, Limit, Login, Signed};
+        // Each key has its actions, and an example if the first of them requires it.
+        #[rustfmt::skip]
+        let keys: [(_, &[Action], _, _); _] = [
+            ("access.status", &[Deny], self.status.is_some(), None),
+            ("access.rate", &[Limit], self.rate.is_some(), Some("\"10/s\"")),
+            ("access.burst", &[Limit], self.burst.is_some(), None),
+            ("access.per", &[Limit], self.per.is_some(), None),
+            ("access.count", &[Limit, Check], self.count.is_some(), None),
+            ("access.users", &[Login], self.users.is_some(), Some("{ file = \"htpasswd\" }")),
+            ("access.keys", &[Signed, Check], !self.keys.is_empty(), Some("[{ file = \"link.key\" }]")),
+            ("access.legacy", &[Signed], self.legacy, None),
+            ("access.difficulty", &[Challenge], self.difficulty.is_some(), None),
+            ("access.service", &[Check], self.service.is_some(), Some("\"http://10.0.0.9:4180/oauth2/auth\"")),
+            ("access.protocol", &[Check], self.protocol.is_some(), None),
+            ("access.copy", &[Check], !self.copy.is_empty(), None),
+            ("access.sign_in", &[Check], self.sign_in.is_some(), None),
+            ("access.remember", &[Check], self.remember.is_some(), None),
+            ("access.timeout", &[Check], self.timeout.is_some(), None),
+            ("access.on_error", &[Check], self.on_error.is_some(), None),
+            ("access.body_max", &[Check], self.body_max.is_some(), None),
+        ];
+        let quoted = |action: &Action| format!("\"{action:?}\"").to_lowercase();
+        for (field, actions, is_set, example) in keys {
+            if is_set && !actions.contains(&self.action) {
+                let names = Vec::from_iter(actions.iter().map(quoted)).join(" or ");
+                return Err((field, format!("only possible with action = {names}")));
+            }
+            if let Some(example) = example.filter(|_| !is_set && actions[0] == self.action) {
+                let name = quoted(&self.action);
+                let reason = format!("required with action = {name}; for example {example}");
+                return Err((field, reason));
             }
         }
         if let Some(status) = self.status.filter(|status| !matches!(status, 403 | 451)) {

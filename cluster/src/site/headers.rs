@@ -82,6 +82,13 @@ pub(super) fn check_edits(
     Ok(())
 }
 
+/// Checks whether an access service may set this header for the origin.
+pub(super) fn may_be_copied(name: &str) -> bool {
+    let reserved = [FRAMING, OWN_IN_REQUESTS, "content-type cookie set-cookie"];
+    let mut reserved = reserved.iter().flat_map(|names| names.split(' '));
+    !reserved.any(|reserved| name.eq_ignore_ascii_case(reserved))
+}
+
 /// Checks that all names and values are valid in a message.
 pub(super) fn check(field: &'static str, headers: &HeaderSettings) -> Result<(), FieldError> {
     if headers.len() > LIST_MAX {

@@ -10,7 +10,7 @@ use super::{
 /// The placeholder for a value that the reader may not see.
 pub const HIDDEN: &str = "{hidden}";
 /// Words of which each key with a hidden value contains one, in its own name or its table's.
-pub const HIDDEN_KEYS: [&str; 4] = ["headers", "agents", "key_id", "health"];
+pub const HIDDEN_KEYS: [&str; 5] = ["headers", "agents", "key_id", "health", "service"];
 
 impl Site {
     /// Returns the site with placeholders for header values, access key IDs, and a health check path with a query.
@@ -34,7 +34,8 @@ impl Site {
     /// Refuses a placeholder, which would replace a secret by a text that everybody knows.
     pub(super) fn check_not_hidden(&self) -> Result<(), BadSite> {
         let json = serde_json::to_string(self).unwrap_or_default();
-        if !json.contains(&format!("\"{HIDDEN}\"")) {
+        let has_placeholder = |before| json.contains(&format!("{before}{HIDDEN}\""));
+        if !has_placeholder('"') && !has_placeholder('?') {
             return Ok(());
         }
         let reason = format!(
@@ -56,13 +57,17 @@ impl PathRule {
 }
 
 impl Access {
-    /// Returns the rule with placeholders for its header values, and for the `User-Agent` values that it allows.
+    /// Returns the rule with placeholders for its header values, the `User-Agent` values that it allows, and the query
+    /// of its service.
     #[must_use]
     pub fn hidden(&self) -> Self {
         let mut rule = self.clone();
         hide(&mut rule.headers);
         if rule.action == Action::Allow {
             rule.agents.fill(HIDDEN.to_owned());
+        }
+        if let Some(service) = rule.service.as_mut().filter(|own| own.url.contains('?')) {
+            service.url = format!("{}?{HIDDEN}", service.name());
         }
         rule
     }

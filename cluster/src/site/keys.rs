@@ -30,6 +30,8 @@ pub const KEYS: u32 = SITE_KEYS;
 const REQUIRED_SINCE: u32 = 7;
 /// The generation after 0.2.0, which knows more presets, and more forms of redirects and buckets.
 const MORE_FORMS_SINCE: u32 = 8;
+/// The first generation that knows the access action `check`.
+pub(super) const CHECKS_SINCE: u32 = 11;
 /// Maximum size of the redirects that earlier control planes can store.
 const EARLIER_REDIRECTS_BYTES_MAX: usize = 1_000 << 10;
 
@@ -78,6 +80,9 @@ const IN_RULE: Required<PathRule> = required!("rule.":
 const IN_ACCESS: Required<Access> = required!("access.":
     agents hosts headers addresses_file rate burst per count users keys legacy difficulty
 );
+const IN_ACCESS_SINCE_CHECKS: Required<Access> = required!("access.":
+    service protocol copy sign_in remember timeout on_error body_max
+);
 
 /// The origin of a placeholder. Edges never connect to it, because the placeholder forbids private origins.
 const NO_ORIGIN: &str = "http://127.0.0.1:1";
@@ -90,6 +95,7 @@ impl Site {
         (unknown(REQUIRED_SINCE).and_then(Self::first_required_key))
             .or_else(|| unknown(MORE_FORMS_SINCE)?.newer_form())
             .or_else(|| unknown(TUNNELS_SINCE)?.all_origins().find_map(in_origin))
+            .or_else(|| first_set(IN_ACCESS_SINCE_CHECKS, &unknown(CHECKS_SINCE)?.access))
     }
 
     /// Returns a value that nodes before [`MORE_FORMS_SINCE`] would refuse or misread.
@@ -272,7 +278,8 @@ mod tests {
             .chain(IN_ORIGIN.iter().map(|(key, _)| *key))
             .chain(IN_ORIGIN_SINCE_TUNNELS.iter().map(|(key, _)| *key))
             .chain(IN_RULE.iter().map(|(key, _)| *key))
-            .chain(IN_ACCESS.iter().map(|(key, _)| *key));
+            .chain(IN_ACCESS.iter().map(|(key, _)| *key))
+            .chain(IN_ACCESS_SINCE_CHECKS.iter().map(|(key, _)| *key));
         for key in required {
             keys.retain(|inner| !inner.starts_with(&format!("{key}.")));
             listed.insert(key.to_owned());

@@ -145,6 +145,7 @@ impl Site {
         site.follow_redirects = hosts(&self.follow_redirects);
         for rule in &mut site.access {
             *rule.hosts = hosts(&rule.hosts);
+            rule.service.iter_mut().for_each(Origin::normalise);
         }
         site.origin_host = site.origin_host.as_deref().map(parse_authority_input);
         if let Some(tls) = &mut site.tls
@@ -156,14 +157,16 @@ impl Site {
             header.name = trim_quotes(&header.name).trim_end_matches(':').to_owned();
         }
         let mut flaws = site.foreign_host_errors();
-        let misread = self.all_origins().filter_map(Origin::likely_mistake);
-        flaws.extend(misread.map(|reason| ("origins", reason)));
+        let misread = |(field, server): (_, &Origin)| Some((field, server.likely_mistake()?));
+        flaws.extend(self.servers().filter_map(misread));
         site.normalize_rules(&mut flaws);
         flaws.extend(site.normalize_secrets());
         let own = self.object_max.map(|size| ("object_max", size));
         let of_rules = self.rule.iter().filter_map(|rule| rule.object_max);
+        let of_access = self.access.iter().filter_map(|rule| rule.body_max);
         let sizes = own
             .into_iter()
+            .chain(of_access.map(|size| ("access.body_max", size)))
             .chain(of_rules.map(|size| ("rule.object_max", size)));
         flaws.extend(sizes.filter_map(|(field, size)| Some((field, size.missing_unit_error()?))));
         (site, flaws)
@@ -224,6 +227,7 @@ impl Site {
             note("access.countries", &mut rule.countries, &|text| {
                 country_codes(text)
             });
+            note("access.copy", &mut rule.copy, &header);
             clear_wildcards(rule);
         }
         let blank = self.access.iter().filter_map(Access::blank_condition);
@@ -235,6 +239,13 @@ impl Site {
         note("bypass.headers", &mut self.bypass.headers, Kind::Header);
         note("bypass.cookies", &mut self.bypass.cookies, Kind::Cookie);
         add(&mut self.bypass.cookies, implied_cookie);
+        for remember in self.access.iter_mut().flat_map(|rule| &mut rule.remember) {
+            note(
+                "access.remember.cookies",
+                &mut remember.cookies,
+                Kind::Cookie,
+            );
+        }
         note("query.ignore", &mut self.query.ignore, Kind::Parameter);
         add(&mut self.query.ignore, |name| {
             matches!(name, "utm" | "utm_").then(|| CAMPAIGNS.to_owned())

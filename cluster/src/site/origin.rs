@@ -111,6 +111,11 @@ impl fmt::Display for Origin {
 }
 
 impl Origin {
+    /// Returns the URL without the query that an access service may have, which may hold a secret.
+    pub fn name(&self) -> &str {
+        self.url.split('?').next().unwrap_or_default()
+    }
+
     /// Returns the host and port to connect to.
     pub fn address(&self) -> Option<(String, u16)> {
         let uri: Uri = self.url.parse().ok()?;

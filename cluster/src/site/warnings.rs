@@ -4,6 +4,8 @@ use std::{cmp::Reverse, net::Ipv4Addr};
 
 use serde_json::{Map, Value};
 
+use http::Uri;
+
 use super::{
     Site,
     access::{Access, Action},
@@ -48,20 +50,23 @@ impl Site {
         let of_rules = rules.flat_map(|rule| rule.rewrite.iter().chain(&rule.fallback));
         let mut targets = redirects.served_targets();
         targets.extend(of_rules.map(String::as_str).filter(|to| !to.is_empty()));
-        let is_hidden = |number: usize, target: &str| {
-            let allows = |rule: &Access| rule.action == Action::Allow && rule.has_path(target);
-            self.access[number - 1].has_path(target) && !self.access[..number].iter().any(allows)
-        };
         let is_short = |key: &str| key.trim().len() < KEY_BYTES_MIN;
         let warning = |(rule, number): (&Access, usize)| {
             let text = match rule.action {
                 Action::Deny if rule.is_for_everybody() && rule.methods.is_empty() => format!(
                     "denies {}, but a rewrite or fallback serves it under another URL: unless that is intended, deny \
                      that URL too",
-                    targets.iter().find(|target| is_hidden(number, target))?
+                    targets.iter().find(|target| self.restricts(number, target))?
                 ),
                 Action::Signed if rule.keys.iter().filter_map(Content::text).any(is_short) => {
                     "has a key that is short enough to guess: create one with `openssl rand -hex 32`".to_owned()
+                }
+                Action::Check if rule.is_for_misses() => {
+                    "does not check cache hits: that suits a firewall, but protects no content".to_owned()
+                }
+                Action::Check if rule.authenticates() && rule.fails_open() => {
+                    "leaves its paths open to everybody while the service fails: unless that is intended, remove \
+                     `on_error`".to_owned()
                 }
                 _ => return None,
             };
@@ -69,6 +74,27 @@ impl Site {
         };
         let warnings = self.access.iter().zip(1..).filter_map(warning);
         warnings.chain(self.access_mistake(None)).collect()
+    }
+
+    /// Checks whether the access rule with this number has the path of `target`, and no earlier `allow` rule has it.
+    fn restricts(&self, number: usize, target: &str) -> bool {
+        let allows = |rule: &Access| rule.action == Action::Allow && rule.has_path(target);
+        self.access[number - 1].has_path(target) && !self.access[..number].iter().any(allows)
+    }
+
+    /// Checks whether the access rule with this number sends all browsers to a sign-in page that it protects itself.
+    fn restricts_sign_in(&self, rule: &Access, number: usize) -> bool {
+        let page = rule
+            .sign_in
+            .as_ref()
+            .and_then(|page| page.split('?').next());
+        let is_own = |host: &str| self.hosts.iter().any(|own| own == host) && rule.hosts.is_empty();
+        page.and_then(|page| page.parse::<Uri>().ok())
+            .is_some_and(|page| {
+                page.host().is_none_or(is_own)
+                    && rule.is_for_everybody()
+                    && self.restricts(number, page.path())
+            })
     }
 
     /// Returns the first mistake that makes an access rule admit everybody or nobody. `secret` opens stored keys.
@@ -83,6 +109,9 @@ impl Site {
                 Some(mistake) => &format!("is ignoring a signing key that {mistake}"),
                 None if rule.blank_condition().is_some() => {
                     "has an empty condition, so it matches nobody: fill it in"
+                }
+                None if self.restricts_sign_in(rule, number) => {
+                    "protects its own sign-in page, so nobody can sign in: put an `allow` rule for that page before it"
                 }
                 None if is_open && number < self.access.len() => {
                     "has no condition, so the rules after it have no effect: add one"
@@ -150,7 +179,7 @@ impl Site {
 
     /// Returns warnings about origins with `http://` on the HTTPS port, or the reverse.
     pub(super) fn origins_on_wrong_port(&self) -> Vec<String> {
-        let warnings = self.all_origins().filter_map(|origin| {
+        let warnings = self.servers().filter_map(|(_, origin)| {
             let (host, port) = origin.address()?;
             let (spoken, usual, intended) = match (origin.url.starts_with("https://"), port) {
                 (false, 443) => ("plain HTTP", "HTTPS", format!("https://{host}")),

@@ -371,36 +371,28 @@ pub(crate) fn next_version(version: u64, now: u64) -> u64 {
     now.max(version + 1)
 }
 
-fn origin_error(site: &Site, reason: String) -> BadSite {
-    BadSite {
-        site: site.name.clone(),
-        field: "origins",
-        reason,
-    }
-}
-
-/// Checks that a site submitted through the API has no private origins other than the allowed ones.
+/// Checks that a site submitted through the API has no private origins or services other than the allowed ones.
 pub(super) fn check_private_origins(site: &Site, private: &PrivateOrigins) -> Result<(), BadSite> {
-    for origin in site.all_origins() {
+    for (field, origin) in site.servers() {
         private.allow(origin).map_err(|kind| {
             let reason = format!(
                 "{:?} is {kind}; origins.allow_private in the control plane's configuration can allow it",
-                origin.url
+                origin.name()
             );
-            origin_error(site, reason)
+            site.bad((field, reason))
         })?;
     }
     Ok(())
 }
 
-/// Checks that no origin loops back to the cluster, either through a node's address or through a host that edges serve,
+/// Checks that no origin or service loops back to the cluster, through a node's address or a host that edges serve
 /// on a port that nodes listen on. `nodes` are the hosts and ports of all nodes.
 fn check_origin_loop(
     site: &Site,
     map: &SiteMap,
     nodes: &BTreeSet<(String, u16)>,
 ) -> Result<(), BadSite> {
-    for origin in site.all_origins() {
+    for (field, origin) in site.servers() {
         let Some((host, port)) = origin.direct_address() else {
             continue;
         };
@@ -409,18 +401,18 @@ fn check_origin_loop(
         let reason = if nodes.contains(&(host.clone(), port)) {
             format!(
                 "{:?} is the address of a cluster node: requests would loop",
-                origin.url
+                origin.name()
             )
         } else if let (true, Some(other)) = (nodes.iter().any(|(_, own)| *own == port), served()) {
             format!(
                 "{:?} leads back to the edges, because {host} is a host of site {other:?}; use the origin's own name, \
                  or set `host` to the Host header to send it",
-                origin.url
+                origin.name()
             )
         } else {
             continue;
         };
-        return Err(origin_error(site, reason));
+        return Err(site.bad((field, reason)));
     }
     Ok(())
 }

@@ -337,9 +337,11 @@ impl SiteRequest {
         }
     }
 
-    /// Checks whether the request has `Authorization`, which may be a signature over its other headers.
+    /// Checks whether the request has `Authorization`, which may be a signature over its other headers, or an identity
+    /// from an access service.
     pub fn is_authorized(&self) -> bool {
-        self.head.headers.contains_key(header::AUTHORIZATION)
+        let headers = &self.head.headers;
+        headers.contains_key(header::AUTHORIZATION) || self.site.access.has_identity(headers)
     }
 
     /// Returns an internal request for the whole object, with this request's other headers.
@@ -388,7 +390,8 @@ impl SiteRequest {
     /// Checks whether the request has `Range` or conditional headers that its `Authorization` may sign, so that they
     /// must not be changed.
     pub fn is_signed_selection(&self) -> bool {
-        self.is_authorized() && forward::is_selective(&self.head.headers)
+        let headers = &self.head.headers;
+        headers.contains_key(header::AUTHORIZATION) && forward::is_selective(headers)
     }
 
     /// Returns the freshness of a response to this request, or the reason why a shared cache may not store it.
@@ -398,7 +401,7 @@ impl SiteRequest {
         policy::storable(&self.facts(), status, headers, &self.rules, now_ms)
     }
 
-    /// Checks whether a stored response may serve this request, given its `Authorization` header (RFC 9111 §3.5).
+    /// Checks whether a stored response may serve this request, given whether it is authorized (RFC 9111 §3.5).
     pub fn may_share(&self, entry: &Entry) -> bool {
         entry.head.freshness.for_everybody || !self.is_authorized()
     }
@@ -429,7 +432,7 @@ impl SiteRequest {
     pub(crate) fn facts(&self) -> RequestFacts<'_> {
         RequestFacts {
             method: &Method::GET,
-            authorized: self.head.headers.contains_key(header::AUTHORIZATION),
+            authorized: self.is_authorized(),
             credentials: self.site.credentials(&self.rules, &self.head.headers),
             url: Some(self.spelled_url()),
             cache_control: self.cache_control.clone(),

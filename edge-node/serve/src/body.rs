@@ -85,6 +85,36 @@ impl RequestBody {
         let frames = stream::iter([first?]).chain(BodyStream::new(self));
         Some(Self::new(StreamBody::new(frames)))
     }
+
+    /// Returns up to `bytes_max` bytes from the start of the body, which stay in it.
+    ///
+    /// # Errors
+    ///
+    /// The body fails, or the client sends nothing for `idle_timeout`.
+    pub async fn peek(
+        &mut self,
+        bytes_max: usize,
+        idle_timeout: Duration,
+    ) -> Result<Bytes, BodyError> {
+        let (mut start, mut trailers, mut has_ended) = (Vec::new(), None, self.is_end_stream());
+        if has_ended {
+            return Ok(Bytes::new());
+        }
+        while start.len() < bytes_max && !has_ended {
+            let frame = timeout(idle_timeout, self.frame()).await?.transpose()?;
+            match frame.map(Frame::into_data) {
+                Some(Ok(data)) => start.extend_from_slice(&data),
+                last => (trailers, has_ended) = (last.and_then(Result::err), true),
+            }
+        }
+        let start = Bytes::from(start);
+        let read = [Frame::data(start.clone())].into_iter().chain(trailers);
+        let rest = Some(std::mem::replace(self, Self::empty())).filter(|_| !has_ended);
+        let frames =
+            stream::iter(read.map(Ok)).chain(BodyStream::new(rest.unwrap_or_else(Self::empty)));
+        *self = Self::new(StreamBody::new(frames));
+        Ok(start.slice(..start.len().min(bytes_max)))
+    }
 }
 
 /// Checks whether the client waits for `100 Continue` before it sends its body (RFC 9110 §10.1.1).

@@ -466,6 +466,7 @@ impl KeyedRequest<'_> {
             method: &self.request.method,
             headers: &self.request.headers,
             cache_control: &self.cache_control,
+            is_authorized: self.is_authorized(),
         };
         let wanted = |length| {
             wanted_slices(request, rules, &admin.upstream, key, length).unwrap_or_default()
@@ -535,6 +536,7 @@ impl KeyedRequest<'_> {
             method: &self.request.method,
             headers: &self.request.headers,
             cache_control: &self.cache_control,
+            is_authorized: self.is_authorized(),
             bypass: self
                 .site
                 .bypass(self.path, self.rules, &self.request.sent_headers),

@@ -30,6 +30,8 @@ pub(super) struct Case<'a> {
     pub(super) method: &'a Method,
     pub(super) headers: &'a HeaderMap,
     pub(super) cache_control: &'a CacheControl,
+    /// Whether the request has `Authorization`, or an identity from an access service, which counts the same.
+    pub(super) is_authorized: bool,
     pub(super) bypass: Option<Bypass<'a>>,
     /// The cached response, unless it is `Gone`.
     pub(super) stored: Option<&'a Head>,
@@ -181,7 +183,7 @@ impl Case<'_> {
     }
 
     fn may_share(&self, head: &Head) -> bool {
-        head.freshness.for_everybody || !self.headers.contains_key(header::AUTHORIZATION)
+        head.freshness.for_everybody || !self.is_authorized
     }
 
     fn may_reuse(&self, head: &Head) -> bool {
@@ -351,7 +353,7 @@ impl Case<'_> {
                 "`no-store` in the request: the response is not stored",
             ),
             (
-                has(header::AUTHORIZATION),
+                absent && self.is_authorized,
                 "Authorization in the request: the response is stored only if it has `public`, \
                  `s-maxage` or `must-revalidate`",
             ),
@@ -451,6 +453,7 @@ mod tests {
             method: &method,
             headers: &headers,
             cache_control: &CacheControl::of_request(&headers),
+            is_authorized: headers.contains_key(header::AUTHORIZATION),
             bypass: compiled_site.bypass(&path, rules, &headers),
             stored: head.as_ref(),
             validity: Validity::Good,

@@ -1,8 +1,11 @@
-//! The access actions that need state or keys: rate limits, logins, signed links and the browser challenge.
+//! The access actions that need state or keys: rate limits, logins, signed links, the browser challenge and checks by
+//! other services.
 
 mod challenge;
 mod limiter;
 mod passwords;
+pub(super) mod permissions;
+pub(super) mod service;
 
 use std::{net::IpAddr, time::Duration};
 
@@ -28,6 +31,7 @@ use self::{
     challenge::Holder,
     limiter::{Counter, Limiter, Quota},
     passwords::{LoginError, Passwords, basic_credentials},
+    permissions::Permissions,
 };
 
 /// How many wrong passwords an address may send.
@@ -40,6 +44,7 @@ const LOGIN_FAILURES: Rate = Rate {
 pub(crate) struct AccessControl {
     limiter: Limiter,
     passwords: Passwords,
+    pub(super) permissions: Permissions,
     pub(super) secret: Option<ClusterSecret>,
     /// The key for challenges on a standalone node.
     own_key: [u8; 32],
@@ -71,12 +76,13 @@ impl AccessControl {
         Self {
             limiter: Limiter::new(),
             passwords: Passwords::new(),
+            permissions: Permissions::new(),
             secret,
             own_key: rand::random(),
         }
     }
 
-    /// Applies one matching rule to a request for `path`.
+    /// Applies one matching rule to a request for `path`, unless it needs a service.
     pub(super) async fn apply(
         &self,
         rule: &AccessRule,
@@ -86,7 +92,7 @@ impl AccessControl {
         country: Option<&str>,
     ) -> Result<(), Refusal> {
         match rule.written.action {
-            Action::Allow | Action::Deny => Ok(()),
+            Action::Allow | Action::Deny | Action::Check => Ok(()),
             Action::Limit => self.count(rule, request, Count::All),
             Action::Challenge => self.check_challenge(rule, request),
             Action::Login => self.check_login(rule, request, credentials).await,
@@ -105,6 +111,7 @@ impl AccessControl {
             Action::Limit => (self.counter(rule, request, Count::All))
                 .is_none_or(|counter| counter.check().is_ok()),
             Action::Challenge => self.check_challenge(rule, request).is_ok(),
+            Action::Check => rule.written.is_for_misses(),
             Action::Allow | Action::Deny | Action::Login | Action::Signed => false,
         };
         // A single limit needs no check in advance, because a refused request is not counted.
@@ -215,7 +222,7 @@ impl AccessControl {
             })
     }
 
-    fn check_challenge(
+    pub(super) fn check_challenge(
         &self,
         rule: &AccessRule,
         request: CheckedRequest<'_>,

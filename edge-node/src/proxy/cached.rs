@@ -112,8 +112,15 @@ impl Proxy {
         }
         if stale.is_usable {
             if let FillRole::Fill(filler) = role {
-                self.fetcher()
-                    .revalidate_in_background(filler, site_request, entry.clone());
+                // The origin gets this visitor's headers.
+                match self.check_miss(site_request, &mut None).await {
+                    Ok(()) => (self.fetcher()).revalidate_in_background(
+                        filler,
+                        site_request,
+                        entry.clone(),
+                    ),
+                    Err(_) => FillRole::Fill(filler).leave(),
+                }
             }
             return Ok(Attempt::Entry(entry, DeliveryInfo::hit(Outcome::Stale)));
         }
@@ -138,7 +145,7 @@ impl Proxy {
         fwd: Fwd,
     ) -> Result<Attempt, ServeError> {
         if matches!(role, FillRole::Fill(_))
-            && let Err(error) = self.count_miss(request)
+            && let Err(error) = self.admit_miss(request, &mut None).await
         {
             role.leave();
             let stale =

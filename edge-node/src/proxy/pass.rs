@@ -149,11 +149,11 @@ impl Proxy {
     async fn send(
         &self,
         site_request: &Arc<SiteRequest>,
-        body: Option<RequestBody>,
+        mut body: Option<RequestBody>,
         mut headers: HeaderMap,
         fwd: Fwd,
     ) -> Result<PassResponse, ServeError> {
-        self.count_miss(site_request)?;
+        self.admit_miss(site_request, &mut body).await?;
         let site = site_request.site();
         let is_call = site.all_origins().any(|origin| is_call(origin, &headers));
         let body = match is_call {

@@ -3,6 +3,7 @@
 
 mod accounting;
 pub(super) mod acme;
+mod check;
 mod login;
 pub(super) mod parse;
 mod plain_http;
@@ -52,8 +53,9 @@ impl Proxy {
         let upgrade = tunnel::requested(&mut request);
         let (mut parts, body) = request.into_parts();
         let takes_trailers = forward::accepts_trailers(&parts.headers);
-        if upgrade.is_none() {
-            policy::strip_hop_by_hop(&mut parts.headers);
+        match upgrade {
+            Some(_) => tunnel::strip_hop_by_hop(&mut parts.headers),
+            None => policy::strip_hop_by_hop(&mut parts.headers),
         }
         let is_lower_case = parts.version >= Version::HTTP_2;
         if is_lower_case {

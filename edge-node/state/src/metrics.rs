@@ -111,6 +111,9 @@ metrics! {
             "Requests currently being served"),
         stale_on_error: IntCounterVec("edge_stale_on_error_total",
             "Stale objects served because the origin failed", ["site"]),
+        access_checks: IntCounterVec("edge_access_checks_total",
+            "Requests under a `check` rule, by result: `allowed`, `remembered`, `refused` or `failed`",
+            ["site", "result"]),
         taken_down: IntCounterVec("edge_taken_down_total",
             "Requests rejected with 451 because the site has taken down the content", ["site"]),
         compressed: IntCounterVec("edge_compressed_total",
@@ -450,6 +453,11 @@ impl Metrics {
     /// Counts a request for a taken down object.
     pub fn taken_down(&self, site: &str) {
         count(&self.requests.taken_down, &[site]);
+    }
+
+    /// Counts the result of a `check` rule.
+    pub fn access_check(&self, site: &str, result: &'static str) {
+        count(&self.requests.access_checks, &[site, result]);
     }
 
     /// Counts a compressed response. `effort` is `kept` (compressed once and cached) or `passing` (on the fly).

@@ -3,6 +3,7 @@
 //! site's origins. [`health_check`] and [`latency`] measure the origins, and [`probe`] probes their reachability for
 //! operators. [`misconfiguration`] reports setup mistakes. [`bucket`] and [`redirect`] fetch from object [`storage`], and
 //! [`overrides`] protects ordinary origins that turn out to be buckets. [`pools`] has the connections.
+//! [`service`] uses them for the services of access rules.
 
 mod bucket;
 pub mod credentials;
@@ -21,6 +22,7 @@ pub mod queue;
 mod redirect;
 mod response;
 pub mod selection;
+mod service;
 mod storage;
 mod through_tunnel;
 
@@ -52,7 +54,7 @@ pub(crate) use self::response::hold_slot;
 use self::{
     credentials::Credentials,
     digest_mismatch::DigestMismatches,
-    failures::Failures,
+    failures::{Failures, Role},
     fast_path::StartedExchange,
     latency::Latencies,
     misconfiguration::Misconfigurations,
@@ -65,6 +67,7 @@ pub use self::{
     own_urls::OwnUrls,
     redirect::Followed,
     response::OriginBody,
+    service::ServiceError,
 };
 use crate::{
     distances::Distances,
@@ -110,6 +113,9 @@ pub struct Origins {
     latencies: Latencies,
     /// Queues by site name. [`Self::traffic`] drops those of removed sites.
     queues: Mutex<HashMap<String, OriginQueue>>,
+    service_failures: Failures,
+    /// Queues by site name and access service.
+    service_queues: Mutex<HashMap<(String, String), OriginQueue>>,
 }
 
 /// A response, and the unsent request body if the origin responded without reading it.
@@ -138,6 +144,8 @@ impl Origins {
             digest_mismatches: Arc::default(),
             latencies: Latencies::new(distances),
             queues: Mutex::default(),
+            service_failures: Failures::of(Role::Service),
+            service_queues: Mutex::default(),
         }
     }
 
@@ -164,9 +172,10 @@ impl Origins {
         is_idle.then(|| queue.try_acquire(limits))?
     }
 
-    /// Forgets the queues of sites that are no longer `served`.
+    /// Forgets the queues of sites that are no longer `served`, and the idle ones of access services.
     pub fn retain_sites(&self, served: impl Fn(&str) -> bool) {
         locked(&self.queues).retain(|site, _| served(site));
+        locked(&self.service_queues).retain(|_, queue| queue.traffic().active > 0);
     }
 
     /// Returns the active and waiting requests of each site.
@@ -218,16 +227,16 @@ impl Origins {
     fn tunnel_problem(&self, site: &Site, url: &str) -> Option<String> {
         let origin = site.origins.iter().find(|origin| origin.url == url)?;
         let problem = self.tunnels.problem(origin.tunnel.as_ref()?)?;
-        let fault = Fault::from(problem.refusal);
-        Some(format!("it {fault} ({problem}): {}", fault.hint()))
+        Some(Role::Origin.describe(problem.refusal.into(), &problem.to_string()))
     }
 
-    /// Returns the origins that currently fail requests or health checks; at most [`HEALTH_PROBLEMS_MAX`].
+    /// Returns the origins and access services that currently fail; at most [`HEALTH_PROBLEMS_MAX`].
     pub fn failing(&self) -> Vec<OriginProblem> {
         let mut failing = self.failures.recent();
         let mut mistakes = self.misconfigurations.all();
         mistakes.retain(|one| self.failures.describe(&one.site, &one.origin).is_none());
         failing.extend(mistakes);
+        failing.extend(self.service_failures.recent());
         for (site, origin, flaw) in self.states.unhealthy() {
             let is_known =
                 |existing: &OriginProblem| existing.site == site && existing.origin == origin;

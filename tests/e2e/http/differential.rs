@@ -4,7 +4,7 @@
 //! mode, over HTTP/1.1 and HTTP/2. The same rules check all runs; the direct run shows that the rules can be met.
 //!
 //! - generator: scenarios from a seed;
-//! - application: the origin's responses; site: the cache rules in front of it;
+//! - application: the origin's responses; site: the cache rules in front of it; check: an access service;
 //! - runner: runs a scenario, with a client for each visitor, and records its history;
 //! - oracle: finds the violations in a history.
 //!
@@ -15,6 +15,7 @@
 //! | `DIFFERENTIAL_EXAMPLES` | 2 | histories printed for each class of violation |
 
 mod application;
+mod check;
 mod client;
 mod generator;
 mod history;
@@ -76,6 +77,13 @@ async fn applications_behave_the_same_with_an_http2_origin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn applications_behave_the_same_with_an_access_service() {
+    let first = variable("DIFFERENTIAL_SEED").unwrap_or(0);
+    let count = variable("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
+    check_scenarios(first, count, Layout::Checked).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a large volume"]
 async fn more_applications_behave_the_same_behind_edges() {
     check_scenarios(SCENARIOS_DEFAULT, SCENARIOS_SLOW, Layout::Near).await;
@@ -86,7 +94,7 @@ async fn check_scenarios(first: u64, count: u64, layout: Layout) {
 
     let testbed = Arc::new(Box::pin(Testbed::start(layout)).await);
     let runs = (first..first + count).flat_map(|seed| {
-        let scenario = Arc::new(Scenario::generate(seed));
+        let scenario = Arc::new(Scenario::generate(seed, layout == Layout::Checked));
         let routes =
             Route::all().filter(move |route| layout == Layout::Near || route.is_measured());
         routes.map(move |route| (scenario.clone(), route))

@@ -10,7 +10,7 @@ use harness::nodes::{
 use super::tunnels::with_tunnel;
 use crate::{operations::doctor::doctor_finds, started, text};
 
-fn python() -> PathBuf {
+pub(crate) fn python() -> PathBuf {
     std::env::var_os("TESTS_PYTHON").map_or_else(|| "/usr/bin/python3".into(), PathBuf::from)
 }
 
@@ -19,7 +19,7 @@ fn script() -> PathBuf {
 }
 
 /// Starts the server, and returns its address.
-async fn server() -> (Process, String) {
+pub(crate) async fn server() -> (Process, String) {
     let address = format!("127.0.0.1:{}", free_port());
     let server = Process::start(
         "server",
@@ -33,7 +33,7 @@ async fn server() -> (Process, String) {
 }
 
 /// Runs the client's `calls` against `address`, and returns what it saw.
-async fn client(calls: &str, address: &impl ToString) -> String {
+pub(crate) async fn client(calls: &str, address: &impl ToString) -> String {
     let script = script();
     let arguments = [text(&script), calls, &address.to_string(), HOST];
     let (status, output) = run(&python(), &arguments, &[]).await.unwrap();

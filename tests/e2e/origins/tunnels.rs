@@ -34,7 +34,7 @@ use crate::{
 
 /// Starts the cluster of `plan` with its origin behind a tunnel, which the first `connected` edges accept. Returns
 /// the token too.
-pub(super) async fn with_tunnel(plan: Plan, connected: usize) -> (Cluster, String) {
+pub(crate) async fn with_tunnel(plan: Plan, connected: usize) -> (Cluster, String) {
     let plan = plan.site(|site| {
         site.shield = None;
         site.connect_timeout.0 = Duration::from_secs(60);

@@ -17,6 +17,7 @@ use super::{
     switches::{responds, succeeds},
 };
 use crate::{
+    operations::doctor::doctor_finds,
     peers::shield::one_region,
     security::tokens::{call, command},
 };
@@ -185,6 +186,30 @@ async fn a_config_file_with_new_keys_starts_and_older_edges_deny_the_site() {
         responds(&cluster.edges[0], "/a", status).await;
     }
     succeeds(control, &["healthy"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+async fn an_edge_that_does_not_know_checks_denies_the_site() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a", MockResponse::bytes("a").max_age(600));
+    origin.route("/check", MockResponse::status(204));
+    let mut cluster = mixed(&origin, Shield::Region).await;
+    cluster.edges[0].run_with(&Binaries::latest());
+    cluster.start().await.unwrap();
+    crate::stored(&cluster.edges[0], "/a").await;
+    let control = cluster.control.as_mut().unwrap();
+    let mut config = control.read_config().unwrap();
+    let rule = format!(
+        "access = [{{ action = 'check', service = '{}/check' }}]",
+        origin.url()
+    );
+    (config["site"][0].as_table_mut().unwrap()).extend(rule.parse::<toml::Table>().unwrap());
+    control.write_config(&config).unwrap();
+    control.process().signal_reload();
+    responds(&cluster.edges[0], "/a", 403).await;
+    responds(&cluster.edges[1], "/a", 200).await;
+    doctor_finds(control, &["edge-1 denies all requests", "access.service"]).await;
 }
 
 /// Restarts `edge-1` with the current release.

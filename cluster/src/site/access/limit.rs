@@ -104,7 +104,7 @@ impl From<Per> for String {
     }
 }
 
-/// Which requests count for a limit.
+/// Which requests count for a limit, or are sent to an access service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]

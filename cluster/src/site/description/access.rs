@@ -2,9 +2,10 @@
 
 use super::{and, or};
 use crate::site::{
-    access::{Access, Action, Count, UNKNOWN_COUNTRY},
+    access::{Access, Action, UNKNOWN_COUNTRY},
     countries,
     headers::HeaderSetting,
+    origin::Origin,
     path_pattern::PathPattern,
 };
 
@@ -23,7 +24,39 @@ impl Access {
             Action::Login => format!("{requests} needs a user name and a password"),
             Action::Signed => format!("{requests} needs a signed link"),
             Action::Challenge => format!("{requests} needs a solved browser challenge"),
+            Action::Check => format!("{requests} {}", self.describe_check()),
         }
+    }
+
+    fn describe_check(&self) -> String {
+        let service = self.service.as_ref().map_or("", Origin::name);
+        let when = if self.is_for_misses() {
+            ", if it is a miss"
+        } else {
+            ""
+        };
+        let mut parts = vec![format!("must be allowed by the service {service}{when}")];
+        if !self.copy.is_empty() {
+            parts.push(format!(
+                "the origin gets {} from its response",
+                and(&self.copy)
+            ));
+        }
+        if let Some(remember) = &self.remember {
+            let cookies = remember
+                .cookies
+                .iter()
+                .map(|name| format!("the cookie {name}"));
+            let credentials = or(&Vec::from_iter(cookies.chain(["Authorization".to_owned()])));
+            parts.push(format!(
+                "with {credentials}, a permission is remembered for {}",
+                remember.duration
+            ));
+        }
+        if self.fails_open() {
+            parts.push("while the service fails, requests pass unchecked".to_owned());
+        }
+        parts.join("; ")
     }
 
     fn describe_limit(&self) -> String {
@@ -33,7 +66,7 @@ impl Access {
             .or_else(|| Some(self.rate?.requests))
             .unwrap_or_default();
         let per = String::from(self.per.clone().unwrap_or_default());
-        let when = if self.count == Some(Count::Misses) {
+        let when = if self.is_for_misses() {
             ", if it is a miss,"
         } else {
             ""

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
     membership::node::{NodeId, Role},
+    site::{Site, access::Access, origin::Origin},
     wire::{CertificateKind, CertificateState, CertificateStatus, OriginProblem, origin_id},
 };
 
@@ -106,7 +107,7 @@ pub(super) fn address_files(facts: &Facts) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Finds origins that edges report as failing.
+/// Finds origins and access services that edges report as failing.
 pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
     let mut failing: BTreeMap<(&str, &str), Vec<(&NodeId, &OriginProblem)>> = BTreeMap::new();
     let mut edges = 0;
@@ -118,17 +119,7 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
             reporters.push((&node.status.id, trouble));
         }
     }
-    // An edge may still report a site or an origin that has been removed.
-    failing.retain(|(site, origin), _| {
-        let mut sites = facts.sites.iter().filter(|known| known.name == *site);
-        sites.any(|known| known.all_origins().any(|own| own.url == *origin))
-    });
     let failing_now: BTreeSet<_> = failing.keys().copied().collect();
-    let has_others = |name: &str| {
-        let site = facts.sites.iter().find(|site| site.name == name);
-        let mut origins = site.into_iter().flat_map(|site| &site.origins);
-        origins.any(|origin| !failing_now.contains(&(name, &*origin.url)))
-    };
     let finding = |((site, origin), reporters): ((&str, &str), Vec<(&NodeId, &OriginProblem)>)| {
         let longest = reporters.iter().max_by_key(|(_, trouble)| trouble.for_s)?.1;
         let by = match reporters.len() == edges {
@@ -138,7 +129,10 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
                 format!(", as seen from {}", list(nodes, SHOWN_MAX))
             }
         };
-        let summary = format!("the origin {origin} of {site} {}{by}", longest.what);
+        // An edge may still report a site or a server that has been removed.
+        let known = facts.sites.iter().find(|known| known.name == site)?;
+        let (role, kind) = role_of(known, origin, &failing_now)?;
+        let summary = format!("the {role} {origin} of {site} {}{by}", longest.what);
         let detail = match longest.detail.is_empty() {
             true => String::new(),
             false => format!(" {}", sentence(&longest.detail)),
@@ -146,11 +140,6 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
         let hint = format!("{}{detail}", sentence(&longest.hint));
         let id = origin_id(site, origin);
         let since = (longest.for_s > 0).then(|| facts.now_ms.saturating_sub(longest.for_s * 1_000));
-        // If the site has other origins, they serve its visitors.
-        let kind = match has_others(site) {
-            true => Severity::Warn,
-            false => Severity::Bad,
-        };
         let finding = Finding::new(format!("origin-{id}"), kind, summary, hint);
         Some(Finding {
             node: Some(id),
@@ -158,6 +147,32 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
         })
     };
     failing.into_iter().filter_map(finding).collect()
+}
+
+/// Returns what the failing server `name` is to a site, and how severe its failure is. `failing` has all failing
+/// servers, each with its site.
+fn role_of(
+    site: &Site,
+    name: &str,
+    failing: &BTreeSet<(&str, &str)>,
+) -> Option<(&'static str, Severity)> {
+    let uses = |rule: &&Access| rule.service.as_ref().is_some_and(|own| own.name() == name);
+    let (role, is_served) = if site.all_origins().any(|own| own.url == name) {
+        let works = |other: &Origin| !failing.contains(&(&*site.name, &*other.url));
+        ("origin", site.origins.iter().any(works))
+    } else {
+        let mut rules = site.access.iter().filter(uses).peekable();
+        rules.peek()?;
+        ("access service", rules.all(Access::fails_open))
+    };
+    Some((
+        role,
+        if is_served {
+            Severity::Warn
+        } else {
+            Severity::Bad
+        },
+    ))
 }
 
 /// Finds sites whose visitors get server errors, whatever the cause.

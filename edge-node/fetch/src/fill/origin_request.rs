@@ -150,6 +150,7 @@ impl Fetcher {
         let mut headers = request.head.headers.clone();
         forward::make_shareable(&mut headers, |name| {
             request.rules.replaced_headers.contains(name)
+                || request.site.access.is_identity(name.as_str())
         });
         let is_whole = !headers.contains_key(header::RANGE);
         if is_whole && forward::is_conditional(&headers) && self.is_known_cacheable(request) {
@@ -348,6 +349,9 @@ pub fn origin_error(error: OriginError) -> ServeError {
         | Fault::DigestMismatch
         | Fault::NoHttp2
         | Fault::OnlyHttp2
+        | Fault::ServerError
+        | Fault::WrongKey
+        | Fault::NoDecision
         | Fault::Bucket
         | Fault::Redirect => Kind::BadResponse,
         Fault::TooLarge => Kind::ResponseTooLarge,

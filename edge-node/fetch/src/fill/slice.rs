@@ -13,7 +13,7 @@ use cache::{
     },
 };
 use cluster::object::key::Key;
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use state::Services;
 use upstream::{Upstream, shield::protocol::Slice};
 
@@ -29,6 +29,8 @@ pub struct SliceInputs<'a> {
     pub headers: &'a HeaderMap,
     /// The request's cache directives.
     pub cache_control: &'a CacheControl,
+    /// Whether the request is [authorized](SiteRequest::is_authorized).
+    pub is_authorized: bool,
 }
 
 /// Returns the slices that serve a miss of this request, as far as they can be determined from `length`, which may be
@@ -51,8 +53,7 @@ pub fn wanted_slices(
 /// slices, for example because it has `Authorization` or `only-if-cached`.
 pub(crate) fn slices_of(request: SliceInputs<'_>, length: Option<u64>) -> Option<Range<u32>> {
     let headers = request.headers;
-    let is_excluded =
-        headers.contains_key(header::AUTHORIZATION) || request.cache_control.only_if_cached;
+    let is_excluded = request.is_authorized || request.cache_control.only_if_cached;
     (!is_excluded && request.method == Method::GET).then(|| pieces::sliced(headers, length))?
 }
 
@@ -97,6 +98,7 @@ impl SiteRequest {
             method: &self.head.method,
             headers: &self.head.headers,
             cache_control: &self.cache_control,
+            is_authorized: self.is_authorized(),
         }
     }
 
@@ -151,6 +153,8 @@ impl Fetcher {
 
 #[cfg(test)]
 mod tests {
+    use http::header;
+
     use super::*;
 
     #[test]

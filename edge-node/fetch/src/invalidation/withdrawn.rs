@@ -30,8 +30,7 @@ impl Invalidation {
         };
         let is_read = matches!(request.head.method, Method::GET | Method::HEAD);
         // A page that is forbidden for one visitor may be allowed for others.
-        let is_personal =
-            request.decisions.bypasses || request.head.headers.contains_key(header::AUTHORIZATION);
+        let is_personal = request.decisions.bypasses || request.is_authorized();
         if !is_read || withdrawn == Withdrawal::Forbidden && is_personal {
             return;
         }

@@ -72,7 +72,11 @@ impl SiteRequest {
             .chain(file.is_cors.then_some(("origin", &*origin)));
         let request = self.as_guest(services, &file.target, headers)?;
         let (page, decisions) = (self.decisions, request.decisions);
+        // An access service decides for each URL.
+        let needs_service = (self.site.access.selected(decisions.checks))
+            .any(|(_, rule)| rule.written.authenticates());
         let is_served = decisions.verdict == Verdict::Serve
+            && !needs_service
             && !decisions.bypasses
             && (!decisions.checks.is_private || decisions.checks == page.checks);
         is_served.then_some(request)

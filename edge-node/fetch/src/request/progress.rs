@@ -5,9 +5,10 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use bytes::Bytes;
 use cache::deliver::cache_status::Fwd;
 use cluster::purge::Position;
-use http::{HeaderMap, Response};
+use http::{HeaderMap, HeaderValue, Response};
 use runtime::sync::locked;
 use serve::visitor::identity::Identity;
 use state::sites::rules::access::Refusal;
@@ -42,6 +43,12 @@ pub struct RequestProgress {
     pub forwarded: OnceLock<Fwd>,
     /// Why an access rule has refused the request.
     pub refusal: OnceLock<Refusal>,
+    /// The response with which an access service has refused the request.
+    pub service_response: Mutex<Option<Box<Response<Bytes>>>>,
+    /// The `Set-Cookie` headers of access services, for this visitor only.
+    pub service_cookies: Mutex<Vec<HeaderValue>>,
+    /// Whether the access services for misses have allowed the request.
+    pub is_checked_miss: AtomicBool,
     /// Whether the request has been counted for the limits on misses.
     pub is_counted_miss: AtomicBool,
     /// Whether the request is for a page, and the page's files have been attended to.

@@ -2,10 +2,11 @@
 
 use cache::{
     coding::etag,
-    policy::{CacheControl, Rules},
+    key,
+    policy::{self, CacheControl, Rules},
 };
 use cluster::site::{access::Action, redirects::RequestUrl, signed};
-use http::{HeaderValue, Method, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use serve::visitor::{Scheme, identity::Identity};
 use state::{
     Services,
@@ -37,7 +38,7 @@ impl SiteRequest {
         caller: Caller,
     ) -> Self {
         let validity = ValidityFacts::now(services);
-        let mut credentials = Credentials::from_target(&site, &mut head);
+        let mut credentials = Credentials::from_request(&site, &mut head);
         let path = site.path_forms(head.uri.path().as_bytes());
         let visit = AccessRequest {
             path: &path,
@@ -100,6 +101,31 @@ impl SiteRequest {
         }
     }
 
+    /// Adds the headers that access services have supplied for the origin. The site's cache settings may name them.
+    pub fn set_identity(&mut self, identity: HeaderMap) {
+        let (site, rules) = (&self.site.config, &self.site.key);
+        let bypasses = |name: &HeaderName| {
+            let mut patterns = site.bypass.headers.iter();
+            patterns.any(|own| own.matches_ignore_case(name.as_ref()))
+        };
+        self.decisions.bypasses |= identity.keys().any(bypasses);
+        let is_in_key = site
+            .key
+            .headers
+            .iter()
+            .any(|name| identity.contains_key(name));
+        self.head.headers.extend(identity);
+        if is_in_key {
+            self.object.key = key::key(
+                &site.name,
+                self.host_in_key(),
+                self.target(),
+                &self.head.headers,
+                rules,
+            );
+        }
+    }
+
     /// Returns the path and query as the visitor sent them, with the token of a signed link.
     pub fn sent_target(&self) -> &str {
         let link = self.credentials.link.as_ref();
@@ -128,8 +154,15 @@ impl SiteRequest {
 }
 
 impl Credentials {
-    /// Moves the token of a signed link out of the request's target.
-    fn from_target(site: &CompiledSite, head: &mut RequestHead) -> Self {
+    /// Moves the token of a signed link out of the request's target, and removes a forged identity.
+    fn from_request(site: &CompiledSite, head: &mut RequestHead) -> Self {
+        if site.access.has_identity(&head.headers) {
+            // An access service may need the visitor's own `Authorization`, so that is removed later.
+            let is_forged = |name: &HeaderName| {
+                name != header::AUTHORIZATION && site.access.is_identity(name.as_str())
+            };
+            policy::headers::remove(&mut head.headers, is_forged);
+        }
         let link = site.split_link(head.target()).and_then(|(rest, link)| {
             let sent = head.target().to_owned();
             head.uri = rest.parse().ok()?;
@@ -147,7 +180,9 @@ impl Credentials {
         self.sent_headers = (!checks.is_empty()).then(|| head.headers.clone());
         self.authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let mut rules = site.access.selected(checks);
-        if rules.any(|(_, rule)| rule.written.action == Action::Login) {
+        if rules.any(|(_, rule)| rule.written.action == Action::Login)
+            || site.access.is_identity(header::AUTHORIZATION.as_str())
+        {
             head.headers.remove(header::AUTHORIZATION);
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cluster::site::{Site, redirects::RequestUrl};
+use http::header;
 use serve::visitor::Scheme;
 use state::sites::rules::access::{Checks, Verdict};
 
@@ -18,12 +19,20 @@ impl KeyedRequest<'_> {
             .collect()
     }
 
+    /// Checks whether the request has `Authorization`, or would get an identity from an access service.
+    pub(super) fn is_authorized(&self) -> bool {
+        let (_, checks) = self.check_access(&self.admin.sites.load());
+        let mut rules = self.site.access.selected(checks);
+        self.request.headers.contains_key(header::AUTHORIZATION)
+            || rules.any(|(_, rule)| !rule.written.copy.is_empty())
+    }
+
     /// Checks whether a rule sets this request header.
     pub(super) fn sets_header(&self, name: &str) -> bool {
         let settings = self.site.settings(self.path);
         let rules = settings.matching.iter();
         let mut names = rules.flat_map(|rule| rule.written.request_headers.keys());
-        names.any(|set| set.eq_ignore_ascii_case(name))
+        names.any(|set| set.eq_ignore_ascii_case(name)) || self.site.access.is_identity(name)
     }
 
     /// Adds the steps before and after the cache to the `cached` reasons, or replaces these if a step responds itself.
@@ -35,11 +44,7 @@ impl KeyedRequest<'_> {
         now_ms: u64,
     ) -> Reasons {
         let (site, query) = (self.site, self.request.target.query());
-        let rules = site.access.selected(checks);
-        let mut why: Vec<_> = rules
-            .map(|(index, rule)| (index + 1, rule.written.hidden()))
-            .map(|(number, rule)| format!("access rule {number}: {}", rule.describe()))
-            .collect();
+        let mut why = self.describe_checks(checks);
         let url = self.request_url();
         let redirect = site.redirects.find_redirect(url);
         let (then, reason) = match (verdict, redirect, site.origin_plan(url, query)) {
@@ -89,6 +94,24 @@ impl KeyedRequest<'_> {
             then,
             why,
         }
+    }
+
+    /// Describes the access rules in `checks`, and the failures of their services.
+    fn describe_checks(&self, checks: Checks) -> Vec<String> {
+        let (origins, mut lines) = (&self.admin.upstream.origins, Vec::new());
+        for (index, rule) in self.site.access.selected(checks) {
+            let (number, rule) = (index + 1, rule.written.hidden());
+            lines.push(format!("access rule {number}: {}", rule.describe()));
+            if let Some(service) = &rule.service
+                && let Some(problem) = origins.service_problem(&self.site.config, service)
+            {
+                lines.push(format!(
+                    "the service {} is failing: {problem}",
+                    service.name()
+                ));
+            }
+        }
+        lines
     }
 
     pub(super) fn request_url(&self) -> RequestUrl<'_> {

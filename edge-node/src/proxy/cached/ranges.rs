@@ -33,8 +33,10 @@ impl Proxy {
             return Ok(None);
         };
         if !(self.services().cache).has_page(key::slice_key(request.object.key, at)) {
-            self.count_miss(request)?;
+            self.admit_miss(request, &mut None).await?;
         }
+        // Any later slice may come from the origin.
+        self.check_miss(request, &mut None).await?;
         let fetching = self.fetcher().fetch_slices(request, at, stored, fwd);
         Ok(match fetching.await? {
             SlicedResult::Response(sliced) => self.respond_from_slices(request, sliced).await,

@@ -79,6 +79,8 @@ impl Hit<'_> {
             rules: &site.key,
         };
         site.may_reuse(stored, &self.settings.rules, url, request)
+            // Only the full path removes a forged identity, which may have selected this variant.
+            && !site.access.has_identity(request)
             && !stored.is_unchecked(&self.settings.rules)
             && !url.is_spelling_redirect(stored.status, &stored.headers)
     }

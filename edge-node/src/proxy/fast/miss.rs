@@ -343,7 +343,7 @@ impl Miss {
             Some(site_request)
         })?;
         // Boxed because this future is large and rarely needed.
-        Some(Box::pin(fast.run_full_path(&Arc::new(site_request), Some(filler))).await)
+        Some(Box::pin(fast.run_full_path(&mut Arc::new(site_request), Some(filler))).await)
     }
 }
 

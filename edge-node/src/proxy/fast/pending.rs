@@ -109,8 +109,8 @@ impl FastProxy {
         filler: Option<Filler>,
     ) -> PendingResponse {
         // Allocate outside the future to keep the future small.
-        let (fast, request) = (self.clone(), Arc::new(request));
-        let work = async move { Some(fast.run_full_path(&request, filler).await) };
+        let (fast, mut request) = (self.clone(), Arc::new(request));
+        let work = async move { Some(fast.run_full_path(&mut request, filler).await) };
         let work = Box::pin(work);
         Box::pin((self.clone()).await_response(connection.clone(), in_flight, work))
     }
@@ -118,7 +118,7 @@ impl FastProxy {
     /// Runs the full path and returns its response.
     pub(super) async fn run_full_path(
         &self,
-        request: &Arc<SiteRequest>,
+        request: &mut Arc<SiteRequest>,
         filler: Option<Filler>,
     ) -> PendingResult {
         PendingResult::Response(Box::new(self.proxy.serve_bodiless(request, filler).await))

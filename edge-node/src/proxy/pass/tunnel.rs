@@ -12,7 +12,9 @@ use std::{
 
 use cache::{Source, deliver::cache_status::Fwd, policy};
 use fetch::{SiteRequest, origin_error};
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
+};
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -62,6 +64,15 @@ pub(in crate::proxy) fn requested(request: &mut Request<RequestBody>) -> Option<
     fits.then(|| hyper::upgrade::on(request))
 }
 
+/// Removes the hop-by-hop headers of a request for an upgrade, and keeps the upgrade. This comes before the site's rules,
+/// so that `Connection` cannot remove a header that they add.
+pub(in crate::proxy) fn strip_hop_by_hop(headers: &mut HeaderMap) {
+    let protocol = headers.get(header::UPGRADE).cloned();
+    policy::strip_hop_by_hop(headers);
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.extend(protocol.map(|protocol| (header::UPGRADE, protocol)));
+}
+
 impl Proxy {
     pub(in crate::proxy) async fn tunnel(
         &self,
@@ -69,13 +80,7 @@ impl Proxy {
         client: OnUpgrade,
     ) -> Result<Response<Payload>, ServeError> {
         let mut headers = site_request.head.headers.clone();
-        let protocol = headers.get(header::UPGRADE).cloned();
-        policy::strip_hop_by_hop(&mut headers);
         self.fetcher().add_hop(site_request, &mut headers);
-        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-        if let Some(protocol) = protocol {
-            headers.insert(header::UPGRADE, protocol);
-        }
         let slot = self.fetcher().origin_slot(site_request).await?;
         let body = http_client::empty();
         let sending = self

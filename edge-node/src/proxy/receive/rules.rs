@@ -1,7 +1,10 @@
 //! The steps of a site's rules that come before the cache, in their fixed order: HTTPS, takedowns, maintenance, access
 //! rules, CORS preflights, redirects.
 
-use std::sync::atomic::Ordering;
+use std::{
+    borrow::Cow,
+    sync::{Arc, atomic::Ordering},
+};
 
 use cache::{
     Source,
@@ -14,6 +17,7 @@ use cluster::site::{
 use fetch::SiteRequest;
 use http::{HeaderMap, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
+use serve::body::RequestBody;
 use state::{
     metrics::Outcome,
     sites::{
@@ -43,7 +47,8 @@ impl Proxy {
     /// A rule refuses the request.
     pub(in crate::proxy) async fn apply_rules(
         &self,
-        request: &SiteRequest,
+        request: &mut Arc<SiteRequest>,
+        body: &mut Option<RequestBody>,
     ) -> Result<Option<Response<Payload>>, ServeError> {
         match request.decisions.scheme {
             SchemeDecision::Serve => {}
@@ -64,8 +69,15 @@ impl Proxy {
             .headers
             .preflight(&head.method, &head.headers);
         let (verdict, checks) = (request.decisions.verdict, request.decisions.checks);
-        self.check_access(request, verdict, checks, preflight.is_some())
-            .await?;
+        let identity =
+            (self.check_access(request, verdict, checks, preflight.is_some(), body)).await?;
+        if !identity.is_empty() {
+            let shared = || ServeError::new(Kind::Internal, "the request is already in use");
+            Arc::get_mut(request)
+                .ok_or_else(shared)?
+                .set_identity(identity);
+        }
+        let (site, head) = (&request.site, &request.head);
         if let Some(headers) = preflight {
             return Ok(Some(self.own_response(
                 request,
@@ -97,7 +109,7 @@ impl Proxy {
         }
     }
 
-    /// Applies a decision of the access rules.
+    /// Applies a decision of the access rules. Returns the headers that access services have supplied for the origin.
     ///
     /// # Errors
     ///
@@ -108,49 +120,84 @@ impl Proxy {
         verdict: Verdict,
         checks: Checks,
         is_preflight: bool,
-    ) -> Result<(), ServeError> {
+        body: &mut Option<RequestBody>,
+    ) -> Result<HeaderMap, ServeError> {
         let (credentials, path) = (&request.credentials, request.head.uri.path());
+        let (checked, country) = (
+            CheckedRequest::of(request),
+            request.client.country.as_deref(),
+        );
+        let (mut headers, mut identity) = (Cow::Borrowed(checked.headers), HeaderMap::new());
         for (index, rule) in request.site.access.selected(checks) {
             // Browsers send a preflight without credentials, and it never reaches the origin.
             if is_preflight && rule.written.action != Action::Limit {
                 continue;
             }
-            let (access, country) = (&self.state.access, request.client.country.as_deref());
-            let applied = access
-                .apply(
-                    rule,
-                    CheckedRequest::of(request),
-                    credentials,
-                    path,
-                    country,
-                )
-                .await;
-            applied.map_err(|refusal| refuse(request, index, refusal))?;
+            let refused = |refusal| refuse(request, index, refusal);
+            if rule.written.action == Action::Check && !rule.written.is_for_misses() {
+                let checking = Box::pin(self.check_with_service(rule, request, &headers, body));
+                let supplied = checking.await.map_err(refused)?;
+                // A later limit can then count per user.
+                headers.to_mut().extend(supplied.clone());
+                identity.extend(supplied);
+            } else {
+                let checked = CheckedRequest {
+                    headers: &headers,
+                    ..checked
+                };
+                let applying = (self.state.access).apply(rule, checked, credentials, path, country);
+                applying.await.map_err(refused)?;
+            }
         }
-        self.fetcher().check_verdict(request, verdict)
+        self.fetcher().check_verdict(request, verdict)?;
+        Ok(identity)
     }
 
-    /// Counts a request that the cache cannot serve for the limits on misses, once.
+    /// Applies the limits and the checks for misses to a request that the cache cannot serve, once.
     ///
     /// # Errors
     ///
-    /// The request is over a limit.
-    pub(in crate::proxy) fn count_miss(&self, request: &SiteRequest) -> Result<(), ServeError> {
-        if request
-            .progress
-            .is_counted_miss
-            .swap(true, Ordering::Relaxed)
-        {
+    /// The request is over a limit, or a service refuses it.
+    pub(in crate::proxy) async fn admit_miss(
+        &self,
+        request: &SiteRequest,
+        body: &mut Option<RequestBody>,
+    ) -> Result<(), ServeError> {
+        if !(request.progress.is_counted_miss).swap(true, Ordering::Relaxed) {
+            for (index, rule) in request.site.access.selected(request.decisions.checks) {
+                let counted =
+                    (self.state.access).count(rule, CheckedRequest::of(request), Count::Misses);
+                counted.map_err(|refusal| refuse(request, index, refusal))?;
+            }
+        }
+        self.check_miss(request, body).await
+    }
+
+    /// Applies the checks for misses to a request whose headers may reach the origin, unless it has passed them.
+    ///
+    /// # Errors
+    ///
+    /// A service refuses the request.
+    pub(in crate::proxy) async fn check_miss(
+        &self,
+        request: &SiteRequest,
+        body: &mut Option<RequestBody>,
+    ) -> Result<(), ServeError> {
+        if request.progress.is_checked_miss.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let mut rules = request.site.access.selected(request.decisions.checks);
-        rules.try_for_each(|(index, rule)| {
-            let counted = self
-                .state
-                .access
-                .count(rule, CheckedRequest::of(request), Count::Misses);
-            counted.map_err(|refusal| refuse(request, index, refusal))
-        })
+        for (index, rule) in request.site.access.selected(request.decisions.checks) {
+            if rule.written.action == Action::Check && rule.written.is_for_misses() {
+                let headers = CheckedRequest::of(request).headers;
+                let checking = Box::pin(self.check_with_service(rule, request, headers, body));
+                (checking.await).map_err(|refusal| refuse(request, index, refusal))?;
+            }
+        }
+        request
+            .progress
+            .is_checked_miss
+            .store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Builds a response without a body. `detail` goes into `Cache-Status`.

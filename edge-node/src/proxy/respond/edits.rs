@@ -1,9 +1,13 @@
 //! The last steps of a site's rules: error pages, then response headers.
 
 use bytes::Bytes;
+use cluster::site::signed::SignedLink;
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header};
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    request_error::{Kind, ServeError},
+    sync::locked,
+};
 use state::sites::rules::{
     access::Refusal, headers::set, navigation::accepts_html, origin_plan::FALLBACK,
     response_edits::make_private,
@@ -34,10 +38,12 @@ impl Proxy {
             .copied()
             .filter(|_| error.is_some());
         self.use_error_page(request, response, error, refusal);
+        let cookies = std::mem::take(&mut *locked(&request.progress.service_cookies));
         let (status, rules) = (response.status(), &request.settings.headers);
         let headers = response.headers_mut();
         let is_fallback = headers.contains_key(FALLBACK);
         let is_private = request.decisions.checks.is_private
+            || !cookies.is_empty()
             || request.decisions.fallback.1.is_private && is_fallback;
         if request.rules.strip_cookies {
             // The origin saw no cookies, so it may start a new session, which would replace the visitor's.
@@ -50,6 +56,9 @@ impl Proxy {
                 headers.append(name, value);
             }
         }
+        for cookie in cookies {
+            headers.append(header::SET_COOKIE, cookie);
+        }
         if is_private {
             make_private(headers, &request.rules.targets);
         }
@@ -57,18 +66,7 @@ impl Proxy {
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
         if let Some((link, _)) = &request.credentials.link {
-            hide_referrer(headers);
-            let location = headers
-                .get(header::LOCATION)
-                .and_then(|url| url.to_str().ok());
-            let signed = location.and_then(|url| {
-                request
-                    .site
-                    .sign_location(link, &request.client.visitor, &request.object.host, url)
-            });
-            if let Some(Ok(signed)) = signed.map(HeaderValue::try_from) {
-                headers.insert(header::LOCATION, signed);
-            }
+            edit_for_link(request, link, headers);
         }
         let (name, value) = match (refusal, error.map(|error| error.kind)) {
             (Some(Refusal::Limited(wait)), _) => (
@@ -87,7 +85,7 @@ impl Proxy {
         headers.insert(name, value);
     }
 
-    /// Replaces the body of an error by an HTML page, if there is one and the client accepts it.
+    /// Replaces an error by an access service's response, or its body by an HTML page if the client accepts one.
     fn use_error_page(
         &self,
         request: &SiteRequest,
@@ -95,6 +93,11 @@ impl Proxy {
         error: Option<&ServeError>,
         refusal: Option<Refusal>,
     ) {
+        if error.is_some_and(|error| error.kind == Kind::ServiceRefusal)
+            && let Some(of_service) = locked(&request.progress.service_response).take()
+        {
+            return replace_error(request, response, *of_service);
+        }
         let own = request.settings.error_page(response.status());
         if own.is_some() {
             set(
@@ -143,6 +146,23 @@ impl Proxy {
     }
 }
 
+/// Replaces this node's error by the response of an access service.
+fn replace_error(
+    request: &SiteRequest,
+    error: &mut Response<Payload>,
+    of_service: Response<Bytes>,
+) {
+    let (mut parts, body) = of_service.into_parts();
+    *error.status_mut() = parts.status;
+    error.headers_mut().remove(header::CONTENT_TYPE);
+    parts.headers.remove("cache-status");
+    error.headers_mut().extend(parts.headers);
+    error.body_mut().replace(body);
+    if request.head.method == http::Method::HEAD {
+        error.body_mut().discard();
+    }
+}
+
 /// Returns the page for one of this node's errors. It contains nothing from the request.
 fn built_in_page(error: &ServeError, node: &str) -> Bytes {
     let (title, advice) = match (error.kind, error.status().as_u16()) {
@@ -171,6 +191,19 @@ fn page(title: &str, body: &str, footer: &str) -> Bytes {
         .replace("@TITLE@", title)
         .replace("@FOOTER@", footer);
     page.replace("@BODY@", body).into()
+}
+
+/// Edits the response to a signed link: a redirect within the site keeps the token, and other hosts do not learn it.
+fn edit_for_link(request: &SiteRequest, link: &SignedLink, headers: &mut HeaderMap) {
+    hide_referrer(headers);
+    let location = headers
+        .get(header::LOCATION)
+        .and_then(|url| url.to_str().ok());
+    let (visitor, host) = (&request.client.visitor, &request.object.host);
+    let signed = location.and_then(|url| request.site.sign_location(link, visitor, host, url));
+    if let Some(Ok(signed)) = signed.map(HeaderValue::try_from) {
+        headers.insert(header::LOCATION, signed);
+    }
 }
 
 /// Keeps browsers from sending the URL of a response, which has a token, to other hosts.

@@ -22,6 +22,7 @@ impl Metrics {
             &requests.sent_bytes,
             &requests.stale_on_error,
             &requests.taken_down,
+            &requests.access_checks,
             &origins.requests,
             &origins.response_bytes,
             &self.peers.fill_orders,

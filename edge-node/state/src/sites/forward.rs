@@ -179,6 +179,13 @@ pub fn make_shareable(headers: &mut HeaderMap, is_own: impl Fn(&HeaderName) -> b
     });
 }
 
+/// Checks whether servers may take a header for a proxy's statement about the target or the client of a request.
+pub fn is_from_proxy(name: &str) -> bool {
+    name.starts_with("x-original-")
+        || OVERRIDING.contains(&name)
+        || CLIENT_ADDRESS_HEADERS.contains(&name)
+}
+
 /// Removes `Range` and the conditions, so that the request is for the whole object.
 pub fn make_whole(headers: &mut HeaderMap) {
     policy::headers::remove(headers, |name| selects(name.as_str()));

@@ -3,6 +3,7 @@
 use std::{error::Error, io};
 
 use cluster::tls::client::HandshakeFailure;
+use runtime::causes::cause;
 use serde::{Deserialize, Serialize};
 use tunnel::{Refusal, TunnelError};
 
@@ -98,6 +99,15 @@ pub enum Fault {
     /// The origin supports only HTTP/2, but does not have `http2`.
     #[error("speaks only HTTP/2")]
     OnlyHttp2,
+    /// An access service responds with 5xx.
+    #[error("responds with a server error")]
+    ServerError,
+    /// CrowdSec responds with 401.
+    #[error("rejects the API key")]
+    WrongKey,
+    /// The response of an access service neither allows nor refuses the request.
+    #[error("does not respond with a decision")]
+    NoDecision,
 }
 
 impl Fault {
@@ -212,7 +222,7 @@ impl Fault {
                 "make the origin send one `Content-Length`, or `Transfer-Encoding: chunked`"
             }
             Self::TooLarge => "make the origin send fewer or shorter headers",
-            Self::ClosedEarly | Self::BodyTimeout => "check the origin's log",
+            Self::ClosedEarly | Self::BodyTimeout | Self::ServerError => "check the origin's log",
             Self::HeadTimeout => "find out why the origin is slow, or raise `first_byte_timeout`",
             Self::Bucket => "check the origin's `s3` settings, and this node's clock",
             Self::Redirect => "check the host that the origin redirects to, and `follow_redirects`",
@@ -227,6 +237,10 @@ impl Fault {
             Self::NotAllowed => "use the same URL in `origins` and in the connector's --to",
             Self::NoHttp2 => "enable HTTP/2 at the origin, or remove its `http2`",
             Self::OnlyHttp2 => "set `http2 = true` for the origin",
+            Self::WrongKey => "set the rule's `keys` to a key from `cscli bouncers add`",
+            Self::NoDecision => {
+                "set `service` to the URL for checks, with its port and path, such as /oauth2/auth"
+            }
             Self::RequestBody => "",
         }
     }
@@ -271,18 +285,6 @@ impl From<Refusal> for Fault {
             Refusal::Unreachable => Self::Connect,
         }
     }
-}
-
-/// Returns the first error of type `E` among `error` and its causes.
-fn cause<'a, E: Error + 'static>(mut error: &'a (dyn Error + 'static)) -> Option<&'a E> {
-    while !error.is::<E>() {
-        error = match error.downcast_ref::<io::Error>() {
-            // `io::Error::source` skips the wrapped error itself.
-            Some(io) => io.get_ref()?,
-            None => error.source()?,
-        };
-    }
-    error.downcast_ref()
 }
 
 /// The failure of a response body.

@@ -1,5 +1,5 @@
-//! Origin failures seen by requests. Each failure is logged once when it begins and once when it ends; operators can
-//! query the current ones.
+//! Failures of origins and access services, as requests see them. Each failure is logged once when it begins and once
+//! when it ends; operators can query the current ones.
 
 use std::{
     collections::HashMap,
@@ -113,9 +113,47 @@ impl FailureState {
     }
 }
 
-/// The failures of all origins.
+/// What a server is to a site.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    #[default]
+    Origin,
+    /// The service of an access rule.
+    Service,
+}
+
+impl Role {
+    /// Describes a fault of a server in this role, and how to fix it.
+    pub(super) fn describe(self, fault: Fault, detail: &str) -> String {
+        format!("it {fault} ({detail}): {}", self.hint(fault))
+    }
+
+    fn hint(self, fault: Fault) -> String {
+        // The words and keys of a site that an access rule has others for.
+        const RENAMED: [(&str, &str); 4] = [
+            ("`origins`", "`service`"),
+            ("the origin", "the service"),
+            ("first_byte_timeout", "timeout"),
+            ("connect_timeout", "timeout"),
+        ];
+        let renamed = RENAMED.iter().filter(|_| self == Self::Service);
+        renamed.fold(fault.hint().to_owned(), |hint, (from, to)| {
+            hint.replace(from, to)
+        })
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Origin => "origin",
+            Self::Service => "access service",
+        }
+    }
+}
+
+/// The failures of all servers in one role.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
+    role: Role,
     /// Whether there are any failures. If not, this flag is all that a request reads.
     any: AtomicBool,
     /// The failure state of each origin, by site name and origin URL.
@@ -125,6 +163,13 @@ pub(super) struct Failures {
 }
 
 impl Failures {
+    pub(super) fn of(role: Role) -> Self {
+        Self {
+            role,
+            ..Self::default()
+        }
+    }
+
     /// Records that an origin failed.
     pub(super) fn record_failure(&self, site: &str, origin: &str, fault: Fault, detail: &str) {
         if fault == Fault::RequestBody {
@@ -146,7 +191,8 @@ impl Failures {
             .entry(name)
             .or_insert_with(|| FailureState::new(now));
         if existing.record(Some((fault, detail)), now).is_some() {
-            warn!(site, origin, why = %fault, detail, mend = fault.hint(), "origin is failing");
+            let (role, mend) = (self.role.name(), self.role.hint(fault));
+            warn!(site, origin, why = %fault, detail, mend, "{role} is failing");
         }
     }
 
@@ -160,7 +206,7 @@ impl Failures {
         let name = (site.to_owned(), origin.to_owned());
         if let Some(one) = existing.get_mut(&name) {
             if one.record(None, now).is_some() {
-                info!(site, origin, "origin is responding again");
+                info!(site, origin, "{} is responding again", self.role.name());
             }
             if one.is_expired(now) {
                 existing.remove(&name);
@@ -217,12 +263,9 @@ impl Failures {
         let existing = locked(&self.states);
         let existing = existing.get(&(site.to_owned(), origin.to_owned()))?;
         let failure = existing.failure.as_ref()?;
-        let (fault, detail) = (failure.fault, &failure.detail);
+        let description = self.role.describe(failure.fault, &failure.detail);
         let seconds = failure.since.elapsed().as_secs();
-        Some(format!(
-            "for {seconds} s it {fault} ({detail}): {}",
-            fault.hint()
-        ))
+        Some(format!("for {seconds} s {description}"))
     }
 
     /// Returns the failures that requests have seen recently.
@@ -236,7 +279,7 @@ impl Failures {
                 origin: origin.clone(),
                 what: failure.fault.to_string(),
                 detail: failure.detail.clone(),
-                hint: failure.fault.hint().to_owned(),
+                hint: self.role.hint(failure.fault),
                 for_s: failure.since.elapsed().as_secs(),
             })
         });

@@ -1,5 +1,5 @@
-//! On-demand probes of whether origins accept connections, for operators. An origin may have had no requests for a long
-//! time.
+//! On-demand probes of whether origins and access services accept connections, for operators. They may have had no
+//! requests for a long time.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use http::{Method, Request, header::HOST};
 use tokio::time::timeout;
 
-use super::{Origins, timeouts};
+use super::{Origins, failures::Failures, timeouts};
 use crate::http_client::{Fault, Reuse, empty};
 
 /// Connect timeout of a probe.
@@ -21,23 +21,32 @@ const PROBE_FAILING_TIMEOUT: Duration = Duration::from_millis(700);
 const CONCURRENCY_MAX: usize = 64;
 
 impl Origins {
-    /// Probes `all` origins of these sites, or only those whose last failure a probe may clear or explain.
-    /// Records the results like those of
-    /// requests.
+    /// Probes `all` origins and access services of these sites, or only those whose last failure a probe may clear or
+    /// explain. Records the results like those of requests.
     pub async fn probe(&self, sites: impl Iterator<Item = &Site>, all: bool) {
-        let origins = sites.flat_map(|site| site.all_origins().map(move |origin| (site, origin)));
-        let is_due = |(site, origin): &(&Site, &Origin)| {
-            let fault = self.failures.fault(&site.name, &origin.url);
+        let servers = sites.flat_map(|site| {
+            let origins = site
+                .all_origins()
+                .map(move |origin| (site, origin, &*self.failures));
+            origins.chain(
+                site.services()
+                    .map(move |service| (site, service, &self.service_failures)),
+            )
+        });
+        let is_due = |(site, server, failures): &(&Site, &Origin, &Failures)| {
+            let fault = failures.fault(&site.name, server.name());
             all || fault.is_some_and(|fault| fault.is_unreachable() || fault.may_be_http2())
         };
-        let mut due: Vec<(&Site, &Origin)> = origins.filter(is_due).collect();
+        let mut due: Vec<_> = servers.filter(is_due).collect();
         // Start at a random origin, so that with thousands of them each run covers different ones.
         let first = rand::random::<u32>() as usize % due.len().max(1);
         due.rotate_left(first);
-        let probing =
-            stream::iter(due).for_each_concurrent(CONCURRENCY_MAX, |(site, origin)| async move {
-                self.connect_to(site, origin).await;
-            });
+        let probing = stream::iter(due).for_each_concurrent(
+            CONCURRENCY_MAX,
+            |(site, server, failures)| async move {
+                self.connect_to(site, server, failures).await;
+            },
+        );
         let limit = if all {
             PROBE_ALL_TIMEOUT
         } else {
@@ -47,7 +56,7 @@ impl Origins {
         let _ = timeout(limit, probing).await;
     }
 
-    async fn connect_to(&self, site: &Site, origin: &Origin) {
+    async fn connect_to(&self, site: &Site, origin: &Origin, failures: &Failures) {
         let Some((host, port)) = origin.address() else {
             return;
         };
@@ -55,8 +64,10 @@ impl Origins {
         let (fault, detail) = match timeout(CONNECT_TIMEOUT, net.connect(&address)).await {
             Ok(Ok(stream)) => {
                 drop(stream);
-                self.failures.record_connect(&site.name, &origin.url);
-                if !self.speaks_only_http2(site, origin, &address).await {
+                failures.record_connect(&site.name, origin.name());
+                let fault = failures.fault(&site.name, origin.name());
+                let is_suspect = !origin.http2 && fault.is_some_and(Fault::may_be_http2);
+                if !is_suspect || !self.speaks_only_http2(site, origin, &address).await {
                     return;
                 }
                 (
@@ -70,18 +81,13 @@ impl Origins {
                 (Fault::ConnectTimeout, detail)
             }
         };
-        self.failures
-            .record_failure(&site.name, &origin.url, fault, &detail);
+        failures.record_failure(&site.name, origin.name(), fault, &detail);
     }
 
     /// Checks whether requests to the origin have failed because they use HTTP/1.1.
     async fn speaks_only_http2(&self, site: &Site, origin: &Origin, host: &str) -> bool {
-        let (pool, fault) = (
-            self.pool(site, origin),
-            self.failures.fault(&site.name, &origin.url),
-        );
-        let is_suspect = !origin.http2 && fault.is_some_and(Fault::may_be_http2);
-        if !is_suspect || !pool.accepts_http2(&origin.url).await {
+        let pool = self.pool(site, origin);
+        if !pool.accepts_http2(&origin.url).await {
             return false;
         }
         let request = Request::builder().method(Method::OPTIONS).uri(&origin.url);

@@ -37,7 +37,10 @@ pub const RESULT_HEADER: &str = "cdn-answer";
 /// Builds the headers of a request for the pieces in `wanted`.
 pub(super) fn piece_request_headers(headers: &HeaderMap, wanted: &Range<u32>) -> HeaderMap {
     let mut request_headers = HeaderMap::with_capacity(headers.len() + 5);
-    for (name, value) in headers.iter().filter(|(name, _)| may_reach_peers(name)) {
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, value)| may_reach_peers(name) && !value.is_sensitive())
+    {
         request_headers.append(name, value.clone());
     }
     // Include the URL, so that the peer can tell other nodes which object is wanted.

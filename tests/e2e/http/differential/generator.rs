@@ -8,6 +8,7 @@ use rand::{
 
 use super::{
     application::{Application, Audience, Content, Etag, Page, State, Support, modification_date},
+    check::IDENTITY,
     history::{Headers, Request},
     site::{OBJECT_BYTES_MAX, Site},
 };
@@ -101,10 +102,15 @@ pub(super) struct PlannedRequest {
 }
 
 impl Scenario {
-    pub(super) fn generate(seed: u64) -> Self {
+    /// Generates a scenario. With an access service, the application recognises visitors by the copied header.
+    pub(super) fn generate(seed: u64, is_checked: bool) -> Self {
         let mut generator = Generator(SmallRng::seed_from_u64(seed));
         let site = Site::ALL[usize::try_from(seed).expect("64 bits") % Site::ALL.len()];
-        let login = generator.pick(&LOGIN_HEADERS);
+        let login = generator.pick(if is_checked {
+            &[IDENTITY]
+        } else {
+            &LOGIN_HEADERS
+        });
         let respells = site == Site::QueryRules || generator.chance(15);
         let suffixes = if respells { &SUFFIXES } else { &SUFFIXES[..1] };
         let application = match generator.chance(35) {

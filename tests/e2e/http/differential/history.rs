@@ -31,6 +31,8 @@ pub(super) struct History {
     pub(super) visits: Vec<Visit>,
     /// The requests that the origin received, in order, with its responses.
     pub(super) exchanges: Vec<Exchange>,
+    /// Whether the edges have sent the requests to an access service first.
+    pub(super) is_checked: bool,
 }
 
 /// A visitor's request and its result.
@@ -42,7 +44,7 @@ pub(super) struct Visit {
     pub(super) edge: Option<String>,
     pub(super) sent: Tick,
     pub(super) finished: Tick,
-    /// The request, without the cookies that the site removes.
+    /// The request, without the cookies that the site removes, and with the identity from an access service.
     pub(super) request: Request,
     /// The `Link` headers of 103 responses.
     pub(super) hints: Vec<String>,

@@ -6,6 +6,7 @@
 //!   allow to be shared with it.
 //! - A guess never shares what a credential unlocked, whatever RFC 9111 allows. Lifetimes from `Last-Modified`,
 //!   `default_ttl`, `ttl` and presets are guesses.
+//! - An identity from an access service counts like `Authorization`. A request that it refuses goes no further.
 //! - The result of a followed redirect is shared only if the redirect may be.
 //!
 //! No rule requires a cache hit or depends on timing, so a slow machine causes no violation unless its nodes take each
@@ -15,6 +16,7 @@ use std::fmt;
 
 use super::{
     application::{Application, LIFETIME_S, Support, VIEW, select},
+    check::{self, IDENTITY},
     generator::VISITOR_HEADERS,
     history::{
         EXCHANGE_ID, Exchange, Headers, History, PROXY_HEADERS, Request, Response, VISIT_ID, Visit,
@@ -76,6 +78,8 @@ pub(super) enum Class {
     WrongContent,
     /// A response header is missing or is not what the origin sent.
     WrongHeader,
+    /// A request that the access service refuses reached the origin, or got another response.
+    NotRefused,
     /// The visitor received no complete response.
     NoResponse,
 }
@@ -145,6 +149,9 @@ impl Oracle<'_> {
                 false => Err(Class::InventedRequest.with("no visitor sent it".into())),
             };
         };
+        if self.is_refused(visit) {
+            return Err(Class::NotRefused.with(format!("visit {}", visit.id)));
+        }
         check_forwarding(visit, &exchange.request)?;
 
         let received = visit.response.as_ref().ok().and_then(exchange_id);
@@ -173,6 +180,10 @@ impl Oracle<'_> {
             true => Err(Class::LostResponse.with(format!("did not reach visit {}", visit.id))),
             false => Ok(()),
         }
+    }
+
+    fn is_refused(&self, visit: &Visit) -> bool {
+        self.history.is_checked && visit.address == check::REFUSED
     }
 
     /// Checks whether the response's headers show a size above `object_max`.
@@ -227,6 +238,12 @@ fn is_unchanged(exchange: &Exchange, visit: &Visit) -> bool {
 impl Oracle<'_> {
     fn check_visit(&self, visit: &Visit) -> Result<(), Violation> {
         let response = (visit.response.as_ref()).map_err(|e| Class::NoResponse.with(e.clone()))?;
+        if self.is_refused(visit) {
+            return match (response.status, exchange_id(response)) {
+                (403, None) => Ok(()),
+                _ => Err(Class::NotRefused.with(response.to_string())),
+            };
+        }
         self.check_personal_parts(visit, response)?;
         // An edge-generated 304, 412 or 416 has no `x-exchange` header, so it may derive from any origin response.
         let named = exchange_id(response);
@@ -312,6 +329,7 @@ impl Oracle<'_> {
         // RFC 9111 §4.4. Other edges are notified without a guarantee.
         let is_invalidated = self.history.visits.iter().any(|post| {
             post.request.method == "POST"
+                && !self.is_refused(post)
                 && (&post.edge, &post.request.target) == (&visit.edge, &visit.request.target)
                 && latest.received < post.sent
                 && post.finished < visit.sent
@@ -358,6 +376,9 @@ impl Oracle<'_> {
             let actual = response.headers.get(name);
             let may_be_weakened = name == "etag" && visit.request.headers.has("accept-encoding");
             let matches = |full: &Response| match (full.headers.get(name), actual) {
+                (_, actual) if self.history.is_checked && name == "cache-control" => {
+                    actual.is_some_and(check::is_private)
+                }
                 (Some(sent), Some(actual)) if may_be_weakened && is_weakened(sent, actual) => true,
                 // Caches in front of the edge must not guess a lifetime for the result of a redirect either.
                 (_, Some("no-cache")) if latest.is_redirected && !has_explicit_lifetime(full) => {
@@ -427,10 +448,15 @@ impl Oracle<'_> {
             || says("private")
             || response.headers.get("vary") == Some("*")
             || self.keeps_cookie(true, response) && !says("public") && !is_validation
-            || request.headers.has("authorization")
+            || self.is_authorized(request)
                 && !(says("public") || says("s-maxage") || says("must-revalidate"));
         let has_validator = response.headers.has("etag") || response.headers.has("last-modified");
         !is_forbidden && (has_validator || self.has_lifetime(exchange))
+    }
+
+    fn is_authorized(&self, request: &Request) -> bool {
+        request.headers.has("authorization")
+            || self.history.is_checked && request.headers.has(IDENTITY)
     }
 
     /// Checks whether a response still has `Set-Cookie` after the site's rules, if it passes an edge.

@@ -27,6 +27,7 @@ use toml::{Table, Value};
 
 use super::{
     application::State,
+    check,
     client::{Client, Protocol},
     generator::{PlannedRequest, Scenario, Step, VISITORS},
     history::{Exchange, History, Request, Response, Tick, VISIT_ID, Visit},
@@ -100,6 +101,8 @@ pub(super) enum Layout {
     Tunnel,
     /// The origin speaks only HTTP/2.
     Http2Origin,
+    /// Like [`Self::Distant`], and each site also has a `check` rule.
+    Checked,
 }
 
 /// One origin with its storage, one standalone edge and one cluster, shared by all runs. The cluster has each site once
@@ -107,6 +110,7 @@ pub(super) enum Layout {
 pub(super) struct Testbed {
     origin: Origin,
     _storage: Origin,
+    service: Option<Origin>,
     _gateway: Gateway,
     _connector: Option<Process>,
     alone: Cluster,
@@ -125,17 +129,28 @@ impl Testbed {
         let url = storage.url();
         let origin = server(&runs, move |run, seen| run.respond(seen, &url)).await;
 
+        let service = match layout {
+            Layout::Checked => Some(check::service().await),
+            _ => None,
+        };
+
         let mut alone = Plan::standalone(&origin.url());
         (alone.edge_settings).insert(
             "site".into(),
-            sites(&format!("'{}'", origin.url()), &SHIELD_MODES[..1]),
+            sites(
+                &format!("'{}'", origin.url()),
+                &SHIELD_MODES[..1],
+                service.as_ref(),
+            ),
         );
         // With two regions of two edges, a request can pass through both levels of shields.
         let mut cluster = Plan::new(4, &origin.url()).edge_setting("peer", "audits", "10%");
         cluster.regions = [0, 0, 1, 1].map(|region| REGIONS[region]).to_vec();
         match layout {
             Layout::Near | Layout::Tunnel | Layout::Http2Origin => {}
-            Layout::Distant => cluster.links = EdgeLinks::Delayed { origin: REGIONS[1] },
+            Layout::Distant | Layout::Checked => {
+                cluster.links = EdgeLinks::Delayed { origin: REGIONS[1] }
+            }
             Layout::SeparateOwners => {
                 cluster = cluster.edge_setting("peer", "share_headers", false)
             }
@@ -154,7 +169,10 @@ impl Testbed {
             Layout::Http2Origin => format!("'h2c://{}'", gateway.address),
             _ => format!("'http://{address}'"),
         };
-        config.insert("site".into(), sites(&written, &SHIELD_MODES));
+        config.insert(
+            "site".into(),
+            sites(&written, &SHIELD_MODES, service.as_ref()),
+        );
         cluster.control().write_config(&config).unwrap();
         let (alone, result) = tokio::join!(started(alone), cluster.start());
         result.unwrap();
@@ -166,6 +184,7 @@ impl Testbed {
         }
         Self {
             origin,
+            service,
             _gateway: gateway,
             _connector: connector,
             _storage: storage,
@@ -205,7 +224,11 @@ impl Testbed {
         }
         self.runs.lock().unwrap().remove(&directory);
         let exchanges = run.lock().unwrap().exchanges.clone();
-        History { visits, exchanges }
+        History {
+            visits,
+            exchanges,
+            is_checked: self.service.is_some(),
+        }
     }
 
     async fn visit(
@@ -235,6 +258,10 @@ impl Testbed {
         let (hints, mut response) = client.send(server, &request).await;
         if site == Site::PathRules && edge.is_some() {
             response = response.and_then(without_response_rules);
+        }
+        if self.service.is_some() {
+            request = check::with_identity(request);
+            response = response.and_then(|response| check::without_own_cookie(response, id));
         }
         if edge.is_some() {
             request = site.without_removed_cookies(request);
@@ -273,7 +300,7 @@ async fn server(
 }
 
 /// Returns the configuration of all sites, for each of `shields`.
-fn sites(origin: &str, shields: &[&str]) -> Value {
+fn sites(origin: &str, shields: &[&str], service: Option<&Origin>) -> Value {
     let mut sites = Vec::new();
     for shield in shields {
         for site in Site::ALL {
@@ -281,7 +308,11 @@ fn sites(origin: &str, shields: &[&str]) -> Value {
             let text = format!(
                 "name = '{host}'\nhosts = ['{host}']\norigins = [{origin}]\nshield = '{shield}'\n{rules}"
             );
-            sites.push(text.parse::<Table>().unwrap());
+            let mut site = text.parse::<Table>().unwrap();
+            if let Some(service) = service {
+                check::add_rule(&mut site, service);
+            }
+            sites.push(site);
         }
     }
     sites.into()

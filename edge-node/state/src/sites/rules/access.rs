@@ -2,7 +2,7 @@
 
 pub mod address_file;
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::atomic::AtomicBool, time::Duration};
 
 use aho_corasick::AhoCorasick;
 use cluster::site::{
@@ -14,7 +14,7 @@ use cluster::site::{
     rules::RULES_MAX,
 };
 use http::{HeaderMap, HeaderValue, Method, header};
-use runtime::request_error::Kind;
+use runtime::{forwarded::HeaderSource, request_error::Kind};
 use settings::host::matches_any;
 
 use self::address_file::AddressFile;
@@ -22,7 +22,11 @@ use super::path::PathForms;
 
 /// The access rules of a site, compiled.
 #[derive(Debug)]
-pub struct AccessList(Vec<AccessRule>);
+pub struct AccessList {
+    rules: Vec<AccessRule>,
+    /// The headers that the rules copy from access services.
+    identity: Vec<String>,
+}
 
 /// An access rule, compiled.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ pub struct AccessRule {
     pub written: Access,
     /// A hash of the site's name and the rule, so that counters and logins outlast other changes of the site.
     pub id: u128,
+    /// Whether the rule's service has allowed a request, which shows that its URL is right.
+    pub has_allowed: AtomicBool,
     paths: Vec<PathPattern>,
     agents: Option<AhoCorasick>,
     file: Option<AddressFile>,
@@ -111,7 +117,7 @@ pub enum Verdict {
 /// The conditions under which a request is served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checks {
-    /// The limits, logins, signed links and challenges that apply: one bit for each rule.
+    /// The limits, logins, signed links, challenges and services that apply: one bit for each rule.
     rules: u128,
     /// Whether other visitors may be refused the response, so that shared caches downstream must not store it.
     pub is_private: bool,
@@ -125,6 +131,15 @@ impl Checks {
         self.rules == 0
     }
 
+    /// Returns the rules that are not among `passed`.
+    #[must_use]
+    pub fn without(self, passed: Self) -> Self {
+        Self {
+            rules: self.rules & !passed.rules,
+            ..self
+        }
+    }
+
     pub(super) fn and(self, other: Self) -> Self {
         Self {
             rules: self.rules | other.rules,
@@ -136,12 +151,31 @@ impl Checks {
 impl AccessList {
     /// Compiles the rules of `site`, which has been validated.
     pub(super) fn new(site: &Site) -> Self {
-        Self(
-            site.access
+        let compile = |rule| AccessRule::new(&site.name, rule);
+        Self {
+            rules: site.access.iter().map(compile).collect(),
+            identity: site
+                .access
                 .iter()
-                .map(|rule| AccessRule::new(&site.name, rule))
+                .flat_map(|rule| rule.copy.clone())
                 .collect(),
-        )
+        }
+    }
+
+    /// Checks whether only an access service may set a header. CGI gives an application the same name for
+    /// `Remote-User`, `Remote_User` and `Remote.User`.
+    pub fn is_identity(&self, name: &str) -> bool {
+        let fold = |byte: u8| {
+            byte.is_ascii_alphanumeric()
+                .then(|| byte.to_ascii_lowercase())
+        };
+        let is_same = |own: &String| own.bytes().map(fold).eq(name.bytes().map(fold));
+        self.identity.iter().any(is_same)
+    }
+
+    /// Checks whether a request has such a header.
+    pub fn has_identity(&self, request: &impl HeaderSource) -> bool {
+        !self.identity.is_empty() && request.names().any(|name| self.is_identity(name))
     }
 
     /// Applies the rules to the visitor's path, or to a `substitute` for it. `country` is called only if a rule that
@@ -153,7 +187,7 @@ impl AccessList {
         country: impl Fn(IpAddr) -> Option<&'a str>,
     ) -> (Verdict, Checks) {
         let (mut checks, mut is_allowed, mut allows_some) = (Checks::default(), false, false);
-        let rules = self.0.iter().enumerate();
+        let rules = self.rules.iter().enumerate();
         for (index, rule) in rules.filter(|(_, rule)| rule.has_url(visit)) {
             if substitute.is_some_and(|path| !rule.protects(visit, path, allows_some)) {
                 continue;
@@ -169,9 +203,11 @@ impl AccessList {
                     let (status, rule) = (rule.written.denied_with(), index);
                     return (Verdict::Deny { status, rule }, checks);
                 }
-                Action::Limit | Action::Login | Action::Signed | Action::Challenge => {
-                    checks.rules |= 1 << index
-                }
+                Action::Limit
+                | Action::Login
+                | Action::Signed
+                | Action::Challenge
+                | Action::Check => checks.rules |= 1 << index,
             }
         }
         (Verdict::Serve, checks)
@@ -179,7 +215,7 @@ impl AccessList {
 
     /// Returns the rules in `checks`, each with its index.
     pub fn selected(&self, checks: Checks) -> impl Iterator<Item = (usize, &AccessRule)> + Clone {
-        self.0
+        self.rules
             .iter()
             .enumerate()
             .filter(move |(index, _)| checks.rules >> index & 1 == 1)
@@ -187,25 +223,25 @@ impl AccessList {
 
     /// Returns the rules that ask for signed links.
     pub fn signed(&self) -> impl Iterator<Item = &AccessRule> {
-        self.0
+        self.rules
             .iter()
             .filter(|rule| rule.written.action == Action::Signed)
     }
 
     /// Checks whether any rule's paths include only one of two paths.
     pub(super) fn tells_apart(&self, one: &PathForms<'_>, other: &PathForms<'_>) -> bool {
-        (self.0.iter()).any(|rule| rule.has_path(one) != rule.has_path(other))
+        (self.rules.iter()).any(|rule| rule.has_path(one) != rule.has_path(other))
     }
 
     /// Returns the address lists in files.
     pub(crate) fn files(&self) -> impl Iterator<Item = &AddressFile> {
-        self.0.iter().filter_map(|rule| rule.file.as_ref())
+        self.rules.iter().filter_map(|rule| rule.file.as_ref())
     }
 
     /// Returns the names of the request headers that the rules read.
     pub(super) fn headers(&self) -> Vec<&str> {
         let mut names = Vec::new();
-        for AccessRule { written: rule, .. } in &self.0 {
+        for AccessRule { written: rule, .. } in &self.rules {
             names.extend(rule.headers.keys().map(String::as_str));
             if let Some(Per::Header(name)) = &rule.per {
                 names.push(name.as_str());
@@ -234,6 +270,7 @@ impl AccessRule {
         };
         Self {
             id: u128::from_le_bytes(id),
+            has_allowed: AtomicBool::new(false),
             paths: rule
                 .paths
                 .iter()
@@ -287,7 +324,7 @@ impl AccessRule {
             // The visitor's own URL has passed this rule.
             _ if self.paths.is_empty() && (!path.is_own_url || self.agents.is_some()) => false,
             Action::Deny => !is_internal(),
-            Action::Login | Action::Signed => true,
+            Action::Login | Action::Signed | Action::Check => true,
         }
     }
 
@@ -296,6 +333,7 @@ impl AccessRule {
         let rule = &self.written;
         match rule.action {
             Action::Login | Action::Signed => true,
+            Action::Check => !rule.is_for_misses(),
             Action::Deny => {
                 self.agents.is_none() || rule.selects_by_address() || !rule.headers.is_empty()
             }

@@ -1,0 +1,150 @@
+//! Requests to the services of access rules. They use the connection pools of origins, but have their own queues, so
+//! that a slow service does not delay the site's other requests.
+
+use std::{net::IpAddr, time::Duration};
+
+use bytes::Bytes;
+use cluster::site::{Site, origin::Origin};
+use http::{HeaderValue, Request, Response, Uri, header::HOST, request::Parts};
+use http_body_util::{BodyExt as _, Full, Limited};
+use runtime::clients;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    Origins,
+    queue::{Limits, QueueError},
+};
+use crate::{
+    http_client::{Fault, IncomingBody, RequestTimeouts, Reuse, SendError},
+    locked,
+};
+
+/// The limits for one service of a site: enough for 5,000 checks a second at a distance of 100 ms.
+const LIMITS: Limits = Limits {
+    slots: 512,
+    queue: 2_048,
+    wait: Duration::from_secs(1),
+};
+/// Maximum size of a response body.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// Why an access service has not decided about a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceError {
+    /// The service works, but too many requests wait for it.
+    Busy,
+    /// The service has failed. The cause is recorded for the log, `/explain` and `doctor`.
+    Failed,
+}
+
+impl Origins {
+    /// Sends a request on behalf of `client` to an access service, and returns the response. Its body is `None` if it
+    /// is too large or incomplete. The caller records whether the response is [valid](Self::record_service).
+    ///
+    /// # Errors
+    ///
+    /// There is no response within `timeout`.
+    pub async fn send_to_service(
+        &self,
+        site: &Site,
+        service: &Origin,
+        request: Request<Bytes>,
+        client: IpAddr,
+        timeout: Duration,
+    ) -> Result<Response<Option<Bytes>>, ServiceError> {
+        let name = (site.name.clone(), service.name().to_owned());
+        let queue = locked(&self.service_queues)
+            .entry(name)
+            .or_default()
+            .clone();
+        // A flood must not count as a failure, which may let requests pass unchecked.
+        let not_sent = |_: QueueError| match self.service_failures.fault(&site.name, service.name())
+        {
+            Some(_) => ServiceError::Failed,
+            None => ServiceError::Busy,
+        };
+        let client = Some(clients::client(client));
+        let _slot = queue.acquire(LIMITS, client).await.map_err(not_sent)?;
+        let deadline = Instant::now() + timeout;
+        let sending = timeout_at(deadline, self.exchange(site, service, request, timeout));
+        let late = || {
+            SendError::new(
+                Fault::HeadTimeout,
+                format!("no response within {timeout:?}"),
+            )
+        };
+        let response = sending.await.unwrap_or_else(|_| Err(late()));
+        let response = response.map_err(|error| {
+            self.record_service(site, service, Err((error.fault, error.detail)));
+            ServiceError::Failed
+        })?;
+        let (parts, body) = response.into_parts();
+        let body = timeout_at(deadline, Limited::new(body, BODY_BYTES_MAX).collect()).await;
+        let body = body.ok().and_then(Result::ok).map(|body| body.to_bytes());
+        Ok(Response::from_parts(parts, body))
+    }
+
+    /// Records that an access service works, or its fault with the details.
+    pub fn record_service(
+        &self,
+        site: &Site,
+        service: &Origin,
+        result: Result<(), (Fault, String)>,
+    ) {
+        let (failures, name) = (&self.service_failures, service.name());
+        match result {
+            Ok(()) => failures.record_response(&site.name, name),
+            Err((fault, detail)) => failures.record_failure(&site.name, name, fault, &detail),
+        }
+    }
+
+    /// Describes the current failure of an access service, and how to fix it.
+    pub fn service_problem(&self, site: &Site, service: &Origin) -> Option<String> {
+        self.service_failures.describe(&site.name, service.name())
+    }
+
+    /// Sends a request, and once more on a new connection if a reused one has closed. A check can always be repeated.
+    async fn exchange(
+        &self,
+        site: &Site,
+        service: &Origin,
+        request: Request<Bytes>,
+        timeout: Duration,
+    ) -> Result<Response<IncomingBody>, SendError> {
+        let (mut parts, body) = request.into_parts();
+        address(&mut parts, service).map_err(|e| SendError::new(Fault::Connect, e.to_string()))?;
+        // An application that decides itself may accept no request without the site's secret header.
+        let is_service = |origin: &Origin| {
+            (origin.address(), &origin.tunnel) == (service.address(), &service.tunnel)
+        };
+        if site.all_origins().any(is_service) {
+            let authorized = self.credentials.authorize(site, &mut parts).await;
+            authorized.map_err(|reason| SendError::new(Fault::Credentials, reason))?;
+        }
+        let (pool, timeouts) = (
+            self.pool(site, service),
+            RequestTimeouts {
+                connect: timeout,
+                head: timeout,
+            },
+        );
+        let send = |reuse| {
+            let body = Full::new(body.clone()).map_err(Into::into).boxed_unsync();
+            pool.send(Request::from_parts(parts.clone(), body), timeouts, reuse)
+        };
+        let sent = match send(Reuse::Allowed).await {
+            Err(error) if error.reused => send(Reuse::Never).await,
+            sent => sent,
+        };
+        Ok(sent?.response)
+    }
+}
+
+/// Sets the URL and the `Host` of a request to those of `service`.
+fn address(request: &mut Parts, service: &Origin) -> Result<(), http::Error> {
+    request.uri = Uri::try_from(&service.url)?;
+    let own = request.uri.authority().map_or("", |own| own.as_str());
+    let host = HeaderValue::try_from(service.host.as_deref().unwrap_or(own))?;
+    request.headers.insert(HOST, host);
+    Ok(())
+}
