@@ -47,7 +47,7 @@ function lifetimes({ rule: rules = [] }, rows) {
   return unlessEmpty([...kept, ...left.map(([path, ttl]) => ({ path, ttl_override: ttl, withhold_cookies: true }))]);
 }
 
-const urlOf = (origin) => origin.url ?? origin;
+export const urlOf = (origin) => origin.url ?? origin;
 /** An origin keeps its other keys, such as its weight, if it is moved or its URL is edited in place. */
 function origins(site, value) {
   const before = site.origins ?? [], urls = list(value);
@@ -83,7 +83,18 @@ function rule(fresh, others, shown = [], fits = () => true) {
   };
 }
 
-/** The settings by name. They are written in this order, so new access rules end up as crawlers, limit, challenge. */
+/**
+ * Returns the keys of a `check` rule from the `texts` of its fields. `before` supplies what the form does not show: the
+ * other keys of its tables, and the encrypted API key.
+ */
+export function checkKeys(before, { service, paths, copy, sign_in: signIn, duration, cookies, key, count }) {
+  const url = service.trim(), own = { service: before?.service?.url ? { ...before.service, url } : url };
+  if (key !== undefined) return { ...own, keys: key.trim() ? [key.trim()] : before?.keys, count: count === 'all' ? undefined : count };
+  const remember = duration.trim() ? { ...before?.remember, for: duration.trim(), cookies: unlessEmpty(list(cookies)) } : undefined;
+  return { ...own, paths: unlessEmpty(list(paths)), copy: unlessEmpty(list(copy)), sign_in: signIn.trim() || undefined, remember };
+}
+
+/** The settings by name. They are written in this order, so new access rules end up as crawlers, limit, challenge, firewall, sign-on. */
 export const SETTINGS = {
   hosts: { ...texts('hosts'), write: (_, value) => list(value) },
   origins: { key: 'origins', read: (site) => (site.origins ?? []).map(urlOf).join(', '), write: origins },
@@ -99,6 +110,9 @@ export const SETTINGS = {
   headers: { key: 'headers', read: (site) => Object.entries(site.headers ?? {}), write: (_, rows) => unlessEmpty(Object.fromEntries(rows.filter(([name, value]) => name || value))) },
   cors: texts('cors'),
   redirects: { ...text('redirects'), write: (_, value) => (value.trim() ? value : undefined) },
+  signOn: rule({ action: 'check' }, ['protocol', 'timeout', 'on_error', 'hosts', 'methods'], ['service', 'paths', 'copy', 'sign_in', 'remember'],
+    ({ protocol = 'forward' }) => protocol === 'forward'),
+  firewall: rule({ action: 'check', protocol: 'crowdsec' }, ['timeout', 'on_error', 'body_max'], ['service', 'keys', 'count']),
   challenge: rule({ action: 'challenge' }, ['difficulty']),
   limit: rule({ action: 'limit' }, ['burst', 'per'], ['rate', 'count'], ({ per = 'address' }) => per === 'address'),
   crawlers: rule({ action: 'deny', agents: ['@ai'] }, ['status']),

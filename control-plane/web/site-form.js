@@ -1,12 +1,13 @@
 // The form for the common settings of a site. It edits the same draft as the config editor.
 
 import { field, input, select, toggle } from './forms.js';
-import { HTTPS, PRESETS, SETTINGS, edited, list as split } from './settings.js';
+import { HTTPS, PRESETS, SETTINGS, checkKeys, edited, list as split, urlOf } from './settings.js';
 import { coded, h, press, put } from './ui.js';
 
 const PLAIN_HTTP = { '': 'Redirect once there is a certificate', redirect: 'Always redirect to HTTPS', allow: 'Serve', refuse: 'Refuse' };
 const UNITS = { s: 'second', m: 'minute', h: 'hour' };
 const RATE = '20/s';
+const COUNTS = { all: 'All requests', misses: 'Cache misses' };
 /** The lists of rows. `actions` are the choices with and without a value, and `names` the keys that each one writes. */
 const HEADERS = {
   legend: 'Response headers', more: 'Add a header', actions: ['Set', 'Remove'], names: ['headers', 'headers', 'value'],
@@ -71,7 +72,9 @@ export function siteForm({ changed, isFixed }) {
       group('Protection',
         flag('crawlers', 'Block AI crawlers', 'Refuses known crawlers by user agent. Search engines are not affected.'),
         limit(read('limit'), (value) => set('limit', value)),
-        flag('challenge', 'Browser challenge', 'Browsers solve a short proof of work first. Scripts, apps and search engines cannot.')),
+        flag('challenge', 'Browser challenge', 'Browsers solve a short proof of work first. Scripts, apps and search engines cannot.'),
+        firewall(read('firewall'), (value) => set('firewall', value)),
+        signOn(read('signOn'), (value) => set('signOn', value))),
       group('Headers', rowList(HEADERS, read('headers'), (rows) => set('headers', rows)),
         field('CORS origins', bound(input('cors', 'https://app.example.com')), 'Other sites whose scripts may read responses, or * for all.')),
       group('Redirects', field('Redirect rules', bound(h('textarea', { name: 'redirects', rows: '4', wrap: 'off', spellcheck: 'false', autocapitalize: 'off', placeholder: '/old  /new\n/blog/*  /posts/:splat  308' })),
@@ -81,7 +84,7 @@ export function siteForm({ changed, isFixed }) {
 
   function mark(error) {
     for (const control of element.querySelectorAll('[name]')) {
-      const isWrong = `${error?.field}.`.replace(/\[\d+\]/g, '').startsWith(`${control.name}.`);
+      const isWrong = `${error?.field}.`.replace(/\[\d+\]/g, '').startsWith(`${control.name}.`) && !control.closest('.switched[hidden]');
       if (isWrong) control.setAttribute('aria-invalid', 'true'); else control.removeAttribute('aria-invalid');
     }
     return element.querySelector('[aria-invalid]')?.closest('.field').firstChild.textContent;
@@ -93,15 +96,45 @@ export function siteForm({ changed, isFixed }) {
 function limit(value, set) {
   const [amount, unit = 's'] = String(value?.rate ?? RATE).split('/');
   const number = h('input', { type: 'number', name: 'access.rate', min: '1', value: amount });
-  const period = select('period', including(UNITS, unit), unit), counted = select('access.count', { all: 'All requests', misses: 'Cache misses' }, value?.count);
-  const write = () => set(box.checked ? { rate: `${number.value}/${period.value}`, count: counted.value === 'all' ? undefined : counted.value } : null);
-  const more = h('div', { class: 'fields rate', hidden: !value, oninput: write }, field('Requests', number), field('Per', period), field('Count', counted));
-  const { element, box } = toggle('Rate limit', 'Responds with 429 to an address that sends too many requests to an edge.', value !== null, (isOn) => {
+  const period = select('period', including(UNITS, unit), unit), counted = select('access.count', COUNTS, value?.count);
+  const read = () => ({ rate: `${number.value}/${period.value}`, count: counted.value === 'all' ? undefined : counted.value });
+  return switched('Rate limit', 'Responds with 429 to an address that sends too many requests to an edge.', value, set, read,
+    'rate', [field('Requests', number), field('Per', period), field('Count', counted)]);
+}
+
+/** A switch, and `fields` while it is on. `set` receives the result of `read`, or `null` while it is off. */
+function switched(label, note, value, set, read, kind, fields) {
+  const write = () => set(box.checked ? read() : null);
+  const more = h('div', { class: `fields switched ${kind}`, hidden: !value, oninput: write }, fields);
+  const { element, box } = toggle(label, note, value !== null, (isOn) => {
     more.hidden = !isOn;
     write();
   });
   return [element, more];
 }
+
+/** A `check` rule. Each of the `fields` has its name in `checkKeys`, a label, a control and a note. */
+function check(label, note, value, set, fields) {
+  const read = () => checkKeys(value, Object.fromEntries(fields.map(([name, , control]) => [name, control.value])));
+  return switched(label, note, value, set, read, '', fields.map(([, ...parts]) => field(...parts)));
+}
+
+const ruleInput = (key, placeholder, value) => input(`access.${key}`, placeholder, { value: [value ?? []].flat().map(urlOf).join(', ') });
+
+const firewall = (rule, set) => check('Firewall', 'CrowdSec inspects requests, and blocks attacks.', rule, set, [
+  ['service', 'CrowdSec’s URL', ruleInput('service', 'http://127.0.0.1:7422/', rule?.service), 'Its AppSec listener, as the edges reach it.'],
+  ['key', 'API key', input('access.keys', rule?.keys ? 'unchanged' : '', { type: 'password' }), coded('From `cscli bouncers add`. It is stored encrypted.')],
+  ['count', 'Inspect', select('access.count', COUNTS, rule ? rule.count : 'misses'), 'Cache hits never reach the origin.'],
+]);
+
+const signOn = (rule, set) => check('Single sign-on', 'A service such as oauth2-proxy, Authelia or Authentik decides who gets in.', rule, set, [
+  ['service', 'Service URL', ruleInput('service', 'http://10.0.0.9:4180/oauth2/auth', rule?.service), 'Its URL for forward authentication, as the edges reach it.'],
+  ['paths', 'Protected paths', ruleInput('paths', '/private/', rule?.paths), 'Empty: the whole site.'],
+  ['copy', 'Identity headers', ruleInput('copy', 'Remote-User', rule?.copy), 'The origin gets these from the service, and never from a visitor.'],
+  ['sign_in', 'Sign-in page', ruleInput('sign_in', '/oauth2/start', rule?.sign_in), 'Needed if the service does not redirect browsers itself.'],
+  ['duration', 'Remember for', ruleInput('remember.for', 'such as 30s', rule?.remember?.for), 'A sign-out takes effect within this time. Empty: every request is checked.'],
+  ['cookies', 'Session cookies', ruleInput('remember.cookies', '_oauth2_proxy*', rule?.remember?.cookies), 'A permission is remembered for their values.'],
+]);
 
 /** An editable list of rows, each a name and either a value or `false`. */
 function rowList({ legend, more, actions, names, labels, placeholders, note }, first, set) {

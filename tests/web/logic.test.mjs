@@ -18,7 +18,7 @@ const { lines } = await room('differences');
 const { sorted } = await room('pem');
 const { headline, rows } = await room('receipts');
 const { named, purgeOf, siteOf, understand, words } = await room('scopes');
-const { SETTINGS, edited, fitsForm, nameFor } = await room('settings');
+const { SETTINGS, checkKeys, edited, fitsForm, nameFor } = await room('settings');
 const { completions, highlighted, parsed, written } = await room('toml');
 
 const SITES = [
@@ -154,6 +154,19 @@ test('the form changes only the keys that it shows', () => {
   const site = { ...RULES, access: [office, ai, ...own, limit] };
   assert.deepEqual(plain(edited(site, Object.fromEntries(Object.entries(SETTINGS).map(([name, { read }]) => [name, read(site)])))), site);
   assert.deepEqual([site, { origins: 'a' }, { access: {} }, { redirects: { file: 'a' } }].map(fitsForm), [true, false, false, false]);
+});
+
+test('a check from the form keeps the tunnel, the scope and the encrypted key', () => {
+  const signOn = { action: 'check', service: { url: 'http://a/auth', tunnel: 'home' }, remember: { for: '1m', scope: 'rule' }, timeout: '1s' };
+  const firewall = { action: 'check', protocol: 'crowdsec', service: 'http://c/', keys: [{ sealed: 'x' }] };
+  const site = { hosts: ['a.test'], access: [firewall, signOn] };
+  const texts = { service: ' http://b/auth', paths: '', copy: 'A, B', sign_in: '', duration: '5s', cookies: 'id' };
+  const edit = (name, typed) => plain(edited(site, { [name]: checkKeys(SETTINGS[name].read(site), typed) })).access;
+  assert.deepEqual(edit('signOn', texts), [firewall,
+    { ...signOn, service: { url: 'http://b/auth', tunnel: 'home' }, copy: ['A', 'B'], remember: { for: '5s', scope: 'rule', cookies: ['id'] } }]);
+  assert.deepEqual(edit('firewall', { service: 'http://c/', key: '', count: 'misses' }), [{ ...firewall, count: 'misses' }, signOn]);
+  assert.deepEqual(edit('firewall', { service: 'http://c/', key: 'new', count: 'all' }), [{ ...firewall, keys: ['new'] }, signOn]);
+  assert.deepEqual(edited(site, { signOn: null }).access, [firewall]);
 });
 
 test('cache rules from the form keep the other keys, and new lifetimes withhold cookies', () => {

@@ -182,6 +182,52 @@ async fn the_form_changes_what_edges_do_and_keeps_the_other_keys() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: a browser"]
+async fn the_form_adds_single_sign_on_and_a_firewall() {
+    let (origin, cluster, mut page, token) = site_page().await;
+    let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
+    origin.route("/auth", MockResponse::status(401));
+    origin.route("/appsec", MockResponse::status(403));
+
+    page.click("Single sign-on").await.unwrap();
+    for (field, text) in [
+        ("Service URL", &*format!("{}/auth", origin.url())),
+        ("Protected paths", "/private/"),
+        ("Identity headers", "Remote-User"),
+        ("Sign-in page", "/start"),
+        ("Remember for", "30s"),
+        ("Session cookies", "id"),
+    ] {
+        page.fill(field, text).await.unwrap();
+    }
+    page.wait_for_text(&["for 30s"]).await.unwrap();
+    save(&mut page).await;
+    let response = responds(edge, "/private/a", &[("accept", "text/html")], 302).await;
+    assert_eq!(
+        response.header("location"),
+        Some("/start?rd=%2Fprivate%2Fa")
+    );
+
+    page.click("Firewall").await.unwrap();
+    page.fill("CrowdSec’s URL", &format!("{}/appsec", origin.url()))
+        .await
+        .unwrap();
+    page.fill("API key", "Zm9vYmFyYmF6cXV4").await.unwrap();
+    page.wait_for_text(&["keys"]).await.unwrap();
+    save(&mut page).await;
+    responds(edge, "/new", &[], 403).await;
+    let asked = origin.received("/appsec").remove(0);
+    assert_eq!(
+        asked.header("x-crowdsec-appsec-api-key"),
+        Some("Zm9vYmFyYmF6cXV4")
+    );
+    let saved = saved(control, &token, "api").await.to_string();
+    assert!(!saved.contains("Zm9vYmFyYmF6cXV4"), "{saved}");
+    assert_page_clean(&mut page).await;
+    page.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a browser"]
 async fn the_form_sets_cache_rules_by_path_and_by_cookie() {
     let (origin, cluster, mut page, token) = site_page().await;
     let (control, edge) = (cluster.control.as_ref().unwrap(), &cluster.edges[0]);
