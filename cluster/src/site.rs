@@ -622,6 +622,7 @@ impl Site {
         self.bypass.check()?;
         self.rule.iter().try_for_each(PathRule::check)?;
         self.access.iter().try_for_each(Access::check)?;
+        access::check_identity_conditions(&self.access)?;
         self.own_rule().check_shared_keys()?;
         self.maintenance.iter().try_for_each(Maintenance::check)?;
         if let Some(health) = &self.health {

@@ -14,6 +14,7 @@ use settings::{
     quantity::{Bytes, Span},
 };
 
+pub(super) use self::check::check_identity_conditions;
 pub use self::{
     check::{OnError, Protocol, Remember, Scope},
     condition::Condition,

@@ -49,6 +49,8 @@ impl Fetcher {
     /// the access rules and must wait for another node or the origin.
     pub fn prepare_page(self: &Arc<Self>, request: &Arc<SiteRequest>) {
         if !request.is_for_page()
+            // The requests for the files have some of the visitor's headers.
+            || request.pending_checks().next().is_some()
             || request
                 .progress
                 .has_prepared_page

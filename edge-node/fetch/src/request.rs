@@ -13,7 +13,7 @@ use std::{
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -47,7 +47,7 @@ use state::{
         public_endpoints::SchemeDecision,
         rules::{
             CompiledSite,
-            access::{Checks, Verdict},
+            access::{AccessRule, Checks, Verdict},
             by_path::PathSettings,
             own_names::VisitedUrl,
         },
@@ -380,11 +380,17 @@ impl SiteRequest {
                 is_up_to_date: AtomicBool::new(true),
                 now_ms,
             },
-            progress: RequestProgress {
-                identity: self.identity().clone().into(),
-                ..RequestProgress::default()
-            },
+            progress: RequestProgress::with_identity(Some(self.identity().clone())),
         }
+    }
+
+    /// Returns the checks for misses that the request has not passed yet, each with its index.
+    pub fn pending_checks(&self) -> impl Iterator<Item = (usize, &AccessRule)> {
+        let is_pending = !self.progress.is_checked_miss.load(Ordering::Relaxed);
+        let rules = self.site.access.selected(self.decisions.checks);
+        rules.filter(move |(_, rule)| {
+            is_pending && rule.written.service.is_some() && rule.written.is_for_misses()
+        })
     }
 
     /// Checks whether the request has `Range` or conditional headers that its `Authorization` may sign, so that they

@@ -15,7 +15,7 @@ use http::{HeaderMap, StatusCode, Version, header::EXPECT};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use self::{hyper_body::HyperBody, interim_frames::FrameSender};
 
@@ -90,18 +90,14 @@ impl RequestBody {
     ///
     /// # Errors
     ///
-    /// The body fails, or the client sends nothing for `idle_timeout`.
-    pub async fn peek(
-        &mut self,
-        bytes_max: usize,
-        idle_timeout: Duration,
-    ) -> Result<Bytes, BodyError> {
+    /// The body fails, or its start does not arrive before the `deadline`.
+    pub async fn peek(&mut self, bytes_max: usize, deadline: Instant) -> Result<Bytes, BodyError> {
         let (mut start, mut trailers, mut has_ended) = (Vec::new(), None, self.is_end_stream());
         if has_ended {
             return Ok(Bytes::new());
         }
         while start.len() < bytes_max && !has_ended {
-            let frame = timeout(idle_timeout, self.frame()).await?.transpose()?;
+            let frame = timeout_at(deadline, self.frame()).await?.transpose()?;
             match frame.map(Frame::into_data) {
                 Some(Ok(data)) => start.extend_from_slice(&data),
                 last => (trailers, has_ended) = (last.and_then(Result::err), true),

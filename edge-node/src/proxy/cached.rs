@@ -112,15 +112,7 @@ impl Proxy {
         }
         if stale.is_usable {
             if let FillRole::Fill(filler) = role {
-                // The origin gets this visitor's headers.
-                match self.check_miss(site_request, &mut None).await {
-                    Ok(()) => (self.fetcher()).revalidate_in_background(
-                        filler,
-                        site_request,
-                        entry.clone(),
-                    ),
-                    Err(_) => FillRole::Fill(filler).leave(),
-                }
+                self.revalidate_if_allowed(filler, site_request, entry.clone());
             }
             return Ok(Attempt::Entry(entry, DeliveryInfo::hit(Outcome::Stale)));
         }
@@ -134,6 +126,21 @@ impl Proxy {
             }
             _ => self.attempt(site_request, role, Some(entry), fwd).await,
         }
+    }
+
+    /// Revalidates `entry` in the background. The origin gets the visitor's headers, so they must pass the checks for
+    /// misses. There is at most one such task for an object, because it holds the `filler`.
+    fn revalidate_if_allowed(&self, filler: Filler, request: &Arc<SiteRequest>, entry: Arc<Entry>) {
+        if request.pending_checks().next().is_none() {
+            return (self.fetcher()).revalidate_in_background(filler, request, entry);
+        }
+        let (proxy, request) = (self.clone(), request.clone());
+        tokio::spawn(async move {
+            match proxy.check_miss(&request, &mut None).await {
+                Ok(()) => (proxy.fetcher()).revalidate_in_background(filler, &request, entry),
+                Err(_) => FillRole::Fill(filler).leave(),
+            }
+        });
     }
 
     /// Starts a fill or joins the running one, and returns what to serve to the visitor.
@@ -195,6 +202,8 @@ impl Proxy {
         // If the origin has ignored this request's range, requesting it again would not help.
         let may_skip_ahead = delivery.own_headers.is_none();
         if may_skip_ahead && request.is_range_out_of_reach(entry) {
+            // The origin gets the visitor's headers if the holders fail.
+            self.check_miss(request, &mut None).await?;
             if let Some(response) = self.serve_from_holders(request).await? {
                 return Ok(Some(response));
             }

@@ -298,7 +298,7 @@ async fn users_share_only_what_the_origin_calls_public_and_never_a_cookie() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cache_keys_and_limits_can_use_the_identity() {
     let service = service().await;
-    let limit = "[[access]]\naction = 'limit'\npaths = ['/private/api']\nrate = '1/h'\nper = 'header:Remote-User'";
+    let limit = "[[access]]\naction = 'limit'\npaths = ['/private/api']\nrate = '1/h'\nper = 'header:Remote-User'\ncount = 'misses'";
     let rules = format!(
         "key.headers = ['Remote-User']\n{}{limit}",
         rule(&service, "copy = ['Remote-User']")
@@ -315,6 +315,36 @@ async fn cache_keys_and_limits_can_use_the_identity() {
         assert_eq!(hit(edge, "/private/page", &[session]).await.text(), user);
         assert_eq!(get(edge, "/private/api", &[session]).await.0, 200);
         assert_eq!(get(edge, "/private/api", &[session]).await.0, 429);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_identity_in_bypass_headers_bypasses_the_cache_with_its_cookies() {
+    let service = service().await;
+    let rules = "bypass.headers = ['Remote-User']\nrule = [{ ttl_override = '1h', withhold_cookies = true }]\n";
+    let (origin, cluster) = edge_with_rules(&format!(
+        "{rules}{}",
+        rule(&service, "copy = ['Remote-User']")
+    ))
+    .await;
+    greets(
+        &origin,
+        "/private/a",
+        &[("cache-control", "public, max-age=600")],
+    );
+    for (session, user) in [(ANN, "ann"), (BOB, "bob")] {
+        assert_eq!(
+            get(&cluster.edges[0], "/private/a", &[session]).await.1,
+            user
+        );
+        assert_eq!(
+            origin
+                .received("/private/a")
+                .pop()
+                .unwrap()
+                .header("cookie"),
+            Some(session.1)
+        );
     }
 }
 
@@ -368,8 +398,7 @@ async fn one_check_covers_a_users_files_until_the_site_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewritten_path_and_a_fallback_are_checked_once() {
     let service = service().await;
-    let rules =
-        "fallback = '/private/app'\nrule = [{ path = '/alias/*', rewrite = '/private/:splat' }]\n";
+    let rules = "fallback = '/private/app'\nprivacy.cookies = false\nrule = [{ path = '/alias/*', rewrite = '/private/:splat' }]\n";
     let (origin, cluster) = edge_with_rules(&format!("{rules}{}", rule(&service, ""))).await;
     origin.route("/private/app", MockResponse::bytes("app").max_age(600));
     for path in ["/alias/app", "/missing", "/private/missing"] {

@@ -188,6 +188,22 @@ impl Access {
     }
 }
 
+/// Refuses a condition on a copied header. Conditions are evaluated before any service has responded.
+pub(in crate::site) fn check_identity_conditions(rules: &[Access]) -> Result<(), FieldError> {
+    let is_copied = |name: &&String| {
+        let mut copied = rules.iter().flat_map(|rule| &rule.copy);
+        copied.any(|own| own.eq_ignore_ascii_case(name))
+            && !name.eq_ignore_ascii_case("authorization")
+    };
+    let mut conditions = rules.iter().flat_map(|rule| rule.headers.keys());
+    conditions.find(is_copied).map_or(Ok(()), |name| {
+        let reason = format!(
+            "{name:?} is in `copy`, so a condition never sees it; let the service decide by it"
+        );
+        Err(("access.headers", reason))
+    })
+}
+
 /// Checks a service, which is an origin whose URL may have a path and a query.
 fn check_url(service: &Origin) -> Result<(), String> {
     if service.s3.is_some() || service.backup || service.weight != 1 {

@@ -357,7 +357,7 @@ pub fn origin_error(error: OriginError) -> ServeError {
         Fault::TooLarge => Kind::ResponseTooLarge,
         Fault::Framing => Kind::ResponseLength,
         Fault::RequestBody => Kind::RequestBody,
-        Fault::TooManyStreams => Kind::OriginBusy,
+        Fault::TooManyStreams | Fault::Overloaded => Kind::OriginBusy,
     };
     ServeError::new(kind, error)
 }

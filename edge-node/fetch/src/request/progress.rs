@@ -62,6 +62,14 @@ pub struct RequestProgress {
 }
 
 impl RequestProgress {
+    /// Returns the state of a new request, with its request ID and trace context if it has them already.
+    pub(super) fn with_identity(identity: Option<Identity>) -> Self {
+        Self {
+            identity: identity.map(Into::into).unwrap_or_default(),
+            ..Self::default()
+        }
+    }
+
     /// Records that the origin has responded to this very request, with the headers that only this request gets.
     pub(crate) fn set_own_headers(&self, headers: HeaderMap) {
         self.has_reached_origin.store(true, Ordering::Relaxed);

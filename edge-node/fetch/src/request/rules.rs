@@ -62,10 +62,11 @@ impl SiteRequest {
             checks: (caller.identity.as_ref()).map_or_else(Checks::default, |_| checks),
             fallback: fallback.unwrap_or_default(),
             bypasses: site.bypass(&path, &rules, &head.headers).is_some()
+                || site.bypasses_identity(checks)
                 || site.is_in_development(validity.now_ms),
             scheme: caller.decision,
         };
-        credentials.take_headers(&site, decisions.checks, &mut head);
+        credentials.take_headers(&site, decisions, &mut head);
         let country = sites.country_for(&site, caller.visitor.address);
         head.apply_rules(&site, &settings, decisions.bypasses, &caller, country);
         let object = ObjectName::of(host, &site, &head, &caller);
@@ -84,10 +85,7 @@ impl SiteRequest {
                 has_many_requests: false,
                 has_weakened_etag,
             },
-            progress: RequestProgress {
-                identity: caller.identity.map(Into::into).unwrap_or_default(),
-                ..RequestProgress::default()
-            },
+            progress: RequestProgress::with_identity(caller.identity),
             metrics: caller.metrics,
             requester: Requester::CLIENT,
             site,
@@ -101,14 +99,12 @@ impl SiteRequest {
         }
     }
 
-    /// Adds the headers that access services have supplied for the origin. The site's cache settings may name them.
+    /// Adds the headers that access services have supplied for the origin. The cache key may include them.
     pub fn set_identity(&mut self, identity: HeaderMap) {
         let (site, rules) = (&self.site.config, &self.site.key);
-        let bypasses = |name: &HeaderName| {
-            let mut patterns = site.bypass.headers.iter();
-            patterns.any(|own| own.matches_ignore_case(name.as_ref()))
-        };
-        self.decisions.bypasses |= identity.keys().any(bypasses);
+        if let Some(sent) = &mut self.credentials.sent_headers {
+            sent.extend(identity.clone());
+        }
         let is_in_key = site
             .key
             .headers
@@ -174,10 +170,17 @@ impl Credentials {
         }
     }
 
-    /// Keeps the headers for the access rules in `checks`. A login's `Authorization` moves out of the request, because
+    /// Keeps the headers for the access rules in `decisions`. A login's `Authorization` moves out of the request, because
     /// nothing would be cached with it.
-    fn take_headers(&mut self, site: &CompiledSite, checks: Checks, head: &mut RequestHead) {
-        self.sent_headers = (!checks.is_empty()).then(|| head.headers.clone());
+    fn take_headers(
+        &mut self,
+        site: &CompiledSite,
+        decisions: RuleDecisions,
+        head: &mut RequestHead,
+    ) {
+        let (checks, (_, of_fallback)) = (decisions.checks, decisions.fallback);
+        self.sent_headers =
+            (!checks.is_empty() || !of_fallback.is_empty()).then(|| head.headers.clone());
         self.authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let mut rules = site.access.selected(checks);
         if rules.any(|(_, rule)| rule.written.action == Action::Login)

@@ -122,14 +122,14 @@ impl Subject<'_> {
         response: Response<Option<Bytes>>,
     ) -> Result<Decision, (Fault, String)> {
         let fault = match (rule.is_crowdsec(), response.status().as_u16()) {
+            (true, 200) if is_page(&response) => Fault::NoDecision,
             (true, 200) => return Ok(Decision::Allow(HeaderMap::new())),
             (true, 403) if is_captcha(&response) => return Ok(Decision::Challenge),
             // A request that the firewall cannot read must not count as a failure, which may let it pass.
             (true, 403 | 400 | 413 | 414 | 431) => return Ok(Decision::Ban),
             (true, 401) => Fault::WrongKey,
             (false, 200..300) => match identity(rule, response.headers()) {
-                // A sign-in portal responds with 200 to everybody.
-                none if none.is_empty() && !rule.copy.is_empty() && is_page(&response) => {
+                none if none.is_empty() && is_page(&response) && !may_allow_with_page(rule) => {
                     Fault::NoDecision
                 }
                 identity => return Ok(Decision::Allow(identity)),
@@ -187,6 +187,13 @@ fn identity(rule: &Access, response: &HeaderMap) -> HeaderMap {
         Some((name.clone(), value))
     });
     copies.collect()
+}
+
+/// Checks whether a page without a copied header is a permission, as from Anubis. Otherwise it is a sign-in portal, which
+/// responds with 200 to everybody.
+fn may_allow_with_page(rule: &Access) -> bool {
+    let has_path = |url: &str| url.trim_end_matches('/').matches('/').count() > 2;
+    rule.copy.is_empty() && rule.service.iter().all(|service| has_path(service.name()))
 }
 
 fn is_captcha(response: &Response<Option<Bytes>>) -> bool {

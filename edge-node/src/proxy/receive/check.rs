@@ -12,6 +12,7 @@ use state::sites::{
     forward,
     rules::access::{AccessRule, Refusal},
 };
+use tokio::time::Instant;
 use upstream::{
     http_client::{Fault, grpc},
     origin::ServiceError,
@@ -99,8 +100,8 @@ impl Proxy {
         let Some(body) = body.as_mut().filter(|_| bytes_max > 0 && !is_call) else {
             return Ok(Bytes::new());
         };
-        let idle_timeout = self.state.upload.load().idle_timeout;
-        let start = body.peek(bytes_max, idle_timeout).await;
+        let deadline = Instant::now() + self.state.upload.load().idle_timeout;
+        let start = body.peek(bytes_max, deadline).await;
         start.map_err(|_| Refusal::Other(Kind::RequestBody))
     }
 

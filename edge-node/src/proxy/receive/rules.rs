@@ -183,15 +183,10 @@ impl Proxy {
         request: &SiteRequest,
         body: &mut Option<RequestBody>,
     ) -> Result<(), ServeError> {
-        if request.progress.is_checked_miss.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        for (index, rule) in request.site.access.selected(request.decisions.checks) {
-            if rule.written.action == Action::Check && rule.written.is_for_misses() {
-                let headers = CheckedRequest::of(request).headers;
-                let checking = Box::pin(self.check_with_service(rule, request, headers, body));
-                (checking.await).map_err(|refusal| refuse(request, index, refusal))?;
-            }
+        for (index, rule) in request.pending_checks() {
+            let headers = CheckedRequest::of(request).headers;
+            let checking = Box::pin(self.check_with_service(rule, request, headers, body));
+            (checking.await).map_err(|refusal| refuse(request, index, refusal))?;
         }
         request
             .progress

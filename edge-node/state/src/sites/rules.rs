@@ -300,6 +300,17 @@ impl CompiledSite {
         }
     }
 
+    /// Checks whether one of the rules in `checks` copies a header with which requests bypass the cache.
+    pub fn bypasses_identity(&self, checks: Checks) -> bool {
+        let mut names = (self.access.selected(checks)).flat_map(|(_, rule)| &rule.written.copy);
+        let patterns = &self.config.bypass.headers;
+        names.any(|name| {
+            patterns
+                .iter()
+                .any(|own| own.matches_ignore_case(name.as_bytes()))
+        })
+    }
+
     /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path.
     pub fn bypass(
         &self,

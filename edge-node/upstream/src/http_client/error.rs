@@ -108,6 +108,9 @@ pub enum Fault {
     /// The response of an access service neither allows nor refuses the request.
     #[error("does not respond with a decision")]
     NoDecision,
+    /// Too many requests wait for an access service.
+    #[error("cannot keep up with the requests")]
+    Overloaded,
 }
 
 impl Fault {
@@ -240,6 +243,9 @@ impl Fault {
             Self::WrongKey => "set the rule's `keys` to a key from `cscli bouncers add`",
             Self::NoDecision => {
                 "set `service` to the URL for checks, with its port and path, such as /oauth2/auth"
+            }
+            Self::Overloaded => {
+                "make it faster, set `remember`, or put a `limit` rule before the check"
             }
             Self::RequestBody => "",
         }

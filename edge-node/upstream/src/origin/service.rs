@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Origins,
-    queue::{Limits, QueueError},
+    queue::{Limits, OriginQueue},
 };
 use crate::{
     http_client::{Fault, IncomingBody, RequestTimeouts, Reuse, SendError},
@@ -52,19 +52,9 @@ impl Origins {
         client: IpAddr,
         timeout: Duration,
     ) -> Result<Response<Option<Bytes>>, ServiceError> {
-        let name = (site.name.clone(), service.name().to_owned());
-        let queue = locked(&self.service_queues)
-            .entry(name)
-            .or_default()
-            .clone();
-        // A flood must not count as a failure, which may let requests pass unchecked.
-        let not_sent = |_: QueueError| match self.service_failures.fault(&site.name, service.name())
-        {
-            Some(_) => ServiceError::Failed,
-            None => ServiceError::Busy,
-        };
-        let client = Some(clients::client(client));
-        let _slot = queue.acquire(LIMITS, client).await.map_err(not_sent)?;
+        let (queue, client) = (self.service_queue(site, service), clients::client(client));
+        let acquired = queue.acquire(LIMITS, Some(client)).await;
+        let _slot = acquired.map_err(|_| self.not_sent(site, service))?;
         let deadline = Instant::now() + timeout;
         let sending = timeout_at(deadline, self.exchange(site, service, request, timeout));
         let late = || {
@@ -93,6 +83,10 @@ impl Origins {
     ) {
         let (failures, name) = (&self.service_failures, service.name());
         match result {
+            // One response does not end an overload.
+            Ok(())
+                if failures.fault(&site.name, name) == Some(Fault::Overloaded)
+                    && self.service_queue(site, service).traffic().waiting > 0 => {}
             Ok(()) => failures.record_response(&site.name, name),
             Err((fault, detail)) => failures.record_failure(&site.name, name, fault, &detail),
         }
@@ -101,6 +95,25 @@ impl Origins {
     /// Describes the current failure of an access service, and how to fix it.
     pub fn service_problem(&self, site: &Site, service: &Origin) -> Option<String> {
         self.service_failures.describe(&site.name, service.name())
+    }
+
+    fn service_queue(&self, site: &Site, service: &Origin) -> OriginQueue {
+        let name = (site.name.clone(), service.name().to_owned());
+        locked(&self.service_queues)
+            .entry(name)
+            .or_default()
+            .clone()
+    }
+
+    /// Returns the error for a request that got no slot. A flood is no failure, because that may let requests pass.
+    fn not_sent(&self, site: &Site, service: &Origin) -> ServiceError {
+        let fault = self.service_failures.fault(&site.name, service.name());
+        if fault.is_some_and(|fault| fault != Fault::Overloaded) {
+            return ServiceError::Failed;
+        }
+        let detail = "visitors get 503, because too many checks are pending".to_owned();
+        self.record_service(site, service, Err((Fault::Overloaded, detail)));
+        ServiceError::Busy
     }
 
     /// Sends a request, and once more on a new connection if a reused one has closed. A check can always be repeated.

@@ -178,6 +178,8 @@ async fn pending_checks_are_bounded_and_do_not_delay_other_paths() {
         );
     }
     assert_eq!(get(edge, "/public", &[]).await.0, 200);
+    let explained = edge.explain("/private/0").await.unwrap().to_string();
+    assert!(explained.contains("cannot keep up"), "{explained}");
     open.send_replace(true);
     assert!(pending.all(async |(status, _)| status == 401).await);
     assert_eq!(service.received("/check").len(), SLOTS);

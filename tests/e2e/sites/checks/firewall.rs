@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use harness::{
     clients::{
         client::{Client, post_h2c},
@@ -9,9 +10,13 @@ use harness::{
     },
     doubles::origin::{MockResponse, Origin},
     external::browser::Page,
-    nodes::cluster::{HOST, Plan},
+    nodes::{
+        cluster::{HOST, Plan},
+        process::eventually,
+    },
     pattern::Pattern,
 };
+use tokio::time::timeout;
 
 use super::get;
 use crate::{
@@ -144,6 +149,26 @@ async fn bodies_are_inspected_however_they_are_sent() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_that_trickles_is_neither_passed_nor_awaited_forever() {
+    let (origin, service) = (Origin::start().await.unwrap(), crowdsec().await);
+    let plan = Plan::standalone(&origin.url()).edge_setting("limits", "body_timeout", "1s");
+    let cluster =
+        started(plan.site(|site| apply_rules(site, &rule(&service, "on_error = 'allow'")))).await;
+    let mut wire = Wire::open(cluster.edges[0].http).await.unwrap();
+    wire.send(format!(
+        "POST / HTTP/1.1\r\nhost: {HOST}\r\ncontent-length: 9000\r\n\r\n"
+    ))
+    .await
+    .unwrap();
+    let head = eventually("the edge responds", async || {
+        let _ = wire.send("a").await;
+        timeout(Duration::from_millis(200), wire.head()).await?
+    });
+    assert!(head.await.unwrap().starts_with("HTTP/1.1 400"));
+    assert_eq!(origin.requests(), 0);
+}
+
 /// Sends an upload through the firewall, and checks the edge's memory.
 async fn upload(bytes: u64) {
     let service = crowdsec().await;
@@ -226,8 +251,12 @@ async fn with_count_misses_hits_are_free_and_no_unchecked_request_reaches_the_or
         .await
         .unwrap();
     assert_eq!(get(edge, "/a", &[SCANNER]).await.0, 200);
-    assert_eq!(get(edge, "/a", &[]).await.0, 200);
-    reached(&origin, "/a", 2).await;
+    eventually("another visitor revalidates", async || {
+        ensure!(get(edge, "/a", &[]).await.0 == 200 && origin.received("/a").len() > 1);
+        Ok(())
+    })
+    .await
+    .unwrap();
     assert_eq!(
         get(edge, "/large", &[("range", "bytes=0-1048575")]).await.0,
         206

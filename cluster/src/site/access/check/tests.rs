@@ -33,6 +33,7 @@ fn keys_that_cannot_work_or_are_not_safe_are_refused() {
         (SERVICE, "remember = { for = '1s' }\ncount = 'misses'", "access.remember", "remove `count`"),
         (SERVICE, "remember = { for = '0s' }", "access.remember.for", "over 0s"),
         (SERVICE, "remember = { for = '2d' }", "access.remember.for", "at most 1d"),
+        (SERVICE, "copy = ['Groups']\n[[access]]\naction = 'deny'\nheaders.groups = 'x'", "access.headers", "never sees"),
         (SERVICE, "timeout = '0s'", "access.timeout", "over 0s"),
         (SERVICE, "sign_in = 'oauth2/start'", "access.sign_in", "a path"),
         (SERVICE, "sign_in = '/start?rd=$request_uri'", "access.sign_in", "{url}"),
