@@ -376,8 +376,11 @@ async fn one_check_covers_a_users_files_until_the_site_changes() {
 
     assert_eq!(get(edge, "/private/0", &[BOB]).await.1, "bob");
     assert_eq!(get(edge, "/private/0", &[]).await.0, 401);
+    let guest = ("cookie", "session=guest");
+    assert_eq!(get(edge, "/private/0", &[guest]).await.1, "nobody");
     service.route("/check", MockResponse::status(403));
     assert_eq!(get(edge, "/private/0", &[ANN]).await.0, 200);
+    assert_eq!(get(edge, "/private/1", &[guest]).await.0, 403);
     let elsewhere = Client::bound_to([127, 0, 0, 9].into());
     assert_eq!(
         elsewhere

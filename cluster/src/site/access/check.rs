@@ -2,7 +2,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use http::{HeaderValue, Uri};
+use http::{HeaderMap, HeaderValue, Uri};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{path::encoded, pattern::quote_for_error, quantity::Span};
@@ -96,6 +96,14 @@ impl Access {
     /// Checks whether requests pass while the rule's service fails.
     pub fn fails_open(&self) -> bool {
         self.on_error == Some(OnError::Allow)
+    }
+
+    /// Returns how long a permission with these copied headers is remembered. One without the expected identity may be
+    /// for a public page, so it must not cover the whole rule.
+    pub fn remembers_for(&self, identity: &HeaderMap) -> Option<Duration> {
+        let remember = self.remember.as_ref()?;
+        let is_anonymous = !self.copy.is_empty() && identity.values().all(HeaderValue::is_empty);
+        (!is_anonymous || remember.scope != Some(Scope::Rule)).then_some(remember.duration.0)
     }
 
     /// Returns the time limit for the service's response.

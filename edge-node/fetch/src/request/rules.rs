@@ -170,8 +170,8 @@ impl Credentials {
         }
     }
 
-    /// Keeps the headers for the access rules in `decisions`. A login's `Authorization` moves out of the request, because
-    /// nothing would be cached with it.
+    /// Keeps the headers for the access rules in `decisions`. A login's `Authorization` moves out of the request,
+    /// because nothing would be cached with it.
     fn take_headers(
         &mut self,
         site: &CompiledSite,

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use cache::headers::cookie::cookies;
-use cluster::site::access::{Remember, Scope};
+use cluster::site::access::{Access, Remember, Scope};
 use http::{HeaderMap, header};
 use quick_cache::{Weighter, sync::Cache};
 use state::sites::rules::CompiledSite;
@@ -59,7 +59,7 @@ impl Permissions {
         &self,
         key: Key,
         site: &Arc<CompiledSite>,
-        remember: &Remember,
+        rule: &Access,
         check: impl Future<Output = Result<Decision, ServiceError>>,
     ) -> Result<Decision, ServiceError> {
         let is_valid =
@@ -76,14 +76,16 @@ impl Permissions {
             Err(leader) => leader,
         };
         // The time counts from before the check, so that a sign-out during it takes no longer.
-        let until = Instant::now() + remember.duration.0;
+        let sent = Instant::now();
         let decision = check.await;
         let outcome = match &decision {
-            Ok(Decision::Allow(identity)) => Ok(Some(Arc::new(Permission {
-                identity: identity.clone(),
-                until,
-                site: Arc::downgrade(site),
-            }))),
+            Ok(Decision::Allow(identity)) => Ok(rule.remembers_for(identity).map(|duration| {
+                Arc::new(Permission {
+                    identity: identity.clone(),
+                    until: sent + duration,
+                    site: Arc::downgrade(site),
+                })
+            })),
             Ok(_) => Ok(None),
             Err(error) => Err(*error),
         };

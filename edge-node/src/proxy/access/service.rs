@@ -189,8 +189,8 @@ fn identity(rule: &Access, response: &HeaderMap) -> HeaderMap {
     copies.collect()
 }
 
-/// Checks whether a page without a copied header is a permission, as from Anubis. Otherwise it is a sign-in portal, which
-/// responds with 200 to everybody.
+/// Checks whether a page without a copied header is a permission, as from Anubis. Otherwise it is a sign-in portal,
+/// which responds with 200 to everybody.
 fn may_allow_with_page(rule: &Access) -> bool {
     let has_path = |url: &str| url.trim_end_matches('/').matches('/').count() > 2;
     rule.copy.is_empty() && rule.service.iter().all(|service| has_path(service.name()))

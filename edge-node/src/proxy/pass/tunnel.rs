@@ -64,8 +64,8 @@ pub(in crate::proxy) fn requested(request: &mut Request<RequestBody>) -> Option<
     fits.then(|| hyper::upgrade::on(request))
 }
 
-/// Removes the hop-by-hop headers of a request for an upgrade, and keeps the upgrade. This comes before the site's rules,
-/// so that `Connection` cannot remove a header that they add.
+/// Removes the hop-by-hop headers of a request for an upgrade, and keeps the upgrade. This comes before the site's
+/// rules, so that `Connection` cannot remove a header that they add.
 pub(in crate::proxy) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     let protocol = headers.get(header::UPGRADE).cloned();
     policy::strip_hop_by_hop(headers);

@@ -51,16 +51,13 @@ impl Proxy {
             Box::pin(self.decide(rule, service, request, subject, start)).await
         };
         let (access, remember) = (&self.state.access, rule.written.remember.as_ref());
-        let decision =
-            match remember.and_then(|own| Some((own, permissions::key(rule.id, own, &subject)?))) {
-                Some((remember, key)) => {
-                    (access
-                        .permissions
-                        .remembered_or(key, &request.site, remember, check))
-                    .await
-                }
-                None => check.await,
-            };
+        let decision = match remember.and_then(|own| permissions::key(rule.id, own, &subject)) {
+            Some(key) => {
+                let (table, site) = (&access.permissions, &request.site);
+                table.remembered_or(key, site, &rule.written, check).await
+            }
+            None => check.await,
+        };
         let result = match decision {
             Ok(Decision::Allow(_)) => result,
             Ok(_) => "refused",
@@ -132,10 +129,8 @@ impl Proxy {
         forward::join_loop(message.headers_mut(), &self.services().me);
         let (client, timeout) = (subject.visitor.address, rule.written.service_timeout());
         let response = (origins.send_to_service(site, service, message, client, timeout)).await?;
-        let (status, cookies) = (
-            response.status(),
-            response.headers().get_all(header::SET_COOKIE),
-        );
+        let status = response.status();
+        let cookies = response.headers().get_all(header::SET_COOKIE);
         let cookies = Vec::from_iter(cookies.into_iter().cloned());
         let decision = subject.decision(&rule.written, response).map_err(fail)?;
         locked(&request.progress.service_cookies).extend(cookies);

@@ -123,10 +123,8 @@ impl Proxy {
         body: &mut Option<RequestBody>,
     ) -> Result<HeaderMap, ServeError> {
         let (credentials, path) = (&request.credentials, request.head.uri.path());
-        let (checked, country) = (
-            CheckedRequest::of(request),
-            request.client.country.as_deref(),
-        );
+        let country = request.client.country.as_deref();
+        let checked = CheckedRequest::of(request);
         let (mut headers, mut identity) = (Cow::Borrowed(checked.headers), HeaderMap::new());
         for (index, rule) in request.site.access.selected(checks) {
             // Browsers send a preflight without credentials, and it never reaches the origin.

@@ -14,6 +14,10 @@ fn remember(keys: &str) -> Remember {
     toml::from_str(&format!("for = '30s'\n{keys}")).unwrap()
 }
 
+fn rule() -> Access {
+    toml::from_str("action = 'check'\nremember.for = '30s'").unwrap()
+}
+
 fn site() -> Arc<CompiledSite> {
     let site = Site::new("a", &["a.example"], &["http://o"]);
     Arc::new(CompiledSite::new(Arc::new(site), false))
@@ -83,13 +87,13 @@ async fn checks(
     count: usize,
     result: fn() -> Result<Decision, ServiceError>,
 ) -> (usize, Duration) {
-    let (checks, remember, started) = (Cell::new(0), remember(""), Instant::now());
+    let (checks, rule, started) = (Cell::new(0), rule(), Instant::now());
     let check = async || {
         checks.set(checks.get() + 1);
         sleep(CHECK_TIME).await;
         result()
     };
-    let requests = (0..count).map(|_| table.remembered_or([0; 32], site, &remember, check()));
+    let requests = (0..count).map(|_| table.remembered_or([0; 32], site, &rule, check()));
     for found in join_all(requests).await {
         assert_eq!(format!("{found:?}"), format!("{:?}", result()));
     }
@@ -129,7 +133,7 @@ async fn a_waiting_request_checks_if_the_first_visitor_leaves() {
 
 #[tokio::test]
 async fn the_table_is_bounded() {
-    let (table, site, remember) = (Permissions::new(), site(), remember(""));
+    let (table, site, rule) = (Permissions::new(), site(), rule());
     let identity =
         HeaderMap::from_iter([(header::AUTHORIZATION, "x".repeat(8 << 10).parse().unwrap())]);
     for n in 0..5_000_u32 {
@@ -137,7 +141,7 @@ async fn the_table_is_bounded() {
             Ok(Decision::Allow(identity.clone()))
         });
         table
-            .remembered_or(key.into(), &site, &remember, check)
+            .remembered_or(key.into(), &site, &rule, check)
             .await
             .unwrap();
     }
