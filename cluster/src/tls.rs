@@ -25,6 +25,9 @@ use rustls::{
 };
 use settings::text;
 
+/// Read buffer size for a link or a tunnel. On its own, rustls would read 4 KiB at a time, a quarter of a full record.
+const READ_BYTES: usize = 32 << 10;
+
 /// Returns aws-lc's key exchange and signatures with ring's ciphers. On CPUs without AVX-512, ring's AES is so much
 /// faster that a large response takes a fifth less CPU time.
 fn default_provider() -> CryptoProvider {

@@ -118,7 +118,7 @@ impl Acceptor {
         let hello = accepted.client_hello();
         let protocol = hello.alpn().and_then(|mut offered| offered.next());
         if self.accepts_connectors && protocol == Some(tunnel::PROTOCOL.as_bytes()) {
-            let stream = Box::new(BufReader::with_capacity(super::link::READ_BYTES, stream));
+            let stream = Box::new(BufReader::with_capacity(super::READ_BYTES, stream));
             let config = Arc::new(tunnel::server_config());
             return Ok(handshake(accepted, config, stream, HANDSHAKE_TIMEOUT).await?);
         }

@@ -47,8 +47,6 @@ const PROTOCOL: &str = "cdn-link";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial buffer size for the ClientHello.
 const HELLO_BYTES_USUAL: usize = 2 << 10;
-/// Read buffer size for a link or a tunnel. On its own, rustls would read 4 KiB at a time, a quarter of a full record.
-pub(super) const READ_BYTES: usize = 32 << 10;
 /// Number of tickets sent per connection. A node uses each ticket once, and may open several connections at a time.
 const TICKETS: usize = 4;
 /// Maximum number of stored tickets: eight from each of 1,024 nodes.
@@ -138,7 +136,7 @@ impl LinkTls {
         let session = format!("{} {to}", self.changes.load(Relaxed));
         let session = format!("{}.link", &blake3::hash(session.as_bytes()).to_hex()[..32]);
         let session = ServerName::try_from(session).map_err(io::Error::other)?;
-        let stream = BufReader::with_capacity(READ_BYTES, stream);
+        let stream = BufReader::with_capacity(super::READ_BYTES, stream);
         let stream = self.client.connect(session, stream).await?;
         let tls = stream.get_ref().1;
         let is_resumed = tls.handshake_kind() == Some(HandshakeKind::Resumed);
