@@ -22,7 +22,6 @@ use upstream::{
     origin::{OriginBody, is_call},
 };
 
-use self::upload::Contention;
 use super::{Proxy, respond::body::Payload};
 
 impl Proxy {
@@ -178,7 +177,9 @@ impl Proxy {
         }
         let (body, upload) = match body {
             Some(body) => {
-                let (body, upload) = upload::limited(body, limits, self.contention(site_request));
+                let origins = self.services().upstream.origins.clone();
+                let (request, floods) = (site_request.clone(), self.state.floods.clone());
+                let (body, upload) = upload::limited(body, request, limits, origins, floods);
                 (body, Some(upload))
             }
             None => (http_client::empty(), None),
@@ -203,16 +204,6 @@ impl Proxy {
             moment,
             is_unread,
         })
-    }
-
-    /// Returns what an upload needs to detect that it is too slow while others wait for its origin slot.
-    fn contention(&self, site_request: &SiteRequest) -> Contention {
-        Contention {
-            origins: self.services().upstream.origins.clone(),
-            site: site_request.site().name.clone(),
-            floods: self.state.floods.clone(),
-            from: site_request.client.visitor.address,
-        }
     }
 
     /// Stores the response to a pass-through request, such as a POST, and streams it to the client.

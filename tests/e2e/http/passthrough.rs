@@ -19,7 +19,7 @@ use harness::{
 use http::HeaderMap;
 use tokio::time::sleep;
 
-use crate::{alone, started, stored};
+use crate::{alone, sites::rules::apply_rules, started, stored};
 
 /// Starts one edge, and an origin that the test controls.
 async fn edge_and_origin() -> (WireOrigin, Cluster) {
@@ -108,6 +108,28 @@ async fn trailers_go_through_in_both_directions() {
         client.until("0\r\n\r\n").await.unwrap(),
         "4\r\nbody\r\n0\r\n\r\n"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trailer_cannot_replace_a_header_that_the_edge_sets_checks_or_withholds() {
+    let rules = "request_headers = { X-Tier = 'free', X-Debug = false }\nprivacy.referer = false\n\
+                 [[access]]\naction = 'check'\npaths = ['/private/']\nservice = 'http://127.0.0.1:9/check'\n\
+                 copy = ['Remote-User']\n";
+    let origin = WireOrigin::start().await.unwrap();
+    let cluster =
+        started(Plan::standalone(&origin.url()).site(|site| apply_rules(site, rules))).await;
+    let names = "x-sum, remote-user, remote_user, x-tier, x-debug, referer, x-forwarded-for, x-forwarded-port, \
+                 x-real-ip, cookie";
+    let headers = format!("Cookie: a=1\r\nTrailer: {names}\r\nTransfer-Encoding: chunked\r\n");
+    let trailers = String::from_iter(names.split(", ").map(|name| format!("{name}: 7\r\n")));
+    let mut client = Wire::open(cluster.edges[0].http).await.unwrap();
+    let head = raw_request("POST", "/", &headers);
+    let request = format!("{head}5\r\nhello\r\n0\r\n{trailers}\r\n");
+    client.send(request).await.unwrap();
+    let mut upstream = origin.accept().await.unwrap();
+    upstream.until("hello\r\n0\r\n").await.unwrap();
+    let trailers = upstream.head().await.unwrap().to_ascii_lowercase();
+    assert_eq!(trailers, "x-sum: 7\r\n\r\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

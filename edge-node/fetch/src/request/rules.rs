@@ -122,6 +122,18 @@ impl SiteRequest {
         }
     }
 
+    /// Removes the trailers that would replace a header of the request, or one that this node sets or withholds. Some
+    /// servers merge trailers into the headers.
+    pub fn filter_trailers(&self, trailers: &mut HeaderMap) {
+        forward::conceal(trailers, &self.site().privacy);
+        policy::headers::remove(trailers, |name| {
+            self.head.headers.contains_key(name)
+                || self.rules.replaced_headers.contains(name)
+                || self.site.access.is_identity(name.as_str())
+                || forward::is_from_proxy(name.as_str())
+        });
+    }
+
     /// Returns the path and query as the visitor sent them, with the token of a signed link.
     pub fn sent_target(&self) -> &str {
         let link = self.credentials.link.as_ref();

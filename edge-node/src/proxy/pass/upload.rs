@@ -2,7 +2,6 @@
 //! the origin, its minimum rate. Each upload holds an origin slot.
 
 use std::{
-    net::IpAddr,
     pin::Pin,
     sync::{
         Arc,
@@ -13,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fetch::RequestHead;
+use fetch::{RequestHead, SiteRequest};
 use http::{HeaderMap, Method, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -99,22 +98,6 @@ impl UploadProgress {
     }
 }
 
-/// The context for detecting and counting a slow upload whose origin slot other requests are waiting for.
-pub(super) struct Contention {
-    pub(in crate::proxy) origins: Arc<Origins>,
-    pub(in crate::proxy) site: String,
-    pub(in crate::proxy) floods: Floods,
-    /// The client's address.
-    pub(in crate::proxy) from: IpAddr,
-}
-
-impl Contention {
-    /// Counts an upload that is aborted because the client is too slow.
-    fn count(&self) {
-        self.floods.count(Flood::SlowBody, self.from);
-    }
-}
-
 /// Returns the body of `request` if it has content. HTTP/2 and HTTP/3 need no `Content-Length` for an empty POST, but
 /// many origins respond with 411 without one, so this adds it to `headers` (RFC 9110 §8.6).
 pub(in crate::proxy) async fn content(
@@ -136,11 +119,13 @@ pub(in crate::proxy) async fn content(
     body
 }
 
-/// Wraps `body` so that it enforces `limits`.
+/// Wraps the `body` of `request` so that it enforces `limits`, and filters its trailers.
 pub(super) fn limited(
     body: RequestBody,
+    request: Arc<SiteRequest>,
     limits: UploadLimits,
-    contention: Contention,
+    origins: Arc<Origins>,
+    floods: Floods,
 ) -> (http_client::Body, Arc<UploadProgress>) {
     let progress = Arc::new(UploadProgress::default());
     let body = http_client::with_idle_timeout(body, limits.idle_timeout);
@@ -149,7 +134,9 @@ pub(super) fn limited(
         left: limits.bytes_max,
         limits,
         meter: RateMeter::default(),
-        contention,
+        request,
+        origins,
+        floods,
         progress: progress.clone(),
     };
     (bounded.boxed_unsync(), progress)
@@ -160,7 +147,9 @@ struct LimitedBody {
     left: u64,
     limits: UploadLimits,
     meter: RateMeter,
-    contention: Contention,
+    request: Arc<SiteRequest>,
+    origins: Arc<Origins>,
+    floods: Floods,
     progress: Arc<UploadProgress>,
 }
 
@@ -172,15 +161,16 @@ impl LimitedBody {
         loop {
             let bytes = ready!(self.meter.poll_window(context));
             let is_slow = bytes < bytes_min && !self.progress.has_response.load(Ordering::Acquire);
-            if is_slow
-                && self
-                    .contention
-                    .origins
-                    .has_queued_requests(&self.contention.site)
-            {
+            if is_slow && self.origins.has_queued_requests(&self.request.site().name) {
                 return Poll::Ready(());
             }
         }
+    }
+
+    /// Counts an upload that is aborted because the client is too slow.
+    fn count_slow(&self) {
+        let client = self.request.client.visitor.address;
+        self.floods.count(Flood::SlowBody, client);
     }
 }
 
@@ -226,9 +216,9 @@ impl Body for LimitedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.progress.was_read.store(true, Ordering::Release);
-        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+        let Poll::Ready(mut frame) = Pin::new(&mut self.body).poll_frame(context) else {
             ready!(self.poll_too_slow(context));
-            self.contention.count();
+            self.count_slow();
             return Poll::Ready(Some(Err("the client sends its body too slowly".into())));
         };
         let data = frame
@@ -236,9 +226,12 @@ impl Body for LimitedBody {
             .and_then(|frame| frame.as_ref().ok()?.data_ref());
         let length = data.map_or(0, |bytes| bytes.len() as u64);
         if self.meter.sent(length) >= self.limits.idle_timeout && matches!(frame, Some(Err(_))) {
-            self.contention.count();
+            self.count_slow();
         }
-        if let Some(Ok(_)) = &frame {
+        if let Some(Ok(frame)) = &mut frame {
+            if let Some(trailers) = frame.trailers_mut() {
+                self.request.filter_trailers(trailers);
+            }
             match self.left.checked_sub(length) {
                 Some(left) => self.left = left,
                 None => {

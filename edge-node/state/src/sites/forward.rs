@@ -181,7 +181,8 @@ pub fn make_shareable(headers: &mut HeaderMap, is_own: impl Fn(&HeaderName) -> b
 
 /// Checks whether servers may take a header for a proxy's statement about the target or the client of a request.
 pub fn is_from_proxy(name: &str) -> bool {
-    name.starts_with("x-original-")
+    name.starts_with("x-forwarded-")
+        || name.starts_with("x-original-")
         || OVERRIDING.contains(&name)
         || CLIENT_ADDRESS_HEADERS.contains(&name)
 }
