@@ -98,7 +98,9 @@ impl Page {
         let mut args = headless();
         args.extend(extra_args);
         args.extend(["--remote-debugging-port=0", &user_data, "about:blank"]);
-        let browser = Process::start("chromium", chromium, &args, &[])?;
+        // A killed browser leaves its temporary files behind.
+        let temporary = profile.path().to_string_lossy();
+        let browser = Process::start("chromium", chromium, &args, &[("TMPDIR", &temporary)])?;
         let log = browser.log().clone();
         let (at, path) = eventually("chromium accepts commands", async || {
             let lines = log.matching("DevTools listening on ws://");
