@@ -28,7 +28,7 @@ use cluster::{
     membership::node::NodeId,
     object::{key::Key, manifest::hash_in_hex},
     purge::{Hit, Position, Verdict},
-    site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
+    site::{hidden::HIDDEN, https::PlainHttp, redirects::RequestUrl, takedown::Takedown},
 };
 use fetch::{SiteUrl, wanted_slices};
 use serde::Serialize;
@@ -40,7 +40,7 @@ use state::{
         public_endpoints::{PublicEndpoints, SchemeDecision},
         rules::{
             CompiledSite,
-            access::{self, AccessRequest},
+            access::{self, AccessRequest, Checks},
             headers::Variables,
             path::PathForms,
         },
@@ -195,8 +195,13 @@ impl ExplainRequest {
         })
     }
 
-    /// Changes the request as the site's rules do before the cache lookup.
-    fn apply_rules(&mut self, admin: &Admin, sites: &Sites, site: &CompiledSite) {
+    /// Changes the request as the site's rules do before the cache lookup. Returns the decision of the access rules.
+    fn apply_rules(
+        &mut self,
+        admin: &Admin,
+        sites: &Sites,
+        ResolvedSite { site, host }: &ResolvedSite,
+    ) -> (access::Verdict, Checks) {
         let target = self
             .target
             .path_and_query()
@@ -213,11 +218,25 @@ impl ExplainRequest {
         let settings = site.settings(&path);
         let visitor = self.visitor(&admin.public_endpoints, site.config.http);
         let variables = Variables::new(&site.config, &visitor, sites.country(visitor.address), "");
-        let may_be_stored = site.bypass(&path, &settings.rules, &self.headers).is_none();
-        site.remove_cookies(&settings.rules, may_be_stored, &mut self.headers);
+        let visit = AccessRequest {
+            path: &path,
+            method: &self.method,
+            url: RequestUrl {
+                is_https: visitor.scheme == Scheme::Https,
+                host,
+                path: self.target.path(),
+            },
+            headers: &self.headers,
+            client: self.client,
+        };
+        let country = |address| sites.country(address);
+        let (verdict, checks) = site.check_access(visit, self.target.query(), country);
+        let bypass = site.bypass(&path, &settings.rules, &self.headers, checks);
+        site.remove_cookies(&settings.rules, bypass.is_none(), &mut self.headers);
         settings
             .headers
             .edit_request(&mut self.headers, &variables, false);
+        (verdict, checks)
     }
 
     /// Returns the visitor that this node would see for the URL.
@@ -251,16 +270,16 @@ pub(super) async fn explain(
         let error = "no site matches this host";
         return error_response(StatusCode::NOT_FOUND, error, Some("url"));
     };
-    request.apply_rules(&admin, &sites, &selected.site);
-    Json(build_explanation(&admin, &request, &sites, &selected).await).into_response()
+    let access = request.apply_rules(&admin, &sites, &selected);
+    Json(build_explanation(&admin, &request, &selected, access).await).into_response()
 }
 
 /// Explains a request for the site `selected`.
 async fn build_explanation(
     admin: &Admin,
     explain_request: &ExplainRequest,
-    sites: &Sites,
     selected: &ResolvedSite,
+    (verdict, checks): (access::Verdict, Checks),
 ) -> Explanation {
     let (site, host) = (&*selected.site, &selected.host);
     let target = explain_request.target.path_and_query();
@@ -285,6 +304,8 @@ async fn build_explanation(
         site,
         rules: &settings.rules,
         path: &path,
+        verdict,
+        checks,
         cache_control: CacheControl::of_request(&explain_request.headers),
         key,
         url,
@@ -295,24 +316,19 @@ async fn build_explanation(
             rules: &site.key,
         },
     };
-    explain_keyed(&request, sites, decision).await
+    explain_keyed(&request, decision).await
 }
 
 /// Explains a request whose cache key and rules are known.
-async fn explain_keyed(
-    request: &KeyedRequest<'_>,
-    sites: &Sites,
-    decision: SchemeDecision,
-) -> Explanation {
+async fn explain_keyed(request: &KeyedRequest<'_>, decision: SchemeDecision) -> Explanation {
     let (admin, site, key, url) = (request.admin, request.site, request.key, request.url);
     let sources = request.sources().await;
     let (stored, now_ms) = (sources.stored.as_deref(), admin.clock.unix_ms());
     let reasons = match decision {
         SchemeDecision::Serve => {
-            let (verdict, checks) = request.check_access(sites);
-            let reasons = request.reasons(&sources, verdict, now_ms);
+            let reasons = request.reasons(&sources, now_ms);
             let reasons = reasons.with_trust(admin, key, stored, now_ms);
-            request.with_rules(reasons, verdict, checks, now_ms)
+            request.with_rules(reasons, now_ms)
         }
         SchemeDecision::Redirect | SchemeDecision::Refuse => without_tls(decision),
     };
@@ -343,6 +359,8 @@ struct KeyedRequest<'a> {
     site: &'a CompiledSite,
     rules: &'a Rules,
     path: &'a PathForms<'a>,
+    verdict: access::Verdict,
+    checks: Checks,
     cache_control: CacheControl,
     key: Key,
     url: SiteUrl<'a>,
@@ -505,24 +523,10 @@ impl KeyedRequest<'_> {
         reports
     }
 
-    /// Evaluates the site's access rules.
-    fn check_access(&self, sites: &Sites) -> (access::Verdict, access::Checks) {
-        let visit = AccessRequest {
-            path: self.path,
-            method: &self.request.method,
-            url: self.request_url(),
-            headers: &self.request.sent_headers,
-            client: self.request.client,
-        };
-        let query = self.request.target.query();
-        let country = |address| sites.country(address);
-        self.site.check_access(visit, query, country)
-    }
-
     /// Returns how the request would be handled, and why.
-    fn reasons(&self, sources: &ObjectSources, verdict: access::Verdict, now_ms: u64) -> Reasons {
+    fn reasons(&self, sources: &ObjectSources, now_ms: u64) -> Reasons {
         let (stored, slices) = (sources.stored.as_deref(), &sources.slices);
-        let taken_down = describe_takedown(self.site, verdict, stored);
+        let taken_down = describe_takedown(self.site, self.verdict, stored);
         let refusal = self.admin.refusals.find(self.key);
         let holder = sources.holders.first();
         let shield = sources.shields.asked.first();
@@ -530,16 +534,19 @@ impl KeyedRequest<'_> {
             site: self.site,
             rules: self.rules,
             url: self.spelled,
-            verdict,
+            verdict: self.verdict,
             taken_down: taken_down.as_deref(),
             client: self.request.client,
             method: &self.request.method,
             headers: &self.request.headers,
             cache_control: &self.cache_control,
             is_authorized: self.is_authorized(),
-            bypass: self
-                .site
-                .bypass(self.path, self.rules, &self.request.sent_headers),
+            bypass: self.site.bypass(
+                self.path,
+                self.rules,
+                &self.request.sent_headers,
+                self.checks,
+            ),
             stored: stored
                 .filter(|_| sources.validity != Validity::Gone)
                 .map(|entry| &entry.head),

@@ -383,7 +383,10 @@ mod tests {
     use serve::visitor::Scheme;
 
     use super::*;
-    use state::sites::rules::{access::AccessRequest, path::PathForms};
+    use state::sites::rules::{
+        access::{AccessRequest, Checks},
+        path::PathForms,
+    };
 
     const STORED_MS: u64 = 784_111_777_000;
     const NOW_MS: u64 = STORED_MS + 12_000;
@@ -454,7 +457,7 @@ mod tests {
             headers: &headers,
             cache_control: &CacheControl::of_request(&headers),
             is_authorized: headers.contains_key(header::AUTHORIZATION),
-            bypass: compiled_site.bypass(&path, rules, &headers),
+            bypass: compiled_site.bypass(&path, rules, &headers, Checks::default()),
             stored: head.as_ref(),
             validity: Validity::Good,
             has_requested_bytes: true,

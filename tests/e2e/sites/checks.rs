@@ -346,6 +346,9 @@ async fn an_identity_in_bypass_headers_bypasses_the_cache_with_its_cookies() {
             Some(session.1)
         );
     }
+    let explained = cluster.edges[0].explain("/private/a").await.unwrap();
+    let explained = explained.to_string();
+    assert!(explained.contains("bypass.headers"), "{explained}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,18 +28,17 @@ const BODY_BYTES_MAX: u64 = 1 << 20;
 const URL: &str = "{url}";
 
 /// The protocol of an access service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub enum Protocol {
     /// Forward authentication: a 2xx allows the request, and other responses go to the visitor.
-    #[default]
     Forward,
     /// The protocol of CrowdSec's firewall (AppSec).
     Crowdsec,
 }
 
-/// What happens to a request while its access service fails.
+/// The outcome of a request while its access service fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
@@ -61,12 +60,12 @@ pub struct Remember {
     /// The cookies that identify a session; a final `*` matches any ending.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cookies: Vec<Pattern>,
-    /// What one decision covers. Absent: one URL.
+    /// The URLs that one decision covers. Absent: one URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<Scope>,
 }
 
-/// What a remembered decision covers.
+/// The URLs that a remembered decision covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]

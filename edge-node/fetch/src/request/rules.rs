@@ -61,8 +61,7 @@ impl SiteRequest {
             // For another node's request, the visitor's edge has applied them.
             checks: (caller.identity.as_ref()).map_or_else(Checks::default, |_| checks),
             fallback: fallback.unwrap_or_default(),
-            bypasses: site.bypass(&path, &rules, &head.headers).is_some()
-                || site.bypasses_identity(checks)
+            bypasses: site.bypass(&path, &rules, &head.headers, checks).is_some()
                 || site.is_in_development(validity.now_ms),
             scheme: caller.decision,
         };

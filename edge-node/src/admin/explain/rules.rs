@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster::site::{Site, redirects::RequestUrl};
 use http::header;
 use serve::visitor::Scheme;
-use state::sites::rules::access::{Checks, Verdict};
+use state::sites::rules::access::Verdict;
 
 use super::{KeyedRequest, Reasons};
 
@@ -21,8 +21,7 @@ impl KeyedRequest<'_> {
 
     /// Checks whether the request has `Authorization`, or would get an identity from an access service.
     pub(super) fn is_authorized(&self) -> bool {
-        let (_, checks) = self.check_access(&self.admin.sites.load());
-        let mut rules = self.site.access.selected(checks);
+        let mut rules = self.site.access.selected(self.checks);
         self.request.headers.contains_key(header::AUTHORIZATION)
             || rules.any(|(_, rule)| !rule.written.copy.is_empty())
     }
@@ -36,18 +35,12 @@ impl KeyedRequest<'_> {
     }
 
     /// Adds the steps before and after the cache to the `cached` reasons, or replaces these if a step responds itself.
-    pub(super) fn with_rules(
-        &self,
-        cached: Reasons,
-        verdict: Verdict,
-        checks: Checks,
-        now_ms: u64,
-    ) -> Reasons {
+    pub(super) fn with_rules(&self, cached: Reasons, now_ms: u64) -> Reasons {
         let (site, query) = (self.site, self.request.target.query());
-        let mut why = self.describe_checks(checks);
+        let mut why = self.describe_checks();
         let url = self.request_url();
         let redirect = site.redirects.find_redirect(url);
-        let (then, reason) = match (verdict, redirect, site.origin_plan(url, query)) {
+        let (then, reason) = match (self.verdict, redirect, site.origin_plan(url, query)) {
             (Verdict::TooLong, ..) => (
                 "rejected with 414".to_owned(),
                 "a path with escapes or dot segments may have 8 KiB".to_owned(),
@@ -96,10 +89,10 @@ impl KeyedRequest<'_> {
         }
     }
 
-    /// Describes the access rules in `checks`, and the failures of their services.
-    fn describe_checks(&self, checks: Checks) -> Vec<String> {
+    /// Describes the access rules that apply, and the failures of their services.
+    fn describe_checks(&self) -> Vec<String> {
         let (origins, mut lines) = (&self.admin.upstream.origins, Vec::new());
-        for (index, rule) in self.site.access.selected(checks) {
+        for (index, rule) in self.site.access.selected(self.checks) {
             let (number, rule) = (index + 1, rule.written.hidden());
             lines.push(format!("access rule {number}: {}", rule.describe()));
             if let Some(service) = &rule.service
@@ -114,7 +107,7 @@ impl KeyedRequest<'_> {
         lines
     }
 
-    pub(super) fn request_url(&self) -> RequestUrl<'_> {
+    fn request_url(&self) -> RequestUrl<'_> {
         RequestUrl {
             is_https: self.spelled.scheme == Scheme::Https,
             host: self.url.host,

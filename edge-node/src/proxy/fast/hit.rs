@@ -127,7 +127,7 @@ impl HostContext {
         let settings = site.settings(&forms);
         let is_served = verdict == Verdict::Serve
             && site.redirects.find_redirect(url).is_none()
-            && site.bypass(&forms, &settings.rules, request.headers).is_none()
+            && site.bypass(&forms, &settings.rules, request.headers, checks).is_none()
             && !site.is_in_development(request.now_ms)
             // Only the full path gives every request an ID, and takes tokens out of the target.
             && !settings.headers.shows_request_id

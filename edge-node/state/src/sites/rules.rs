@@ -300,23 +300,14 @@ impl CompiledSite {
         }
     }
 
-    /// Checks whether one of the rules in `checks` copies a header with which requests bypass the cache.
-    pub fn bypasses_identity(&self, checks: Checks) -> bool {
-        let mut names = (self.access.selected(checks)).flat_map(|(_, rule)| &rule.written.copy);
-        let patterns = &self.config.bypass.headers;
-        names.any(|name| {
-            patterns
-                .iter()
-                .any(|own| own.matches_ignore_case(name.as_bytes()))
-        })
-    }
-
-    /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path.
+    /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path. The headers
+    /// that its `checks` may copy count as present.
     pub fn bypass(
         &self,
         path: &PathForms<'_>,
         rules: &Rules,
         headers: &HeaderMap,
+        checks: Checks,
     ) -> Option<Bypass<'_>> {
         let rule = &self.config.bypass;
         let mut prefixes = self.bypass_paths.iter().zip(&rule.paths);
@@ -337,10 +328,10 @@ impl CompiledSite {
                     || cookies(headers).all(|(name, _)| name == cookie::CHALLENGE.as_bytes()))
         };
         let in_headers = |pattern: &&Pattern| {
-            let mut names = headers.keys();
-            names.any(|name| {
-                pattern.matches_ignore_case(name.as_str().as_bytes()) && !is_removed(name)
-            })
+            let matches = |name: &str| pattern.matches_ignore_case(name.as_bytes());
+            let mut copied = (self.access.selected(checks)).flat_map(|(_, own)| &own.written.copy);
+            (headers.keys()).any(|name| matches(name.as_str()) && !is_removed(name))
+                || copied.any(|name| matches(name))
         };
         if let Some(pattern) = rule.headers.iter().find(in_headers) {
             return Some(Bypass::Header(pattern));
@@ -418,7 +409,12 @@ mod tests {
         assert_eq!(compiled_site.path_forms(b"/a/..%2Fb").others().count(), 0);
         assert!(
             compiled_site
-                .bypass(&PathForms::of(b"/a"), &rules, &HeaderMap::new())
+                .bypass(
+                    &PathForms::of(b"/a"),
+                    &rules,
+                    &HeaderMap::new(),
+                    Checks::default()
+                )
                 .is_none()
         );
         let ignores_client = CompiledSite::new(compiled_site.config, false);
@@ -526,7 +522,9 @@ mod tests {
             let readings = PathForms::of(path.as_bytes());
             let rules = compiled_site.rules(&readings);
             assert_eq!(
-                compiled_site.bypass(&readings, &rules, &headers).is_none(),
+                compiled_site
+                    .bypass(&readings, &rules, &headers, Checks::default())
+                    .is_none(),
                 strips,
                 "{path}"
             );
@@ -580,6 +578,7 @@ mod tests {
                 &PathForms::of(path.as_bytes()),
                 compiled_site.default_rules(),
                 &headers,
+                Checks::default(),
             );
             let found = found.map(|bypass| bypass.to_string());
             assert_eq!(found.as_deref(), rule, "{path} {field:?}");

@@ -113,7 +113,7 @@ impl FailureState {
     }
 }
 
-/// What a server is to a site.
+/// The role of a server for a site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Role {
     #[default]
@@ -290,6 +290,21 @@ impl Failures {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hints_for_a_service_name_the_keys_of_its_rule() {
+        for (fault, words) in [
+            (Fault::Refused, "the port in `service`"),
+            (Fault::ConnectTimeout, "the service, or raise `timeout`"),
+            (
+                Fault::HeadTimeout,
+                "the service is slow, or raise `timeout`",
+            ),
+        ] {
+            let hint = Role::Service.hint(fault);
+            assert!(hint.contains(words), "{hint}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn failure_is_logged_once_per_change_with_a_rate_limit() {

@@ -10,7 +10,7 @@ pub const FILE_BYTES_MAX: u64 = PIECE_BYTES as u64;
 /// Maximum size of the frames for one file.
 pub const FILE_RESPONSE_BYTES_MAX: usize = PIECE_BYTES + (64 << 10);
 
-/// What a page uses a file for, the most urgent first.
+/// The role of a file in a page, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FileKind {
     /// A style sheet.
@@ -52,7 +52,7 @@ impl FileKind {
 pub struct PageFile {
     /// Path and query.
     pub target: String,
-    /// What the page uses it for.
+    /// Its role in the page.
     pub kind: FileKind,
     /// Whether browsers request it with CORS, as they do for fonts and modules.
     pub is_cors: bool,
