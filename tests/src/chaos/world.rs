@@ -276,6 +276,8 @@ mod tests {
             headers: fields.map(|(name, v)| (name.to_owned(), v)).collect(),
             body_bytes: 0,
             body_hash: blake3::hash(b""),
+            body_start: Vec::new(),
+            trailers: Vec::new(),
         }
     }
 

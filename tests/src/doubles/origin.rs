@@ -35,6 +35,8 @@ const HEAD_BYTES_MAX: usize = 256 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of requests recorded in detail. Later ones are only counted.
 const RECEIVED_MAX: usize = 100_000;
+/// How much of a request body is recorded.
+const BODY_START_BYTES: usize = 256;
 
 /// A running origin. Dropping it closes its socket and every connection.
 pub struct Origin {
@@ -87,6 +89,10 @@ pub struct ReceivedRequest {
     pub body_bytes: u64,
     /// Hash of the body.
     pub body_hash: blake3::Hash,
+    /// The first 256 bytes of the body.
+    pub body_start: Vec<u8>,
+    /// The trailers in order, with lower-case names.
+    pub trailers: Vec<(String, String)>,
 }
 
 impl ReceivedRequest {
@@ -273,7 +279,7 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> io::Result<()> 
         if request.header("expect").is_some() {
             writer.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").await?;
         }
-        (request.body_bytes, request.body_hash) = read_body(&mut reader, &request).await?;
+        read_body(&mut reader, &mut request).await?;
         shared.requests.fetch_add(1, Ordering::Relaxed);
         let route = shared.route(&request);
         let script = match (route, &shared.directory) {
@@ -355,6 +361,8 @@ async fn read_head(reader: &mut Reader) -> io::Result<Option<ReceivedRequest>> {
         headers: Vec::new(),
         body_bytes: 0,
         body_hash: blake3::hash(b""),
+        body_start: Vec::new(),
+        trailers: Vec::new(),
     };
     loop {
         let line = read_line(reader, &mut budget).await?;
@@ -368,10 +376,7 @@ async fn read_head(reader: &mut Reader) -> io::Result<Option<ReceivedRequest>> {
     }
 }
 
-async fn read_body(
-    reader: &mut Reader,
-    request: &ReceivedRequest,
-) -> io::Result<(u64, blake3::Hash)> {
+async fn read_body(reader: &mut Reader, request: &mut ReceivedRequest) -> io::Result<()> {
     let mut hasher = blake3::Hasher::new();
     let mut total = 0;
     if request.header("transfer-encoding").is_some() {
@@ -383,27 +388,33 @@ async fn read_body(
                 .map_err(|_| bad("chunk size"))?;
             if length == 0 {
                 // Trailers, then an empty line.
-                while read_line(reader, &mut budget)
-                    .await?
-                    .is_some_and(|l| !l.is_empty())
-                {}
+                while let Some(line) = read_line(reader, &mut budget).await?
+                    && !line.is_empty()
+                {
+                    let (name, value) = line.split_once(':').unwrap_or((&line, ""));
+                    let trailer = (name.to_ascii_lowercase(), value.trim().to_owned());
+                    request.trailers.push(trailer);
+                }
                 break;
             }
-            read_exactly(reader, length, &mut hasher).await?;
+            read_exactly(reader, length, &mut hasher, &mut request.body_start).await?;
             total += length;
             read_line(reader, &mut budget).await?;
         }
     } else if let Some(length) = request.header("content-length") {
         total = length.parse().map_err(|_| bad("content-length"))?;
-        read_exactly(reader, total, &mut hasher).await?;
+        read_exactly(reader, total, &mut hasher, &mut request.body_start).await?;
     }
-    Ok((total, hasher.finalize()))
+    request.body_bytes = total;
+    request.body_hash = hasher.finalize();
+    Ok(())
 }
 
 async fn read_exactly(
     reader: &mut Reader,
     length: u64,
     hasher: &mut blake3::Hasher,
+    start: &mut Vec<u8>,
 ) -> io::Result<()> {
     let mut limited = reader.take(length);
     let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
@@ -411,6 +422,7 @@ async fn read_exactly(
     while limited.read_buf(&mut buffer).await? > 0 {
         read += buffer.len() as u64;
         hasher.update(&buffer);
+        start.extend(buffer.iter().take(BODY_START_BYTES - start.len()));
         buffer.clear();
     }
     if read == length {
