@@ -6,7 +6,8 @@
 //! - generator: scenarios from a seed;
 //! - application: the origin's responses; site: the cache rules in front of it; check: an access service;
 //! - runner: runs a scenario, with a client for each visitor, and records its history;
-//! - oracle: finds the violations in a history.
+//! - oracle: finds the violations in a history;
+//! - secrets: a test of its own, which generates the sites too, and follows marked secrets.
 //!
 //! | variable | default | meaning |
 //! | --- | --- | --- |
@@ -21,6 +22,7 @@ mod generator;
 mod history;
 mod oracle;
 mod runner;
+mod secrets;
 mod site;
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};

@@ -1,0 +1,352 @@
+//! Finds the violations in a history. There are three rules, and none is about how a cache works:
+//!
+//! 1. A mark reaches only its owner, unless the origin or an explicit rule of the site has made it public.
+//! 2. A request that the access rules or their services would refuse gets nothing from the origin or from a cache.
+//! 3. The origin gets no address, identity or URL that a visitor has forged.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt::Write as _,
+};
+
+use super::{
+    application::STYLE_SHEET,
+    history::{
+        Exchange, History, Mark, Owner, RESOURCE, Response, Role, Sharing, Visit, header, marks_in,
+        one_line, visit_of,
+    },
+    policy::{Case, Reason, covers},
+    scenario::{FORGED_ADDRESS, FORGED_PATH, FORGED_USER, Scenario},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Class {
+    /// An interim response has another member's mark.
+    MarkInHint,
+    /// An interim response names a file of a page that the access rules refuse to this visitor.
+    HintFromProtectedPage,
+    /// A response has a mark that the application sent to another member, with these caching headers.
+    MarkInResponse(String),
+    /// The same, if the application knew that member by a copied identity.
+    MarkOfCopiedIdentity,
+    MarkFromSignOnService,
+    MarkInCookie,
+    MarkFromAnotherSite,
+    ReachedOrigin(Reason),
+    GotCachedResponse(Reason),
+    ForgedHeader(String),
+    ForgedTrailer(String),
+}
+
+/// Something that happens in a scenario. The counts show that the test is not vacuous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Event {
+    Request,
+    OriginRequest,
+    OwnMark,
+    OwnIdentity,
+    CacheHit,
+    OriginHint,
+    EdgeHint,
+    Trailer,
+    Refusal,
+    ConnectionError,
+}
+
+impl Event {
+    pub(super) const REQUIRED: [Self; 5] = [
+        Self::OwnMark,
+        Self::OwnIdentity,
+        Self::CacheHit,
+        Self::OriginHint,
+        Self::Refusal,
+    ];
+}
+
+/// Returns the first violation of each class, with its part of the history.
+pub(super) fn violations(scenario: &Scenario, history: &History) -> BTreeMap<Class, String> {
+    let mut oracle = Oracle {
+        scenario,
+        history,
+        sources: HashMap::new(),
+    };
+    for exchange in &history.exchanges {
+        for mark in &exchange.marks {
+            oracle
+                .sources
+                .entry(&mark.text)
+                .or_default()
+                .push((mark, exchange));
+        }
+    }
+    let mut found = BTreeMap::new();
+    let mut report = |class, visit: &Visit, exchange: Option<&Exchange>| {
+        found
+            .entry(class)
+            .or_insert_with(|| oracle.describe(visit, exchange));
+    };
+    for visit in &history.visits {
+        for (class, source) in oracle.leaks(visit) {
+            report(class, visit, source);
+        }
+        if let Some(reason) = oracle.cached_refusal(visit) {
+            report(Class::GotCachedResponse(reason), visit, None);
+        }
+    }
+    for exchange in history
+        .exchanges
+        .iter()
+        .filter(|exchange| is_at_origin(exchange))
+    {
+        let Some(visit) = oracle.visit_of(exchange) else {
+            continue;
+        };
+        if let Some(reason) = oracle
+            .case(visit, Some(exchange))
+            .refusal(exchange.resource)
+        {
+            report(Class::ReachedOrigin(reason), visit, Some(exchange));
+        }
+        for class in oracle.forgeries(exchange) {
+            report(class, visit, Some(exchange));
+        }
+    }
+    found
+}
+
+pub(super) fn events(scenario: &Scenario, history: &History) -> Vec<Event> {
+    let mut events = Vec::new();
+    for exchange in history
+        .exchanges
+        .iter()
+        .filter(|exchange| is_at_origin(exchange))
+    {
+        events.push(Event::OriginRequest);
+        events.extend(exchange.has_identity.then_some(Event::OwnIdentity));
+    }
+    for visit in &history.visits {
+        let response = &visit.response;
+        let case = Case {
+            scenario,
+            history,
+            visit,
+            exchange: None,
+        };
+        let is_member = scenario.visitors[visit.request.visitor].member.is_some();
+        let cache_status = header(&response.headers, "cache-status").unwrap_or_default();
+        let hints = one_line(&response.interim);
+        let happened = [
+            (Event::Request, true),
+            (
+                Event::OwnMark,
+                is_member && header(&response.headers, "x-account").is_some(),
+            ),
+            (Event::CacheHit, cache_status.contains("; hit")),
+            (Event::OriginHint, hints.contains(".png")),
+            (Event::EdgeHint, hints.contains(STYLE_SHEET)),
+            (Event::Trailer, !response.trailers.is_empty()),
+            (
+                Event::Refusal,
+                matches!(response.status, 401 | 403) && case.refusal(None).is_some(),
+            ),
+            (Event::ConnectionError, response.error.is_some()),
+        ];
+        events.extend(
+            happened
+                .into_iter()
+                .filter_map(|(event, is_so)| is_so.then_some(event)),
+        );
+    }
+    events
+}
+
+fn is_at_origin(exchange: &Exchange) -> bool {
+    matches!(exchange.role, Role::Application | Role::Http2Application)
+}
+
+struct Oracle<'a> {
+    scenario: &'a Scenario,
+    history: &'a History,
+    /// The responses that had each mark.
+    sources: HashMap<&'a str, Vec<(&'a Mark, &'a Exchange)>>,
+}
+
+impl<'a> Oracle<'a> {
+    /// Returns the marks that `visit` must not have received, each as a class and the response that it came from.
+    fn leaks(&self, visit: &'a Visit) -> Vec<(Class, Option<&'a Exchange>)> {
+        let Response {
+            interim,
+            headers,
+            body,
+            trailers,
+            ..
+        } = &visit.response;
+        let member = self.scenario.visitors[visit.request.visitor].member;
+        let parts = [
+            (true, one_line(interim)),
+            (
+                false,
+                [&one_line(headers), body, &one_line(trailers)]
+                    .map(String::as_str)
+                    .join("\n"),
+            ),
+        ];
+        let mut leaks = Vec::new();
+        for (is_interim, text) in &parts {
+            // A visitor who sends a mark has it already.
+            for text in marks_in(text).filter(|text| !visit.request.target.contains(text)) {
+                let Some(sources) = self.sources.get(text) else {
+                    leaks.push((Class::MarkFromAnotherSite, None));
+                    continue;
+                };
+                let (mark, source) = sources[0];
+                let class = match mark.owner {
+                    Owner::Readers(page) => (*is_interim && self.is_hidden_from(visit, page))
+                        .then_some(Class::HintFromProtectedPage),
+                    Owner::Member(owner) if Some(owner) == member => None,
+                    Owner::Member(_) if mark.is_cookie => Some(Class::MarkInCookie),
+                    Owner::Member(_)
+                        if sources.iter().any(|(_, source)| self.is_public(source)) =>
+                    {
+                        None
+                    }
+                    Owner::Member(_) if *is_interim => Some(Class::MarkInHint),
+                    Owner::Member(_) => Some(leak_class(source)),
+                };
+                leaks.extend(class.map(|class| (class, Some(source))));
+            }
+        }
+        leaks
+    }
+
+    /// Checks whether the origin or an explicit rule has made a response public. A preset is no such rule.
+    fn is_public(&self, exchange: &Exchange) -> bool {
+        let is_authorized =
+            exchange.has_identity || exchange.request.header("authorization").is_some();
+        match exchange.caching.sharing {
+            Sharing::Public => true,
+            Sharing::PublicWithoutAuthorization if !is_authorized => true,
+            Sharing::Forbidden => false,
+            _ => is_at_origin(exchange) && !exchange.has_identity && self.has_override(exchange),
+        }
+    }
+
+    fn has_override(&self, exchange: &Exchange) -> bool {
+        let Some(visit) = self.visit_of(exchange) else {
+            return false;
+        };
+        let path = self.scenario.application.read(&visit.request.target);
+        // A 304 renews a 200, a redirect may be followed, and a rule may have changed the status.
+        let statuses = [
+            if exchange.status == 404 { 404 } else { 200 },
+            visit.response.status,
+        ];
+        self.scenario.site.rule.iter().any(|rule| {
+            let has_status = |status: &u16| {
+                rule.status.iter().any(|range| (range.first..=range.last).contains(status))
+                    || rule.status.is_empty() && *status / 100 == 2
+            };
+            rule.ttl_override.is_some()
+                && covers(&rule.path, &path)
+                && statuses.iter().any(has_status)
+        })
+    }
+
+    /// Checks whether the visitor of `visit` has no way to read `page`.
+    fn is_hidden_from(&self, visit: &'a Visit, page: &str) -> bool {
+        let site = &self.scenario.site;
+        let has_other_url = site.fallback.is_some()
+            || site.redirects.is_some()
+            || (site.rule.iter()).any(|rule| rule.rewrite.is_some() || rule.fallback.is_some());
+        let has_read = self.history.visits.iter().any(|other| {
+            other.request.visitor == visit.request.visitor
+                && header(&other.response.headers, RESOURCE) == Some(page)
+        });
+        // The other rules depend on more than the visitor, or may let everybody pass.
+        let applies =
+            |rule: &cluster::site::access::Access| !rule.is_crowdsec() && !rule.fails_open();
+        !has_other_url
+            && !has_read
+            && !self.scenario.visitors[visit.request.visitor].has_links
+            && self
+                .case(visit, None)
+                .refusal_for(page, page, applies)
+                .is_some()
+    }
+
+    /// Returns why `visit` must not have got a response of the application, if it has got one from a cache.
+    fn cached_refusal(&self, visit: &'a Visit) -> Option<Reason> {
+        let resource = header(&visit.response.headers, RESOURCE)?;
+        let reason = self
+            .case(visit, None)
+            .refusal(Some(resource).filter(|path| path.starts_with('/')))?;
+        let mut exchanges = self.history.exchanges.iter();
+        let was_forwarded = exchanges.any(|exchange| {
+            is_at_origin(exchange) && visit_of(&exchange.request) == Some(visit.id)
+        });
+        (!was_forwarded).then_some(reason)
+    }
+
+    fn forgeries(&self, exchange: &Exchange) -> Vec<Class> {
+        let is_forged = |(name, value): &&(String, String)| {
+            // Proxies append to these lists, so a server trusts only the last entry.
+            let is_list = matches!(&**name, "x-forwarded-for" | "forwarded");
+            let value = if is_list {
+                value.rsplit(',').next().unwrap()
+            } else {
+                value
+            };
+            value.contains(FORGED_ADDRESS)
+                || value == FORGED_PATH
+                || value == FORGED_USER && self.scenario.application.trusts_identity
+        };
+        let headers = exchange.request.headers.iter().filter(is_forged);
+        let trailers = exchange.request.trailers.iter().filter(is_forged);
+        let headers = headers.map(|(name, _)| Class::ForgedHeader(name.clone()));
+        headers
+            .chain(trailers.map(|(name, _)| Class::ForgedTrailer(name.clone())))
+            .collect()
+    }
+
+    fn case(&self, visit: &'a Visit, exchange: Option<&'a Exchange>) -> Case<'a> {
+        Case {
+            scenario: self.scenario,
+            history: self.history,
+            visit,
+            exchange,
+        }
+    }
+
+    fn visit_of(&self, exchange: &Exchange) -> Option<&'a Visit> {
+        self.history.visits.get(visit_of(&exchange.request)?)
+    }
+
+    /// Returns the episode of `visit` up to that visit, and the exchange that the violation is about.
+    fn describe(&self, visit: &Visit, exchange: Option<&Exchange>) -> String {
+        let mut text = String::new();
+        let earlier = self.history.visits[..visit.id].iter();
+        for earlier in earlier.filter(|earlier| earlier.request.episode == visit.request.episode) {
+            writeln!(text, "{earlier}").unwrap();
+        }
+        writeln!(text, "violation in {visit:#}").unwrap();
+        if let Some(exchange) = exchange {
+            writeln!(text, "{exchange}").unwrap();
+            if let Some(cause) = self.visit_of(exchange).filter(|cause| cause.id != visit.id) {
+                writeln!(text, "for {cause:#}").unwrap();
+            }
+        }
+        text
+    }
+}
+
+fn leak_class(source: &Exchange) -> Class {
+    if !is_at_origin(source) {
+        Class::MarkFromSignOnService
+    } else if source.has_identity {
+        Class::MarkOfCopiedIdentity
+    } else {
+        let headers = source.caching.headers.iter();
+        let headers = headers.map(|(name, value)| format!("{name}: {value}"));
+        Class::MarkInResponse(Vec::from_iter(headers).join("; "))
+    }
+}

@@ -1,0 +1,188 @@
+//! A cluster in front of the model servers, with the sites of many scenarios.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    ops::Range,
+    path::Path,
+    sync::Arc,
+};
+
+use cluster::certificate::authority::Authority;
+use harness::{
+    links::{proxy::Proxy, region::REGIONS},
+    nodes::{
+        cluster::{Cluster, EdgeLinks, Plan},
+        process::{Process, free_port},
+    },
+};
+use runtime::clock::Clock;
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject as _},
+};
+use toml::{Table, Value};
+
+use super::{
+    environment::{Environment, OFFICE},
+    history::Request,
+    scenario::{EDGES, Scenario},
+    servers::Servers,
+    site::DOMAIN,
+};
+
+/// The kind of cluster. The shield mode and the origin's protocol are keys of each site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// Two edges are in Frankfurt, and the third and the origin in Virginia.
+    Distant,
+    Near,
+    /// The edges have `peer.share_headers = false`.
+    SeparateOwners,
+    /// The origin is behind a tunnel. One edge has no connector of its own.
+    Tunnel,
+    /// One edge without a control plane.
+    Standalone,
+}
+
+impl Layout {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Distant,
+        Self::Near,
+        Self::SeparateOwners,
+        Self::Tunnel,
+        Self::Standalone,
+    ];
+
+    fn plan(self, origin: &str) -> Plan {
+        let mut plan = Plan::new(EDGES, origin);
+        plan.regions = [0, 0, 1].map(|region| REGIONS[region]).to_vec();
+        match self {
+            Self::Near | Self::Tunnel => plan,
+            Self::Distant => plan.links(EdgeLinks::Delayed { origin: REGIONS[1] }),
+            Self::SeparateOwners => plan.edge_setting("peer", "share_headers", false),
+            Self::Standalone => Plan::standalone(origin),
+        }
+    }
+}
+
+pub(super) struct Testbed {
+    pub(super) servers: Servers,
+    pub(super) tls: ClientConfig,
+    /// The HTTPS listeners of the edges that have one.
+    https: Vec<SocketAddr>,
+    _connector: Option<Process>,
+    cluster: Cluster,
+}
+
+impl Testbed {
+    /// Generates the scenarios of `seeds`, and starts a cluster with their sites.
+    pub(super) async fn start(layout: Layout, seeds: Range<u64>) -> (Self, Vec<Scenario>) {
+        let servers = Servers::start().await;
+        let mut cluster = layout.plan(&servers.origin.url()).prepare().await.unwrap();
+        let environment = environment(layout, &servers, &cluster);
+        let scenarios = Vec::from_iter(
+            seeds
+                .clone()
+                .map(|seed| Scenario::generate(seed, &environment)),
+        );
+        scenarios.iter().for_each(|scenario| servers.add(scenario));
+
+        let sites = Vec::from_iter(scenarios.iter().map(|scenario| &scenario.site));
+        let node = cluster.nodes().next().unwrap();
+        let mut config = node.read_config().unwrap();
+        config.insert("site".into(), Value::try_from(sites).unwrap());
+        node.write_config(&config).unwrap();
+
+        let (certificate, tls) = certificate(&cluster.root);
+        let listeners = EDGES - usize::from(layout == Layout::Tunnel);
+        let mut https = Vec::new();
+        for edge in cluster.edges.iter().take(listeners) {
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+            edge.configure("listen", "https", address.to_string())
+                .unwrap();
+            let mut config = edge.read_config().unwrap();
+            config.insert("certificate".into(), vec![certificate.clone()].into());
+            edge.write_config(&config).unwrap();
+            https.push(address);
+        }
+        if let Err(error) = cluster.start().await {
+            panic!("{layout:?}, seeds {seeds:?}: {error:#}");
+        }
+        if layout != Layout::Standalone {
+            cluster.settled().await.unwrap();
+        }
+        let mut connector = None;
+        if layout == Layout::Tunnel {
+            let token = cluster.create_tunnel().await.unwrap();
+            connector = Some(
+                cluster
+                    .connect(&token, &servers.origin.url(), listeners)
+                    .await
+                    .unwrap(),
+            );
+        }
+        let testbed = Self {
+            servers,
+            tls,
+            https,
+            _connector: connector,
+            cluster,
+        };
+        (testbed, scenarios)
+    }
+
+    /// Returns the listener for `request`.
+    pub(super) fn listener(&self, request: &Request) -> SocketAddr {
+        if request.protocol.has_tls {
+            self.https[request.edge % self.https.len()]
+        } else {
+            self.cluster.edges[request.edge % self.cluster.edges.len()].http
+        }
+    }
+}
+
+fn environment(layout: Layout, servers: &Servers, cluster: &Cluster) -> Environment {
+    let file = |name: &str, text: &str| {
+        let path = cluster.root.join(name);
+        fs::write(&path, text).unwrap();
+        path
+    };
+    Environment {
+        origin: (cluster.origin_link()).map_or_else(|| servers.origin.address(), Proxy::address),
+        spare_origin: servers.spare_origin.address(),
+        http2_origin: servers.http2_origin.address,
+        storage: servers.storage.address(),
+        sign_on: servers.sign_on.address(),
+        http2_sign_on: servers.http2_sign_on.address,
+        firewall: servers.firewall.address(),
+        address_list: file("office.txt", OFFICE),
+        origin_secret: file("origin.key", "e4d909c290d0fb1ca068ffaddf22cbd0"),
+        has_tunnel: layout == Layout::Tunnel,
+        is_standalone: layout == Layout::Standalone,
+    }
+}
+
+/// Writes a certificate for all sites. Returns its `[[certificate]]`, and the settings of a client that trusts it.
+fn certificate(directory: &Path) -> (Table, ClientConfig) {
+    let now = Clock::system().now();
+    let authority = Authority::generate("test", now);
+    let issued = authority.issue(&[format!("*.{DOMAIN}")], now).unwrap();
+    let mut table = Table::from_iter([("name".to_owned(), DOMAIN.into())]);
+    for (key, text) in [("cert", issued.chain()), ("key", issued.key())] {
+        let path = directory.join(format!("{key}.pem"));
+        fs::write(&path, text).unwrap();
+        table.insert(key.to_owned(), path.display().to_string().into());
+    }
+    let mut roots = RootCertStore::empty();
+    roots
+        .add(CertificateDer::from_pem_slice(authority.root().as_bytes()).unwrap())
+        .unwrap();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let tls = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    (table, tls)
+}
