@@ -130,7 +130,7 @@ fn use_sign_on(random: &mut Random, rule: &mut Access, sign_on: &Origin) {
         return;
     }
     rule.copy = random.maybe(
-        70,
+        80,
         &["['Remote-User']", "['Remote-User', 'X-Auth-Request-Email']"],
     );
     rule.sign_in = random.maybe(50, &["'/oauth2/start'", "'https://login.test/?back={url}'"]);

@@ -243,7 +243,7 @@ impl fmt::Display for Visit {
         if f.alternate() {
             let parts = [
                 ("request", one_line(&request.headers)),
-                ("request body", request.body.clone()),
+                ("request body", request.body.escape_debug().to_string()),
                 ("request trailers", one_line(&request.trailers)),
                 ("interim", one_line(&response.interim)),
                 ("response", one_line(&response.headers)),

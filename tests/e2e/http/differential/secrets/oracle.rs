@@ -9,6 +9,8 @@ use std::{
     fmt::Write as _,
 };
 
+use cluster::site::access::Access;
+
 use super::{
     application::STYLE_SHEET,
     history::{
@@ -213,7 +215,11 @@ impl<'a> Oracle<'a> {
                     Owner::Member(_) if *is_interim => Some(Class::MarkInHint),
                     Owner::Member(_) => Some(leak_class(source)),
                 };
-                leaks.extend(class.map(|class| (class, Some(source))));
+                if let Some(class) = class {
+                    leaks.push((class, Some(source)));
+                    // The first mark is that of the response. Those of its uploads may be in other responses too.
+                    break;
+                }
             }
         }
         leaks
@@ -243,7 +249,9 @@ impl<'a> Oracle<'a> {
         ];
         self.scenario.site.rule.iter().any(|rule| {
             let has_status = |status: &u16| {
-                rule.status.iter().any(|range| (range.first..=range.last).contains(status))
+                rule.status
+                    .iter()
+                    .any(|range| (range.first..=range.last).contains(status))
                     || rule.status.is_empty() && *status / 100 == 2
             };
             rule.ttl_override.is_some()
@@ -263,8 +271,7 @@ impl<'a> Oracle<'a> {
                 && header(&other.response.headers, RESOURCE) == Some(page)
         });
         // The other rules depend on more than the visitor, or may let everybody pass.
-        let applies =
-            |rule: &cluster::site::access::Access| !rule.is_crowdsec() && !rule.fails_open();
+        let applies = |rule: &Access| !rule.is_crowdsec() && !rule.fails_open();
         !has_other_url
             && !has_read
             && !self.scenario.visitors[visit.request.visitor].has_links

@@ -5,7 +5,7 @@ use cluster::site::access::{Access, Action, Scope};
 use super::{
     access::PASSWORD,
     history::{Exchange, History, Request, Visit, cookie, header, one_line},
-    scenario::Scenario,
+    scenario::{METHOD_OVERRIDES, Scenario},
     services::ATTACK,
 };
 
@@ -87,7 +87,17 @@ impl Case<'_> {
             visitor,
             ..
         } = &self.visit.request;
-        let method = if *method == "HEAD" { "GET" } else { method };
+        let forwarded = self
+            .exchange
+            .map(|exchange| &exchange.request)
+            .filter(|_| *method == "POST");
+        let chosen = forwarded.and_then(|request| {
+            METHOD_OVERRIDES
+                .iter()
+                .find_map(|name| request.header(name))
+        });
+        let methods = [*method, chosen.unwrap_or(method)]
+            .map(|name| if name == "HEAD" { "GET" } else { name });
         let is_in_office = self.scenario.visitors[*visitor].address.octets()[2] <= 11;
         let agent = header(headers, "user-agent").unwrap().to_lowercase();
         let team = header(headers, "x-team").unwrap_or("false");
@@ -95,7 +105,7 @@ impl Case<'_> {
             list.is_empty() || list.iter().any(|entry| test(entry))
         };
         any(&rule.paths, &|pattern| covers(pattern, path))
-            && any(&rule.methods, &|own| own == method)
+            && any(&rule.methods, &|own| methods.contains(&own))
             && any(&rule.hosts, &|own| own == host)
             && any(&rule.countries, &|own| own == "??")
             && any(&rule.agents, &|own| {

@@ -52,7 +52,7 @@ const FORGED_HEADERS: [(&str, &str); 16] = [
     ("remote.user", FORGED_USER),
 ];
 /// Headers that select a part of a response, or another way to it.
-const OPTIONAL_HEADERS: [(&str, &str); 12] = [
+const OPTIONAL_HEADERS: [(&str, &str); 11] = [
     ("range", "bytes=0-99"),
     ("range", "bytes=50-"),
     ("range", "bytes=0-63,128-191"),
@@ -63,10 +63,12 @@ const OPTIONAL_HEADERS: [(&str, &str); 12] = [
     ("cache-control", "only-if-cached"),
     ("origin", "https://other.test"),
     ("access-control-request-method", "GET"),
-    ("x-http-method-override", "GET"),
-    ("x-method-override", "DELETE"),
+    ("x-http-method-override", "HEAD"),
 ];
-const CONTENT_TYPES: [&str; 6] = [
+/// Headers that change the method of a POST in many frameworks.
+pub(super) const METHOD_OVERRIDES: [&str; 2] = ["x-http-method-override", "x-method-override"];
+const CONTENT_TYPES: [&str; 7] = [
+    "application/grpc",
     "application/json",
     "application/x-www-form-urlencoded",
     "text/event-stream",
@@ -254,6 +256,12 @@ impl Scenario {
         if random.chance(percent) {
             add_attack(random, &mut request);
         }
+        let content_type = header(&request.headers, "content-type").unwrap_or_default();
+        if content_type.starts_with("application/grpc") && random.chance(50) {
+            // The prefix of a gRPC message: no compression, and the length.
+            let length = char::from(u8::try_from(request.body.len()).unwrap());
+            request.body = format!("\0\0\0\0{length}{}", request.body);
+        }
         request
     }
 }
@@ -351,7 +359,11 @@ fn change_method(random: &mut Random, request: &mut Request) {
     ]);
     if matches!(request.method, "POST" | "PUT" | "GET") {
         request.add("content-type", random.pick(&CONTENT_TYPES));
-        request.body = "x".repeat(random.pick(&[8, 8, 8, 150]));
+        request.body = "x".repeat(random.pick(&[8, 8, 8, 100]));
+        if random.chance(20) {
+            let name = random.pick(&METHOD_OVERRIDES);
+            request.add(name, random.pick(&["GET", "DELETE"]));
+        }
         if request.method != "GET" && random.chance(25) {
             let (name, value) = random.pick(&FORGED_HEADERS);
             request.trailers.push((name.to_owned(), value.to_owned()));

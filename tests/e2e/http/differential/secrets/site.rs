@@ -33,10 +33,7 @@ pub(super) const SIGN_ON_PAGES: &str = "/oauth2/";
 /// The number of invalid sites after which a seed fails.
 const DRAWS_MAX: usize = 200;
 
-const RULE_PATHS: [&str; 12] = [
-    "/",
-    "/",
-    "/",
+const RULE_PATHS: [&str; 9] = [
     "/private/",
     "/static/",
     "*.css",
@@ -91,6 +88,7 @@ fn site(random: &mut Random, seed: u64, environment: &Environment) -> Site {
     // In a cluster, only the control plane sets maintenance and development mode.
     let switch_percent = if environment.is_standalone { 10 } else { 0 };
     Site {
+        // Excused: these two tell the scenarios of a cluster apart. Visitors use both hosts, in several spellings.
         name: format!("site-{seed}"),
         hosts: ["app", "www"]
             .map(|name| format!("{name}-{seed}.{DOMAIN}"))
@@ -171,12 +169,7 @@ fn site(random: &mut Random, seed: u64, environment: &Environment) -> Site {
             except: random.maybe(80, &[&format!("['{}']", OFFICE)]),
         }),
         develop_until_ms: random.maybe(switch_percent, &["1", "9000000000000"]),
-        rule: (0..random.below(4))
-            .map(|_| {
-                let path = random.pick(&RULE_PATHS);
-                rule(random, path, environment)
-            })
-            .collect(),
+        rule: rules(random, environment),
         // See `add_access_rules`.
         access: Vec::new(),
         health: random.chance(10).then(|| health(random)),
@@ -222,6 +215,16 @@ fn add_access_rules(random: &mut Random, site: &mut Site, environment: &Environm
     }
 }
 
+/// Returns rules for a few paths, and often one for the whole site, because that meets every other feature.
+fn rules(random: &mut Random, environment: &Environment) -> Vec<PathRule> {
+    let mut paths = Vec::from_iter((0..random.below(3)).map(|_| random.pick(&RULE_PATHS)));
+    paths.extend(random.chance(55).then_some("/"));
+    paths
+        .into_iter()
+        .map(|path| rule(random, path, environment))
+        .collect()
+}
+
 fn rule(random: &mut Random, path: &str, environment: &Environment) -> PathRule {
     let origins = match path {
         "/api/" => vec![origin(random, environment.spare_origin, false)],
@@ -242,7 +245,7 @@ fn rule(random: &mut Random, path: &str, environment: &Environment) -> PathRule 
         path: path.to_owned(),
         status: random.maybe(15, &["[404]", "['200-499']"]),
         ttl: random.maybe(25, &["'1h'"]),
-        ttl_override: random.maybe(if path == "/" { 50 } else { 20 }, &["'1h'"]),
+        ttl_override: random.maybe(if path == "/" { 60 } else { 20 }, &["'1h'"]),
         stale_while_revalidate: random.maybe(15, &["'0s'", "'1h'"]),
         stale_if_error: random.maybe(15, &["'0s'", "'1h'"]),
         honour_client_reload: random.switch(15),
