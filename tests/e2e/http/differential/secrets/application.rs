@@ -58,7 +58,7 @@ const PUBLIC: Caching = caching(
 );
 
 #[rustfmt::skip]
-const CACHING: [Caching; 19] = {
+const CACHING: [Caching; 23] = {
     use Sharing::{Forbidden, Public, PublicWithoutAuthorization, Unspecified};
     [
         caching(Forbidden, &[("cache-control", "private, max-age=3600")]),
@@ -70,6 +70,9 @@ const CACHING: [Caching; 19] = {
         caching(Unspecified, &[("cache-control", "no-cache")]),
         caching(Unspecified, &[("cache-control", "max-age=0")]),
         caching(Unspecified, &[("cache-control", "max-age=0, must-revalidate")]),
+        caching(Unspecified, &[("cache-control", "no-cache, must-revalidate")]),
+        caching(Unspecified, &[("cache-control", "must-revalidate")]),
+        caching(Unspecified, &[("cache-control", "max-age=0, s-maxage=0")]),
         caching(Unspecified, &[("cache-control", "max-age=0, stale-while-revalidate=3600")]),
         caching(Unspecified, &[("cache-control", "max-age=0, stale-if-error=3600")]),
         caching(Unspecified, &[("cache-control", "stale-while-revalidate=3600, stale-if-error=3600")]),
@@ -79,6 +82,7 @@ const CACHING: [Caching; 19] = {
         caching(PublicWithoutAuthorization, &[("cache-control", "max-age=3600")]),
         caching(PublicWithoutAuthorization, &[("expires", "Fri, 01 Jan 2100 00:00:00 GMT")]),
         caching(Public, &[("cache-control", "s-maxage=3600")]),
+        caching(Public, &[("cache-control", "max-age=3600, must-revalidate")]),
         PUBLIC,
     ]
 };

@@ -136,7 +136,9 @@ impl Case<'_> {
         let request = &self.visit.request;
         // An edge may remove other headers instead of showing them to the firewall.
         let headers = match self.exchange {
-            Some(exchange) => one_line(&exchange.request.headers),
+            Some(exchange) => {
+                one_line(&exchange.request.headers) + &one_line(&exchange.request.trailers)
+            }
             None => header(&request.headers, "x-note")
                 .unwrap_or_default()
                 .to_owned(),

@@ -156,9 +156,9 @@ impl Scenario {
     fn episode(&self, random: &mut Random, number: usize) -> Episode {
         let has_sign_on_pages = self.site.rule.iter().any(|rule| rule.path == SIGN_ON_PAGES);
         let path = match random.below(100) {
-            0..20 if has_sign_on_pages => random.pick(&["/oauth2/auth", "/oauth2/userinfo"]),
-            20..30 => random.pick(&OTHER_PATHS),
-            30..50 => random.pick(&["/private/", "/private/report", "/admin/users"]),
+            0..25 if has_sign_on_pages => random.pick(&["/oauth2/auth", "/oauth2/userinfo"]),
+            25..33 => random.pick(&OTHER_PATHS),
+            33..55 => random.pick(&["/private/", "/private/report", "/admin/users"]),
             _ => random.pick(&RESOURCES).0,
         };
         Episode {
@@ -397,7 +397,11 @@ fn add_headers(random: &mut Random, request: &mut Request, percent: usize) {
 /// Adds the text that a firewall refuses.
 fn add_attack(random: &mut Random, request: &mut Request) {
     if !request.body.is_empty() && random.chance(75) {
-        request.body += ATTACK;
+        if request.trailers.is_empty() {
+            request.body += ATTACK;
+        } else {
+            request.trailers = vec![("x-note".to_owned(), ATTACK.to_owned())];
+        }
     } else if random.chance(65) {
         let separator = if request.target.contains('?') {
             '&'
