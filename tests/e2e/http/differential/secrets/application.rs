@@ -58,7 +58,7 @@ const PUBLIC: Caching = caching(
 );
 
 #[rustfmt::skip]
-const CACHING: [Caching; 23] = {
+const CACHING: [Caching; 25] = {
     use Sharing::{Forbidden, Public, PublicWithoutAuthorization, Unspecified};
     [
         caching(Forbidden, &[("cache-control", "private, max-age=3600")]),
@@ -72,6 +72,8 @@ const CACHING: [Caching; 23] = {
         caching(Unspecified, &[("cache-control", "max-age=0, must-revalidate")]),
         caching(Unspecified, &[("cache-control", "no-cache, must-revalidate")]),
         caching(Unspecified, &[("cache-control", "must-revalidate")]),
+        caching(Unspecified, &[("cache-control", "no-cache, must-revalidate, max-age=0"), ("expires", MODIFIED)]),
+        caching(Unspecified, &[("cache-control", "max-age=0, must-revalidate, stale-if-error=3600")]),
         caching(Unspecified, &[("cache-control", "max-age=0, s-maxage=0")]),
         caching(Unspecified, &[("cache-control", "max-age=0, stale-while-revalidate=3600")]),
         caching(Unspecified, &[("cache-control", "max-age=0, stale-if-error=3600")]),

@@ -30,11 +30,13 @@ pub(super) enum Class {
     /// A response has a mark that the application sent to another member, with these caching headers.
     MarkInResponse(String),
     /// The same, if the application knew that member by a copied identity.
-    MarkOfCopiedIdentity,
+    MarkOfCopiedIdentity(String),
     MarkFromSignOnService,
     MarkInCookie,
     MarkFromAnotherSite,
     ReachedOrigin(Reason),
+    /// The visitor was refused, but only after the origin had got the request.
+    FetchedBeforeRefusal(Reason),
     GotCachedResponse(Reason),
     ForgedHeader(String),
     ForgedTrailer(String),
@@ -107,7 +109,15 @@ pub(super) fn violations(scenario: &Scenario, history: &History) -> BTreeMap<Cla
             .case(visit, Some(exchange))
             .refusal(exchange.resource)
         {
-            report(Class::ReachedOrigin(reason), visit, Some(exchange));
+            let response = &visit.response;
+            let was_refused = matches!(response.status, 302 | 401 | 403 | 451)
+                && header(&response.headers, RESOURCE).is_none();
+            let class = if was_refused {
+                Class::FetchedBeforeRefusal(reason)
+            } else {
+                Class::ReachedOrigin(reason)
+            };
+            report(class, visit, Some(exchange));
         }
         for class in oracle.forgeries(exchange) {
             report(class, visit, Some(exchange));
@@ -347,13 +357,14 @@ impl<'a> Oracle<'a> {
 }
 
 fn leak_class(source: &Exchange) -> Class {
+    let headers = source.caching.headers.iter();
+    let headers = headers.map(|(name, value)| format!("{name}: {value}"));
+    let headers = Vec::from_iter(headers).join("; ");
     if !is_at_origin(source) {
         Class::MarkFromSignOnService
     } else if source.has_identity {
-        Class::MarkOfCopiedIdentity
+        Class::MarkOfCopiedIdentity(headers)
     } else {
-        let headers = source.caching.headers.iter();
-        let headers = headers.map(|(name, value)| format!("{name}: {value}"));
-        Class::MarkInResponse(Vec::from_iter(headers).join("; "))
+        Class::MarkInResponse(headers)
     }
 }

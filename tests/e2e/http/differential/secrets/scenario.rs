@@ -156,9 +156,10 @@ impl Scenario {
     fn episode(&self, random: &mut Random, number: usize) -> Episode {
         let has_sign_on_pages = self.site.rule.iter().any(|rule| rule.path == SIGN_ON_PAGES);
         let path = match random.below(100) {
-            0..25 if has_sign_on_pages => random.pick(&["/oauth2/auth", "/oauth2/userinfo"]),
-            25..33 => random.pick(&OTHER_PATHS),
-            33..55 => random.pick(&["/private/", "/private/report", "/admin/users"]),
+            0..20 if has_sign_on_pages => random.pick(&["/oauth2/auth", "/oauth2/userinfo"]),
+            20..28 => random.pick(&OTHER_PATHS),
+            28..52 => random.pick(&["/private/", "/private/report", "/admin/users"]),
+            52..75 => random.pick(&["/", "/account", "/albums/1"]),
             _ => random.pick(&RESOURCES).0,
         };
         Episode {
@@ -172,7 +173,7 @@ impl Scenario {
             host: self.site.hosts[random.pick(&[0, 0, 0, 1])].clone(),
             edge: random.below(EDGES),
             has_tls: self.site.http != Some(PlainHttp::Allow) || random.chance(30),
-            has_browsers: random.chance(50),
+            has_browsers: random.chance(60),
         }
     }
 
@@ -203,12 +204,12 @@ impl Scenario {
 
     fn request(&self, random: &mut Random, episode: &Episode, visitor: usize) -> Request {
         // The chance of each deviation from an ordinary request.
-        let percent = if visitor == INTRUDER { 50 } else { 8 };
+        let percent = if visitor == INTRUDER { 50 } else { 6 };
         let is_browser = random.chance(if episode.has_browsers { 90 } else { 10 });
         let mut request = Request {
             episode: episode.number,
             visitor,
-            edge: if random.chance(20) {
+            edge: if random.chance(15) {
                 random.below(EDGES)
             } else {
                 episode.edge
@@ -224,7 +225,7 @@ impl Scenario {
             } else {
                 episode.host.clone()
             },
-            target: if random.chance(percent + 10) {
+            target: if random.chance(percent + percent / 3) {
                 respell_path(random, episode.path)
             } else {
                 episode.spelling.clone()

@@ -137,14 +137,12 @@ pub(super) fn respell_path(random: &mut Random, path: &str) -> String {
 fn detour(random: &mut Random, path: &str) -> String {
     let mut spelled = random.pick(&OPEN_FOLDERS).to_owned() + "/";
     let mut depth = 1;
-    if random.chance(35) {
+    if random.chance(50) {
         spelled.extend([random.pick(&SEGMENTS), "/"]);
         depth += random.pick(&[0, 1, 1, 2]);
     }
-    for _ in 0..depth {
-        spelled.extend([random.pick(&PARENTS), random.pick(&SEPARATORS)]);
-    }
-    spelled + &path[1..]
+    let parent = [random.pick(&PARENTS), random.pick(&SEPARATORS)].concat();
+    spelled + &parent.repeat(depth) + &path[1..]
 }
 
 fn change_letter(random: &mut Random, path: &str, change: impl Fn(char) -> String) -> String {
