@@ -2,7 +2,7 @@
 
 mod edges;
 
-use std::{collections::BTreeMap, io, net::IpAddr, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, pin::pin, sync::Arc, time::Duration};
 
 use cluster::{crypto::tunnel::TunnelToken, tls};
 use futures_util::FutureExt as _;
@@ -31,6 +31,9 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 const ORIGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for running requests to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The addresses of `localhost`.
+const LOCALHOST: [&str; 2] = ["127.0.0.1", "[::1]"];
 
 /// A connector's settings.
 pub struct Connector {
@@ -148,7 +151,7 @@ impl Connector {
     }
 
     async fn dial(self: Arc<Self>, wanted: String) -> Result<BoxStream, TunnelError> {
-        let Some(origin) = self.origins.iter().find(|own| is_same(own, &wanted)) else {
+        let Some(origin) = allowed(&self.origins, &wanted) else {
             let allowed = self.origins.join(", ");
             return Err(Refusal::NotAllowed.because(format!("the connector allows only {allowed}")));
         };
@@ -182,14 +185,28 @@ async fn follow(
     }
 }
 
-/// Checks whether two values of `host:port` mean the same server. All names of the loopback interface are equal.
-fn is_same(one: &str, other: &str) -> bool {
-    let is_loopback = |address: &str| {
-        let host = strip_brackets(without_port(address));
-        host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+/// Returns the `host:port` to connect to for `wanted`, if `origins` allow that server. `localhost` stands for 127.0.0.1
+/// and ::1, but different addresses are different servers.
+fn allowed<'a>(origins: &'a [String], wanted: &'a str) -> Option<&'a str> {
+    let mut origins = origins.iter().map(String::as_str);
+    if let Some(same) = origins.clone().find(|own| own.eq_ignore_ascii_case(wanted)) {
+        return Some(same);
+    }
+    let is_name_of = |name: &str, address: &str| {
+        let port = name
+            .to_ascii_lowercase()
+            .strip_prefix("localhost:")
+            .map(str::to_owned);
+        port.is_some_and(|port| {
+            LOCALHOST
+                .iter()
+                .any(|host| address == format!("{host}:{port}"))
+        })
     };
-    let same_port = one.rsplit(':').next() == other.rsplit(':').next();
-    one.eq_ignore_ascii_case(other) || same_port && is_loopback(one) && is_loopback(other)
+    if origins.clone().any(|own| is_name_of(own, wanted)) {
+        return Some(wanted);
+    }
+    origins.find(|own| is_name_of(wanted, own))
 }
 
 #[cfg(test)]
@@ -198,19 +215,31 @@ mod tests {
 
     #[test]
     fn only_the_same_server_is_allowed() {
-        for (wanted, is_allowed) in [
-            ("localhost:3000", true),
-            ("LOCALHOST:3000", true),
-            ("127.0.0.1:3000", true),
-            ("[::1]:3000", true),
-            ("localhost:22", false),
-            ("localhost:13000", false),
-            ("localhost", false),
-            ("localhost.example.com:3000", false),
-            ("192.168.1.1:3000", false),
+        for (origins, wanted, expected) in [
+            ("localhost:3000", "LOCALHOST:3000", Some("localhost:3000")),
+            ("localhost:3000", "127.0.0.1:3000", Some("127.0.0.1:3000")),
+            ("localhost:3000", "[::1]:3000", Some("[::1]:3000")),
+            ("localhost:3000", "127.0.0.2:3000", None),
+            ("localhost:3000", "localhost:22", None),
+            ("localhost:3000", "localhost:13000", None),
+            ("localhost:3000", "localhost", None),
+            ("localhost:3000", "localhost.example.com:3000", None),
+            ("localhost:3000", "192.168.1.1:3000", None),
+            ("app:3000", "localhost:3000", None),
+            ("127.0.0.1:80", "[::1]:80", None),
+            (
+                "127.0.0.1:80 127.0.0.2:80",
+                "127.0.0.2:80",
+                Some("127.0.0.2:80"),
+            ),
+            (
+                "127.0.0.2:80 127.0.0.1:80",
+                "localhost:80",
+                Some("127.0.0.1:80"),
+            ),
         ] {
-            assert_eq!(is_same("localhost:3000", wanted), is_allowed, "{wanted}");
+            let origins = Vec::from_iter(origins.split(' ').map(str::to_owned));
+            assert_eq!(allowed(&origins, wanted), expected, "{origins:?} {wanted}");
         }
-        assert!(!is_same("app:3000", "localhost:3000"));
     }
 }
