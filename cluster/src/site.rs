@@ -19,6 +19,7 @@ pub mod access;
 pub mod compression;
 pub mod content;
 pub mod credentials;
+pub mod harmless;
 pub mod headers;
 pub mod hidden;
 pub mod htpasswd;
@@ -64,6 +65,7 @@ use self::{
     content::Content,
     credentials::OriginHeader,
     field_error::{FieldError, LIST_MAX, each, header_names, is_name, span},
+    harmless::Harmless,
     headers::HeaderSettings,
     https::{Hsts, PlainHttp},
     origin::{HealthRule, Origin},
@@ -243,6 +245,9 @@ pub struct Site {
     /// Which requests bypass the cache.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bypass: BypassRule,
+    /// Which request headers and cookies are not credentials, besides the well-known ones.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub harmless: Harmless,
     /// Upper limit for the TTL and for `stale-while-revalidate`, from the origin or from a rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_max: Option<Span>,
@@ -620,6 +625,7 @@ impl Site {
         self.query.check()?;
         self.key.check()?;
         self.bypass.check()?;
+        self.harmless.check(&self.access)?;
         self.rule.iter().try_for_each(PathRule::check)?;
         self.access.iter().try_for_each(Access::check)?;
         access::check_identity_conditions(&self.access)?;

@@ -248,7 +248,7 @@ impl Proxy {
     /// connection.
     async fn finish(
         &self,
-        request: &SiteRequest,
+        request: &Arc<SiteRequest>,
         result: Result<Response<Payload>, ServeError>,
         closes: bool,
     ) -> Response<Payload> {
@@ -278,6 +278,10 @@ impl Proxy {
                 )
             }
         };
+        if error.is_none() {
+            let reader = self.fetcher().page_reader(request, &response);
+            response.body_mut().set_reader(reader);
+        }
         self.edit_response(request, &mut response, error.as_ref());
         let started_ms = request.validity.now_ms;
         add_server_timing(

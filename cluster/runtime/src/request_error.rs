@@ -129,6 +129,9 @@ kinds! {
     /// An access service has failed, so the request cannot be checked.
     ServiceFailure: Node, SERVICE_UNAVAILABLE, "access-service-failed",
         "The service that checks access to this site is not available.";
+    /// An access service has failed for this request, but works for others.
+    Undecided: Node, SERVICE_UNAVAILABLE, "access-check-failed",
+        "The service that checks access to this site could not process this request.";
     /// This node has reached its limit of concurrent requests.
     Overloaded: Node, SERVICE_UNAVAILABLE, "overloaded", "There are too many requests right now.";
     /// The limit of concurrent requests to the origin is reached, on this node or on the object's shield.

@@ -78,6 +78,7 @@ impl Site {
         let with_preset = self.with_preset_lists();
         sentences.extend(with_preset.describe_key());
         sentences.extend(with_preset.describe_bypass());
+        sentences.extend(self.describe_harmless());
         sentences.extend(self.describe_access());
         sentences.extend(self.describe_privacy());
         sentences.extend(self.access_log.map(|share| {
@@ -351,6 +352,20 @@ impl Site {
             }
         }
         sentences
+    }
+
+    fn describe_harmless(&self) -> impl Iterator<Item = String> {
+        let lists = [
+            ("header", &self.harmless.headers),
+            ("cookie", &self.harmless.cookies),
+        ];
+        let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+        lists.map(|(what, names)| {
+            let names = or(&patterns(names));
+            format!(
+                "a {what} {names} is not a credential: the response may be shared like a guest's"
+            )
+        })
     }
 
     fn describe_access(&self) -> Vec<String> {

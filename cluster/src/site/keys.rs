@@ -57,6 +57,7 @@ const LATER: &[(&str, u32)] = &[
     ("redirect_existing", MORE_FORMS_SINCE),
     ("rule.static_files", MORE_FORMS_SINCE),
     ("early_hints", 9),
+    ("harmless", 12),
 ];
 
 /// Required keys of one table, each with a test of whether it is set.
@@ -242,6 +243,7 @@ mod tests {
         ("hsts", "max_age subdomains preload"),
         ("compression", "codings types min_size"),
         ("origin_header", "name value value_file sealed_value"),
+        ("harmless", "headers cookies"),
     ];
 
     /// Collects the dotted paths of all keys in a schema.

@@ -239,6 +239,8 @@ impl Site {
         note("bypass.headers", &mut self.bypass.headers, Kind::Header);
         note("bypass.cookies", &mut self.bypass.cookies, Kind::Cookie);
         add(&mut self.bypass.cookies, implied_cookie);
+        note("harmless.headers", &mut self.harmless.headers, Kind::Header);
+        note("harmless.cookies", &mut self.harmless.cookies, Kind::Cookie);
         for remember in self.access.iter_mut().flat_map(|rule| &mut rule.remember) {
             note(
                 "access.remember.cookies",

@@ -13,6 +13,9 @@ const SPLAT: &str = "splat";
 /// The byte that stands for `%2F` in decoded text. No server accepts it in a path.
 const ENCODED_SLASH: u8 = 0;
 
+/// The end of a script's name within a path. Servers run the script, whatever follows.
+const SCRIPT: &[u8] = b".php/";
+
 /// A compiled path pattern.
 #[derive(Clone, Debug)]
 pub struct PathPattern {
@@ -66,6 +69,46 @@ impl PathPattern {
         }
     }
 
+    /// Returns the pattern for paths [in lower case](DecodedPath::to_lower_case).
+    #[must_use]
+    pub fn to_lower_case(&self) -> Self {
+        let mut lower = self.clone();
+        let mut finder = None;
+        for part in lower.parts.iter_mut().rev() {
+            match part {
+                Part::Literal(literal) => {
+                    literal.0 = lower_case(&literal.0).into_owned().into();
+                    finder = Some(literal.finder());
+                }
+                Part::Star(own) => **own = finder.take().unwrap_or_else(|| Finder::new("")),
+                Part::Segment(_) => {}
+            }
+        }
+        lower
+    }
+
+    /// Returns the pattern for the name of the directory that this pattern ends with. `*/` names none.
+    pub fn without_final_slash(&self) -> Option<Self> {
+        let mut parts = self.parts.clone();
+        parts.pop_if(|part| matches!(part, Part::Star(_)));
+        let Part::Literal(last) = parts.pop()? else {
+            return None;
+        };
+        match (last.0.strip_suffix(b"/")?, parts.last_mut()) {
+            ([], Some(Part::Segment(_))) => {}
+            ([], _) => return None,
+            (name, before) => {
+                let name = DecodedPath(name.to_vec().into());
+                if let Some(Part::Star(finder)) = before {
+                    **finder = name.finder();
+                }
+                parts.push(Part::Literal(name));
+            }
+        }
+        let end = End::Nothing;
+        Some(Self { parts, end })
+    }
+
     fn parse(mut text: &str, end: End) -> Self {
         let mut parts = Vec::new();
         while !text.is_empty() {
@@ -76,8 +119,7 @@ impl PathPattern {
             if !literal.is_empty() {
                 let literal = DecodedPath::new(literal.as_bytes().to_vec());
                 if let Some(Part::Star(finder)) = parts.last_mut() {
-                    let exact = literal.0.split(|byte| *byte == ENCODED_SLASH).next();
-                    **finder = Finder::new(exact.unwrap_or_default()).into_owned();
+                    **finder = literal.finder();
                 }
                 parts.push(Part::Literal(literal));
             }
@@ -259,6 +301,56 @@ impl<'a> DecodedPath<'a> {
         &self.0
     }
 
+    /// Returns the path in lower case.
+    pub fn to_lower_case(&self) -> DecodedPath<'_> {
+        DecodedPath(lower_case(&self.0))
+    }
+
+    /// Returns the path in lower case, and what else lax servers take it for: the path without final slashes, as in
+    /// Express; without dots and spaces at the end of its segments, as on Windows; and the script in `/a.php/b`.
+    pub fn lax<'p>(&'p self) -> impl Iterator<Item = DecodedPath<'p>> {
+        let lower = lower_case(&self.0);
+        let is_padded = |segment: &[u8]| matches!(segment, [.., b'.' | b' ']);
+        let segments = || lower.split(|byte| *byte == b'/');
+        let on_windows = segments().any(is_padded).then(|| {
+            let names = segments().map(|segment| trim_end(segment, b". "));
+            Cow::Owned(Vec::from_iter(names).join(&b'/'))
+        });
+        let with_shorter = |path: Cow<'p, [u8]>| {
+            let script = path.windows(SCRIPT.len()).position(|text| text == SCRIPT);
+            let lengths = [
+                Some(trim_end(&path, b"/").len()),
+                script.map(|at| at + SCRIPT.len() - 1),
+            ];
+            let shorter = lengths.map(|length| {
+                let length = length.filter(|length| (1..path.len()).contains(length))?;
+                Some(match &path {
+                    Cow::Borrowed(path) => Cow::Borrowed(&path[..length]),
+                    Cow::Owned(path) => Cow::Owned(path[..length].to_vec()),
+                })
+            });
+            shorter.into_iter().flatten().chain([path])
+        };
+        on_windows
+            .into_iter()
+            .chain([lower])
+            .flat_map(with_shorter)
+            .map(DecodedPath)
+    }
+
+    /// Returns the path as browsers write it.
+    pub fn encoded(&self) -> String {
+        let mut path = String::new();
+        escape(&self.0, b"%?#`{}", &mut path);
+        path.replace("%00", "%2F")
+    }
+
+    /// Returns a search for the start of this text.
+    fn finder(&self) -> Finder<'static> {
+        let exact = self.0.split(|byte| *byte == ENCODED_SLASH).next();
+        Finder::new(exact.unwrap_or_default()).into_owned()
+    }
+
     /// Returns the length of this text if `path` starts with it. A `%2F` in the text matches a slash too.
     fn length_in(&self, path: &[u8]) -> Option<usize> {
         let mut pairs = self.0.iter().zip(path.get(..self.0.len())?);
@@ -266,6 +358,30 @@ impl<'a> DecodedPath<'a> {
             pairs.all(|(own, byte)| own == byte || (*own, *byte) == (ENCODED_SLASH, b'/'));
         is_same.then_some(self.0.len())
     }
+}
+
+fn trim_end<'t>(text: &'t [u8], bytes: &[u8]) -> &'t [u8] {
+    let last = text.iter().rposition(|byte| !bytes.contains(byte));
+    &text[..last.map_or(0, |last| last + 1)]
+}
+
+/// Returns `text` in lower case. Each letter goes through upper case, as in .NET and on Windows.
+fn lower_case(text: &[u8]) -> Cow<'_, [u8]> {
+    if text
+        .iter()
+        .all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase())
+    {
+        return text.into();
+    }
+    let mut lower = Vec::with_capacity(text.len());
+    for chunk in text.utf8_chunks() {
+        let letters = chunk.valid().chars().flat_map(char::to_uppercase);
+        for letter in letters.flat_map(char::to_lowercase) {
+            lower.extend(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        }
+        lower.extend(chunk.invalid());
+    }
+    lower.into()
 }
 
 /// Returns the first byte of `text`, percent-decoded, and its encoded length.

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use cluster::{
     object::{key::Key, manifest::PieceHash},
     purge::CanonicalTarget,
-    site::{Site, compression::Coding, rules::QueryRule},
+    site::{Site, compression::Coding, harmless::Harmless, rules::QueryRule},
 };
 use http::{HeaderMap, HeaderName};
 use runtime::forwarded::HeaderSource;
@@ -30,6 +30,8 @@ pub struct KeyRules {
     query: Option<QueryRule>,
     headers: Vec<HeaderName>,
     cookies: Vec<Vec<u8>>,
+    /// The headers and cookies that need not be in the key, because no response depends on them.
+    pub(crate) harmless: Harmless,
 }
 
 impl KeyRules {
@@ -42,6 +44,7 @@ impl KeyRules {
     pub fn unsplit(&self) -> Self {
         Self {
             query: self.query.clone(),
+            harmless: self.harmless.clone(),
             ..Self::default()
         }
     }
@@ -77,10 +80,12 @@ impl KeyRules {
     }
 
     /// Checks whether a request has a cookie that a response may depend on, and that is not part of the key.
-    pub(crate) fn has_unkeyed_cookie(&self, request: &impl HeaderSource) -> bool {
+    pub fn has_unkeyed_cookie(&self, request: &impl HeaderSource) -> bool {
         let is_keyed = |name: &[u8]| self.cookies.iter().any(|keyed| keyed == name);
         let mut sent = request.values("cookie").flat_map(cookie::pairs);
-        sent.any(|(name, _)| !is_keyed(name) && !cookie::is_analytics(name))
+        sent.any(|(name, _)| {
+            !is_keyed(name) && !cookie::is_analytics(name) && !self.harmless.has_cookie(name)
+        })
     }
 
     /// Compiles the rules of `site`, which must have been validated.
@@ -91,6 +96,7 @@ impl KeyRules {
             query: (site.query != QueryRule::default()).then(|| site.query.clone()),
             headers: names.filter_map(|name| name.parse().ok()).collect(),
             cookies: cookies.map(|name| name.as_bytes().to_vec()).collect(),
+            harmless: site.harmless.clone(),
         }
     }
 }

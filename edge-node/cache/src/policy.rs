@@ -27,7 +27,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use self::{
     credentials::{is_guess, may_be_personal},
-    freshness::{allows_authorized, allows_heuristic},
+    freshness::allows_heuristic,
     headers::storable_headers,
     reuse::STALE_IF_ERROR_DEFAULT,
     targeted::GoverningDirectives,
@@ -170,7 +170,8 @@ pub fn storable(
     if directives.private {
         return Err(UnstorableReason::Private);
     }
-    if request.authorized && !allows_authorized(directives) {
+    let mut freshness = Freshness::from_parts(&governing, status, headers, rules, requested_ms);
+    if request.authorized && !freshness.for_everybody {
         return Err(UnstorableReason::Authorization); // §3.5
     }
     let cookie = headers.has(&header::SET_COOKIE) && !rules.strip_cookies;
@@ -180,7 +181,6 @@ pub fn storable(
     if vary::selecting_headers(headers) == Vary::Any {
         return Err(UnstorableReason::Vary);
     }
-    let mut freshness = Freshness::from_parts(&governing, status, headers, rules, requested_ms);
     if freshness.basis == Basis::Nothing && !allows_heuristic(directives, status) {
         return Err(UnstorableReason::NoFreshness);
     }

@@ -2,7 +2,7 @@
 //! large objects as they arrive.
 
 mod frame_sender;
-mod links;
+pub(crate) mod links;
 mod page_files;
 mod pass;
 mod private;

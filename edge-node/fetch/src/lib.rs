@@ -48,11 +48,12 @@ pub use self::{
         swarm::SwarmBody,
     },
     lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX, StaleEntry},
+    page::reader::PageReader,
     pass::StoreResult,
     prefetch::{PrefetchError, Prefetcher, RetryAdvice},
     ranges::{
         BytesBySource, SlicedBody, SlicedResponse, SlicedResult, from_holders::HolderResponse,
     },
-    request::{Caller, Credentials, RequestHead, SiteRequest, validity::SiteUrl},
+    request::{Caller, Credentials, PreviousHop, RequestHead, SiteRequest, validity::SiteUrl},
     server_timing::add_server_timing,
 };

@@ -3,6 +3,8 @@
 //!
 //! This edge claims the fill of each announced file, so the browser's requests wait for it and cause no second transfer.
 
+pub(crate) mod reader;
+
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -10,7 +12,6 @@ use std::{
 
 use cache::{FillRole, Filler};
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header};
-use state::pages::NeededFile;
 use tokio::time::timeout;
 use tracing::debug;
 use upstream::shield::{
@@ -86,7 +87,7 @@ impl Fetcher {
         };
         let (services, url) = (&*self.services, page.url().named());
         let is_allowed = |file: &PageFile| page.for_file(services, file, page.target()).is_some();
-        if let Some(links) = preload_links(&services.pages.files(url), is_allowed) {
+        if let Some(links) = preload_links(&services.pages.hints(url), is_allowed) {
             interim.send(
                 StatusCode::EARLY_HINTS,
                 &HeaderMap::from_iter([(header::LINK, links)]),
@@ -212,19 +213,19 @@ impl Fetcher {
     }
 }
 
-/// Returns a `Link` header for those of `files` that may be hinted.
+/// Returns a `Link` header for those of `files` that are allowed and fit.
 fn preload_links(
-    files: &[NeededFile],
+    files: &[PageFile],
     is_allowed: impl Fn(&PageFile) -> bool,
 ) -> Option<HeaderValue> {
     let mut links = String::new();
-    for NeededFile { file, may_hint } in files {
+    for file in files {
         let separator = if links.is_empty() { "" } else { ", " };
         let (target, kind) = (&file.target, file.kind.destination());
         let cors = if file.is_cors { "; crossorigin" } else { "" };
         let link = format!("{separator}<{target}>; rel=preload; as={kind}{cors}");
         let fits = links.len() + link.len() <= HINT_BYTES_MAX;
-        if *may_hint && fits && is_allowed(file) {
+        if fits && is_allowed(file) {
             links.push_str(&link);
         }
     }
@@ -239,23 +240,21 @@ mod tests {
 
     use super::*;
 
-    fn needed(target: &str, kind: FileKind, may_hint: bool) -> NeededFile {
-        let file = PageFile {
+    fn needed(target: &str, kind: FileKind) -> PageFile {
+        PageFile {
             target: target.to_owned(),
             kind,
             is_cors: kind == FileKind::Font,
             accept: None,
-        };
-        NeededFile { file, may_hint }
+        }
     }
 
     #[test]
-    fn hints_name_only_shared_and_allowed_files() {
+    fn hints_name_only_allowed_files_within_a_size_limit() {
         let files = [
-            needed("/a.css", FileKind::Style, true),
-            needed("/personal.css", FileKind::Style, false),
-            needed("/denied.js", FileKind::Script, true),
-            needed("/a.woff2", FileKind::Font, true),
+            needed("/a.css", FileKind::Style),
+            needed("/denied.js", FileKind::Script),
+            needed("/a.woff2", FileKind::Font),
         ];
         assert_eq!(
             preload_links(&files, |file| file.target != "/denied.js").unwrap(),

@@ -27,7 +27,7 @@ use state::{
 use super::{
     fill::Fetcher,
     lookup::{LookupResult, ROUNDS_MAX},
-    request::{Caller, RequestHead, SiteRequest},
+    request::{Caller, PreviousHop, RequestHead, SiteRequest},
 };
 
 /// Common `Accept-Encoding` values, apart from none: current Chromium and Firefox; Safari and older browsers; and most
@@ -280,6 +280,7 @@ impl Prefetcher {
             identity: None,
             interim: None,
             metrics: self.services().metrics.site(site),
+            previous_hop: PreviousHop::default(),
         };
         let head = RequestHead::get(Uri::from(path.clone()), headers);
         let request = SiteRequest::new(self.services(), &sites, selected, head, caller);

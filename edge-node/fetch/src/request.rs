@@ -31,7 +31,7 @@ use cache::{
 use cluster::{
     membership::node::NodeId,
     object::key::Key,
-    site::{Site, signed::SignedLink},
+    site::{Site, origin::Origin, signed::SignedLink},
 };
 use http::{Extensions, HeaderMap, HeaderValue, Method, Response, Uri, Version, header};
 use serve::{
@@ -265,12 +265,45 @@ pub struct Caller {
     pub interim: Option<InterimSender>,
     /// The site's metrics.
     pub metrics: Arc<SiteMetrics>,
+    /// The facts about the connection that the request arrived on.
+    pub previous_hop: PreviousHop,
+}
+
+/// The facts about the sender of a request that are not passed on.
+#[derive(Default)]
+pub struct PreviousHop {
+    /// Whether the sender is a trusted proxy.
+    pub is_trusted_proxy: bool,
+    /// The `Proxy-Authorization` header, which is for access services.
+    pub authorization: Option<HeaderValue>,
+}
+
+impl PreviousHop {
+    /// Reads the `headers` of a request before the hop-by-hop ones are removed.
+    pub fn of(headers: &HeaderMap, is_trusted_proxy: bool) -> Self {
+        Self {
+            is_trusted_proxy,
+            authorization: headers.get(header::PROXY_AUTHORIZATION).cloned(),
+        }
+    }
 }
 
 impl SiteRequest {
     /// Returns the site's configuration.
     pub fn site(&self) -> &Site {
         &self.site.config
+    }
+
+    /// Returns the origins of the request's path.
+    pub fn origins(&self) -> &[Origin] {
+        let of_rule = self.settings.first(|rule| rule.origins.as_deref());
+        &of_rule.unwrap_or_else(|| self.site()).origins
+    }
+
+    /// Returns the rules that send the request to a firewall, each with its index.
+    pub fn firewalls(&self) -> impl Iterator<Item = (usize, &AccessRule)> {
+        let rules = self.site.access.selected(self.decisions.checks);
+        rules.filter(|(_, rule)| rule.written.is_crowdsec())
     }
 
     /// Returns the path and query.
@@ -314,7 +347,7 @@ impl SiteRequest {
     }
 
     /// Returns the `Host` value for the origin.
-    pub(crate) fn host_for_origin(&self) -> Cow<'_, str> {
+    pub fn host_for_origin(&self) -> Cow<'_, str> {
         self.client.visitor.host_for_origin(&self.object.host)
     }
 

@@ -408,7 +408,7 @@ mod tests {
     ) -> (String, String) {
         let base = "name = 'www'\nhosts = ['*']\norigins = ['http://o']\n";
         let site: Site = toml::from_str(&format!("{base}{rules}")).unwrap();
-        let compiled_site = CompiledSite::new(Arc::new(site), true);
+        let compiled_site = CompiledSite::new(Arc::new(site), Default::default());
         let (method, path, fields) = request;
         let url = cluster::site::redirects::RequestUrl {
             is_https: false,

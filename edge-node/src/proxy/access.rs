@@ -2,6 +2,7 @@
 //! other services.
 
 mod challenge;
+pub(super) mod decoding;
 mod limiter;
 mod passwords;
 pub(super) mod permissions;

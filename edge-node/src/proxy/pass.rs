@@ -78,6 +78,11 @@ impl Proxy {
             }
             self.pass_response(request, response, fwd)
         };
+        if request.firewalls().next().is_some()
+            && http_client::grpc::is_native(&request.head.headers)
+        {
+            response.body_mut().report_refusal_of(request);
+        }
         if is_unread {
             // The client may or may not send its body, so the start of its next request is unknown.
             let close = HeaderValue::from_static("close");
@@ -154,11 +159,12 @@ impl Proxy {
     ) -> Result<PassResponse, ServeError> {
         self.admit_miss(site_request, &mut body).await?;
         let site = site_request.site();
-        let is_call = site.all_origins().any(|origin| is_call(origin, &headers));
-        let body = match is_call {
+        let is_call = (site_request.origins().iter()).any(|origin| is_call(origin, &headers));
+        let body = match body.filter(|body| !body.is_end_stream()) {
             // The server may speak first, so do not wait for the client's first message.
-            true => body.filter(|body| !body.is_end_stream()),
-            false => upload::content(body, &site_request.head, &mut headers).await,
+            Some(body) if is_call => Some(Box::pin(self.inspect_call(site_request, body)).await?),
+            None if is_call => None,
+            body => upload::content(body, &site_request.head, &mut headers).await,
         };
         // RFC 9110 §10.1.1: `Expect` applies only to requests with content, and not to HTTP/1.0.
         if body.is_none() || site_request.head.version == Version::HTTP_10 {
@@ -190,7 +196,10 @@ impl Proxy {
         let result = sending.await;
         let response = result.map_err(|error| match &upload {
             Some(upload) if upload.is_too_large() => ServeError::new(Kind::BodyTooLarge, error),
-            _ => origin_error(error),
+            _ => match site_request.progress.refusal.get() {
+                Some(refusal) if is_call => ServeError::new(refusal.kind(), error),
+                _ => origin_error(error),
+            },
         })?;
         if let Some(upload) = &upload {
             upload.response_started();

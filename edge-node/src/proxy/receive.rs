@@ -4,6 +4,7 @@
 mod accounting;
 pub(super) mod acme;
 mod check;
+mod inspected_call;
 mod login;
 pub(super) mod parse;
 mod plain_http;
@@ -14,7 +15,7 @@ mod visit;
 
 use cache::policy;
 use cluster::{certificate::acme::acme_challenge_token, site::https::PlainHttp};
-use fetch::{Caller, RequestHead, SiteRequest};
+use fetch::{Caller, PreviousHop, RequestHead, SiteRequest};
 use http::{Method, Request, Version};
 use runtime::request_error::{Kind, ServeError};
 use serve::{
@@ -50,6 +51,7 @@ impl Proxy {
         if forward::is_loop(request.headers(), &self.services().me) {
             return Err(ServeError::new(Kind::Loop, ""));
         }
+        let previous_hop = PreviousHop::of(request.headers(), !visitors.has_one_visitor());
         let upgrade = tunnel::requested(&mut request);
         let (mut parts, body) = request.into_parts();
         let takes_trailers = forward::accepts_trailers(&parts.headers);
@@ -77,6 +79,7 @@ impl Proxy {
             ),
             interim: connection.interim(parts.version, &mut parts.extensions),
             metrics: self.services().metrics.site(&site.name),
+            previous_hop,
         };
         let login = self.login(connection, &visitors, &parts.headers);
         let head = RequestHead {
@@ -91,7 +94,6 @@ impl Proxy {
         };
         let mut site_request = SiteRequest::new(self.services(), &sites, selected, head, caller);
         site_request.client.login = login;
-        site_request.client.is_proxied = !visitors.has_one_visitor();
         // A trusted proxy may have many pending requests: they come from many visitors, and it does read the responses.
         site_request.client.has_many_requests =
             !site_request.client.is_proxied && connection.has_many_pending();

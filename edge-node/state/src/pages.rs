@@ -1,15 +1,17 @@
 //! The files that each page needs, learned from the `Referer` of requests.
 //!
 //! Each page, style sheet and script has a [list] of the files that it loads. Each host has one more, with the
-//! files that its pages have in common.
+//! files that its pages have in common. Anybody's requests count, so a list may hold secrets. A visitor is told only of
+//! the files that guests get [links] to.
 
 mod file_request;
+mod links;
 mod list;
 
 use std::{
     net::IpAddr,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -20,11 +22,17 @@ use http::HeaderMap;
 use quick_cache::{Weighter, unsync::Cache};
 use runtime::{forwarded::HeaderSource, sync::locked, token_bucket::TokenBucket};
 use serve::visitor::Visitor;
-use tokio::time::Instant;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
-use self::list::{FileList, Scope};
 pub use self::{file_request::is_plain, list::NeededFile};
+use self::{
+    links::PublicLinks,
+    list::{FileList, Scope},
+};
 use crate::purges::{PurgeSubject, Purges};
 
 /// The target under which a host's list is kept. A purge of the whole site or of the prefix `/` covers it.
@@ -40,6 +48,11 @@ const REQUEST_INTERVAL_MS: u64 = 10_000;
 const REQUESTS_MAX: usize = 1_024;
 /// The rate of such requests for all pages, so that a flood of new URLs costs little more than its misses.
 const REQUEST_RATE: TokenBucket = TokenBucket::new(100.0, 100.0);
+/// Limits for reading the links of guests' pages: the time between two readings of a page, the rate for all pages, and
+/// the number at a time.
+const READ_INTERVAL_MS: u64 = 10_000;
+const READ_RATE: TokenBucket = TokenBucket::new(20.0, 100.0);
+const READERS_MAX: usize = 16;
 
 /// The lists of all sites, within a fixed amount of memory.
 pub struct Pages {
@@ -47,6 +60,8 @@ pub struct Pages {
     /// When the files of each page were last requested from another edge, in Unix milliseconds.
     requested_ms: Mutex<Cache<Key, u64>>,
     request_rate: Mutex<TokenBucket>,
+    read_rate: Mutex<TokenBucket>,
+    readers: Arc<Semaphore>,
     /// The current second times [`HITS_PER_S_MAX`], plus the hits that were learned from in it.
     hit_count: AtomicU64,
     purges: Purges,
@@ -83,6 +98,8 @@ impl Pages {
             lists: Mutex::new(Cache::with_weighter(lists, bytes_max, ListBytes)),
             requested_ms: Mutex::new(Cache::new(REQUESTS_MAX)),
             request_rate: Mutex::new(REQUEST_RATE),
+            read_rate: Mutex::new(READ_RATE),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
             hit_count: AtomicU64::new(0),
             purges,
         }
@@ -151,7 +168,7 @@ impl Pages {
         if !files.iter().any(|needed| loads_files(&needed.file)) {
             files.extend(self.read(host_of(page), FileList::for_any_page));
         }
-        let mut files = self.with_nested(page, files, FILES_MAX);
+        let mut files = self.with_nested(page, files, FILES_MAX, |_, _| true);
         files.sort_by_key(|needed| needed.file.kind);
         files
     }
@@ -160,7 +177,70 @@ impl Pages {
     pub fn related_files(&self, page: PurgeSubject<'_>) -> Vec<NeededFile> {
         let mut files = self.files(page);
         files.extend(self.read(host_of(page), FileList::all));
-        self.with_nested(page, files, 3 * FILES_MAX)
+        self.with_nested(page, files, 3 * FILES_MAX, |_, _| true)
+    }
+
+    /// Returns the files of `page` that any visitor may be told to load, the most urgent first.
+    pub fn hints(&self, page: PurgeSubject<'_>) -> Vec<PageFile> {
+        let path = page.target.split('?').next().unwrap_or_default();
+        let linked = |list: &FileList, mut files: Vec<NeededFile>| {
+            files.retain(|needed| needed.may_hint && list.links.shows(path, &needed.file.target));
+            files
+        };
+        let mut files = self.read(page, |list| linked(list, list.for_page()));
+        if !files.iter().any(|needed| loads_files(&needed.file)) {
+            files.extend(self.read(host_of(page), |list| linked(list, list.for_any_page())));
+        }
+        // A style sheet is the same for everybody, and so are its fonts and imports. What a script loads is not.
+        let nested = |needed: &NeededFile, inner: &NeededFile| {
+            needed.file.kind == FileKind::Style
+                && inner.may_hint
+                && matches!(inner.file.kind, FileKind::Style | FileKind::Font)
+        };
+        let files = self.with_nested(page, files, FILES_MAX, nested);
+        let mut files = Vec::from_iter(files.into_iter().map(|needed| needed.file));
+        files.sort_by_key(|file| file.kind);
+        files
+    }
+
+    /// Returns a permit to read the links of `page`, if that is due, and notes that they will be read.
+    pub fn start_reading(
+        &self,
+        page: PurgeSubject<'_>,
+        now_ms: u64,
+    ) -> Option<OwnedSemaphorePermit> {
+        if self.read(page, |list| list.read_ms).abs_diff(now_ms) < READ_INTERVAL_MS {
+            return None;
+        }
+        let permit = self.readers.clone().try_acquire_owned().ok()?;
+        let mut rate = locked(&self.read_rate);
+        if rate.refill(Instant::now()) < 1.0 {
+            return None;
+        }
+        rate.tokens -= 1.0;
+        drop(rate);
+        self.change(page, now_ms, |list| list.read_ms = now_ms);
+        Some(permit)
+    }
+
+    /// Records that a guest got `page` with links to these `files`. `is_open` tells whether the site's rules admit
+    /// everybody to it.
+    pub fn record_links(
+        &self,
+        page: PurgeSubject<'_>,
+        files: &[PageFile],
+        is_open: bool,
+        now_ms: u64,
+    ) {
+        self.change(page, now_ms, |list| {
+            list.links = PublicLinks::of_page(files)
+        });
+        // A query may be what unlocks the page.
+        if is_open && is_plain(page.target) && !page.target.contains('?') {
+            self.change(host_of(page), now_ms, |list| {
+                list.links.add_page(page.target, files)
+            });
+        }
     }
 
     /// Records that a visitor of `page` got hints.
@@ -186,12 +266,14 @@ impl Pages {
         true
     }
 
-    /// Returns up to `count_max` distinct files: those in `level`, and the ones that they load in turn.
+    /// Returns up to `count_max` distinct files: those in `level`, and the ones that they load in turn, if
+    /// `follows` accepts the outer and the inner file.
     fn with_nested(
         &self,
         page: PurgeSubject<'_>,
         mut level: Vec<NeededFile>,
         count_max: usize,
+        follows: fn(&NeededFile, &NeededFile) -> bool,
     ) -> Vec<NeededFile> {
         let mut all: Vec<NeededFile> = Vec::new();
         for _ in 0..DEPTH_MAX {
@@ -201,7 +283,8 @@ impl Pages {
                     continue;
                 }
                 if loads_files(&needed.file) {
-                    level.extend(self.read(PurgeSubject { target, ..page }, FileList::for_page));
+                    let inner = self.read(PurgeSubject { target, ..page }, FileList::for_page);
+                    level.extend(inner.into_iter().filter(|inner| follows(&needed, inner)));
                 }
                 all.push(needed);
             }
@@ -209,11 +292,7 @@ impl Pages {
         all
     }
 
-    fn read(
-        &self,
-        url: PurgeSubject<'_>,
-        select: fn(&FileList) -> Vec<NeededFile>,
-    ) -> Vec<NeededFile> {
+    fn read<T: Default>(&self, url: PurgeSubject<'_>, select: impl FnOnce(&FileList) -> T) -> T {
         let (key, lists) = (key_of(url), locked(&self.lists));
         let list = lists.get(&key).filter(|list| self.is_valid(url, list));
         list.map(select).unwrap_or_default()

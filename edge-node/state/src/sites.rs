@@ -2,6 +2,7 @@
 //! version of the registry.
 
 pub mod forward;
+mod loopback_twins;
 pub mod public_endpoints;
 pub mod rules;
 
@@ -22,8 +23,10 @@ use http::HeaderMap;
 use serve::visitor::Scheme;
 use settings::quantity::Share;
 
-use self::rules::access::address_file::AddressFile;
-use crate::sites::rules::CompiledSite;
+use self::{
+    loopback_twins::LoopbackTwins,
+    rules::{CompiledSite, SiteContext, access::address_file::AddressFile},
+};
 
 /// All sites in one version of the site registry.
 #[derive(Clone, Debug, Default)]
@@ -31,8 +34,6 @@ pub struct Sites {
     map: SiteMap,
     /// The compiled rules, by site name.
     compiled: HashMap<String, Arc<CompiledSite>>,
-    /// The node's default for `honour_client_reload`, with which the sites' rules were compiled.
-    honour_client: bool,
     geo: Option<Arc<GeoDb>>,
     /// Whether any site sets its own access log sample.
     has_site_log_shares: bool,
@@ -75,12 +76,15 @@ impl Sites {
     /// their objects keep their prepared headers. `honour_client` is the node's default for `honour_client_reload`;
     /// `geo` is needed if a site refers to countries.
     pub fn updated(&self, map: SiteMap, honour_client: bool, geo: Option<Arc<GeoDb>>) -> Self {
+        let twins = LoopbackTwins::of(map.sites());
         let compiled = |site: &Arc<Site>| {
+            let context = SiteContext {
+                honour_client,
+                has_loopback_twin: twins.include(site),
+            };
             let compiled_site = match self.compiled.get(&site.name) {
-                Some(old) if old.written == *site && self.honour_client == honour_client => {
-                    old.clone()
-                }
-                _ => Arc::new(CompiledSite::new(site.clone(), honour_client)),
+                Some(old) if old.written == *site && old.context() == context => old.clone(),
+                _ => Arc::new(CompiledSite::new(site.clone(), context)),
             };
             (site.name.clone(), compiled_site)
         };
@@ -95,7 +99,6 @@ impl Sites {
             has_address_files: (map.sites().iter().flat_map(|site| &site.access))
                 .any(|rule| rule.addresses_file.is_some()),
             store: self.store,
-            honour_client,
             map,
             geo,
         }

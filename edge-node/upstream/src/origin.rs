@@ -67,7 +67,7 @@ pub use self::{
     own_urls::OwnUrls,
     redirect::Followed,
     response::OriginBody,
-    service::ServiceError,
+    service::{CheckError, ServiceError},
 };
 use crate::{
     distances::Distances,

@@ -1,19 +1,23 @@
 //! `103 Early Hints` over HTTP/2 and HTTP/3: the origin's, and those that an edge has learned.
 
+use anyhow::ensure;
 use bytes::Bytes;
 use cluster::site::Site;
 use futures_util::future::join_all;
 use harness::{
     clients::{http2::Http2, http3::read_response},
     doubles::origin::{MockResponse, Origin, Script},
-    nodes::cluster::{Cluster, HOST, Node, Plan},
+    nodes::{
+        cluster::{Cluster, HOST, Node, Plan},
+        process::eventually,
+    },
 };
 use http::{Method, Request};
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::http3::edge::Http3Edge;
-use crate::{peers::shield::settled, started};
+use crate::{peers::shield::settled, sites::rules::edge_with_rules, started};
 
 /// A browser, with an address and a connection of its own.
 pub(crate) struct Browser(Http2);
@@ -113,12 +117,36 @@ async fn an_origins_hints_reach_an_http3_client() {
     assert_eq!(read_response(&mut exchange).await.unwrap().body, "ok");
 }
 
-/// Starts an edge, at which two browsers then view the private pages `/a` and `/b`.
+/// Returns a page that is not stored, and links to `files`.
+fn page(files: &[&str]) -> MockResponse {
+    let link = |path: &&str| match kind_of(path).0 {
+        "style" => format!("<link rel=stylesheet href={path}>"),
+        "script" => format!("<script src={path}></script>"),
+        _ => format!("<img src={path}>"),
+    };
+    file("/", &String::from_iter(files.iter().map(link)), "no-store")
+}
+
+/// Waits until `browser` gets these `hints` for `path`. An edge reads a page's links after it has sent the page.
+async fn gets_hints(browser: &Browser, path: &str, hints: &str) {
+    eventually(&format!("{path} has its hints"), async || {
+        let found = browser.open(path, &[]).await;
+        ensure!(found == [hints], "{found:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+const FILES_OF_A: [&str; 5] = ["/site.css", "/a.js", "/a.png", "/private.js", "/user-1.css"];
+
+/// Starts an edge, at which two guests then view the pages `/a` and `/b`.
 async fn after_two_visitors(change: fn(&mut Site)) -> (Origin, Cluster) {
     let origin = Origin::start().await.unwrap();
-    for path in ["/a", "/b", "/c", "/private.js"] {
-        origin.route(path, file(path, "private", "private"));
-    }
+    origin.route("/a", page(&FILES_OF_A));
+    origin.route("/b", page(&["/site.css"]));
+    origin.route("/c", MockResponse::status(403));
+    origin.route("/private.js", file("/private.js", "private", "private"));
     for path in [
         "/site.css",
         "/a.js",
@@ -146,6 +174,7 @@ async fn after_two_visitors(change: fn(&mut Site)) -> (Origin, Cluster) {
         browser
             .load("/a.woff2", "/site.css", &[("sec-fetch-mode", "cors")])
             .await;
+        browser.open("/b", &[]).await;
         browser.load("/site.css", "/b", &[]).await;
     }
     (origin, cluster)
@@ -159,26 +188,22 @@ const IMAGE: &str = "</a.png>; rel=preload; as=image";
 async fn a_browser_gets_the_shared_files_of_a_page_while_the_origin_works() {
     let (origin, cluster) = after_two_visitors(|site| site.early_hints = Some(true)).await;
     let browser = Browser::at(&cluster.edges[0], 3).await;
+    let expected = format!("{STYLE}, </a.js>; rel=preload; as=script, {FONT}, {IMAGE}");
+    gets_hints(&browser, "/a", &expected).await;
     let (release, released) = watch::channel(false);
-    origin.route("/a", file("/a", "private", "private").held(released));
+    origin.route("/a", page(&FILES_OF_A).held(released));
     let request = Browser::request("/a", &[("sec-fetch-dest", "document")]);
     let on_link = |link| {
-        assert_eq!(
-            link,
-            format!("{STYLE}, </a.js>; rel=preload; as=script, {FONT}, {IMAGE}")
-        );
+        assert_eq!(link, expected);
         release.send_replace(true);
     };
     assert_eq!(
-        browser.0.send(request, on_link).await.unwrap().body(),
-        "private"
+        browser.0.send(request, on_link).await.unwrap().status(),
+        200
     );
 
-    assert_eq!(
-        browser.open("/c", &[]).await,
-        [format!("{STYLE}, {FONT}")],
-        "a new page gets the common files"
-    );
+    // A new page gets the common files.
+    gets_hints(&browser, "/c", &format!("{STYLE}, {FONT}")).await;
     let other = browser.0.send(Browser::request("/a", &[]), |link| {
         panic!("not a navigation: {link}")
     });
@@ -214,8 +239,74 @@ async fn hints_follow_the_access_rules() {
         site.access = serde_json::from_value(rules).unwrap();
     })
     .await;
-    for (number, expected) in [(3, vec![]), (4, vec![format!("{STYLE}, {FONT}, {IMAGE}")])] {
-        let browser = Browser::at(&cluster.edges[0], number).await;
-        assert_eq!(browser.open("/a", &[]).await, expected);
+    let edge = &cluster.edges[0];
+    gets_hints(
+        &Browser::at(edge, 4).await,
+        "/a",
+        &format!("{STYLE}, {FONT}, {IMAGE}"),
+    )
+    .await;
+    assert_eq!(Browser::at(edge, 3).await.open("/a", &[]).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hint_names_nothing_that_only_members_or_the_holders_of_a_link_can_find() {
+    const SECRETS: [&str; 3] = ["/s/9f41.png", "/s/9f41.css", "/s/9f41.js"];
+    let (origin, cluster) = edge_with_rules(
+        "early_hints = true\nkey.cookies = ['keyed']\nquery.ignore = ['token']\n\
+         rule = [{ path = '/s/', strip_cookies = true }]",
+    )
+    .await;
+    let edge = &cluster.edges[0];
+    for path in SECRETS.iter().chain(&["/site.css"]) {
+        origin.route(path, file(path, "shared", "max-age=600"));
     }
+    // Each is a page with the secrets, a header that opens it, and a URL at which a guest gets no link to them.
+    let pages = [
+        ("/album", ("cookie", "session=ann"), "/album"),
+        ("/keyed", ("cookie", "keyed=ann"), "/keyed"),
+        ("/api", ("x-api-key", "ann"), "/api"),
+        ("/doc?token=ann", ("accept", "*/*"), "/doc"),
+        ("/share?id=ann", ("accept", "*/*"), "/share?id=bob"),
+        ("/share/ann/1", ("accept", "*/*"), "/share/bob/1"),
+        ("/share/ann/2", ("accept", "*/*"), "/new"),
+    ];
+    for (target, login, _) in pages {
+        origin.route_by(target.split('?').next().unwrap(), |seen| {
+            let is_ann = seen.target.contains("ann")
+                || seen.headers.iter().any(|(_, value)| value.ends_with("ann"));
+            page(if is_ann { &SECRETS } else { &["/site.css"] }).into()
+        });
+        for address in [1, 2] {
+            let browser = Browser::at(edge, address).await;
+            browser.open(target, &[login]).await;
+            // These requests look like a guest's, as they do if the cookie has a path.
+            for path in SECRETS.iter().chain(&["/site.css"]) {
+                browser.load(path, target, &[]).await;
+            }
+            browser.load(SECRETS[0], "/site.css", &[]).await;
+        }
+    }
+    origin.route("/", page(&["/site.css"]));
+    let guest = Browser::at(edge, 3).await;
+    gets_hints(&guest, "/", STYLE).await;
+    for (_, _, target) in pages {
+        assert_eq!(guest.open(target, &[]).await, [STYLE], "{target}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_images_of_a_page_that_the_origin_calls_private_are_not_hinted() {
+    let (origin, cluster) = after_two_visitors(|site| site.early_hints = Some(true)).await;
+    let html = "<link rel=stylesheet href=/user-1.css><img src=/a.png>";
+    origin.route("/office", file("/office", html, "private"));
+    for address in [1, 2] {
+        let browser = Browser::at(&cluster.edges[0], address).await;
+        browser.open("/office", &[]).await;
+        for path in ["/user-1.css", "/a.png"] {
+            browser.load(path, "/office", &[]).await;
+        }
+    }
+    let stranger = Browser::at(&cluster.edges[0], 3).await;
+    gets_hints(&stranger, "/office", "</user-1.css>; rel=preload; as=style").await;
 }

@@ -492,3 +492,36 @@ async fn cookies_split_by_http_2_reach_the_origin_as_one_header() {
     let values: Vec<_> = headers.map(|(_, value)| value.as_str()).collect();
     assert_eq!(values, ["a=1; b=2; c=3; d=4"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_visitor_chooses_neither_its_address_nor_the_target_at_the_origin() {
+    let names = "X-Real-IP X_Real_IP True-Client-IP CF-Connecting-IP X-Forwarded-For X_Forwarded_For Forwarded \
+                 X-Forwarded-User X-Original-URL X-Scheme X_Tier";
+    let forged = String::from_iter(names.split(' ').map(|name| format!("{name}: 10.6.6.6\r\n")));
+    for rules in ["", "request_headers.X-Tier = 'free'"] {
+        let (origin, cluster) = crate::sites::rules::edge_with_rules(rules).await;
+        for (method, own) in [
+            ("GET", ""),
+            ("GET", "Accept: text/event-stream\r\n"),
+            ("GET", "Connection: upgrade\r\nUpgrade: websocket\r\n"),
+            ("HEAD", ""),
+            ("POST", "Content-Length: 0\r\n"),
+        ] {
+            let mut client = Wire::open(cluster.edges[0].http).await.unwrap();
+            client
+                .send(raw_request(method, "/", &format!("{own}{forged}")))
+                .await
+                .unwrap();
+            client.head().await.unwrap();
+            let seen = origin.received("/").pop().unwrap();
+            let is_forged = |(name, value): &(String, String)| {
+                value.contains("10.6.6.6") && (name != "x_tier" || !rules.is_empty())
+            };
+            assert!(
+                seen.method == method && !seen.headers.iter().any(is_forged),
+                "{seen:?}"
+            );
+            assert_eq!(seen.header("x-forwarded-for"), Some("127.0.0.1"));
+        }
+    }
+}

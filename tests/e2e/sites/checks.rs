@@ -3,6 +3,7 @@
 mod failures;
 mod firewall;
 mod oauth2_proxy;
+mod readings;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -402,12 +403,12 @@ async fn one_check_covers_a_users_files_until_the_site_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rewritten_path_and_a_fallback_are_checked_once() {
+async fn a_rewritten_path_and_a_fallback_are_checked() {
     let service = service().await;
     let rules = "fallback = '/private/app'\nprivacy.cookies = false\nrule = [{ path = '/alias/*', rewrite = '/private/:splat' }]\n";
     let (origin, cluster) = edge_with_rules(&format!("{rules}{}", rule(&service, ""))).await;
     origin.route("/private/app", MockResponse::bytes("app").max_age(600));
-    for path in ["/alias/app", "/missing", "/private/missing"] {
+    for (path, checks) in [("/alias/app", 2), ("/missing", 2), ("/private/missing", 1)] {
         let (edge, html, before) = (
             &cluster.edges[0],
             ("accept", "text/html"),
@@ -419,7 +420,8 @@ async fn a_rewritten_path_and_a_fallback_are_checked_once() {
             "{path}"
         );
         assert_eq!(get(edge, path, &[html]).await.0, 401, "{path}");
-        assert_eq!(service.requests() - before, 2, "{path}");
+        // The member's URL is checked, and the path that has selected the rule. The guest's first check is refused.
+        assert_eq!(service.requests() - before, checks + 1, "{path}");
     }
 }
 
@@ -455,4 +457,64 @@ async fn every_edge_reaches_a_service_behind_a_tunnel() {
         assert_eq!(get(edge, "/private/a", &[ANN]).await, (200, "ann".into()));
         assert_eq!(get(edge, "/private/a", &[]).await.0, 401);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_override_stores_neither_a_users_page_nor_a_page_of_the_service() {
+    let service = service().await;
+    let rules = format!(
+        "rule = [{{ ttl_override = '1h' }}, {{ path = '/sso/', origins = ['{}'] }}]\n{}",
+        service.url(),
+        rule(&service, "copy = ['Remote-User']")
+    );
+    let (origin, cluster) = cluster_with_rules(&rules).await;
+    greets(
+        &origin,
+        "/private/a",
+        &[("cache-control", "max-age=0, must-revalidate")],
+    );
+    greets(&origin, "/private/b", &[("cache-control", "s-maxage=0")]);
+    service.route_by("/sso/me", |seen| {
+        MockResponse::bytes(seen.header("cookie").unwrap().replace("session=", "")).into()
+    });
+    for edge in &cluster.edges {
+        for path in ["/private/a", "/private/b", "/sso/me"] {
+            for (session, user) in [(ANN, "ann"), (BOB, "bob")] {
+                assert_eq!(get(edge, path, &[session]).await.1, user, "{path}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_service_gets_proxy_credentials_and_the_origin_does_not() {
+    let service = Origin::start().await.unwrap();
+    service.route_by("/check", |seen| match seen.header("proxy-authorization") {
+        Some(user) => MockResponse::status(200).header("remote-user", user).into(),
+        None => MockResponse::status(407)
+            .header("proxy-authenticate", "Basic")
+            .into(),
+    });
+    let (origin, cluster) = edge_with_rules(&rule(
+        &service,
+        "copy = ['Remote-User']\nremember.for = '1h'",
+    ))
+    .await;
+    let edge = &cluster.edges[0];
+    greets(&origin, "/private/a", &[]);
+    let refused = edge.get("/private/a").await.unwrap();
+    assert_eq!(
+        (refused.status, refused.header("proxy-authenticate")),
+        (407, Some("Basic"))
+    );
+    for user in ["ann", "bob", "ann"] {
+        let headers = [
+            ("proxy-authorization", user),
+            ("authorization", "Bearer app"),
+        ];
+        assert_eq!(get(edge, "/private/a", &headers).await.1, user);
+        let seen = origin.received("/private/a").pop().unwrap();
+        assert_eq!(seen.header("proxy-authorization"), None);
+    }
+    assert_eq!(service.requests(), 3);
 }

@@ -239,6 +239,25 @@ pub fn decoder<'b>(bytes: &'b [u8], coding: Coding) -> io::Result<Box<dyn io::Re
     })
 }
 
+/// Returns up to `bytes_max` bytes from the start of `bytes`, which are compressed with the coding `name` and may be
+/// truncated. Returns nothing if they are not in that coding, or if it is unknown.
+pub fn decoded_start(bytes: &[u8], name: &str, bytes_max: usize) -> Vec<u8> {
+    let reader: Option<Box<dyn io::Read + '_>> = match name {
+        "deflate" => Some(Box::new(flate2::read::ZlibDecoder::new(bytes))),
+        "gzip" | "x-gzip" => Some(Box::new(flate2::read::MultiGzDecoder::new(bytes))),
+        _ => {
+            let coding = Coding::ALL.into_iter().find(|coding| coding.name() == name);
+            coding.and_then(|coding| Some(Box::new(decoder(bytes, coding).ok()?) as _))
+        }
+    };
+    let mut text = Vec::new();
+    if let Some(reader) = reader {
+        // A truncated body ends with an error, after its text.
+        let _ = reader.take(bytes_max as u64).read_to_end(&mut text);
+    }
+    text
+}
+
 #[cfg(test)]
 pub(super) fn decode(bytes: &[u8], coding: Coding) -> Vec<u8> {
     let mut decoded = Vec::new();

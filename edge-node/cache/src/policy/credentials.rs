@@ -6,13 +6,14 @@
 use http::{HeaderName, StatusCode, header};
 use runtime::forwarded::HeaderSource;
 
-use super::{Basis, Freshness, Rules, targeted::GoverningDirectives};
+use super::{Basis, CacheControl, Freshness, Rules, targeted::GoverningDirectives};
 use crate::{headers::HeaderLines, key::KeyRules};
 
-/// The header that is stored with each response that has a guessed lifetime or none. Releases up to 0.2.0
-/// also stored such responses for requests with credentials. As a header, the mark is signed with the object,
-/// and those releases pass it on.
+/// The header that is stored with each response that an earlier release [may have stored wrongly](is_unchecked). As a
+/// header, the mark is signed with the object, and those releases pass it on.
 pub static MARK: HeaderName = HeaderName::from_static("cdn-checked");
+/// The value of the [`MARK`]. Releases up to 0.2.0 set none, and the builds between that and 0.3.0 set 1.
+pub const MARK_VALUE: &str = "2";
 
 /// Request headers that clients and proxies send automatically for any visitor. A final `*` matches any ending.
 #[rustfmt::skip]
@@ -35,8 +36,6 @@ const NOT_CREDENTIALS: &[&str] = &[
     "x-forwarded-scheme", "x-forwarded-server", "x-forwarded-ssl", "x-real-ip", "true-client-ip", "cf-connecting-ip",
     "cf-ipcountry", "cf-ray", "cf-visitor", "x-request-id", "traceparent", "tracestate", "sentry-trace",
     "x-amzn-trace-id", "x-amz-cf-id", "x-cloud-trace-context", "x-original-forwarded-for", "x-scheme", "x-varnish",
-    // The labels with which the client of cache-tests.fyi sends every request
-    "test-id", "test-name", "req-num",
 ];
 
 /// The media types of files, as opposed to pages and data. A final `*` matches any ending.
@@ -59,11 +58,16 @@ pub fn in_request<'a>(
 ) -> impl Iterator<Item = &'a str> {
     request.names().filter(move |name| {
         let is = |other: &HeaderName| name.eq_ignore_ascii_case(other.as_str());
-        !is_listed(name.as_bytes(), NOT_CREDENTIALS)
+        is_credential(name, key)
             && rules.forwards_credentials
             && !rules.replaced_headers.iter().chain(key.headers()).any(is)
             && (!is(&header::COOKIE) || key.has_unkeyed_cookie(request))
     })
+}
+
+/// Checks whether a server may take a request header for a login.
+pub fn is_credential(name: &str, key: &KeyRules) -> bool {
+    !is_listed(name.as_bytes(), NOT_CREDENTIALS) && !key.harmless.has_header(name)
 }
 
 /// Checks whether a `response` may depend on one of these `credentials` without naming it in `Vary`.
@@ -77,8 +81,31 @@ pub fn any_outside_vary(
 
 /// Checks whether a stored response lacks the [`MARK`] that it needs, so that it may be another visitor's.
 pub fn is_unchecked(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
-    let needs_mark = is_guess(freshness, rules) || !freshness.is_shareable();
-    needs_mark && rules.forwards_credentials && !headers.has(&MARK)
+    let directives = || GoverningDirectives::of(headers, &rules.targets).directives;
+    // What the builds that set 1 may have stored for the wrong visitors.
+    let is_doubtful = || {
+        let has_window =
+            !freshness.stale_while_revalidate.is_zero() || !freshness.explicit_window().is_zero();
+        let is_overridden_login = freshness.basis == Basis::Rule
+            && (rules.has_sign_on
+                || freshness.must_revalidate
+                || has_window && directives().s_maxage.is_some());
+        let passed_for_public = |own: CacheControl| {
+            own.s_maxage
+                .or(own.stale_while_revalidate)
+                .or(own.stale_if_error)
+                .is_some()
+        };
+        rules.has_loopback_twin
+            || is_overridden_login
+            || may_be_personal(freshness, headers, rules) && passed_for_public(directives())
+    };
+    rules.forwards_credentials
+        && match headers.lines(&MARK).next() {
+            None => is_guess(freshness, rules) || !freshness.is_shareable() || is_doubtful(),
+            Some(b"1") => is_doubtful(),
+            Some(_) => false,
+        }
 }
 
 /// Checks whether a lifetime is neither the origin's nor the owner's permission to share a response.
@@ -109,18 +136,14 @@ pub fn is_for_guests(
 }
 
 /// Checks whether a response is never fresh, and the origin does not say that it is the same for every visitor. Its
-/// validator proves nothing then: a personal page often has one ETag for all visitors.
+/// validator proves nothing then: a personal page often has one ETag for all visitors. Nor does a stale window, which
+/// browsers use too.
 pub fn may_be_personal(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
     if freshness.is_shareable() {
         return false;
     }
     let directives = GoverningDirectives::of(headers, &rules.targets).directives;
-    let windows = [
-        directives.s_maxage,
-        directives.stale_while_revalidate,
-        directives.stale_if_error,
-    ];
-    !directives.public && windows.iter().all(Option::is_none)
+    !directives.public && directives.s_maxage.is_none_or(|seconds| seconds == 0)
 }
 
 /// Checks whether a response is an image, a medium, a font, a style sheet, a script or a download.

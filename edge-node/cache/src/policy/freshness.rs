@@ -94,7 +94,7 @@ impl Freshness {
                 || directives.proxy_revalidate
                 || directives.s_maxage.is_some() && !has_window,
             immutable: directives.immutable,
-            for_everybody: allows_authorized(directives),
+            for_everybody: allows_authorized(directives, basis),
         }
     }
 
@@ -211,9 +211,15 @@ impl Basis {
     }
 }
 
-/// Checks whether a response may be shared although the request had `Authorization` (RFC 9111 §3.5).
-pub(super) fn allows_authorized(directives: &CacheControl) -> bool {
-    directives.public || directives.must_revalidate || directives.s_maxage.is_some()
+/// Checks whether a response may be shared although the request had `Authorization` (RFC 9111 §3.5). `must-revalidate`
+/// and `s-maxage=0` allow that only because the origin keeps deciding, which an override would end.
+fn allows_authorized(directives: &CacheControl, basis: Basis) -> bool {
+    if basis == Basis::Rule {
+        directives.public
+            || directives.s_maxage.is_some_and(|seconds| seconds > 0) && !directives.no_cache
+    } else {
+        directives.public || directives.must_revalidate || directives.s_maxage.is_some()
+    }
 }
 
 /// Returns the freshness lifetime from the first source that is present (RFC 9111 §4.2.1, §4.2.2), unless a site rule

@@ -50,6 +50,11 @@ pub struct Rules {
     pub replaced_headers: Vec<HeaderName>,
     /// Whether an [overriding](Ttl::overrides) lifetime is only a [guess](super::credentials::is_guess).
     pub override_is_guess: bool,
+    /// Whether the site has a sign-on service. Nodes before 0.3.0 let an override store its users' responses.
+    pub has_sign_on: bool,
+    /// Whether a tunnel leads to the port of the site's origin at several loopback addresses. Connectors before 0.3.0
+    /// took these for one server.
+    pub has_loopback_twin: bool,
     /// Whether `s-maxage` is only a guess.
     pub s_maxage_is_guess: bool,
     /// Whether every lifetime is only a guess, and holds only for guests.
@@ -91,6 +96,8 @@ impl Default for Rules {
             forwards_credentials: true,
             replaced_headers: Vec::new(),
             override_is_guess: false,
+            has_sign_on: false,
+            has_loopback_twin: false,
             s_maxage_is_guess: false,
             is_for_guests: false,
             static_files: false,

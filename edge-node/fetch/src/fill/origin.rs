@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use cache::{
     Filler,
     entry::{Entry, Head, Provenance},
-    policy::{self, RequestFacts, UnstorableReason, refusals::Refusal},
+    policy::{self, UnstorableReason, refusals::Refusal},
     vary,
 };
 use cluster::membership::node::NodeId;
@@ -162,11 +162,7 @@ impl Fetcher {
             }
             return Box::pin(self.fetch(filler, request, None, Method::GET, leader)).await;
         };
-        // This request's own cache directives must not affect the copy that is stored for others.
-        let facts = RequestFacts {
-            credentials: request.renewing_credentials(&entry.head),
-            ..RequestFacts::of(&Method::GET, &HeaderMap::new())
-        };
+        let facts = request.renewing_facts(&entry.head, &headers);
         let (status, rules) = (entry.head.status, &*request.rules);
         let (_, withheld) = policy::split_headers(received, &rules.targets, moment.ms);
         let freshness = match policy::storable(&facts, status, &headers, rules, moment.ms) {

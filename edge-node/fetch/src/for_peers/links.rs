@@ -1,7 +1,7 @@
-//! Finds the static files that a page, style sheet or module makes every browser load.
+//! Finds the files that a page, style sheet or module makes every browser load.
 //!
-//! A link counts only if it has the same host, the extension of a static file, and no query but a version. Anything that
-//! a browser may skip is left out, such as lazy images and alternatives.
+//! A link counts only if it has the same host. Anything that a browser may skip is left out, such as lazy images and
+//! alternatives. A file is *static* if it has the extension of its kind, and no query but a version.
 
 use std::{io::Read as _, time::Duration};
 
@@ -9,7 +9,7 @@ use cache::{Cache, coding::encoder::decoder, entry::Entry};
 use cluster::site::compression::Coding;
 use futures_util::StreamExt as _;
 use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
-use http::{Uri, header};
+use http::{HeaderMap, Uri, header};
 use state::pages::is_plain;
 use tokio::{task::spawn_blocking, time::timeout};
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
@@ -17,7 +17,7 @@ use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 use crate::invalidation::targets::resolve;
 
 /// How much of a body is read, before and after decompression.
-const TEXT_BYTES_MAX: usize = 256 << 10;
+pub(crate) const TEXT_BYTES_MAX: usize = 256 << 10;
 /// How long to wait for a body that is still arriving. The files must be announced before the browser requests them.
 const READ_TIMEOUT: Duration = Duration::from_millis(10);
 /// Maximum number of images in a page. Later ones are not on the first screen.
@@ -30,34 +30,54 @@ const VERSION_PARAMETERS: [&str; 4] = ["v", "ver", "version", "dpl"];
 /// A reference as it is written, the kind of file, and whether it is requested with CORS.
 type Link = (String, FileKind, bool);
 
-/// Returns the files that `entry` links to, if it is HTML, CSS or JavaScript. `base` and `host` are its URL.
+/// The type and the encoding of a body that can have links.
+#[derive(Clone, Copy)]
+pub(crate) struct Format {
+    parse: fn(&str) -> Vec<Link>,
+    coding: Option<Coding>,
+}
+
+impl Format {
+    /// Returns the format of a response with these headers, if it is HTML, CSS or JavaScript.
+    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
+        let text_of = |name| headers.get(name).and_then(|value| value.to_str().ok());
+        let parse = match text_of(header::CONTENT_TYPE)?.split(';').next()? {
+            "text/html" => html_links,
+            "text/css" => css_links,
+            "text/javascript" | "application/javascript" => module_links,
+            _ => return None,
+        };
+        let coding = match text_of(header::CONTENT_ENCODING) {
+            Some(name) => Some(
+                Coding::ALL
+                    .into_iter()
+                    .find(|coding| coding.name() == name)?,
+            ),
+            None => None,
+        };
+        Some(Self { parse, coding })
+    }
+
+    /// Returns the links in the start of a body. Takes milliseconds.
+    pub(crate) fn links(self, mut bytes: Vec<u8>) -> Vec<Link> {
+        if let Some(coding) = self.coding {
+            let packed = std::mem::take(&mut bytes);
+            // A truncated body ends with an error, after its text.
+            let _ = decoder(&packed, coding)
+                .and_then(|text| text.take(TEXT_BYTES_MAX as u64).read_to_end(&mut bytes));
+        }
+        (self.parse)(&String::from_utf8_lossy(&bytes))
+    }
+}
+
+/// Returns the static files that `entry` links to, if it is HTML, CSS or JavaScript. `base` and `host` are its URL.
 pub(super) async fn read(
     entry: &Entry,
     cache: &Cache,
     base: Uri,
     host: String,
 ) -> Option<Vec<PageFile>> {
-    let text_of = |name| {
-        entry
-            .head
-            .headers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-    };
-    let parse = match text_of(header::CONTENT_TYPE)?.split(';').next()? {
-        "text/html" => html_links,
-        "text/css" => css_links,
-        "text/javascript" | "application/javascript" => module_links,
-        _ => return None,
-    };
-    let coding = match text_of(header::CONTENT_ENCODING) {
-        Some(name) => Some(
-            Coding::ALL
-                .into_iter()
-                .find(|coding| coding.name() == name)?,
-        ),
-        None => None,
-    };
+    let format = Format::of(&entry.head.headers)?;
     let (mut bytes, range) = (Vec::new(), 0..entry.length().unwrap_or(u64::MAX));
     let mut body = entry.open(range, cache).ok()?.into_stream();
     let reading = async {
@@ -69,29 +89,28 @@ pub(super) async fn read(
         }
     };
     let _ = timeout(READ_TIMEOUT, reading).await;
-    let parsing = spawn_blocking(move || {
-        if let Some(coding) = coding {
-            let packed = std::mem::take(&mut bytes);
-            // A truncated body ends with an error, after its text.
-            let _ = decoder(&packed, coding)
-                .and_then(|text| text.take(TEXT_BYTES_MAX as u64).read_to_end(&mut bytes));
-        }
-        static_files(parse(&String::from_utf8_lossy(&bytes)), &base, &host)
-    });
+    let parsing = spawn_blocking(move || static_files(format.links(bytes), &base, &host));
     parsing.await.ok()
+}
+
+/// Resolves `links`, and returns those to files on the same host.
+pub(crate) fn files(links: Vec<Link>, base: &Uri, host: &str) -> impl Iterator<Item = PageFile> {
+    links
+        .into_iter()
+        .filter_map(move |(reference, kind, is_cors)| {
+            let target = resolve(&reference, base, host)?;
+            is_plain(&target).then_some(PageFile {
+                target,
+                kind,
+                is_cors,
+                accept: None,
+            })
+        })
 }
 
 /// Resolves `links`, and returns those to static files, the most urgent first.
 fn static_files(links: Vec<Link>, base: &Uri, host: &str) -> Vec<PageFile> {
-    let files = links.into_iter().filter_map(|(reference, kind, is_cors)| {
-        let target = resolve(&reference, base, host)?;
-        (is_plain(&target) && is_static(&target, kind)).then_some(PageFile {
-            target,
-            kind,
-            is_cors,
-            accept: None,
-        })
-    });
+    let files = files(links, base, host).filter(|file| is_static(&file.target, file.kind));
     let mut files: Vec<_> = files.take(FILES_MAX).collect();
     files.sort_by_key(|file| file.kind);
     files

@@ -51,7 +51,7 @@ use super::{
 use crate::{
     fill::{Fetcher, pieces, version::strong_etag},
     lookup::DeliveryInfo,
-    request::{Caller, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
+    request::{Caller, PreviousHop, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
     server_timing,
 };
 
@@ -475,6 +475,7 @@ impl PeerService {
             identity: None,
             interim: None,
             metrics: self.services().metrics.site(site),
+            previous_hop: PreviousHop::default(),
         };
         let head = RequestHead {
             // The request came from another node, so the case of its header names is not recorded here.

@@ -10,10 +10,10 @@ use cache::{
     Cache,
     entry::Head,
     key::spelling::SpelledUrl,
-    policy::{UnstorableReason, credentials},
+    policy::{Freshness, RequestFacts, UnstorableReason, credentials},
 };
 use cluster::object::key::Key;
-use http::Response;
+use http::{HeaderMap, Method, Response};
 use upstream::origin::OriginBody;
 
 use super::SiteRequest;
@@ -68,6 +68,36 @@ impl SiteRequest {
             true => Vec::new(),
             false => self.facts().credentials,
         }
+    }
+
+    /// Returns the facts by which the `renewed` headers of the `stored` response are judged. The request's own cache
+    /// directives must not affect the copy for others, and the origin may have made the response personal.
+    pub(crate) fn renewing_facts(&self, stored: &Head, renewed: &HeaderMap) -> RequestFacts<'_> {
+        let freshness = Freshness::of(stored.status, renewed, &self.rules, self.validity.now_ms);
+        let credentials = if credentials::may_be_personal(&freshness, renewed, &self.rules)
+            || credentials::is_guess(&freshness, &self.rules)
+        {
+            self.facts().credentials
+        } else {
+            self.renewing_credentials(stored)
+        };
+        RequestFacts {
+            credentials,
+            authorized: self.is_authorized(),
+            ..RequestFacts::of(&Method::GET, &HeaderMap::new())
+        }
+    }
+
+    /// Checks whether the origin gets nothing by which it could recognise a member, not even in the cache key.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        let key = self.site.whole_key.as_ref().unwrap_or(&self.site.key);
+        let headers = &self.head.headers;
+        !self.is_authorized()
+            && self.client.login.is_none()
+            && !key.has_unkeyed_cookie(headers)
+            && credentials::in_request(headers, key, &self.rules)
+                .next()
+                .is_none()
     }
 
     pub(crate) fn has_credentials(&self) -> bool {

@@ -10,7 +10,7 @@ use state::{
 };
 use upstream::shield::page_files::{FileKind, PageFile};
 
-use super::{Caller, RequestHead, SiteRequest};
+use super::{Caller, PreviousHop, RequestHead, SiteRequest};
 
 /// The request headers that a browser sends with the same value for a page and its files.
 const SAME_HEADERS: [HeaderName; 3] = [
@@ -112,6 +112,7 @@ impl SiteRequest {
             identity: Some(Identity::of(&map, false)),
             interim: None,
             metrics: self.metrics.clone(),
+            previous_hop: PreviousHop::default(),
         };
         let site = ResolvedSite {
             site: self.site.clone(),

@@ -23,8 +23,8 @@ use state::{
 use upstream::origin::wants_event_stream;
 
 use super::{
-    Caller, Client, ObjectName, RequestHead, Requester, RuleDecisions, SiteRequest, ValidityFacts,
-    progress::RequestProgress,
+    Caller, Client, ObjectName, PreviousHop, RequestHead, Requester, RuleDecisions, SiteRequest,
+    ValidityFacts, progress::RequestProgress,
 };
 use crate::request::Credentials;
 
@@ -65,7 +65,7 @@ impl SiteRequest {
                 || site.is_in_development(validity.now_ms),
             scheme: caller.decision,
         };
-        credentials.take_headers(&site, decisions, &mut head);
+        credentials.take_headers(&site, decisions, &caller.previous_hop, &mut head);
         let country = sites.country_for(&site, caller.visitor.address);
         head.apply_rules(&site, &settings, decisions.bypasses, &caller, country);
         let object = ObjectName::of(host, &site, &head, &caller);
@@ -80,7 +80,7 @@ impl SiteRequest {
                 https_port: services.endpoints.https_port(),
                 login: None,
                 interim: caller.interim,
-                is_proxied: false,
+                is_proxied: caller.previous_hop.is_trusted_proxy,
                 has_many_requests: false,
                 has_weakened_etag,
             },
@@ -122,14 +122,18 @@ impl SiteRequest {
     }
 
     /// Removes the trailers that would replace a header of the request, or one that this node sets or withholds. Some
-    /// servers merge trailers into the headers.
+    /// servers merge trailers into the headers. A firewall sees no trailers, so none pass it.
     pub fn filter_trailers(&self, trailers: &mut HeaderMap) {
         forward::conceal(trailers, &self.site().privacy);
+        let has_firewall = self.firewalls().next().is_some();
         policy::headers::remove(trailers, |name| {
-            self.head.headers.contains_key(name)
-                || self.rules.replaced_headers.contains(name)
-                || self.site.access.is_identity(name.as_str())
-                || forward::is_from_proxy(name.as_str())
+            let name = name.as_str();
+            let mut own = self.head.headers.keys().chain(&self.rules.replaced_headers);
+            has_firewall
+                || own.any(|own| forward::is_same_name(own.as_str(), name))
+                || self.site.access.is_identity(name)
+                || forward::is_from_proxy(name)
+                || forward::is_method_override(name)
         });
     }
 
@@ -187,11 +191,15 @@ impl Credentials {
         &mut self,
         site: &CompiledSite,
         decisions: RuleDecisions,
+        previous_hop: &PreviousHop,
         head: &mut RequestHead,
     ) {
         let (checks, (_, of_fallback)) = (decisions.checks, decisions.fallback);
         self.sent_headers =
             (!checks.is_empty() || !of_fallback.is_empty()).then(|| head.headers.clone());
+        if let (Some(sent), Some(value)) = (&mut self.sent_headers, &previous_hop.authorization) {
+            sent.insert(header::PROXY_AUTHORIZATION, value.clone());
+        }
         self.authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let mut rules = site.access.selected(checks);
         if rules.any(|(_, rule)| rule.written.action == Action::Login)
@@ -203,7 +211,7 @@ impl Credentials {
 }
 
 impl RequestHead {
-    /// Changes the headers as the settings for the path say.
+    /// Removes forged headers, and changes the others as the settings for the path say.
     fn apply_rules(
         &mut self,
         site: &CompiledSite,
@@ -213,6 +221,11 @@ impl RequestHead {
         country: Option<&str>,
     ) {
         let headers = &mut self.headers;
+        // For another node's request, the visitor's edge has done this.
+        if caller.identity.is_some() {
+            let is_proxied = caller.previous_hop.is_trusted_proxy;
+            forward::remove_forged(headers, caller.visitor.address, is_proxied);
+        }
         if self.method == Method::HEAD && !bypasses {
             // RFC 9110 §14.2: ranges apply only to GET.
             for name in [header::RANGE, header::IF_RANGE] {

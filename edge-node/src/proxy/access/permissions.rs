@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use cache::headers::cookie::cookies;
+use cache::{headers::cookie::cookies, key::KeyRules, policy::credentials::is_credential};
 use cluster::site::access::{Access, Remember, Scope};
 use http::{HeaderMap, header};
 use quick_cache::{Weighter, sync::Cache};
@@ -95,13 +95,19 @@ impl Permissions {
     }
 }
 
-/// Returns the key of a permission under the rule with the ID `rule`; `None` for a request without a credential.
-pub(in crate::proxy) fn key(rule: u128, remember: &Remember, subject: &Subject<'_>) -> Option<Key> {
+/// Returns the key of a permission under the rule with the ID `rule`; `None` for a request without a login.
+pub(in crate::proxy) fn key(
+    rule: u128,
+    remember: &Remember,
+    site: &KeyRules,
+    subject: &Subject<'_>,
+) -> Option<Key> {
     let is_named = |name: &[u8]| remember.cookies.iter().any(|own| own.matches(name));
     let has_session =
         cookies(subject.headers).any(|(name, value)| is_named(name) && !value.is_empty());
-    let authorization = subject.headers.get_all(header::AUTHORIZATION);
-    if !has_session && authorization.iter().all(|value| value.is_empty()) {
+    let logins = [header::AUTHORIZATION, header::PROXY_AUTHORIZATION];
+    let mut logins = logins.iter().flat_map(|name| subject.headers.get_all(name));
+    if !has_session && logins.all(|value| value.is_empty()) {
         return None;
     }
     let (visitor, mut hash) = (subject.visitor, blake3::Hasher::new());
@@ -113,12 +119,21 @@ pub(in crate::proxy) fn key(rule: u128, remember: &Remember, subject: &Subject<'
     let (address, scheme, host, method) = (
         visitor.address,
         visitor.scheme,
-        &visitor.host,
+        subject.host,
         subject.method,
     );
     hash.update(format!("{rule} {address} {method} {scheme} {host} {target}\n").as_bytes());
-    for value in authorization {
-        hash.update(value.as_bytes()).update(b"\n");
+    // The service may have used any header that can be a login, such as an API key.
+    let decides = |name: &str| name != header::COOKIE && is_credential(name, site);
+    for (name, value) in subject
+        .headers
+        .iter()
+        .filter(|(name, _)| decides(name.as_str()))
+    {
+        hash.update(name.as_ref())
+            .update(b":")
+            .update(value.as_bytes())
+            .update(b"\n");
     }
     // Without a named cookie, the service may have used any other.
     for (name, value) in cookies(subject.headers).filter(|(name, _)| !has_session || is_named(name))

@@ -7,6 +7,7 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
 };
 use serve::visitor::Visitor;
+use settings::path::octet;
 use state::sites::{forward, rules::navigation::accepts_html};
 use upstream::http_client::Fault;
 
@@ -17,6 +18,8 @@ const PAGE_BYTES_MIN: usize = 256;
 #[derive(Clone, Copy)]
 pub(in crate::proxy) struct Subject<'a> {
     pub visitor: &'a Visitor<'a>,
+    /// The host as the origin gets it.
+    pub host: &'a str,
     pub method: &'a Method,
     pub target: &'a str,
     pub version: Version,
@@ -40,17 +43,21 @@ pub(in crate::proxy) enum Decision {
 impl Subject<'_> {
     /// Returns the request of the forward authentication protocol.
     pub(in crate::proxy) fn forward_request(&self) -> Result<Request<Bytes>, http::Error> {
-        let (visitor, request) = (self.visitor, Request::builder());
-        let request = request
+        let address = self.visitor.address.to_canonical().to_string();
+        let mut request = Request::builder()
             .header("x-forwarded-method", self.method.as_str())
-            .header("x-forwarded-proto", visitor.scheme.as_str())
-            .header("x-forwarded-host", &*visitor.host)
+            .header("x-forwarded-proto", self.visitor.scheme.as_str())
+            .header("x-forwarded-host", self.host)
             .header("x-forwarded-uri", self.target)
-            .header(
-                "x-forwarded-for",
-                visitor.address.to_canonical().to_string(),
-            );
-        let mut request = self.with_headers(request.body(Bytes::new())?, forward::is_from_proxy);
+            .header("x-forwarded-for", &address)
+            .header("x-real-ip", address);
+        // The service acts for the edge, so it gets the credentials for this hop too.
+        for credentials in self.headers.get_all(header::PROXY_AUTHORIZATION) {
+            request = request.header(header::PROXY_AUTHORIZATION, credentials);
+        }
+        let is_withheld =
+            |name: &str| forward::is_from_proxy(name) || forward::is_method_override(name);
+        let mut request = self.with_headers(request.body(Bytes::new())?, is_withheld);
         // A range or a condition is about the visitor's URL, and would change the service's status.
         forward::make_whole(request.headers_mut());
         Ok(request)
@@ -73,8 +80,8 @@ impl Subject<'_> {
                 "x-crowdsec-appsec-ip",
                 self.visitor.address.to_canonical().to_string(),
             )
-            .header("x-crowdsec-appsec-uri", self.target)
-            .header("x-crowdsec-appsec-host", &*self.visitor.host)
+            .header("x-crowdsec-appsec-uri", parsable(self.target))
+            .header("x-crowdsec-appsec-host", self.host)
             .header("x-crowdsec-appsec-verb", self.method.as_str())
             .header("x-crowdsec-appsec-api-key", key)
             .header("x-crowdsec-appsec-http-version", version);
@@ -99,13 +106,10 @@ impl Subject<'_> {
         let mut headers = self.headers.clone();
         policy::strip_hop_by_hop(&mut headers);
         policy::headers::remove(&mut headers, |name| {
-            // CGI gives an application the same name for other punctuation.
-            let name = name.as_str().replace(['_', '.'], "-");
-            ["content-length", "expect"].contains(&&*name)
-                || ["x-forwarded-", "x-crowdsec-"]
-                    .iter()
-                    .any(|own| name.starts_with(own))
-                || is_withheld(&name)
+            name == header::CONTENT_LENGTH
+                || name == header::EXPECT
+                || forward::is_for_service(name.as_str())
+                || is_withheld(name.as_str())
         });
         request.headers_mut().extend(headers);
         request
@@ -132,6 +136,11 @@ impl Subject<'_> {
                 none if none.is_empty() && is_page(&response) && !may_allow_with_page(rule) => {
                     Fault::NoDecision
                 }
+                none if none.is_empty() && is_page(&response) && deletes_cookie(&response) => {
+                    let mut refusal = self.refusal(rule, response);
+                    *refusal.status_mut() = StatusCode::FORBIDDEN;
+                    return Ok(Decision::Respond(Box::new(refusal)));
+                }
                 identity => return Ok(Decision::Allow(identity)),
             },
             (false, 300..500) => {
@@ -146,8 +155,18 @@ impl Subject<'_> {
     /// Returns the visitor's response for a refusal: the service's own, or a redirect to the sign-in page.
     fn refusal(&self, rule: &Access, response: Response<Option<Bytes>>) -> Response<Bytes> {
         let (mut parts, mut body) = response.into_parts();
+        let challenges = Vec::from_iter(
+            parts
+                .headers
+                .get_all(header::PROXY_AUTHENTICATE)
+                .iter()
+                .cloned(),
+        );
         policy::strip_hop_by_hop(&mut parts.headers);
-        let site = format!("{}://{}", self.visitor.scheme, self.visitor.host);
+        for challenge in challenges {
+            parts.headers.append(header::PROXY_AUTHENTICATE, challenge);
+        }
+        let site = format!("{}://{}", self.visitor.scheme, self.host);
         if parts.status == StatusCode::UNAUTHORIZED
             && accepts_html(self.headers)
             && let Some(Ok(page)) = rule
@@ -194,6 +213,30 @@ fn identity(rule: &Access, response: &HeaderMap) -> HeaderMap {
 fn may_allow_with_page(rule: &Access) -> bool {
     let has_path = |url: &str| url.trim_end_matches('/').matches('/').count() > 2;
     rule.copy.is_empty() && rule.service.iter().all(|service| has_path(service.name()))
+}
+
+/// Checks whether a response deletes a cookie. That is all that tells the page with which Anubis denies a crawler from
+/// the one with which it admits a visitor: by default both have status 200.
+fn deletes_cookie(response: &Response<Option<Bytes>>) -> bool {
+    let cookies = response.headers().get_all(header::SET_COOKIE).iter();
+    let mut attributes =
+        cookies.flat_map(|cookie| cookie.as_bytes().split(|byte| *byte == b';').skip(1));
+    attributes.any(|attribute| attribute.trim_ascii().eq_ignore_ascii_case(b"max-age=0"))
+}
+
+/// Returns a target in a form that CrowdSec can parse. It takes two slashes at the start for a host, and refuses a path
+/// in which `%` starts no escape.
+fn parsable(target: &str) -> String {
+    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+    let slashes = path.len() - path.trim_start_matches('/').len();
+    let mut parts = path[slashes.saturating_sub(1)..].split('%');
+    let mut parsable = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_escape = matches!(part.as_bytes(), [high, low, ..] if octet(*high, *low).is_some());
+        parsable += if is_escape { "%" } else { "%25" };
+        parsable += part;
+    }
+    parsable + query
 }
 
 fn is_captcha(response: &Response<Option<Bytes>>) -> bool {

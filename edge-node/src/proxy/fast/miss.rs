@@ -16,7 +16,7 @@ use cache::{
     headers::HeaderLines,
     policy::{
         self, CacheControl, RequestFacts,
-        credentials::{MARK, is_unchecked},
+        credentials::{MARK, MARK_VALUE, is_unchecked},
         headers::is_hop_by_hop,
         validator,
     },
@@ -234,7 +234,8 @@ impl FastProxy {
             author: None,
         };
         let serialized = self.miss_head(context, key, &head, response, is_compressible);
-        let mark = is_unchecked(&freshness, &received, rules).then_some((MARK.as_str(), &b"1"[..]));
+        let mark = is_unchecked(&freshness, &received, rules)
+            .then_some((MARK.as_str(), MARK_VALUE.as_bytes()));
         let headers = stored_headers(response).chain(mark);
         let small = SmallObject::in_one_allocation(head, headers, response.body)?;
         Some((small, serialized))

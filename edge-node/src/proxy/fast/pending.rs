@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cache::{Filler, policy};
-use fetch::{Caller, RequestHead, SiteRequest};
+use fetch::{Caller, PreviousHop, RequestHead, SiteRequest};
 use http::{Response, Version};
 use serve::{
     Connection,
@@ -78,6 +78,8 @@ impl FastProxy {
     ) -> Option<SiteRequest> {
         let uri = request.target.parse().ok()?;
         let mut headers = filter_headers(request, |_| true);
+        let is_proxied = !self.proxy.visitors(pending.connection).has_one_visitor();
+        let previous_hop = PreviousHop::of(&headers, is_proxied);
         policy::strip_hop_by_hop(&mut headers);
         let caller = Caller {
             visitor: pending.visitor.clone().into_owned(),
@@ -86,6 +88,7 @@ impl FastProxy {
             identity: Some(pending.identity.clone()),
             interim: Some(pending.connection.fast_interim()),
             metrics: context.metrics.clone(),
+            previous_hop,
         };
         let head = RequestHead {
             method: method_of(request),

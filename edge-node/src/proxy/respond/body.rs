@@ -16,12 +16,17 @@ use cache::{
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
+use fetch::{PageReader, SiteRequest};
 use futures_util::TryStreamExt as _;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyDataStream;
+use runtime::request_error::ServeError;
 use serve::{ResponseGuard, fast_path::SentBytesRecorder};
 use tracing::debug;
-use upstream::origin::{OriginBody, OriginError};
+use upstream::{
+    http_client::grpc,
+    origin::{OriginBody, OriginError},
+};
 
 pub(crate) use self::{
     in_flight::InFlightRequest,
@@ -38,6 +43,10 @@ pub(crate) struct Payload {
     trace: Option<Box<Trace>>,
     /// The guard that notifies the connection when the response has ended.
     response_guard: Option<ResponseGuard>,
+    /// The reader that gets a copy of the body's start.
+    reader: Option<Box<PageReader>>,
+    /// The gRPC call whose messages a firewall inspects. Its refusal replaces the origin's trailers.
+    inspected_call: Option<Arc<SiteRequest>>,
     /// Bytes of body sent so far.
     sent: u64,
     /// The source's error, which the next poll returns.
@@ -86,7 +95,31 @@ impl Payload {
             Content::Stream(_) => return None,
         };
         self.bytes = Content::Empty;
+        self.copy_to_reader(&whole);
         Some(whole)
+    }
+
+    /// Sets the reader that gets a copy of the body as it is sent.
+    pub(crate) fn set_reader(&mut self, reader: Option<Box<PageReader>>) {
+        self.reader = reader;
+    }
+
+    /// Makes the body end with the status of the access rule that refuses a later message of `call`, if one does.
+    pub(crate) fn report_refusal_of(&mut self, call: &Arc<SiteRequest>) {
+        self.inspected_call = Some(call.clone());
+    }
+
+    fn refusal_trailers(&self) -> Option<Frame<Bytes>> {
+        let refusal = self.inspected_call.as_ref()?.progress.refusal.get()?;
+        let error = ServeError::new(refusal.kind(), "");
+        Some(Frame::trailers(grpc::error_trailers(
+            error.status(),
+            error.sentence(),
+        )))
+    }
+
+    fn copy_to_reader(&mut self, bytes: &[u8]) {
+        self.reader.take_if(|reader| !reader.push(bytes));
     }
 
     /// Returns the length of the body, if it is known.
@@ -178,6 +211,8 @@ impl Payload {
             growing: None,
             trace: trace.map(Box::new),
             response_guard: None,
+            reader: None,
+            inspected_call: None,
             sent: 0,
             error: None,
         }
@@ -239,12 +274,17 @@ impl Body for Payload {
         };
         this.set_waiting(false);
         let is_last = |read: &Result<Frame<Bytes>, _>| read.as_ref().is_ok_and(Frame::is_trailers);
+        let frame = frame.map(|read| match read {
+            Ok(frame) if frame.is_data() => Ok(frame),
+            end => this.refusal_trailers().map_or(end, Ok),
+        });
         if frame.as_ref().is_none_or(is_last) {
             this.bytes = Content::Empty;
         }
         let frame = frame.map(|read| read.map(without_hop_by_hop));
-        if let Some(Ok(data)) = frame.as_ref().map(|f| f.as_ref().map(Frame::data_ref)) {
-            this.sent += data.map_or(0, |bytes| bytes.len() as u64);
+        if let Some(Ok(Some(data))) = frame.as_ref().map(|f| f.as_ref().map(Frame::data_ref)) {
+            this.sent += data.len() as u64;
+            this.copy_to_reader(data);
         }
         if let Some(Err(error)) = frame {
             let what = this.trace.as_ref().map_or("", |trace| &trace.request_line);

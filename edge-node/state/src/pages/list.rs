@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use cluster::purge::Position;
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
+use super::links::PublicLinks;
+
 /// When a file has this many votes, all votes are halved. Files that are no longer needed drop out this way.
 const VOTES_MAX: u8 = 16;
 /// Browsers request every hinted file, needed or not. So a list is learned again after this many hints and this time.
@@ -21,7 +23,7 @@ const HINT_ECHO_MS: u64 = 2_000;
 pub struct NeededFile {
     /// The file.
     pub file: PageFile,
-    /// Whether a browser may be told to load it.
+    /// Whether it is needed so surely that a browser may be told to load it.
     pub may_hint: bool,
 }
 
@@ -43,6 +45,9 @@ pub(super) struct FileList {
     /// When learning starts, in Unix milliseconds.
     since_ms: u64,
     hints: u32,
+    /// The links that guests get, and when the page was last read for them.
+    pub links: PublicLinks,
+    pub read_ms: u64,
 }
 
 #[derive(Debug)]
@@ -119,7 +124,10 @@ impl FileList {
     pub(super) fn record_hints(&mut self, now_ms: u64) {
         self.hints = self.hints.saturating_add(1);
         if self.hints >= HINTS_MAX && now_ms >= self.since_ms + HINTING_MS_MIN {
-            *self = Self::new(self.as_of, now_ms + HINT_ECHO_MS);
+            *self = Self {
+                links: std::mem::take(&mut self.links),
+                ..Self::new(self.as_of, now_ms + HINT_ECHO_MS)
+            };
         }
     }
 
@@ -166,7 +174,10 @@ impl FileList {
             file.target.capacity() + file.accept.as_ref().map_or(0, String::capacity)
         };
         let texts: usize = self.files.iter().map(|listed| text(&listed.file)).sum();
-        2 * size_of::<Self>() + self.files.capacity() * size_of::<ListedFile>() + texts
+        2 * size_of::<Self>()
+            + self.files.capacity() * size_of::<ListedFile>()
+            + texts
+            + self.links.memory_bytes()
     }
 }
 

@@ -29,31 +29,35 @@ const CONDITIONS: [HeaderName; 4] = [
 /// Headers, besides the conditional ones, that request less than the whole object or announce a request body.
 const SELECTIVE: [HeaderName; 3] = [header::EXPECT, header::RANGE, header::IF_RANGE];
 
-/// Headers with which clients can override the request's host, scheme, target or method at the origin. A shared
-/// response must not depend on one client's values for them.
-const OVERRIDING: [&str; 9] = [
-    "forwarded",
-    "x-host",
+/// Headers with which a client has the origin take its request for one with another method.
+pub const METHOD_OVERRIDES: [&str; 3] = [
     "x-http-method",
     "x-http-method-override",
     "x-method-override",
-    "x-original-host",
-    "x-original-url",
-    "x-real-ip",
-    "x-rewrite-url",
 ];
 
-/// Headers in which proxies forward the client's address.
-const CLIENT_ADDRESS_HEADERS: [&str; 9] = [
-    "cf-connecting-ip",
-    "fastly-client-ip",
-    "forwarded",
-    "true-client-ip",
-    "x-client-ip",
-    "x-cluster-client-ip",
-    "x-forwarded-for",
-    "x-original-forwarded-for",
-    "x-real-ip",
+/// Headers in which proxies state the host, scheme, target or method of a request, besides `X-Forwarded-*`.
+#[rustfmt::skip]
+const TARGET_HEADERS: &[&str] = &[
+    "front-end-https", "x-host", "x-original-host", "x-original-method", "x-original-prefix", "x-original-proto",
+    "x-original-uri", "x-original-url", "x-rewrite-url", "x-scheme", "x-url-scheme", "x-envoy-original-path",
+    "x-replaced-path",
+];
+
+/// Headers in which proxies state the client's address alone.
+#[rustfmt::skip]
+const ADDRESS_HEADERS: &[&str] = &[
+    "cf-connecting-ip", "client-ip", "do-connecting-ip", "fastly-client-ip", "fly-client-ip", "proxy-client-ip",
+    "true-client-ip", "wl-proxy-client-ip", "x-appengine-user-ip", "x-azure-clientip", "x-client-ip",
+    "x-cluster-client-ip", "x-envoy-external-address", "x-originating-ip", "x-real-ip", "x-remote-addr", "x-remote-ip",
+    "incap-client-ip", "remote-addr", "x-proxyuser-ip", "x-sucuri-clientip",
+];
+
+/// Headers in which they state it with other addresses, or in another form.
+#[rustfmt::skip]
+const ADDRESS_LISTS: &[&str] = &[
+    "cf-connecting-ipv6", "cf-pseudo-ipv4", "cloudfront-viewer-address", "forwarded", "forwarded-for", "x-forwarded",
+    "x-forwarded-for", "x-original-for", "x-original-forwarded-for",
 ];
 
 /// Number of headers added by [`add_hop`] and for the request ID and trace (`records/identity.rs`).
@@ -97,7 +101,7 @@ pub fn conceal(headers: &mut HeaderMap, privacy: &Privacy) {
             || !privacy.referer && name == "referer"
             || !privacy.cookies && name == "cookie"
             || privacy.client_address != ClientAddress::Full
-                && CLIENT_ADDRESS_HEADERS.contains(&name)
+                && (ADDRESS_HEADERS.contains(&name) || ADDRESS_LISTS.contains(&name))
     });
 }
 
@@ -173,18 +177,73 @@ pub fn accepts_trailers(headers: &HeaderMap) -> bool {
 /// than the one in the cache key, and `Expect`, because there is no body. Keeps those that the site has set itself.
 pub fn make_shareable(headers: &mut HeaderMap, is_own: impl Fn(&HeaderName) -> bool) {
     policy::headers::remove(headers, |name| {
-        let overrides =
-            OVERRIDING.contains(&name.as_str()) || name.as_str().starts_with("x-forwarded-");
+        let overrides = is_method_override(name.as_str())
+            || name == "x-real-ip"
+            || is_from_proxy(name.as_str()) && !ADDRESS_HEADERS.contains(&name.as_str());
         name == header::EXPECT || overrides && !is_own(name)
     });
 }
 
+/// Removes the headers with which a visitor could speak for a proxy, because origins trust the edge. A trusted proxy's
+/// `X-Forwarded-*` stay. Its headers for one address get that of the `client`, because it may have passed on a visitor's.
+pub fn remove_forged(headers: &mut HeaderMap, client: IpAddr, is_from_trusted: bool) {
+    let stays = |name: &str| {
+        ADDRESS_HEADERS.contains(&name)
+            || name.starts_with("x-forwarded-") && name != X_FORWARDED_FOR
+    };
+    policy::headers::remove(headers, |name| {
+        is_from_proxy(name.as_str()) && !(is_from_trusted && stays(name.as_str()))
+    });
+    if is_from_trusted {
+        let addresses = headers
+            .iter_mut()
+            .filter(|(name, _)| ADDRESS_HEADERS.contains(&name.as_str()));
+        for (_, value) in addresses {
+            *value =
+                HeaderValue::try_from(client.to_string()).expect("an address is visible ASCII");
+        }
+    }
+}
+
 /// Checks whether servers may take a header for a proxy's statement about the target or the client of a request.
 pub fn is_from_proxy(name: &str) -> bool {
-    name.starts_with("x-forwarded-")
-        || name.starts_with("x-original-")
-        || OVERRIDING.contains(&name)
-        || CLIENT_ADDRESS_HEADERS.contains(&name)
+    let mut names = [TARGET_HEADERS, ADDRESS_HEADERS, ADDRESS_LISTS]
+        .into_iter()
+        .flatten();
+    is_for_service(name) || names.any(|own| is_same_name(own, name))
+}
+
+/// Checks whether a header belongs to the protocols in which an edge describes a request to an access service.
+pub fn is_for_service(name: &str) -> bool {
+    let begins = |prefix: &&str| {
+        name.get(..prefix.len())
+            .is_some_and(|start| is_same_name(prefix, start))
+    };
+    ["x-forwarded-", "x-crowdsec-"].iter().any(begins)
+}
+
+/// Checks whether servers may take a header for one of the [`METHOD_OVERRIDES`].
+pub fn is_method_override(name: &str) -> bool {
+    METHOD_OVERRIDES.iter().any(|own| is_same_name(own, name))
+}
+
+/// Returns the methods that servers may take a request for, in any case: its own, and those in [`METHOD_OVERRIDES`].
+pub fn methods<'a>(own: &'a Method, headers: &'a HeaderMap) -> impl Iterator<Item = &'a [u8]> {
+    let overrides = headers
+        .iter()
+        .filter(|(name, _)| is_method_override(name.as_str()));
+    let overrides = overrides.flat_map(|(_, value)| cache::headers::members(value.as_bytes()));
+    [own.as_str().as_bytes()].into_iter().chain(overrides)
+}
+
+/// Checks whether servers may take two header names for the same. CGI gives an application one name for `Remote-User`,
+/// `Remote_User` and `Remote.User`.
+pub fn is_same_name(one: &str, other: &str) -> bool {
+    let fold = |byte: u8| {
+        byte.is_ascii_alphanumeric()
+            .then(|| byte.to_ascii_lowercase())
+    };
+    one.len() == other.len() && one.bytes().map(fold).eq(other.bytes().map(fold))
 }
 
 /// Removes `Range` and the conditions, so that the request is for the whole object.
@@ -255,11 +314,10 @@ pub fn header_action(name: &str) -> HeaderAction {
         Some(b't') if is("traceparent") => return HeaderAction::Drop,
         Some(b'c') if is("connection") => return HeaderAction::Drop,
         Some(b'c') => is("cdn-loop"),
-        Some(b'f') => is("forwarded"),
         Some(b'h') => is("http2-settings"),
         Some(b'p') => begins("proxy-"),
         Some(b'v') => is("via"),
-        Some(b'x') => begins("x-forwarded-") || OVERRIDING.into_iter().any(is),
+        Some(b'x') => is_method_override(name),
         Some(b'e' | b'i' | b'r') => selects(name) || is("if"),
         Some(b'k' | b't' | b'u') => {
             let names = [
@@ -274,7 +332,7 @@ pub fn header_action(name: &str) -> HeaderAction {
         Some(_) => false,
         None => true,
     };
-    if is_other {
+    if is_other || is_from_proxy(name) {
         HeaderAction::Undecided
     } else {
         HeaderAction::Keep
@@ -362,7 +420,14 @@ mod tests {
                           proxy-authentication-info proxy-authorization proxy-connection \
                           transfer-encoding";
         let selective = SELECTIVE.iter().map(HeaderName::as_str);
-        let names = hop_by_hop.split(' ').chain(selective).chain(OVERRIDING);
+        let of_proxies = [
+            &METHOD_OVERRIDES,
+            TARGET_HEADERS,
+            ADDRESS_HEADERS,
+            ADDRESS_LISTS,
+        ]
+        .concat();
+        let names = hop_by_hop.split(' ').chain(selective).chain(of_proxies);
         for name in names.chain(ours.keys().map(HeaderName::as_str)) {
             assert_ne!(header_action(name), HeaderAction::Keep, "{name}");
             assert_ne!(
@@ -453,6 +518,32 @@ mod tests {
             left("client_address = 'truncated'", "2001:db8:1:2::3").1,
             "2001:db8:1::"
         );
+    }
+
+    #[test]
+    fn only_a_trusted_proxy_speaks_about_a_request_and_nobody_chooses_the_address() {
+        let sent = "x-real-ip x_real_ip true-client-ip x-forwarded-for forwarded x-forwarded-user x_forwarded_user \
+                    x-original-url x-crowdsec-note x-original-filename x-http-method-override";
+        let harmless = "x-original-filename: 10.0.0.1, x-http-method-override: 10.0.0.1";
+        let of_proxy =
+            "x-real-ip: 192.0.2.7, true-client-ip: 192.0.2.7, x-forwarded-user: 10.0.0.1";
+        for (is_trusted, expected) in [
+            (false, harmless.to_owned()),
+            (true, format!("{of_proxy}, {harmless}")),
+        ] {
+            let forged = |name| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static("10.0.0.1"),
+                )
+            };
+            let mut headers: HeaderMap = sent.split_whitespace().map(forged).collect();
+            remove_forged(&mut headers, [192, 0, 2, 7].into(), is_trusted);
+            let left = headers
+                .iter()
+                .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));
+            assert_eq!(Vec::from_iter(left).join(", "), expected);
+        }
     }
 
     #[test]

@@ -10,7 +10,9 @@ mod nextjs;
 pub mod origin_plan;
 pub mod own_names;
 pub mod path;
+mod readings;
 pub mod response_edits;
+mod service_pages;
 pub(crate) mod takedown;
 mod urls;
 pub mod webdav;
@@ -31,11 +33,12 @@ use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
 use settings::path::decoded;
 
+pub use self::by_path::SiteContext;
 use self::{
     access::{AccessList, AccessRequest, Checks, Verdict},
     by_path::{CompiledRule, PathSettings, RuleList},
     fast_path::FastPathScope,
-    path::PathForms,
+    path::{LaxPatterns, PathForms},
     response_edits::ResponseEdits,
     takedown::Takedowns,
 };
@@ -73,20 +76,19 @@ pub struct CompiledSite {
     pub protects_substitutes: bool,
     /// The names of the request headers that rules read, besides those in `bypass.headers`.
     read_headers: Vec<String>,
-    bypass_paths: Vec<PathPattern>,
+    bypass_paths: Vec<LaxPatterns>,
     by_path: RuleList,
 }
 
 impl CompiledSite {
-    /// Compiles the rules of a site, which has been validated. `honour_client` is the node's default for
-    /// `honour_client_reload`.
-    pub fn new(written: Arc<Site>, honour_client: bool) -> Self {
+    /// Compiles the rules of a site, which has been validated.
+    pub fn new(written: Arc<Site>, context: SiteContext) -> Self {
         let site = match written.preset {
             Some(_) => Arc::new(written.with_preset_lists()),
             None => written.clone(),
         };
         let (key, access) = (KeyRules::of(&site), AccessList::new(&site));
-        let by_path = RuleList::new(&site, honour_client);
+        let by_path = RuleList::new(&site, context);
         let mut read_headers = access.headers();
         read_headers.extend(site.key.headers.iter().map(String::as_str));
         let reads_cookies = !site.key.cookies.is_empty() || !site.bypass.cookies.is_empty();
@@ -119,7 +121,7 @@ impl CompiledSite {
                 .bypass
                 .paths
                 .iter()
-                .map(|path| PathPattern::new(path))
+                .map(|path| LaxPatterns::new([&PathPattern::new(path)]))
                 .collect(),
             purges_pages,
             key,
@@ -128,6 +130,11 @@ impl CompiledSite {
             config: site,
             written,
         }
+    }
+
+    /// Returns the facts with which the site was compiled.
+    pub(crate) fn context(&self) -> SiteContext {
+        self.by_path.context
     }
 
     /// Returns all forms of a request's path that the rules need; none if there are no rules.
@@ -195,6 +202,14 @@ impl CompiledSite {
             |path| (self.access).evaluate(AccessRequest { path, ..visit }, None, &country);
         let of_target = self.check_substitute(visit, |plan| plan.target, &country);
         let of_page_file = self.check_substitute(visit, |plan| plan.page, &country);
+        // The origin gets the request for a fallback before its rules apply, which is too late for a firewall.
+        let firewalls = self.access.firewalls();
+        if !firewalls.is_empty()
+            && let Some((_, of_fallback)) =
+                self.check_substitute(visit, |plan| plan.fallback, &country)
+        {
+            checks = checks.and(of_fallback.among(firewalls));
+        }
         let others = pages
             .iter()
             .map(of_page)
@@ -312,12 +327,8 @@ impl CompiledSite {
         let rule = &self.config.bypass;
         let mut prefixes = self.bypass_paths.iter().zip(&rule.paths);
         let pages = self.pages_behind(path);
-        let matches = |prefix| {
-            pages
-                .iter()
-                .chain([path])
-                .any(|path| path.any_matches(prefix))
-        };
+        let matches =
+            |prefix: &LaxPatterns| pages.iter().chain([path]).any(|path| prefix.cover(path));
         if let Some((_, written)) = prefixes.find(|(prefix, _)| matches(prefix)) {
             return Some(Bypass::Path(written));
         }
@@ -388,7 +399,7 @@ mod tests {
         let known = "name = 'a'\nhosts = ['*']\norigins = ['http://o']\n";
         let site: Site = toml::from_str(&format!("{known}{text}")).unwrap();
         site.check().unwrap();
-        CompiledSite::new(Arc::new(site), true)
+        CompiledSite::new(Arc::new(site), SiteContext::default())
     }
 
     impl CompiledSite {
@@ -417,7 +428,11 @@ mod tests {
                 )
                 .is_none()
         );
-        let ignores_client = CompiledSite::new(compiled_site.config, false);
+        let context = SiteContext {
+            honour_client: false,
+            ..SiteContext::default()
+        };
+        let ignores_client = CompiledSite::new(compiled_site.config, context);
         assert!(!ignores_client.rules(&PathForms::of(b"/a")).honour_client);
     }
 
@@ -502,6 +517,36 @@ mod tests {
     }
 
     #[test]
+    fn an_override_never_covers_the_pages_of_a_sign_on_service() {
+        let compiled_site = compiled_site(
+            "rule = [{ ttl_override = '1h' }, { path = '/login/', origins = ['http://sso:4180'] }]\n\
+             access = [{ action = 'check', service = 'http://sso:4180/oauth2/auth', sign_in = '/start?to={url}' }]",
+        );
+        for (path, is_overridden) in [
+            ("/", true),
+            ("/starters", true),
+            ("/login/me", false),
+            ("/oauth2/userinfo", false),
+            ("/OAuth2/auth", false),
+            ("/start", false),
+        ] {
+            let rules = compiled_site.rules(&PathForms::of(path.as_bytes()));
+            assert_eq!(rules.ttl(StatusCode::OK).is_some(), is_overridden, "{path}");
+        }
+    }
+
+    #[test]
+    fn an_override_is_only_a_guess_for_another_spelling_of_a_path_with_its_own_rule() {
+        let compiled_site = compiled_site(
+            "rule = [{ ttl_override = '1h' }, { path = '/account/', ttl_max = '0s' }]",
+        );
+        for (path, is_guess) in [("/News", false), ("/account", true), ("/ACCOUNT/a", true)] {
+            let rules = compiled_site.rules(&PathForms::of(path.as_bytes()));
+            assert_eq!(rules.override_is_guess, is_guess, "{path}");
+        }
+    }
+
+    #[test]
     fn cookies_are_stripped_by_path() {
         let compiled_site = compiled_site(
             "[bypass]\npaths = ['/s/cart/']\ncookies = ['id']\n\
@@ -543,7 +588,8 @@ mod tests {
         );
         for (path, field, rule) in [
             ("/", None, None),
-            ("/cart", None, None),
+            ("/carts", None, None),
+            ("/Cart", None, Some("bypass.paths has /cart/")),
             ("/cart/", None, Some("bypass.paths has /cart/")),
             ("/%63art/1", None, Some("bypass.paths has /cart/")),
             ("/a/..//cart/1", None, Some("bypass.paths has /cart/")),

@@ -22,6 +22,33 @@ fn subtype(headers: &HeaderMap) -> Option<&[u8]> {
     (headers.get(CONTENT_TYPE)?.as_bytes()).strip_prefix(MEDIA_TYPE.as_bytes())
 }
 
+/// Checks whether `bytes` may be the start of a message: its first byte says whether it is compressed.
+pub fn may_start_message(bytes: &[u8]) -> bool {
+    matches!(bytes, [] | [0 | 1, ..])
+}
+
+/// Returns the length of the complete messages at the start of `bytes`.
+pub fn messages_length(bytes: &[u8]) -> usize {
+    let mut rest = bytes;
+    while let Some(([0 | 1, length @ ..], message)) = rest.split_first_chunk::<5>()
+        && let Some(next) = message.get(u32::from_be_bytes(*length) as usize..)
+    {
+        rest = next;
+    }
+    bytes.len() - rest.len()
+}
+
+/// Returns the content of the compressed messages in `bytes`. The last may be incomplete.
+pub fn compressed_messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let messages = std::iter::from_fn(move || {
+        let ([flag, length @ ..], rest) = bytes.split_first_chunk::<5>()?;
+        let message;
+        (message, bytes) = rest.split_at(rest.len().min(u32::from_be_bytes(*length) as usize));
+        Some((*flag == 1).then_some(message))
+    });
+    messages.flatten()
+}
+
 /// Returns the trailers that end a call with the equivalent of an HTTP error.
 pub fn error_trailers(status: StatusCode, message: &str) -> HeaderMap {
     let code = match status.as_u16() {

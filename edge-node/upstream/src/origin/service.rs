@@ -35,6 +35,17 @@ pub enum ServiceError {
     Busy,
     /// The service has failed. The cause is recorded for the log, `/explain` and `doctor`.
     Failed,
+    /// The service has failed for this request, but it decides about others.
+    Undecided,
+}
+
+/// Why one request to an access service has no decision.
+#[derive(Debug)]
+pub enum CheckError {
+    /// The request got no slot.
+    NotSent(ServiceError),
+    /// The request has failed, with these details. The caller [records](Origins::record_service) that.
+    Failed(Fault, String),
 }
 
 impl Origins {
@@ -51,10 +62,10 @@ impl Origins {
         request: Request<Bytes>,
         client: IpAddr,
         timeout: Duration,
-    ) -> Result<Response<Option<Bytes>>, ServiceError> {
+    ) -> Result<Response<Option<Bytes>>, CheckError> {
         let (queue, client) = (self.service_queue(site, service), clients::client(client));
         let acquired = queue.acquire(LIMITS, Some(client)).await;
-        let _slot = acquired.map_err(|_| self.not_sent(site, service))?;
+        let _slot = acquired.map_err(|_| CheckError::NotSent(self.not_sent(site, service)))?;
         let deadline = Instant::now() + timeout;
         let sending = timeout_at(deadline, self.exchange(site, service, request, timeout));
         let late = || {
@@ -64,10 +75,7 @@ impl Origins {
             )
         };
         let response = sending.await.unwrap_or_else(|_| Err(late()));
-        let response = response.map_err(|error| {
-            self.record_service(site, service, Err((error.fault, error.detail)));
-            ServiceError::Failed
-        })?;
+        let response = response.map_err(|error| CheckError::Failed(error.fault, error.detail))?;
         let (parts, body) = response.into_parts();
         let body = timeout_at(deadline, Limited::new(body, BODY_BYTES_MAX).collect()).await;
         let body = body.ok().and_then(Result::ok).map(|body| body.to_bytes());

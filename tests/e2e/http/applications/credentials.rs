@@ -114,7 +114,7 @@ async fn a_login_in_nginx_protects_static_files_and_public_ones_are_hits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_preset_or_default_shares_a_signed_in_response() {
-    let s_maxage = MockResponse::bytes("private").header("cache-control", "s-maxage=31536000");
+    let with_directives = |value| MockResponse::bytes("private").header("cache-control", value);
     for (rules, response) in [
         ("", file("image/png", "private")),
         (
@@ -124,9 +124,12 @@ async fn no_preset_or_default_shares_a_signed_in_response() {
         ("default_ttl = '1h'", MockResponse::bytes("private")),
         ("preset = 'static'", file("text/css", "private")),
         ("preset = 'apt'", file("application/zip", "private")),
-        ("preset = 'nextjs'", s_maxage),
+        ("preset = 'nextjs'", with_directives("s-maxage=31536000")),
         // Without a lifetime, the copy would replace the origin's errors.
         ("", MockResponse::bytes("private").header("etag", "\"1\"")),
+        ("", with_directives("max-age=0, stale-while-revalidate=600")),
+        ("", with_directives("max-age=0, stale-if-error=600")),
+        ("", with_directives("s-maxage=0, stale-if-error=600")),
     ] {
         let (origin, cluster) = edge_with_rules(rules).await;
         let edge = &cluster.edges[0];
@@ -312,4 +315,51 @@ async fn the_data_of_a_nextjs_page_is_treated_like_the_page() {
     origin.route("/_next/static/a.js", script);
     let status = hit(edge, "/_next/static/a.js", &MEMBERS).await;
     assert!(status.cache_status().ttl > Some(30_000_000));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_with_only_harmless_headers_and_cookies_is_a_guests() {
+    let rules = "default_ttl = '1h'\nharmless = { headers = ['X-App-*'], cookies = ['consent'] }";
+    let (origin, cluster) = edge_with_rules(rules).await;
+    let edge = &cluster.edges[0];
+    origin.route("/a", MockResponse::bytes("a"));
+    hit(
+        edge,
+        "/a",
+        &[("x-app-version", "7"), ("cookie", "consent=1")],
+    )
+    .await;
+    let seen = origin.received("/a").remove(0);
+    assert_eq!(seen.header("x-app-version"), Some("7"));
+    assert_eq!(seen.header("cookie"), Some("consent=1"));
+    for other in [("test-id", "1"), ("cookie", "consent=1; session=1")] {
+        let response = edge.get_with("/a", &[other]).await.unwrap();
+        assert!(!response.cache_status().hit, "{other:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_304_that_makes_a_response_personal_does_not_change_the_copy_for_others() {
+    let (origin, cluster) = edge_with_rules("").await;
+    let edge = &cluster.edges[0];
+    origin.route_by("/a", |seen| {
+        let response = MockResponse::bytes("a").header("etag", "\"1\"");
+        if is_member(seen) {
+            let personal =
+                response.header("cache-control", "max-age=0, stale-while-revalidate=600");
+            personal.header("x-user", "ann").into()
+        } else {
+            response.header("cache-control", "public, max-age=0").into()
+        }
+    });
+    eventually("a member revalidates the guests' copy", async || {
+        edge.get("/a").await?;
+        edge.get_with("/a", &MEMBERS[..1]).await?;
+        let last = origin.received("/a").pop();
+        anyhow::ensure!(last.is_some_and(|seen| seen.header("if-none-match").is_some()));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(edge.get("/a").await.unwrap().header("x-user"), None);
 }

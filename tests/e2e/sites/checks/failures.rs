@@ -155,6 +155,32 @@ async fn on_error_opens_only_while_the_service_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_makes_the_service_fail_is_no_outage() {
+    let service = service().await;
+    service.route_by("/check", |seen| match seen.header("x-poison") {
+        Some("close") => Script::Close,
+        Some(_) => MockResponse::status(500).into(),
+        None => decide(seen).into(),
+    });
+    let (origin, cluster) = edge_with_rules(&rule(&service, "on_error = 'allow'")).await;
+    let edge = &cluster.edges[0];
+    for poison in ["close", "error"] {
+        let response = edge
+            .get_with("/private/0", &[("x-poison", poison)])
+            .await
+            .unwrap();
+        let detail = response.header("cache-status").unwrap();
+        assert!(
+            response.status == 503 && detail.contains("access-check-failed"),
+            "{detail}"
+        );
+    }
+    assert_eq!(origin.requests(), 0);
+    let explained = edge.explain("/private/0").await.unwrap().to_string();
+    assert!(!explained.contains("is failing"), "{explained}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pending_checks_are_bounded_and_do_not_delay_other_paths() {
     // One address gets three quarters of a service's 512 slots.
     const SLOTS: usize = 384;

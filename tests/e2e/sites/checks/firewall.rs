@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use bytes::Bytes;
 use harness::{
     clients::{
         client::{Client, post_h2c},
@@ -16,7 +17,12 @@ use harness::{
     },
     pattern::Pattern,
 };
-use tokio::time::timeout;
+use http::Request;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    time::timeout,
+};
 
 use super::get;
 use crate::{
@@ -45,7 +51,8 @@ async fn crowdsec() -> Origin {
                 return MockResponse::bytes("null").with_status(500).into();
             }
             _ if own("user-agent") == Some(SCANNER.1)
-                || seen.body_hash == blake3::hash(ATTACK.as_bytes()) =>
+                || seen.body_hash == blake3::hash(ATTACK.as_bytes())
+                || seen.body_hash == blake3::hash(&message(ATTACK)) =>
             {
                 (403, "ban")
             }
@@ -59,6 +66,12 @@ async fn crowdsec() -> Origin {
             .into()
     });
     service
+}
+
+/// Returns `text` as a gRPC message.
+fn message(text: &str) -> Bytes {
+    let length = u32::try_from(text.len()).unwrap().to_be_bytes();
+    [&[0][..], &length, text.as_bytes()].concat().into()
 }
 
 fn rule(service: &Origin, keys: &str) -> String {
@@ -291,8 +304,118 @@ async fn a_wrong_key_closes_the_site_and_doctor_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_firewall_of_a_fallback_decides_before_the_origin_gets_the_request() {
+    let service = crowdsec().await;
+    let rules = format!(
+        "fallback = '/index.php'\n{}",
+        rule(&service, "paths = ['*.php']")
+    );
+    let (origin, cluster) = edge_with_rules(&rules).await;
+    let headers = [SCANNER, ("accept", "text/html")];
+    assert_eq!(get(&cluster.edges[0], "/missing", &headers).await.0, 403);
+    assert_eq!(origin.requests(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compressed_body_is_inspected_as_it_is_and_decompressed() {
+    let service = crowdsec().await;
+    let (_origin, cluster) = edge_with_rules(&rule(&service, "")).await;
+    let gzip = |text: &str| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        std::io::Write::write_all(&mut encoder, text.as_bytes()).unwrap();
+        Bytes::from(encoder.finish().unwrap())
+    };
+    for (body, status) in [
+        (gzip(ATTACK), 403),
+        (ATTACK.into(), 403),
+        (gzip("a=1"), 404),
+    ] {
+        let sent = post_h2c(
+            cluster.edges[0].http,
+            HOST,
+            "/",
+            &[("content-encoding", "gzip")],
+            body,
+        )
+        .await;
+        assert_eq!(sent.unwrap().0.status, status);
+    }
+}
+
+/// Starts an HTTP/2 server that responds at once. Returns its URL, and each request's body as far as it has arrived.
+async fn server_that_speaks_first() -> (String, mpsc::Receiver<Vec<u8>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("h2c://{}", listener.local_addr().unwrap());
+    let (sender, bodies) = mpsc::channel(16);
+    let serve = |stream: TcpStream, sender: mpsc::Sender<Vec<u8>>| async move {
+        let mut connection = h2::server::handshake(stream).await.unwrap();
+        while let Some(Ok((request, mut respond))) = connection.accept().await {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let response = http::Response::builder().header("content-type", "application/grpc");
+                let _open = respond.send_response(response.body(()).unwrap(), false);
+                let mut stream = request.into_body();
+                let mut body = Vec::new();
+                while let Some(Ok(data)) = stream.data().await {
+                    body.extend_from_slice(&data);
+                }
+                sender.send(body).await
+            });
+        }
+    };
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, sender.clone()));
+        }
+    });
+    (url, bodies)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_grpc_type_hides_no_body_from_the_firewall() {
+    let service = crowdsec().await;
+    let (url, mut bodies) = server_that_speaks_first().await;
+    let rules = format!(
+        "rule = [{{ path = '/shop.Cart/', origins = ['{url}'] }}]\n{}",
+        rule(&service, "")
+    );
+    let (origin, cluster) = edge_with_rules(&rules).await;
+    let edge = cluster.edges[0].http;
+    let grpc = [("content-type", "application/grpc")];
+    let (refused, ..) = post_h2c(edge, HOST, "/api", &grpc, ATTACK.into())
+        .await
+        .unwrap();
+    assert_eq!(refused.headers["grpc-status"], "7");
+    assert_eq!(origin.requests(), 0);
+
+    // The client sends only when it has the response, and in two parts.
+    for (sent, passes) in [
+        (message("hello"), true),
+        (message(ATTACK), false),
+        (ATTACK.into(), false),
+    ] {
+        let stream = TcpStream::connect(edge).await.unwrap();
+        let (client, connection) = h2::client::handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        let request =
+            Request::post(format!("http://{HOST}/shop.Cart/Add")).header(grpc[0].0, grpc[0].1);
+        let mut client = client.ready().await.unwrap();
+        let (response, mut upload) = client
+            .send_request(request.body(()).unwrap(), false)
+            .unwrap();
+        let _response = response.await.unwrap();
+        upload.send_data(sent.slice(..7), false).unwrap();
+        upload.send_data(sent.slice(7..), true).unwrap();
+        assert_eq!(
+            bodies.recv().await.unwrap(),
+            if passes { &sent[..] } else { &[] }
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs grpcio")]
-async fn grpc_streams_are_checked_by_their_headers() {
+async fn grpc_streams_work_behind_the_firewall() {
     let ((_server, address), service) = (grpc::server().await, crowdsec().await);
     let plan = Plan::standalone(&format!("h2c://{address}"));
     let cluster = started(plan.site(|site| apply_rules(site, &rule(&service, "")))).await;
@@ -303,7 +426,7 @@ async fn grpc_streams_are_checked_by_their_headers() {
     assert_eq!(checked, direct);
     let asked = service.received("/");
     assert!(
-        asked.len() > 4 && asked.iter().all(|one| one.body_bytes == 0),
+        asked.len() > 4 && asked.iter().any(|one| one.body_bytes > 0),
         "{asked:?}"
     );
 

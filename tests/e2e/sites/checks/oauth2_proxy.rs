@@ -50,6 +50,7 @@ async fn providers(port: u16, dir: &tempfile::TempDir) -> (Process, Process) {
         &format!("--oidc-issuer-url=http://127.0.0.1:{issuer}"),
         "--cookie-secret=0123456789abcdef0123456789abcdef",
         "--cookie-secure=false",
+        "--skip-auth-route=^/public/",
     ];
     let program =
         PathBuf::from(std::env::var_os("TESTS_OAUTH2_PROXY").expect("TESTS_OAUTH2_PROXY"));
@@ -116,6 +117,16 @@ async fn two_users_sign_in_use_other_edges_and_sign_out() {
     .await;
     cluster.settled().await.unwrap();
     let edges = &cluster.edges;
+
+    assert_eq!(get(&edges[0], "/public/a", &[]).await.0, 404);
+    for path in [
+        "/public/../page",
+        "/public/%2e%2e/page",
+        "/public/..%2Fpage",
+    ] {
+        let status = get(&edges[0], path, &[]).await.0;
+        assert_eq!(status, 401, "{path}");
+    }
 
     let users = ["ann@example.com", "bob@example.com"];
     let mut pages = [

@@ -8,7 +8,7 @@ use cache::{
     vary::{self, Vary},
 };
 use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
-use http::{HeaderMap, Response, StatusCode, header, response::Parts};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header, response::Parts};
 use http_body_util::BodyExt;
 use state::Moment;
 use tracing::debug;
@@ -222,7 +222,8 @@ impl Fetcher {
         let freshness =
             freshness.unwrap_or_else(|| Freshness::of(status, &headers, rules, requested_ms));
         if credentials::is_unchecked(&freshness, &headers, rules) {
-            headers.insert(&credentials::MARK, 1.into());
+            let value = HeaderValue::from_static(credentials::MARK_VALUE);
+            headers.insert(&credentials::MARK, value);
         }
         Head {
             freshness,

@@ -20,7 +20,7 @@ fn rule() -> Access {
 
 fn site() -> Arc<CompiledSite> {
     let site = Site::new("a", &["a.example"], &["http://o"]);
-    Arc::new(CompiledSite::new(Arc::new(site), false))
+    Arc::new(CompiledSite::new(Arc::new(site), Default::default()))
 }
 
 /// Returns the key for `request`: an address, a method, a host and a target, then one header per line.
@@ -31,12 +31,13 @@ fn key_of(remember: &Remember, request: &str) -> Option<Key> {
     let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
     let subject = Subject {
         visitor: &Visitor::new(words[0].parse().unwrap(), Scheme::Https, words[2]),
+        host: words[2],
         method: &words[1].parse::<Method>().unwrap(),
         target: words[3],
         version: Version::HTTP_11,
         headers: &headers.collect(),
     };
-    key(1, remember, &subject)
+    key(1, remember, &KeyRules::default(), &subject)
 }
 
 #[test]
@@ -54,6 +55,9 @@ fn requests_share_a_key_only_if_nothing_that_decides_differs() {
         "::1 GET a /a\ncookie: sid=1; sid_1=2",
         "::1 GET a /a\ncookie: sid=1\nauthorization: x",
         "::1 GET a /a\nauthorization: x",
+        "::1 GET a /a\nproxy-authorization: x",
+        "::1 GET a /a\nauthorization: x\nproxy-authorization: y",
+        "::1 GET a /a\nauthorization: x\nx-api-key: y",
         "::1 GET a /a\nauthorization: x\nauthorization: y",
         "::1 GET a /a\nauthorization: x\ncookie: unnamed_session=1",
     ];

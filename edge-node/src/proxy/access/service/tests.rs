@@ -22,8 +22,9 @@ fn with_subject<T>(sent: &[(&'static str, &'static str)], act: impl FnOnce(Subje
         visitor: &Visitor::new(
             Ipv4Addr::new(192, 0, 2, 7).into(),
             Scheme::Https,
-            "a.example:8443",
+            "A.example.:8443",
         ),
+        host: "a.example:8443",
         method: &Method::PUT,
         target: "/a?b",
         version: Version::HTTP_2,
@@ -41,6 +42,7 @@ fn a_visitor_cannot_speak_for_the_edge() {
         ("x-original-url", "/public"),
         ("x-real-ip", "10.0.0.1"),
         ("connection", "x-forwarded-uri, x-crowdsec-appsec-ip"),
+        ("proxy-authorization", "Basic YTox"),
         ("content-length", "900"),
         ("expect", "100-continue"),
         ("if-none-match", "*"),
@@ -53,6 +55,8 @@ fn a_visitor_cannot_speak_for_the_edge() {
         ("x-forwarded-host", "a.example:8443"),
         ("x-forwarded-uri", "/a?b"),
         ("x-forwarded-for", "192.0.2.7"),
+        ("x-real-ip", "192.0.2.7"),
+        ("proxy-authorization", "Basic YTox"),
         ("cookie", "a=b"),
         ("user-agent", "curl"),
     ];
@@ -98,6 +102,8 @@ fn only_a_clear_permission_lets_a_request_pass() {
         (FORWARD, 200, &[html], Some(&page), "NoDecision"),
         (FORWARD, 200, &[html], None, "NoDecision"),
         ("service = 'http://a/check'", 200, &[html], Some(&page), "allow with 0"),
+        ("service = 'http://a/check'", 200, &[html, ("set-cookie", "a=; Path=/; Max-Age=0")], Some(&page), "403 with 280 bytes"),
+        ("service = 'http://a/check'", 200, &[("set-cookie", "a=; Max-Age=0")], Some(""), "allow with 0"),
         ("service = 'http://a/'", 200, &[html], Some(&page), "NoDecision"),
         (CROWDSEC, 200, &[html], Some(&page), "NoDecision"),
         (FORWARD, 101, &[], Some(""), "NoDecision"),
@@ -133,5 +139,18 @@ fn only_a_clear_permission_lets_a_request_pass() {
             Err((fault, _)) => format!("{fault:?}"),
         };
         assert_eq!(found, expected, "{keys} {status} {lines:?}");
+    }
+}
+
+#[test]
+fn the_firewall_gets_a_target_that_it_can_parse() {
+    for (target, expected) in [
+        ("/a%20b//c?q=100%", "/a%20b//c?q=100%"),
+        ("/100%?q", "/100%25?q"),
+        ("/%zz%4%41", "/%25zz%254%41"),
+        ("///a:b/c", "/a:b/c"),
+        ("*", "*"),
+    ] {
+        assert_eq!(parsable(target), expected);
     }
 }

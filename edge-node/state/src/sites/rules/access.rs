@@ -18,7 +18,8 @@ use runtime::{forwarded::HeaderSource, request_error::Kind};
 use settings::host::matches_any;
 
 use self::address_file::AddressFile;
-use super::path::PathForms;
+use super::path::{LaxPatterns, PathForms};
+use crate::sites::forward;
 
 /// The access rules of a site, compiled.
 #[derive(Debug)]
@@ -26,6 +27,8 @@ pub struct AccessList {
     rules: Vec<AccessRule>,
     /// The headers that the rules copy from access services.
     identity: Vec<String>,
+    /// The rules with a firewall, one bit for each.
+    firewalls: u128,
 }
 
 /// An access rule, compiled.
@@ -38,6 +41,7 @@ pub struct AccessRule {
     /// Whether the rule's service has allowed a request, which shows that its URL is right.
     pub has_allowed: AtomicBool,
     paths: Vec<PathPattern>,
+    lax_paths: LaxPatterns,
     agents: Option<AhoCorasick>,
     file: Option<AddressFile>,
     /// Whether this is an `allow` rule with an empty condition, which matches nobody.
@@ -79,6 +83,18 @@ impl Refusal {
             Self::Other(kind) => kind,
         }
     }
+}
+
+/// The origin servers for which a rule matches a request. An edge cannot tell how its origin reads a path, so it applies
+/// the rules for each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Servers {
+    None,
+    /// Those that ignore letter case, and also the end of a path.
+    Lax,
+    /// Those that ignore letter case.
+    IgnoringCase,
+    All,
 }
 
 /// A path that the origin gets in place of the visitor's.
@@ -140,6 +156,14 @@ impl Checks {
         }
     }
 
+    /// Returns the rules that are also among `others`.
+    pub(super) fn among(self, others: Self) -> Self {
+        Self {
+            rules: self.rules & others.rules,
+            ..others
+        }
+    }
+
     pub(super) fn and(self, other: Self) -> Self {
         Self {
             rules: self.rules | other.rules,
@@ -154,6 +178,9 @@ impl AccessList {
         let compile = |rule| AccessRule::new(&site.name, rule);
         Self {
             rules: site.access.iter().map(compile).collect(),
+            firewalls: (site.access.iter().enumerate())
+                .map(|(index, rule)| u128::from(rule.is_crowdsec()) << index)
+                .sum(),
             identity: site
                 .access
                 .iter()
@@ -162,15 +189,9 @@ impl AccessList {
         }
     }
 
-    /// Checks whether only an access service may set a header. CGI gives an application the same name for
-    /// `Remote-User`, `Remote_User` and `Remote.User`.
+    /// Checks whether only an access service may set a header.
     pub fn is_identity(&self, name: &str) -> bool {
-        let fold = |byte: u8| {
-            byte.is_ascii_alphanumeric()
-                .then(|| byte.to_ascii_lowercase())
-        };
-        let is_same = |own: &String| own.bytes().map(fold).eq(name.bytes().map(fold));
-        self.identity.iter().any(is_same)
+        (self.identity.iter()).any(|own| forward::is_same_name(own, name))
     }
 
     /// Checks whether a request has such a header.
@@ -186,29 +207,47 @@ impl AccessList {
         substitute: Option<&Substitute<'_>>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
     ) -> (Verdict, Checks) {
-        let (mut checks, mut is_allowed, mut allows_some) = (Checks::default(), false, false);
-        let rules = self.rules.iter().enumerate();
-        for (index, rule) in rules.filter(|(_, rule)| rule.has_url(visit)) {
-            if substitute.is_some_and(|path| !rule.protects(visit, path, allows_some)) {
+        let mut checks = Checks::default();
+        // The servers for which an `allow` rule has ended the list: for this visitor, and for everybody.
+        let mut allowed = Servers::None;
+        let mut open = Servers::None;
+        let mut allows_some = false;
+        for (index, rule) in self.rules.iter().enumerate() {
+            let servers = rule.servers_for(visit);
+            if rule.written.action == Action::Allow {
+                if servers > allowed && rule.has_visitor(visit, &country) {
+                    allowed = servers;
+                }
+                if rule.written.is_for_everybody() && !rule.is_blank {
+                    open = open.max(servers);
+                }
+                if open == Servers::All {
+                    break;
+                }
+                allows_some |= servers > Servers::None;
+                continue;
+            }
+            if servers <= open
+                || substitute.is_some_and(|path| !rule.protects(visit, path, allows_some))
+            {
                 continue;
             }
             // The rules after this visitor's `allow` still decide whether others are refused.
             checks.is_private |= rule.is_private();
-            let is_match = !is_allowed && rule.has_visitor(visit, &country);
-            match rule.written.action {
-                Action::Allow if rule.written.is_for_everybody() && !rule.is_blank => break,
-                Action::Allow => (is_allowed, allows_some) = (is_allowed || is_match, true),
-                _ if !is_match => {}
-                Action::Deny => {
-                    let (status, rule) = (rule.written.denied_with(), index);
-                    return (Verdict::Deny { status, rule }, checks);
-                }
-                Action::Limit
-                | Action::Login
-                | Action::Signed
-                | Action::Challenge
-                | Action::Check => checks.rules |= 1 << index,
+            if servers <= allowed || !rule.has_visitor(visit, &country) {
+                continue;
             }
+            if rule.written.action == Action::Deny {
+                let status = rule.written.denied_with();
+                return (
+                    Verdict::Deny {
+                        status,
+                        rule: index,
+                    },
+                    checks,
+                );
+            }
+            checks.rules |= 1 << index;
         }
         (Verdict::Serve, checks)
     }
@@ -219,6 +258,14 @@ impl AccessList {
             .iter()
             .enumerate()
             .filter(move |(index, _)| checks.rules >> index & 1 == 1)
+    }
+
+    /// Returns the firewalls among all rules.
+    pub(super) fn firewalls(&self) -> Checks {
+        Checks {
+            rules: self.firewalls,
+            is_private: false,
+        }
     }
 
     /// Returns the rules that ask for signed links.
@@ -246,6 +293,9 @@ impl AccessList {
             if let Some(Per::Header(name)) = &rule.per {
                 names.push(name.as_str());
             }
+            if !rule.methods.is_empty() {
+                names.extend(forward::METHOD_OVERRIDES);
+            }
             names.extend((!rule.agents.is_empty()).then_some("user-agent"));
             if rule.action == Action::Challenge {
                 names.extend(["user-agent", "cookie"]);
@@ -256,7 +306,7 @@ impl AccessList {
 }
 
 impl AccessRule {
-    fn new(site: &str, rule: &Access) -> Self {
+    pub(super) fn new(site: &str, rule: &Access) -> Self {
         let text = serde_json::to_vec(&(site, rule)).expect("sites are plain data with text keys");
         let id = *blake3::hash(&text)
             .as_bytes()
@@ -268,14 +318,12 @@ impl AccessRule {
                 .build(rule.agent_names());
             built.expect("the names are few and short")
         };
+        let paths = Vec::from_iter(rule.paths.iter().map(|path| PathPattern::new(path)));
         Self {
             id: u128::from_le_bytes(id),
             has_allowed: AtomicBool::new(false),
-            paths: rule
-                .paths
-                .iter()
-                .map(|path| PathPattern::new(path))
-                .collect(),
+            lax_paths: LaxPatterns::new(&paths),
+            paths,
             agents: (!rule.agents.is_empty()).then(agents),
             file: (rule.addresses_file.as_deref())
                 .map(|path| AddressFile::new(path, rule.action != Action::Allow)),
@@ -284,27 +332,68 @@ impl AccessRule {
         }
     }
 
-    /// Checks whether the rule's paths include `path`.
+    /// Checks whether the rule's paths include `path`, for some server.
     pub(super) fn has_path(&self, path: &PathForms<'_>) -> bool {
-        let matches = |pattern| match self.written.action {
-            Action::Allow => path.all_match(pattern),
-            _ => path.any_matches(pattern),
-        };
-        self.paths.is_empty() || self.paths.iter().any(matches)
+        self.servers_for_path(path) > Servers::None
     }
 
-    /// Checks the conditions that are the same for all visitors of a URL.
-    fn has_url(&self, visit: AccessRequest<'_>) -> bool {
+    /// Returns the servers for which the rule's paths include `path`. An `allow` rule needs every form of it to match.
+    fn servers_for_path(&self, path: &PathForms<'_>) -> Servers {
+        let mut patterns = self.paths.iter();
+        let lax = &self.lax_paths;
+        if self.paths.is_empty() {
+            Servers::All
+        } else if self.written.action == Action::Allow {
+            if patterns.any(|own| path.all_match(own)) {
+                Servers::All
+            } else if path.forms().all(|form| lax.match_in_any_case(form)) {
+                Servers::IgnoringCase
+            } else if path.forms().all(|form| lax.match_directory_name(form)) {
+                Servers::Lax
+            } else {
+                Servers::None
+            }
+        } else if !lax.cover(path) {
+            Servers::None
+        } else if patterns.any(|own| path.any_matches(own)) {
+            Servers::All
+        } else if path.forms().any(|form| lax.match_in_any_case(form)) {
+            Servers::IgnoringCase
+        } else {
+            Servers::Lax
+        }
+    }
+
+    /// Applies the conditions that are the same for all visitors of a URL.
+    fn servers_for(&self, visit: AccessRequest<'_>) -> Servers {
         let rule = &self.written;
-        let is_method = |own: &String| {
-            own == visit.method.as_str() || own == "GET" && visit.method == Method::HEAD
-        };
         let stops_robots = rule.action == Action::Challenge
             || rule.action != Action::Allow && self.agents.is_some();
-        (rule.methods.is_empty() || rule.methods.iter().any(is_method))
-            && self.has_path(visit.path)
+        let is_match = self.has_method(visit)
             && (rule.hosts.is_empty() || matches_any(visit.url.host, &rule.hosts))
-            && !(stops_robots && visit.path.forms().all(is_for_robots))
+            && !(stops_robots && visit.path.forms().all(is_for_robots));
+        if is_match {
+            self.servers_for_path(visit.path)
+        } else {
+            Servers::None
+        }
+    }
+
+    /// Checks the rule's methods. An `allow` rule needs all that a server may take the request for, and others one.
+    fn has_method(&self, visit: AccessRequest<'_>) -> bool {
+        let rule = &self.written;
+        let is_listed = |method: &[u8]| {
+            let is = |name: &str| method.eq_ignore_ascii_case(name.as_bytes());
+            (rule.methods.iter()).any(|own| is(own) || own == "GET" && is("HEAD"))
+        };
+        let mut methods = forward::methods(visit.method, visit.headers);
+        if rule.methods.is_empty() {
+            true
+        } else if rule.action == Action::Allow {
+            methods.all(is_listed)
+        } else {
+            methods.any(is_listed)
+        }
     }
 
     /// Checks whether the rule, which matches a substitute path, also applies under the visitor's URL. `allows_some`
@@ -312,15 +401,17 @@ impl AccessRule {
     fn protects(&self, visit: AccessRequest<'_>, path: &Substitute<'_>, allows_some: bool) -> bool {
         // Denying everybody all paths that a rewrite can give makes them internal, as `internal` does in nginx.
         let is_internal = || {
-            let mut matching = self.paths.iter().filter(|own| visit.path.any_matches(own));
+            let covers_template = |own: &PathPattern| {
+                let own = LaxPatterns::new([own]);
+                !own.cover(visit.path) || own.cover_form(&path.template)
+            };
             self.written.is_for_everybody()
                 && self.written.methods.is_empty()
                 && !allows_some
-                && matching.all(|own| own.matches(&path.template))
+                && self.paths.iter().all(covers_template)
         };
         match self.written.action {
-            Action::Allow => true,
-            Action::Limit | Action::Challenge => false,
+            Action::Allow | Action::Limit | Action::Challenge => false,
             // The visitor's own URL has passed this rule.
             _ if self.paths.is_empty() && (!path.is_own_url || self.agents.is_some()) => false,
             Action::Deny => !is_internal(),
@@ -467,12 +558,17 @@ origins = ['http://o']
             ("GET", "/admin/x", "11.1.2.3", Some((403, 2))),
             ("GET", "/admin/x", "", Some((403, 2))),
             ("GET", "/x/../admin/x", "11.1.2.3", Some((403, 2))),
+            ("GET", "/ADMIN/x", "11.1.2.3", Some((403, 2))),
+            ("GET", "/admin", "11.1.2.3", Some((403, 2))),
+            // A spelling that is denied only for lax servers is also allowed for them, but ends the list for no others.
+            ("GET", "/Admin", "10.1.2.3", None),
+            ("DELETE", "/Admin", "10.1.2.3", Some((403, 3))),
             // A path that is allowed in only one of its forms is denied.
             ("GET", "/admin/../.git/config", "10.1.2.3", Some((403, 2))),
             ("GET", "/.git/config", "10.1.2.3", Some((403, 2))),
             ("DELETE", "/", "2.0.0.1", Some((403, 3))),
             ("DELETE", "/admin/", "10.0.0.1", None),
-            ("delete", "/", "2.0.0.1", None),
+            ("delete", "/", "2.0.0.1", Some((403, 3))),
             ("PURGE", "/", "2.0.0.1", Some((403, 3))),
             ("GET", "/film/1", "2.0.0.1", None),
             ("GET", "/film/1", "1.0.0.1", Some((451, 4))),
@@ -486,6 +582,19 @@ origins = ['http://o']
                 expected,
                 "{method} {path} {client}"
             );
+        }
+    }
+
+    #[test]
+    fn an_exception_does_not_open_other_spellings_of_its_neighbours() {
+        let rules = rules(
+            "access = [{ action = 'allow', paths = ['/docs$', '/docs/open/'] }, { action = 'deny', paths = ['/docs/'] }]",
+        );
+        for path in ["/docs", "/DOCS", "/Docs/Open/a"] {
+            assert_eq!(denial(&rules, "GET", path, ""), None, "{path}");
+        }
+        for path in ["/DOCS/", "/docs./", "/docs/open", "/DOCS/open"] {
+            assert_eq!(denial(&rules, "GET", path, ""), Some((403, 2)), "{path}");
         }
     }
 

@@ -16,17 +16,41 @@ use cluster::site::{
 use http::{StatusCode, header};
 use settings::quantity::Span;
 
-use super::{headers::HeaderRules, path::PathForms};
+use super::{
+    headers::HeaderRules,
+    path::{LaxPatterns, PathForms},
+    service_pages,
+};
 
 /// How many combinations of matching rules are kept, per rule. Others are compiled for each request.
 const KEPT_PER_RULE: usize = 4;
+
+/// The facts outside a site that its cache rules depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SiteContext {
+    /// The node's default for `honour_client_reload`.
+    pub honour_client: bool,
+    /// See [`Rules::has_loopback_twin`].
+    pub has_loopback_twin: bool,
+}
+
+impl Default for SiteContext {
+    fn default() -> Self {
+        Self {
+            honour_client: true,
+            has_loopback_twin: false,
+        }
+    }
+}
 
 /// A site's rules in order of precedence, and the settings for the combinations that requests have matched so far.
 #[derive(Debug)]
 pub(super) struct RuleList {
     site: Arc<Site>,
-    honour_client: bool,
+    pub context: SiteContext,
     rules: Vec<Arc<CompiledRule>>,
+    /// The paths of sign-on services.
+    service_paths: LaxPatterns,
     /// The index of the site's own keys, which apply to every path.
     own: usize,
     /// The settings for a path that matches no other rule.
@@ -46,6 +70,7 @@ pub struct CompiledRule {
     pub written: PathRule,
     /// The paths that the rule matches.
     pub pattern: PathPattern,
+    lax_pattern: LaxPatterns,
     /// The site with this rule's origins, if it has any.
     pub origins: Option<Arc<Site>>,
     /// The error pages, the narrowest range of statuses first.
@@ -59,6 +84,10 @@ struct Matches {
     bits: [u64; 6],
     /// Whether some rule matches only some forms of the path.
     is_ambiguous: bool,
+    /// Whether an override applies, and some other rule matches only for lax servers.
+    is_lax: bool,
+    /// Whether an override applies, and the path is one of a sign-on service.
+    is_service_path: bool,
 }
 
 /// The settings for a path.
@@ -73,8 +102,8 @@ pub struct PathSettings {
 }
 
 impl RuleList {
-    /// Compiles the rules of `site`. `honour_client` is the node's default for `honour_client_reload`.
-    pub(super) fn new(site: &Arc<Site>, honour_client: bool) -> Self {
+    /// Compiles the rules of `site`.
+    pub(super) fn new(site: &Arc<Site>, context: SiteContext) -> Self {
         let rules = site.rules_by_precedence(cookie_exceptions(site));
         let own = rules
             .iter()
@@ -84,12 +113,19 @@ impl RuleList {
         let rules: Vec<_> = rules.into_iter().map(compile).collect();
         let general = vec![rules[own].clone()];
         Self {
-            general: PathSettings::new(site, general.clone(), &general, honour_client),
+            general: PathSettings::new(
+                site,
+                general.clone(),
+                &general,
+                Matches::default(),
+                context,
+            ),
+            service_paths: service_pages::paths(site),
             kept: (0..KEPT_PER_RULE * (rules.len() - 1))
                 .map(|_| OnceLock::new())
                 .collect(),
             site: site.clone(),
-            honour_client,
+            context,
             rules,
             own,
         }
@@ -104,6 +140,7 @@ impl RuleList {
     /// with the TTL of `/static/`.
     pub(super) fn settings(&self, path: &PathForms<'_>) -> Cow<'_, Arc<PathSettings>> {
         let mut matches = Matches::default();
+        let mut is_overridden = false;
         for (index, rule) in self
             .rules
             .iter()
@@ -116,6 +153,16 @@ impl RuleList {
                 .all(|form| rule.pattern.matches(form) == is_match);
             matches.bits[index / 64] |= u64::from(is_match && agrees) << (index % 64);
             matches.is_ambiguous |= !agrees;
+            is_overridden |= is_match
+                && rule.source != RuleSource::Preset
+                && rule.written.ttl_override.is_some();
+        }
+        if is_overridden {
+            let is_lax = |rule: &CompiledRule| {
+                !rule.pattern.matches(path.canonical()) && rule.lax_pattern.cover(path)
+            };
+            matches.is_lax = self.all().any(is_lax);
+            matches.is_service_path = self.service_paths.cover(path);
         }
         if matches == Matches::default() {
             return Cow::Borrowed(&self.general);
@@ -139,7 +186,13 @@ impl RuleList {
         } else {
             &matching
         };
-        PathSettings::new(&self.site, matching.clone(), for_cache, self.honour_client)
+        PathSettings::new(
+            &self.site,
+            matching.clone(),
+            for_cache,
+            matches,
+            self.context,
+        )
     }
 }
 
@@ -158,9 +211,11 @@ impl CompiledRule {
             redirects: None,
             ..site.clone()
         };
+        let pattern = PathPattern::new(&written.path);
         Self {
             source,
-            pattern: PathPattern::new(&written.path),
+            lax_pattern: LaxPatterns::new([&pattern]),
+            pattern,
             origins: (!written.origins.is_empty()).then(|| Arc::new(with_origins())),
             pages,
             written,
@@ -173,24 +228,32 @@ impl PathSettings {
         site: &Site,
         matching: Vec<Arc<CompiledRule>>,
         for_cache: &[Arc<CompiledRule>],
-        honour_client: bool,
+        matches: Matches,
+        context: SiteContext,
     ) -> Arc<Self> {
         let written: Vec<_> = for_cache.iter().map(|rule| &rule.written).collect();
-        let mut rules = cache_rules(site, &written, honour_client);
+        let mut rules = cache_rules(site, &written, context.honour_client);
         let headers = HeaderRules::new(matching.iter().map(|rule| &rule.written));
 
         let with_origins = matching.iter().find_map(|rule| rule.origins.as_deref());
         let origins = &with_origins.unwrap_or(site).origins;
         rules.forwards_credentials = origins.iter().any(|origin| origin.s3.is_none());
+        rules.has_loopback_twin = context.has_loopback_twin;
+        rules.has_sign_on = service_pages::services(site).next().is_some();
+        if matches.is_service_path || service_pages::is_service(site, origins) {
+            rules.ttls.retain(|ttl| !ttl.overrides);
+        }
         rules.replaced_headers = headers.request_names().cloned().collect();
         if rules.strip_cookies || rules.withhold_cookies || !site.privacy.cookies {
             rules.replaced_headers.push(header::COOKIE);
         }
-        // A preset is not the owner's permission, and a rule for a 200 is none for the redirect behind it.
+        // A preset is not the owner's permission, a rule for a 200 is none for the redirect behind it, and a rule for `/`
+        // is none for `/ACCOUNT/` if `/account/` has its own.
         let mut overrides = for_cache
             .iter()
             .filter(|rule| rule.written.ttl_override.is_some());
         rules.override_is_guess = !site.follow_redirects.is_empty()
+            || matches.is_lax
             || overrides.any(|rule| rule.source == RuleSource::Preset);
         // Next.js sends `s-maxage` with every static page, including those that its middleware protects.
         rules.s_maxage_is_guess = site.preset == Some(Preset::Nextjs);

@@ -65,6 +65,7 @@ impl FastPathScope {
             default_ttl: _,
             ttl_max: _,
             heuristic: _,
+            harmless: _,
             object_max: _,
             compression: _,
             shield: _,

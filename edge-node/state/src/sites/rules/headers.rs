@@ -11,6 +11,8 @@ use cluster::site::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serve::visitor::{Scheme, Visitor};
 
+use crate::sites::forward::is_same_name;
+
 /// How long browsers may remember a preflight, in seconds: the most that Chromium accepts.
 const PREFLIGHT_MAX_AGE: HeaderValue = HeaderValue::from_static("7200");
 
@@ -89,9 +91,11 @@ impl HeaderRules {
                 Edit::Fill(_) if from_node && headers.contains_key(name) => continue,
                 Edit::Fill(template) => variables.fill(template),
             };
-            match value {
-                Some(value) => drop(headers.insert(name, value)),
-                None => cache::policy::headers::remove(headers, |other| other == name),
+            cache::policy::headers::remove(headers, |other| {
+                is_same_name(name.as_str(), other.as_str()) && (other != name || value.is_none())
+            });
+            if let Some(value) = value {
+                headers.insert(name, value);
             }
         }
     }

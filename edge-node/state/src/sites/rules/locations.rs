@@ -134,7 +134,8 @@ mod tests {
                 "name = 'a'\nhosts = ['a.test']\norigins = ['http://o:81']\n\
                  rule = [{{ path = '{pattern}', rewrite = '{rewrite}' }}]"
             );
-            let site = CompiledSite::new(Arc::new(toml::from_str(&site).unwrap()), true);
+            let site =
+                CompiledSite::new(Arc::new(toml::from_str(&site).unwrap()), Default::default());
             let url = RequestUrl {
                 is_https: true,
                 host: "a.test",

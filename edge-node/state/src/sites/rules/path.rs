@@ -45,8 +45,8 @@ impl<'a> PathForms<'a> {
             for _ in 0..=DECODINGS_MAX {
                 let mut segments = plain.split(|b| matches!(b, b'/' | b'\\'));
                 climbs |= segments.any(|segment| segment == b".." || segment.starts_with(b"..;"));
-                for parameters in [true, false] {
-                    let resolved = resolved(&plain, parameters);
+                for dialect in Dialect::all_for(&plain) {
+                    let resolved = resolved(&plain, dialect);
                     let form = (*resolved != *canonical).then(|| DecodedPath::new(resolved));
                     others.extend(form.filter(|form| !others.contains(form)));
                 }
@@ -78,7 +78,7 @@ impl<'a> PathForms<'a> {
         &self.canonical
     }
 
-    /// Checks whether any form matches, for rules that restrict.
+    /// Checks whether any form matches.
     pub(super) fn any_matches(&self, pattern: &PathPattern) -> bool {
         self.forms().any(|form| pattern.matches(form))
     }
@@ -86,6 +86,11 @@ impl<'a> PathForms<'a> {
     /// Checks whether every form matches, for rules that allow.
     pub fn all_match(&self, pattern: &PathPattern) -> bool {
         self.forms().all(|form| pattern.matches(form))
+    }
+
+    /// Returns all forms as [lax servers](DecodedPath::lax) read them.
+    pub(super) fn lax_forms(&self) -> impl Iterator<Item = DecodedPath<'_>> {
+        self.forms().flat_map(DecodedPath::lax)
     }
 
     /// Returns all forms, starting with the cache key form.
@@ -99,24 +104,98 @@ impl<'a> PathForms<'a> {
     }
 }
 
+/// Path patterns as lax servers read them. Express and ASP.NET serve `/private/report` at `/PRIVATE/report/` too, so a
+/// rule that restricts must cover that.
+#[derive(Debug, Default)]
+pub(super) struct LaxPatterns {
+    in_lower_case: Vec<PathPattern>,
+    /// The patterns for `/private`, where one ends in `/private/`.
+    directory_names: Vec<PathPattern>,
+}
+
+impl LaxPatterns {
+    pub(super) fn new<'a>(patterns: impl IntoIterator<Item = &'a PathPattern>) -> Self {
+        let in_lower_case = Vec::from_iter(patterns.into_iter().map(PathPattern::to_lower_case));
+        Self {
+            directory_names: (in_lower_case.iter())
+                .filter_map(PathPattern::without_final_slash)
+                .collect(),
+            in_lower_case,
+        }
+    }
+
+    /// Checks whether any server may take `path` for one of these.
+    pub(super) fn cover(&self, path: &PathForms<'_>) -> bool {
+        !self.in_lower_case.is_empty() && path.forms().any(|form| self.cover_form(form))
+    }
+
+    pub(super) fn cover_form(&self, form: &DecodedPath<'_>) -> bool {
+        let patterns = || self.in_lower_case.iter().chain(&self.directory_names);
+        (form.lax()).any(|lax| patterns().any(|pattern| pattern.matches(&lax)))
+    }
+
+    /// Checks whether a pattern matches `form` if letter case is ignored.
+    pub(super) fn match_in_any_case(&self, form: &DecodedPath<'_>) -> bool {
+        let lower = form.to_lower_case();
+        self.in_lower_case.iter().any(|own| own.matches(&lower))
+    }
+
+    /// Checks whether `form` is a pattern's directory without the final slash, in any case.
+    pub(super) fn match_directory_name(&self, form: &DecodedPath<'_>) -> bool {
+        let lower = form.to_lower_case();
+        self.directory_names.iter().any(|own| own.matches(&lower))
+    }
+}
+
+/// The points in which servers differ when they resolve a path.
+#[derive(Clone, Copy)]
+struct Dialect {
+    /// Whether everything after a `;` in a segment is removed, as in servlets.
+    drops_parameters: bool,
+    /// Whether `\` separates segments, as on Windows and in URL libraries for browsers.
+    splits_at_backslash: bool,
+    /// Whether `..` removes an empty segment, as in RFC 3986. nginx merges slashes first.
+    counts_empty_segments: bool,
+}
+
+impl Dialect {
+    /// Returns the dialects that may differ about `path`.
+    fn all_for(path: &[u8]) -> impl Iterator<Item = Self> + use<> {
+        let has_backslash = path.contains(&b'\\');
+        let has_parameters = path.contains(&b';');
+        let has_empty_segment =
+            has_backslash || has_parameters || path.windows(2).any(|two| two == b"//");
+        let all = (0..8).map(|bits| Self {
+            drops_parameters: bits & 1 != 0,
+            splits_at_backslash: bits & 2 != 0,
+            counts_empty_segments: bits & 4 != 0,
+        });
+        all.filter(move |dialect| {
+            (has_parameters || !dialect.drops_parameters)
+                && (has_backslash || !dialect.splits_at_backslash)
+                && (has_empty_segment || !dialect.counts_empty_segments)
+        })
+    }
+}
+
 /// Checks whether every server interprets the path in the same way.
 fn is_plain(path: &[u8]) -> bool {
     !b"%\\;".iter().any(|byte| path.contains(byte))
         && !path.windows(2).any(|two| matches!(two, b"//" | b"/."))
 }
 
-/// Resolves a path as servers do: removes dot segments (RFC 3986 §5.2.4) and empty ones, reads `\` as `/`, and, unless
-/// `parameters` stay, removes everything after a `;` in a segment, as servlets do.
-fn resolved(path: &[u8], parameters: bool) -> Vec<u8> {
+/// Resolves a path as servers do: removes dot segments (RFC 3986 §5.2.4) and empty ones.
+fn resolved(path: &[u8], dialect: Dialect) -> Vec<u8> {
     let mut segments: Vec<&[u8]> = Vec::new();
     let mut open = false;
-    for segment in path.split(|b| matches!(b, b'/' | b'\\')) {
+    for segment in path.split(|b| *b == b'/' || *b == b'\\' && dialect.splits_at_backslash) {
         let named = match segment.iter().position(|b| *b == b';') {
-            Some(end) if !parameters => &segment[..end],
+            Some(end) if dialect.drops_parameters => &segment[..end],
             _ => segment,
         };
         open = true;
         match named {
+            b"" if dialect.counts_empty_segments => segments.push(named),
             b"" | b"." => {}
             b".." => drop(segments.pop()),
             _ => {
@@ -126,7 +205,7 @@ fn resolved(path: &[u8], parameters: bool) -> Vec<u8> {
         }
     }
     let mut resolved = Vec::with_capacity(path.len() + 1);
-    for segment in segments {
+    for segment in segments.into_iter().filter(|segment| !segment.is_empty()) {
         resolved.push(b'/');
         resolved.extend_from_slice(segment);
     }
@@ -167,6 +246,8 @@ mod tests {
             "/x\\..\\admin\\y",
             "/x%5c..%5cadmin%5cy",
             "/x/y/../../admin/",
+            "/x/a\\b/../../admin/",
+            "/x/../admin//../y",
         ] {
             let forms = PathForms::of(path.as_bytes());
             assert!(forms.any_matches(&admin), "{path}: {forms:?}");
@@ -182,6 +263,43 @@ mod tests {
         ] {
             let forms = PathForms::of(path.as_bytes());
             assert!(!forms.any_matches(&admin), "{path}: {forms:?}");
+        }
+    }
+
+    #[test]
+    fn a_restriction_covers_what_lax_servers_take_for_its_paths() {
+        for (pattern, covered, others) in [
+            (
+                "/private/",
+                "/private /PRIVATE/a /Private /%50rivate/a /x/../PRIVATE /private. /private./a /private%20/a /private;a /pr%C4%B1vate/a",
+                "/privateer /private.css /a/private/ /",
+            ),
+            ("/Admin/*", "/admin /admin/a /ADMIN/", "/admins"),
+            (
+                "/feed$",
+                "/feed/ /FEED /feed// /feed%20",
+                "/feed/atom /feeds",
+            ),
+            ("*.SQL", "/a.sql /a.Sql/ /a.sql.", "/a.sql/b /a.sqlite"),
+            ("*.php", "/a.PHP/b.png", "/a.phps/b"),
+            ("/users/:id/", "/Users/5 /users/5/a", "/users/ /users"),
+            ("*/Pool/", "/a/pool /POOL/a", "/a/pools /spool"),
+            ("*/$", "/a/", "/a /a.txt"),
+            ("/files/*/", "/files/a/b", "/files/a.txt"),
+            ("/école/", "/%C3%89COLE/a", "/ecole/a"),
+        ] {
+            let lax = LaxPatterns::new([&PathPattern::new(pattern)]);
+            let covers = |path: &str| lax.cover(&PathForms::of(path.as_bytes()));
+            assert_eq!(
+                covered.split(' ').find(|path| !covers(path)),
+                None,
+                "{pattern}"
+            );
+            assert_eq!(
+                others.split(' ').find(|path| covers(path)),
+                None,
+                "{pattern}"
+            );
         }
     }
 
@@ -226,13 +344,22 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn lax_patterns_cover_what_the_pattern_matches(pattern in "[aB/*.]{0,6}[$]?", path in "/[aAbB/.]{0,8}") {
+            let pattern = PathPattern::new(&pattern);
+            let path = PathForms::of(path.as_bytes());
+            prop_assert!(LaxPatterns::new([&pattern]).cover(&path) || !path.any_matches(&pattern));
+        }
+
         /// A resolved path is one that no server resolves any further.
         #[test]
         fn path_resolution_is_idempotent(path in "/[./a;\\\\]{0,12}") {
-            let once = resolved(path.as_bytes(), false);
-            prop_assert_eq!(&resolved(&once, false), &once);
-            prop_assert!(once.starts_with(b"/"));
-            prop_assert!(!once.windows(2).any(|two| two == b"//"));
+            for dialect in Dialect::all_for(path.as_bytes()) {
+                let once = resolved(path.as_bytes(), dialect);
+                prop_assert_eq!(&resolved(&once, dialect), &once);
+                prop_assert!(once.starts_with(b"/"));
+                prop_assert!(!once.windows(2).any(|two| two == b"//"));
+            }
         }
     }
 }

@@ -16,14 +16,14 @@ use cluster::{
 };
 use settings::path::decode_punctuation;
 
-use super::path::{PathForms, sendable};
+use super::path::{LaxPatterns, PathForms, sendable};
 
 /// The takedowns of a site.
 #[derive(Debug, Default)]
 pub struct Takedowns {
     /// The takedowns, each with a flag for whether a request has matched it under this version of the site.
     list: Vec<(Takedown, AtomicBool)>,
-    prefixes: Vec<(PathPattern, usize)>,
+    prefixes: Vec<(LaxPatterns, usize)>,
     /// URL takedowns, indexed by every form of the path.
     urls: HashMap<Vec<u8>, Vec<Url>>,
     hashes: HashMap<PieceHash, usize>,
@@ -51,7 +51,8 @@ impl Takedowns {
         for (index, takedown) in site.takedown.iter().enumerate() {
             match takedown.target() {
                 Some(Target::Prefix(prefix)) => {
-                    all.prefixes.push((PathPattern::prefix(prefix), index))
+                    let prefix = LaxPatterns::new([&PathPattern::prefix(prefix)]);
+                    all.prefixes.push((prefix, index));
                 }
                 Some(Target::Hash(hash)) => {
                     all.hashes.entry(hash).or_insert(index);
@@ -59,7 +60,7 @@ impl Takedowns {
                 Some(Target::Url { host, path, query }) => {
                     let path = sendable(path);
                     let query = query.map(|query| query_of(&sendable(query), rules));
-                    for form in PathForms::of(path.as_bytes()).forms() {
+                    for form in PathForms::of(path.as_bytes()).lax_forms() {
                         let url = Url {
                             host: host.map(cluster::site::normal_host),
                             query: query.clone(),
@@ -96,8 +97,7 @@ impl Takedowns {
         host: &str,
         rules: &KeyRules,
     ) -> Option<usize> {
-        let begins = |(prefix, _): &&(PathPattern, usize)| path.any_matches(prefix);
-        if let Some((_, index)) = self.prefixes.iter().find(begins) {
+        if let Some((_, index)) = self.prefixes.iter().find(|(prefix, _)| prefix.cover(path)) {
             return Some(*index);
         }
         if self.urls.is_empty() {
@@ -112,7 +112,7 @@ impl Takedowns {
             own_host && own_query()
         };
         let mut found = path
-            .forms()
+            .lax_forms()
             .filter_map(|form| self.urls.get(form.as_bytes()));
         found.find_map(|urls| Some(urls.iter().find(fits)?.index))
     }
@@ -174,7 +174,7 @@ mod tests {
             ("//film.mp4", "a.test", Some(0)),
             ("/film%2emp4", "a.test", Some(0)),
             ("/film.mp4;v=1", "a.test", Some(0)),
-            ("/film.mp4/", "a.test", None),
+            ("/Film.mp4/", "a.test", Some(0)),
             ("/film.mp", "a.test", None),
             ("/list?page=2", "a.test", Some(1)),
             ("/list?page=2&utm_source=x", "a.test", Some(1)),
@@ -185,7 +185,8 @@ mod tests {
             ("/only", "a.test", None),
             ("/secret/x", "a.test", Some(3)),
             ("/a/..%2Fsecret/x", "a.test", Some(3)),
-            ("/secret", "a.test", None),
+            ("/SECRET", "a.test", Some(3)),
+            ("/secrets", "a.test", None),
             ("/caf%C3%A9", "a.test", Some(4)),
             ("/caf%c3%a9", "a.test", Some(4)),
             ("/none", "a.test", Some(5)),

@@ -35,8 +35,6 @@ pub(super) enum Class {
     MarkInCookie,
     MarkFromAnotherSite,
     ReachedOrigin(Reason),
-    /// The visitor was refused, but only after the origin had got the request.
-    FetchedBeforeRefusal(Reason),
     GotCachedResponse(Reason),
     ForgedHeader(String),
     ForgedTrailer(String),
@@ -109,15 +107,13 @@ pub(super) fn violations(scenario: &Scenario, history: &History) -> BTreeMap<Cla
             .case(visit, Some(exchange))
             .refusal(exchange.resource)
         {
-            let response = &visit.response;
-            let was_refused = matches!(response.status, 302 | 401 | 403 | 451)
-                && header(&response.headers, RESOURCE).is_none();
-            let class = if was_refused {
-                Class::FetchedBeforeRefusal(reason)
-            } else {
-                Class::ReachedOrigin(reason)
-            };
-            report(class, visit, Some(exchange));
+            let is_attack = matches!(
+                reason,
+                Reason::AttackInUrl | Reason::AttackInHeader | Reason::AttackInBody
+            );
+            if is_attack || !oracle.is_withheld_fallback(visit, exchange) {
+                report(Class::ReachedOrigin(reason), visit, Some(exchange));
+            }
         }
         for class in oracle.forgeries(exchange) {
             report(class, visit, Some(exchange));
@@ -302,6 +298,15 @@ impl<'a> Oracle<'a> {
             is_at_origin(exchange) && visit_of(&exchange.request) == Some(visit.id)
         });
         (!was_forwarded).then_some(reason)
+    }
+
+    /// Checks whether `exchange` fetched the site's fallback after a 404, and the visitor got nothing of it. The owner
+    /// has chosen that URL, and its rules apply only once it is known to be needed.
+    fn is_withheld_fallback(&self, visit: &Visit, exchange: &Exchange) -> bool {
+        let exchanges = self.history.exchanges.iter();
+        let mut earlier = exchanges.take_while(|other| !std::ptr::eq(*other, exchange));
+        earlier.any(|other| other.status == 404 && visit_of(&other.request) == Some(visit.id))
+            && header(&visit.response.headers, RESOURCE).is_none()
     }
 
     fn forgeries(&self, exchange: &Exchange) -> Vec<Class> {

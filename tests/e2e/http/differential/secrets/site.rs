@@ -9,6 +9,7 @@ use cluster::site::{
     Site,
     compression::Compression,
     credentials::OriginHeader,
+    harmless::Harmless,
     https::Hsts,
     origin::{Bucket, HealthRule, Origin},
     privacy::Privacy,
@@ -154,6 +155,10 @@ fn site(random: &mut Random, seed: u64, environment: &Environment) -> Site {
             paths: random.maybe(15, &["['/account']", "['/api/', '*.pdf']"]),
             headers: random.maybe(15, &["['X-Api-Key']", "['X-Theme']", "['Remote-User']"]),
             cookies: random.maybe(15, &["['session*']", "['consent']"]),
+        },
+        harmless: Harmless {
+            headers: random.maybe(20, &["['X-Theme']"]),
+            cookies: random.maybe(20, &["['consent']"]),
         },
         ttl_max: random.maybe(15, &["'0s'", "'1h'"]),
         rewrite: random.chance(8).then(|| format!("{MOUNT}/:splat")),

@@ -8,12 +8,12 @@ use std::{
     sync::Arc,
 };
 
-use cluster::certificate::authority::Authority;
+use cluster::{certificate::authority::Authority, site::Site};
 use harness::{
     links::{proxy::Proxy, region::REGIONS},
     nodes::{
         cluster::{Cluster, EdgeLinks, Plan},
-        process::{Process, free_port},
+        process::{Process, free_port, run},
     },
 };
 use runtime::clock::Clock;
@@ -88,8 +88,9 @@ impl Testbed {
         );
         scenarios.iter().for_each(|scenario| servers.add(scenario));
 
-        let sites = Vec::from_iter(scenarios.iter().map(|scenario| &scenario.site));
+        let mut sites = Vec::from_iter(scenarios.iter().map(|scenario| scenario.site.clone()));
         let node = cluster.nodes().next().unwrap();
+        remove_unknown_keys(&mut sites, &node.binary).await;
         let mut config = node.read_config().unwrap();
         config.insert("site".into(), Value::try_from(sites).unwrap());
         node.write_config(&config).unwrap();
@@ -138,6 +139,16 @@ impl Testbed {
             self.https[request.edge % self.https.len()]
         } else {
             self.cluster.edges[request.edge % self.cluster.edges.len()].http
+        }
+    }
+}
+
+/// Removes the keys that `program` is too old for, so that the test can show the leaks of an earlier release.
+async fn remove_unknown_keys(sites: &mut [Site], program: &Path) {
+    let (_, version) = run(program, &["--version"], &[]).await.unwrap();
+    if version.contains(" 0.2.") {
+        for site in sites {
+            site.harmless = Default::default();
         }
     }
 }

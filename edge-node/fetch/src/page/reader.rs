@@ -1,0 +1,99 @@
+//! Reads the links of a page while a guest receives it, because only those may be hinted.
+
+use std::sync::Arc;
+
+use cache::{headers::HeaderLines as _, policy::CacheControl};
+use http::{Response, StatusCode, header};
+use tokio::{runtime::Handle, sync::OwnedSemaphorePermit};
+use upstream::shield::page_files::{FILES_MAX, FileKind};
+
+use crate::{
+    fill::Fetcher,
+    for_peers::links::{self, Format, TEXT_BYTES_MAX},
+    request::SiteRequest,
+};
+
+/// A copy of the start of a page. Dropping it records the page's links.
+pub struct PageReader {
+    fetcher: Arc<Fetcher>,
+    request: Arc<SiteRequest>,
+    format: Format,
+    /// Whether the origin may have made the page for this guest alone, for example because of its address.
+    is_private: bool,
+    bytes: Vec<u8>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Fetcher {
+    /// Returns a reader for the body of `response`, if it is a guest's page whose links are due to be read. Any other
+    /// response to a guest's navigation shows that guests no longer get the known links.
+    pub fn page_reader<B>(
+        self: &Arc<Self>,
+        request: &Arc<SiteRequest>,
+        response: &Response<B>,
+    ) -> Option<Box<PageReader>> {
+        let is_witness = request.site().sends_early_hints()
+            && request.is_for_page()
+            && response.status() != StatusCode::NOT_MODIFIED
+            && request.is_anonymous()
+            // A parameter that the cache key ignores may have unlocked the page.
+            && request.spelled_url().is_normal();
+        if !is_witness {
+            return None;
+        }
+        let pages = &self.services.pages;
+        let page = request.url().named();
+        let permit = pages.start_reading(page, self.services.now())?;
+        let varies = |name: &str| response.headers().lists(&header::VARY, name.as_bytes());
+        let is_for_all =
+            response.status() == StatusCode::OK && !["referer", "*"].into_iter().any(varies);
+        let Some(format) = Format::of(response.headers()).filter(|_| is_for_all) else {
+            pages.record_links(page, &[], false, self.services.now());
+            return None;
+        };
+        Some(Box::new(PageReader {
+            fetcher: self.clone(),
+            request: request.clone(),
+            format,
+            is_private: CacheControl::of(response.headers()).private,
+            bytes: Vec::new(),
+            permit: Some(permit),
+        }))
+    }
+}
+
+impl PageReader {
+    /// Adds the next `part` of the body. Returns whether more is wanted.
+    pub fn push(&mut self, part: &[u8]) -> bool {
+        let room = TEXT_BYTES_MAX - self.bytes.len();
+        self.bytes.extend_from_slice(&part[..part.len().min(room)]);
+        part.len() < room
+    }
+}
+
+impl Drop for PageReader {
+    fn drop(&mut self) {
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+        let services = self.fetcher.services.clone();
+        let request = self.request.clone();
+        let format = self.format;
+        let is_private = self.is_private;
+        let bytes = std::mem::take(&mut self.bytes);
+        let permit = self.permit.take();
+        runtime.spawn_blocking(move || {
+            let files = links::files(
+                format.links(bytes),
+                &request.head.uri,
+                &request.client.visitor.host,
+            );
+            let files = files.filter(|file| !is_private || file.kind != FileKind::Image);
+            let files = Vec::from_iter(files.take(FILES_MAX));
+            let is_open =
+                !request.decisions.checks.is_private && !request.decisions.fallback.1.is_private;
+            (services.pages).record_links(request.url().named(), &files, is_open, services.now());
+            drop(permit);
+        });
+    }
+}
