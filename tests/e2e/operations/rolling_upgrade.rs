@@ -1,8 +1,9 @@
 //! A rolling upgrade of a cluster from the released version: what visitors and operators notice, and what an
 //! eavesdropper can read.
 //!
-//! `TESTS_RELEASED` and `TESTS_LATEST` name directories with released programs; `.ci/run` builds them. Without them,
-//! these tests fail.
+//! `TESTS_RELEASES` names the directory with the released programs; `.ci/run` builds them. Without it, these tests fail.
+
+mod late_0_2;
 
 use std::{
     net::SocketAddr,
@@ -20,7 +21,7 @@ use harness::{
     links::recorder::{Recorder, Traces},
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{Binaries, eventually, run},
+        process::{Binaries, Release, eventually, run},
     },
 };
 use http::Method;
@@ -216,9 +217,9 @@ async fn plaintext_nodes(control: &Node) -> Result<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASED")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn released_nodes_are_upgraded_one_by_one_and_no_visitor_notices() {
-    let released = Binaries::released();
+    let released = Release::Preview.binaries();
     let present = Binaries::find().await.unwrap();
     let (service, origin) = Service::start().await;
     let mut cluster = prepared(Plan::new(EDGES, &origin.url()), &origin.url()).await;
@@ -344,15 +345,16 @@ fn protect(origin: &Origin, path: &str, response: MockResponse) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
-async fn upgraded_edges_serve_beside_the_latest_release_without_its_leaks() {
-    let (latest, present) = (Binaries::latest(), Binaries::find().await.unwrap());
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+async fn upgraded_edges_serve_beside_0_2_0_without_its_leaks() {
+    let earlier = Release::V0_2.binaries();
+    let present = Binaries::find().await.unwrap();
     let (service, origin) = Service::start().await;
     origin.route("/lasting", MockResponse::bytes("lasting").max_age(3600));
     origin.route("/a.css", file("text/css", "public"));
     let mut cluster = prepared(Plan::new(EDGES, &origin.url()), &origin.url()).await;
     for node in cluster.edges.iter_mut().chain(&mut cluster.control) {
-        node.run_with(&latest);
+        node.run_with(&earlier);
     }
     cluster.start().await.unwrap();
     cluster.settled().await.unwrap();
@@ -394,8 +396,8 @@ async fn upgraded_edges_serve_beside_the_latest_release_without_its_leaks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
-async fn private_responses_that_the_latest_release_stored_are_not_served() {
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+async fn private_responses_that_0_2_0_stored_are_not_served() {
     let (origin, storage) = (
         Origin::start().await.unwrap(),
         Origin::start().await.unwrap(),
@@ -417,7 +419,7 @@ async fn private_responses_that_the_latest_release_stored_are_not_served() {
         let plan = Plan::standalone(&origin.url()).site(|site| apply_rules(site, rules));
         let mut cluster = plan.prepare().await.unwrap();
         let edge = &mut cluster.edges[0];
-        edge.run_with(&Binaries::latest());
+        edge.run_with(&Release::V0_2.binaries());
         edge.start().await.unwrap();
         hit(edge, path, &MEMBERS[1..2]).await;
         edge.terminate().await.unwrap();
@@ -432,9 +434,9 @@ async fn private_responses_that_the_latest_release_stored_are_not_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASED")]
-async fn plain_links_never_rejects_nodes_of_the_latest_release() {
-    let released = Binaries::released();
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+async fn plain_links_never_rejects_nodes_of_the_preview() {
+    let released = Release::Preview.binaries();
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
     let plan = Plan::new(2, &origin.url()).control_setting("cluster", "plain_links", "never");

@@ -19,7 +19,7 @@ use harness::{
     doubles::origin::Origin,
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{Binaries, eventually, free_port},
+        process::{Release, eventually, free_port},
     },
 };
 use runtime::{
@@ -125,7 +125,7 @@ async fn a_visit_ends_at_an_edge_of_an_earlier_release() {
         .prepare()
         .await
         .unwrap();
-    cluster.edges[0].run_with(&Binaries::latest());
+    cluster.edges[0].run_with(&Release::V0_2.binaries());
     let internet = Arc::new(Internet::default());
     internet.forward(&[
         ("203.0.113.9:80", cluster.edges[0].http),

@@ -14,7 +14,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin, Script},
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{Binaries, Process, eventually, run},
+        process::{Process, Release, eventually, run},
         tunnels::{TUNNEL, start_connector},
     },
     pattern::Pattern,
@@ -366,13 +366,13 @@ async fn a_standalone_edge_has_tunnels_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn an_edge_of_0_2_0_never_dials_the_url_of_a_tunnel() {
     let origin = home().await;
     let plan =
         Plan::new(2, &origin.url()).site(|site| site.origins[0].tunnel = Some(TUNNEL.to_owned()));
     let mut cluster = plan.prepare().await.unwrap();
-    cluster.edges[0].run_with(&Binaries::latest());
+    cluster.edges[0].run_with(&Release::V0_2.binaries());
     cluster.accept_connectors(2).unwrap();
     cluster.start().await.unwrap();
     cluster.settled().await.unwrap();

@@ -7,7 +7,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{Cluster, Node},
-        process::Binaries,
+        process::Release,
         process::eventually,
     },
 };
@@ -241,12 +241,12 @@ async fn one_time_links_and_private_files_work_as_they_do_without_an_edge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn a_holder_of_the_latest_release_serves_the_files_one_by_one() {
     let (origin, mut cluster) = world().await;
     let virginia = &mut cluster.edges[VIRGINIA];
     virginia.terminate().await.unwrap();
-    virginia.run_with(&Binaries::latest());
+    virginia.run_with(&Release::V0_2.binaries());
     virginia.start().await.unwrap();
     cluster.settled().await.unwrap();
     publish(&origin, SHARED);

@@ -6,7 +6,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::Cluster,
-        process::{Binaries, eventually},
+        process::{Binaries, Release, eventually},
     },
 };
 use http::Method;
@@ -30,7 +30,7 @@ async fn mixed(origin: &Origin, shield: Shield) -> Cluster {
     let plan =
         one_region(2, &origin.url(), shield).control_setting("origins", "allow_private", true);
     let mut cluster = plan.prepare().await.unwrap();
-    cluster.edges[0].run_with(&Binaries::previous());
+    cluster.edges[0].run_with(&Release::V0_1.binaries());
     cluster
 }
 
@@ -40,7 +40,7 @@ fn with(mut site: Value, key: &str, value: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_PREVIOUS")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn new_keys_are_refused_until_the_older_edge_is_upgraded() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a"));
@@ -103,7 +103,7 @@ async fn new_keys_are_refused_until_the_older_edge_is_upgraded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_PREVIOUS")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn an_older_edge_that_joins_later_denies_the_site_and_never_fetches_it() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a"));
@@ -166,7 +166,7 @@ async fn an_older_edge_that_joins_later_denies_the_site_and_never_fetches_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_PREVIOUS")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn a_config_file_with_new_keys_starts_and_older_edges_deny_the_site() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
@@ -189,13 +189,13 @@ async fn a_config_file_with_new_keys_starts_and_older_edges_deny_the_site() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_LATEST")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn an_edge_that_does_not_know_checks_denies_the_site() {
     let origin = Origin::start().await.unwrap();
     origin.route("/a", MockResponse::bytes("a").max_age(600));
     origin.route("/check", MockResponse::status(204));
     let mut cluster = mixed(&origin, Shield::Region).await;
-    cluster.edges[0].run_with(&Binaries::latest());
+    cluster.edges[0].run_with(&Release::V0_2.binaries());
     cluster.start().await.unwrap();
     crate::stored(&cluster.edges[0], "/a").await;
     let control = cluster.control.as_mut().unwrap();

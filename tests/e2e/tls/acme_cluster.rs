@@ -14,7 +14,7 @@ use harness::{
     external::pebble::{Pebble, PebbleConfig, connect_over_tls, get_again, get_over_tls},
     nodes::{
         cluster::{Cluster, HOST, Plan},
-        process::{Binaries, eventually, free_port},
+        process::{Release, eventually, free_port},
     },
 };
 use http::Method;
@@ -251,7 +251,7 @@ async fn an_interrupted_order_is_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs pebble and TESTS_PREVIOUS")]
+#[cfg_attr(not(feature = "external"), ignore = "needs pebble and TESTS_RELEASES")]
 async fn challenges_work_with_an_edge_or_a_control_plane_of_the_previous_release() {
     for is_edge_older in [true, false] {
         let port = free_port();
@@ -264,8 +264,8 @@ async fn challenges_work_with_an_edge_or_a_control_plane_of_the_previous_release
         let listener = listening(port).await;
         let mut cluster = with_https(plan, Some(&pebble)).prepare().await.unwrap();
         match is_edge_older {
-            true => cluster.edges[0].run_with(&Binaries::previous()),
-            false => cluster.control().run_with(&Binaries::previous()),
+            true => cluster.edges[0].run_with(&Release::V0_1.binaries()),
+            false => cluster.control().run_with(&Release::V0_1.binaries()),
         }
         let (mut cluster, https) = start(cluster).await;
         let _dns = round_robin(listener, vec![cluster.edges[0].http]);

@@ -50,6 +50,40 @@ pub struct Binaries {
 
 static FOUND: OnceCell<Binaries> = OnceCell::const_new();
 
+/// An earlier release, whose nodes must serve beside the present ones.
+#[derive(Clone, Copy, Debug)]
+pub enum Release {
+    /// The first preview.
+    Preview,
+    /// 0.1.0.
+    V0_1,
+    /// 0.2.0.
+    V0_2,
+    /// The later release that also reports 0.2.0. It has tunnels and access services.
+    V0_2Late,
+}
+
+impl Release {
+    /// Returns the release's programs, from the directory for its commit in `TESTS_RELEASES`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the variable is not set, or a program is missing.
+    pub fn binaries(self) -> Binaries {
+        let commit = match self {
+            Self::Preview => "fc54f63",
+            Self::V0_1 => "1bbe82aa",
+            Self::V0_2 => "9ba2bb40",
+            Self::V0_2Late => "d4ab58aa",
+        };
+        let all = std::env::var_os("TESTS_RELEASES");
+        let all =
+            all.expect("this test needs released programs: set TESTS_RELEASES, as `.ci/run` does");
+        Binaries::in_directory(&Path::new(&all).join(commit))
+            .unwrap_or_else(|error| panic!("TESTS_RELEASES: {error:#}"))
+    }
+}
+
 impl Binaries {
     /// Makes [`Binaries::find`] return the binaries in `directory`.
     ///
@@ -76,43 +110,6 @@ impl Binaries {
             edge_node: binary("edge-node")?,
             control_plane: binary("control-plane")?,
         })
-    }
-
-    /// Returns the programs of the first preview (`fc54f63`), from the directory `TESTS_RELEASED`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the variable is not set, or a program is missing.
-    pub fn released() -> Self {
-        Self::named_by("TESTS_RELEASED")
-    }
-
-    /// Returns the programs of 0.2.0 (`9ba2bb40`), from the directory `TESTS_LATEST`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the variable is not set, or the directory lacks a program.
-    pub fn latest() -> Self {
-        Self::named_by("TESTS_LATEST")
-    }
-
-    /// Returns the programs of 0.1.0 (`1bbe82aa`), from the directory `TESTS_PREVIOUS`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the variable is not set, or a program is missing.
-    pub fn previous() -> Self {
-        Self::named_by("TESTS_PREVIOUS")
-    }
-
-    fn named_by(variable: &str) -> Self {
-        let Some(directory) = std::env::var_os(variable) else {
-            panic!(
-                "this test needs released programs: set {variable} to their directory, as `.ci/run` does"
-            );
-        };
-        Self::in_directory(Path::new(&directory))
-            .unwrap_or_else(|error| panic!("{variable}: {error:#}"))
     }
 
     /// The paths in `TESTS_EDGE_NODE` and `TESTS_CONTROL_PLANE`. Without them, cargo builds this checkout in the

@@ -8,7 +8,7 @@ use harness::{
     links::region::REGIONS,
     nodes::{
         cluster::{Cluster, HOST, Plan},
-        process::Binaries,
+        process::Release,
     },
     pattern::Pattern,
 };
@@ -237,9 +237,9 @@ async fn without_shared_headers_a_browsers_request_skips_the_shield() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_PREVIOUS")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
 async fn a_shield_of_the_previous_release_is_skipped_and_uses_new_shields() {
-    let previous = Binaries::previous();
+    let previous = Release::V0_1.binaries();
     let origin = Origin::start().await.unwrap();
     let plan = one_region(2, &origin.url(), Shield::Region);
     let mut cluster = plan.prepare().await.unwrap();
