@@ -8,8 +8,11 @@ use harness::{
 
 use crate::sites::rules::edge_with_rules;
 
+/// Returns the value of `X-Forwarded-NAME`.
+type Forwarded<'a> = &'a dyn Fn(&str) -> String;
+
 /// Starts a service that refuses the requests for which `refuses` holds, and returns a rule for all paths with it.
-async fn service(refuses: fn(&dyn Fn(&str) -> String) -> bool) -> (Origin, String) {
+async fn service(refuses: fn(Forwarded<'_>) -> bool) -> (Origin, String) {
     let service = Origin::start().await.unwrap();
     service.route_by("/check", move |seen: &ReceivedRequest| {
         let forwarded = |name: &str| {
