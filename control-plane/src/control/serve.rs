@@ -12,7 +12,7 @@ use axum::{
     Router,
     body::Body,
     extract::ConnectInfo,
-    http::{Request, StatusCode},
+    http::{HeaderValue, Request, StatusCode, Version, header},
     response::{IntoResponse, Response},
 };
 use bytes::BytesMut;
@@ -30,7 +30,7 @@ use tokio::{
     io::AsyncWriteExt as _,
     sync::{Notify, Semaphore, watch},
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tower::ServiceExt;
 use tracing::{debug, info, warn};
@@ -50,6 +50,11 @@ const STREAMS_MAX: u32 = 128;
 /// Maximum lifetime of a connection, so that a client that never reads responses cannot hold its slot forever.
 /// Connections with a [streaming](LongLivedFlag) response are exempt.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(300);
+/// The age from which a response announces the end of its connection, so that no request is sent while it closes. An idle
+/// connection does not outlast the rest of its lifetime.
+const LAST_RESPONSE_AFTER: Duration = CONNECTION_TIME_MAX
+    .saturating_sub(HEAD_TIMEOUT)
+    .saturating_sub(HEAD_TIMEOUT);
 /// How long to wait at shutdown for a connection's first request, which the client may already have sent.
 const FIRST_REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// Delay after a failed accept. A shortage of file descriptors does not clear immediately.
@@ -238,6 +243,7 @@ async fn connection(
     let is_long_lived = long_lived.clone();
     let first_request = Arc::new(Notify::new());
     let notify_first_request = first_request.clone();
+    let opened_at = Instant::now();
     let service = service_fn(move |mut request: Request<Incoming>| {
         notify_first_request.notify_one();
         request.extensions_mut().insert(ConnectInfo(from));
@@ -245,7 +251,9 @@ async fn connection(
         if is_link {
             request.extensions_mut().insert(OverLink);
         }
-        respond(router.clone(), request)
+        let is_last =
+            request.version() < Version::HTTP_2 && opened_at.elapsed() > LAST_RESPONSE_AFTER;
+        respond(router.clone(), request, is_last)
     });
     let http = http_builder(is_link);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
@@ -277,13 +285,25 @@ async fn connection(
     }
 }
 
-/// Routes a request. Responds with 503 if the handler takes too long.
-async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
+/// Routes a request. Responds with 503 if the handler takes too long. The connection closes if the request `is_last`.
+async fn respond(
+    router: Router,
+    request: Request<Incoming>,
+    is_last: bool,
+) -> Result<Response, Infallible> {
     let limit = crate::api::response_timeout(request.method(), request.uri().path());
     let response = timeout(limit, router.oneshot(request.map(Body::new))).await;
-    response.unwrap_or_else(|_| {
+    let mut response = response.unwrap_or_else(|_| {
         Ok(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "timed out").into_response())
-    })
+    })?;
+    if is_last {
+        let close = HeaderValue::from_static("close");
+        response
+            .headers_mut()
+            .entry(header::CONNECTION)
+            .or_insert(close);
+    }
+    Ok(response)
 }
 
 #[cfg(test)]

@@ -66,3 +66,33 @@ async fn a_node_sends_many_requests_at_once_over_one_link() {
     stop.send_replace(true);
     serving.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_is_not_closed_without_notice() {
+    let (client, server) = tokio::io::duplex(4_096);
+    let router = Router::new().route("/", get(async || "ok"));
+    let (_stop, stopped) = watch::channel(false);
+    let from = ([127, 0, 0, 1], 1).into();
+    let drain_time = Duration::from_secs(5);
+    tokio::spawn(connection(
+        Box::new(server),
+        from,
+        router,
+        stopped,
+        drain_time,
+        None,
+        None,
+    ));
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(client)).await;
+    let (mut sender, connection) = handshake.unwrap();
+    tokio::spawn(connection);
+    loop {
+        let request = Request::get("/").body(Empty::<Bytes>::new()).unwrap();
+        let response = sender.send_request(request).await.unwrap();
+        if response.headers().contains_key(header::CONNECTION) {
+            break;
+        }
+        response.into_body().collect().await.unwrap();
+        sleep(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+    }
+}
