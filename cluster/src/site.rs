@@ -193,6 +193,9 @@ pub struct Site {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("default" = ORIGIN_QUEUE_TIMEOUT_DEFAULT))]
     pub origin_queue_timeout: Option<Span>,
+    /// Whether edges notice a saturated origin, and then serve people before scrapers. Absent: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overload_protection: Option<bool>,
     /// Largest body that is stored; larger ones pass through. The node's own limit also applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object_max: Option<Bytes>,
@@ -561,6 +564,11 @@ impl Site {
             }
         }
         self.origin_header.iter().try_for_each(OriginHeader::check)
+    }
+
+    /// Checks whether edges share the time of a saturated origin by standing.
+    pub fn has_overload_protection(&self) -> bool {
+        self.overload_protection != Some(false)
     }
 
     fn check_origin_requests(&self) -> Result<(), FieldError> {

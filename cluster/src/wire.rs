@@ -27,8 +27,8 @@ pub use self::{
     dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, ZoneRecord, acme_challenge_name},
     inspection::{
         ALL_ORIGINS, AddressFileProblem, CredentialName, EXPLAIN, EdgeHealth, ExplainResponse,
-        HEALTH, HEALTH_PROBLEMS_MAX, LostHits, METRICS, OriginProblem, Outage, RefusedLink,
-        Regression, StoredObject, origin_id,
+        HEALTH, HEALTH_PROBLEMS_MAX, LostHits, METRICS, OriginProblem, Outage, Overload,
+        RefusedLink, Regression, ShapeShare, StoredObject, origin_id,
     },
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,

@@ -128,6 +128,7 @@ impl Admin {
             outage: self.purges.outage(),
             disk_limit_bytes: disk.limit_bytes,
             origins: self.upstream.origins.failing(),
+            overloads: self.upstream.origins.overloads(),
             regressions: self.samples.regressions(self.clock.unix_ms()),
             lost_hits: self.sites.load().lost_hits(self.clock.unix_ms()),
             lacks_certificates: self.missing_certificates(),

@@ -248,7 +248,7 @@ impl Proxy {
             }
             result => result,
         };
-        let (mut response, error) = match result {
+        let (mut response, error) = match self.apply_standing(request, result) {
             Ok(response) => (response, None),
             Err(error) => {
                 let request_line = format!("{} {}", request.head.method, request.head.uri);

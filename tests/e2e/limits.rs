@@ -4,3 +4,4 @@ pub(crate) mod floods;
 pub(crate) mod long_lived;
 mod many_connections;
 mod overload;
+mod scrapers;

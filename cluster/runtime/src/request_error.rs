@@ -136,8 +136,20 @@ kinds! {
     Overloaded: Node, SERVICE_UNAVAILABLE, "overloaded", "There are too many requests right now.";
     /// The limit of concurrent requests to the origin is reached, on this node or on the object's shield.
     OriginBusy: Node, SERVICE_UNAVAILABLE, "overloaded", "There are too many requests right now.";
+    /// Requests arrive faster than the origin completes them, and others came first.
+    OriginOverloaded: Node, SERVICE_UNAVAILABLE, "origin-overloaded", "The site has more requests than it can serve right now.";
     /// An internal error in this node.
     Internal: Node, INTERNAL_SERVER_ERROR, "internal", "Internal server error.";
+}
+
+impl Kind {
+    /// Checks whether the request is refused because of the load, so that it may succeed later.
+    pub fn is_shed(self) -> bool {
+        matches!(
+            self,
+            Self::Overloaded | Self::OriginBusy | Self::OriginOverloaded
+        )
+    }
 }
 
 /// An error that is sent to the client as a response.
@@ -159,7 +171,7 @@ impl ServeError {
     }
 }
 
-/// `Retry-After` for [`Kind::Overloaded`] and [`Kind::OriginBusy`] (RFC 9110 §10.2.3), in seconds. By then, every
+/// `Retry-After` for a request that [is shed](Kind::is_shed) (RFC 9110 §10.2.3), in seconds. By then, every
 /// request now waiting for an origin has a response or an error, unless the site sets a longer wait.
 pub const RETRY_AFTER: HeaderValue = HeaderValue::from_static("5");
 

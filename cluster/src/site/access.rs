@@ -1,6 +1,7 @@
 //! Access rules: which requests a site serves, limits, or serves only after a login, a signature, a challenge or
 //! another service's decision. No I/O.
 
+mod addresses;
 mod check;
 mod condition;
 mod limit;
@@ -10,12 +11,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{
     host::host_error,
-    network::Network,
     quantity::{Bytes, Span},
 };
 
 pub(super) use self::check::check_identity_conditions;
 pub use self::{
+    addresses::{Addresses, SEARCH_ENGINES},
     check::{OnError, Protocol, Remember, Scope},
     condition::Condition,
     limit::{Count, Per, Rate},
@@ -61,9 +62,9 @@ pub struct Access {
     /// Methods. `GET` includes `HEAD`.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
     pub methods: Condition<Vec<String>>,
-    /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, or one address.
+    /// Networks of the client's address: `"10.0.0.0/8"`, `"2001:db8::/32"`, one address, or `"@search"` for search engines.
     #[serde(default, skip_serializing_if = "Condition::is_absent")]
-    pub addresses: Condition<Vec<Network>>,
+    pub addresses: Condition<Vec<Addresses>>,
     /// A file on each edge with more networks, one per line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses_file: Option<String>,
@@ -83,6 +84,13 @@ pub struct Access {
         skip_serializing_if = "Condition::is_absent"
     )]
     pub headers: Condition<HeaderSettings>,
+    /// Query parameters that must all match: a value, a prefix with `*`, `true` for any value, `false` for none.
+    #[serde(
+        default,
+        deserialize_with = "names_or_table",
+        skip_serializing_if = "Condition::is_absent"
+    )]
+    pub query: Condition<HeaderSettings>,
     /// For `limit`: the sustained rate, such as `10/s` or `5/10m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Rate>,
@@ -161,7 +169,7 @@ fn names_or_table<'de, D: serde::Deserializer<'de>>(
     #[derive(Deserialize)]
     #[serde(
         untagged,
-        expecting = "expected a table such as { X-Api-Key = \"value\" }, or a list of header names"
+        expecting = "expected a table such as { name = \"value\" }, or a list of names"
     )]
     enum Written {
         Table(HeaderSettings),
@@ -195,6 +203,11 @@ impl Access {
         !self.selects_by_address() && self.headers.is_empty() && self.agents.is_empty()
     }
 
+    /// Checks whether the rule's conditions depend only on the host and the path.
+    pub fn is_for_whole_paths(&self) -> bool {
+        self.is_for_everybody() && self.methods.is_empty() && self.query.is_empty()
+    }
+
     /// Checks whether the rule's paths include that of `target`, as it is written. Compiles the patterns.
     pub fn has_path(&self, target: &str) -> bool {
         let path = DecodedPath::new(target.split('?').next().unwrap_or_default().as_bytes());
@@ -220,6 +233,8 @@ impl Access {
             ("access.agents", self.agents.is_blank()),
             ("access.headers", self.headers.is_blank()),
             ("access.headers", self.headers.values().any(is_blank)),
+            ("access.query", self.query.is_blank()),
+            ("access.query", self.query.values().any(is_blank)),
         ];
         let (field, _) = conditions.into_iter().find(|(_, is_blank)| *is_blank)?;
         (self.action == Action::Allow).then_some(field)
@@ -244,6 +259,7 @@ impl Access {
         bounded("access.hosts", &self.hosts)?;
         bounded("access.agents", &self.agents)?;
         headers::check("access.headers", &self.headers)?;
+        self.check_query()?;
         each("access.hosts", &self.hosts, "a host name", |host| {
             host_error(host).is_none()
         })?;
@@ -268,6 +284,21 @@ impl Access {
         };
         let wanted = "a country such as \"FR\", nor \"??\" for unknown";
         each("access.countries", &self.countries, wanted, is_country)
+    }
+
+    fn check_query(&self) -> Result<(), FieldError> {
+        let names = Vec::from_iter(self.query.keys().cloned());
+        bounded("access.query", &names)?;
+        let wanted = "a parameter's name; write query = { action = \"history\" }";
+        each("access.query", &names, wanted, |name| {
+            (1..=TEXT_BYTES_MAX).contains(&name.len()) && !name.contains(['=', '&', '?', '*'])
+        })?;
+        let values = Vec::from_iter(self.query.values().map(ToString::to_string));
+        let wanted = "a parameter's value, or a prefix with one * at its end";
+        each("access.query", &values, wanted, |value| {
+            let prefix = value.strip_suffix('*').unwrap_or(value);
+            value.len() <= TEXT_BYTES_MAX && !prefix.contains('*')
+        })
     }
 
     /// Checks the keys that belong to some actions only.

@@ -53,6 +53,11 @@ impl Site {
         sentences.extend(warnings.map(|text| format!("warning: {text}")));
         sentences.extend(self.describe_cookies());
         sentences.extend(self.describe_origin_limits());
+        if !self.has_overload_protection() {
+            sentences.push(
+                "an overloaded origin gets requests in the order of their arrival".to_owned(),
+            );
+        }
         sentences.push(shield(self.shield()).to_owned());
         if self.server_timing {
             sentences.push("responses show their route in a Server-Timing header".to_owned());

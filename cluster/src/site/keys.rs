@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     Site,
-    access::{Access, Action},
+    access::{Access, Action, Addresses},
     content::Content,
     is_default,
     origin::Origin,
@@ -34,6 +34,8 @@ const MORE_FORMS_SINCE: u32 = 8;
 pub(super) const CHECKS_SINCE: u32 = 11;
 /// The first generation that knows Unix sockets and fingerprints of origins.
 const SOCKETS_SINCE: u32 = 13;
+/// The first generation that knows queries and search engines in access rules.
+const QUERIES_SINCE: u32 = 14;
 /// Maximum size of the redirects that earlier control planes can store.
 const EARLIER_REDIRECTS_BYTES_MAX: usize = 1_000 << 10;
 
@@ -60,6 +62,7 @@ const LATER: &[(&str, u32)] = &[
     ("rule.static_files", MORE_FORMS_SINCE),
     ("early_hints", 9),
     ("harmless", 12),
+    ("overload_protection", QUERIES_SINCE),
 ];
 
 /// Required keys of one table, each with a test of whether it is set.
@@ -87,6 +90,12 @@ const IN_ACCESS: Required<Access> = required!("access.":
 const IN_ACCESS_SINCE_CHECKS: Required<Access> = required!("access.":
     service protocol copy sign_in remember timeout on_error body_max
 );
+const IN_ACCESS_SINCE_QUERIES: Required<Access> = &[
+    ("access.query", |rule| !is_default(&rule.query)),
+    ("access.addresses", |rule| {
+        rule.addresses.contains(&Addresses::Search)
+    }),
+];
 
 /// The origin of a placeholder. Edges never connect to it, because the placeholder forbids private origins.
 const NO_ORIGIN: &str = "http://127.0.0.1:1";
@@ -109,6 +118,7 @@ impl Site {
                     .all_origins()
                     .find_map(in_origin(IN_ORIGIN_SINCE_SOCKETS))
             })
+            .or_else(|| first_set(IN_ACCESS_SINCE_QUERIES, &unknown(QUERIES_SINCE)?.access))
     }
 
     /// Returns a value that nodes before [`MORE_FORMS_SINCE`] would refuse or misread.

@@ -410,11 +410,12 @@ fn ineffective_allow_rules(rules: &[Access]) -> Option<FieldError> {
         let addresses = &rule.addresses;
         let has_some_paths = !paths.is_empty() && paths.iter().all(|path| path != "/");
         let has_some_addresses =
-            !addresses.is_empty() && addresses.iter().all(|network| network.prefix() > 0);
+            !addresses.is_empty() && !addresses.iter().any(|own| own.is_everything());
         has_some_paths
             || has_some_addresses
             || rule.addresses_file.is_some()
             || !rule.headers.is_empty()
+            || !rule.query.is_empty()
             || [&rule.methods, &rule.countries, &rule.hosts, &rule.agents]
                 .iter()
                 .any(|list| !list.is_empty())

@@ -54,7 +54,7 @@ impl Site {
         let is_short = |key: &str| key.trim().len() < KEY_BYTES_MIN;
         let warning = |(rule, number): (&Access, usize)| {
             let text = match rule.action {
-                Action::Deny if rule.is_for_everybody() && rule.methods.is_empty() => format!(
+                Action::Deny if rule.is_for_whole_paths() => format!(
                     "denies {}, but a rewrite or fallback serves it under another URL: unless that is intended, deny \
                      that URL too",
                     targets.iter().find(|target| self.restricts(number, target))?

@@ -43,6 +43,9 @@ pub struct EdgeHealth {
     pub disk_limit_bytes: u64,
     /// The origins whose last request failed; at most [`HEALTH_PROBLEMS_MAX`].
     pub origins: Vec<OriginProblem>,
+    /// The sites whose origins are overloaded; at most [`HEALTH_PROBLEMS_MAX`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub overloads: Vec<Overload>,
     /// The hosts whose visitors have begun to fail; at most [`HEALTH_PROBLEMS_MAX`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regressions: Vec<Regression>,
@@ -114,6 +117,28 @@ pub struct OriginProblem {
     /// Whether the origin refuses the edge with 403. That is intended if it does so for everybody without a login.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_forbidden: bool,
+}
+
+/// A site whose origin gets more requests than it can serve.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Overload {
+    /// The site.
+    pub site: String,
+    /// How long requests have been queued, in seconds.
+    pub for_s: u64,
+    /// The kinds of URL that ask for most of the origin's time.
+    pub shapes: Vec<ShapeShare>,
+}
+
+/// A kind of URL, and its share of the origin time that requests ask for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShapeShare {
+    /// A path and query with `*` for the parts that vary.
+    pub shape: String,
+    /// The share in percent.
+    pub percent: u8,
 }
 
 /// A series of requests to one host that have failed, with a status of 4xx, although such requests used to succeed.

@@ -9,6 +9,7 @@ mod misbehaviour_reports;
 mod names;
 mod nodes;
 mod outcomes;
+mod overload;
 mod sites;
 mod visits;
 
@@ -115,6 +116,7 @@ const RULES: &[Rule] = &[
     sites::origins,
     outcomes::errors,
     outcomes::regressions,
+    overload::overloads,
     lost_hits::lost_hits,
     sites::earlier_root,
     sites::certificates,

@@ -17,7 +17,7 @@ use cache::{
 };
 use cluster::{object::key::Key, wire::WarmSource};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
-use runtime::request_error::{Kind, ServeError, Side};
+use runtime::request_error::{ServeError, Side};
 use serve::visitor::{Scheme, Visitor, is_host};
 use sites::{public_endpoints::SchemeDecision, rules::access::Verdict};
 use state::Services;
@@ -63,7 +63,7 @@ impl PrefetchError {
 impl From<ServeError> for PrefetchError {
     fn from(error: ServeError) -> Self {
         let retry = match (error.kind, error.side()) {
-            (Kind::Overloaded | Kind::OriginBusy, _) => RetryAdvice::WhenIdle,
+            (kind, _) if kind.is_shed() => RetryAdvice::WhenIdle,
             (_, Side::Client) => RetryAdvice::Never,
             (_, Side::Origin | Side::Node) => RetryAdvice::Later,
         };

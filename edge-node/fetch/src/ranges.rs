@@ -419,7 +419,9 @@ impl Fetcher {
             ShieldResult::Refused(Refusal::OriginFailed { fault, detail }) => {
                 (shield::kind_of(fault, &detail), detail)
             }
-            ShieldResult::Refused(Refusal::OriginBusy) => (Kind::OriginBusy, String::new()),
+            ShieldResult::Refused(Refusal::OriginBusy | Refusal::OriginOverloaded) => {
+                (Kind::OriginBusy, String::new())
+            }
             ShieldResult::Refused(Refusal::Busy) => (Kind::Overloaded, String::new()),
             ShieldResult::Refused(Refusal::TakenDown) => (Kind::Blocked, String::new()),
             // If no slice is available, the client's range is requested from the origin, so the client sees any error

@@ -52,7 +52,10 @@ use sites::{
 use state::{Services, metrics::SiteMetrics, purges::Purges};
 use upstream::{
     http_client::{OnInterim, login::Login},
-    origin::OriginBody,
+    origin::{
+        OriginBody,
+        queue::standing::{Claim, Standing},
+    },
     shield::{protocol::Slice, route::Level},
 };
 
@@ -201,6 +204,10 @@ pub struct Client {
     pub has_many_requests: bool,
     /// Whether the client sent the ETag of a response that an edge compressed.
     pub has_weakened_etag: bool,
+    /// The client's claim to the time of a saturated origin, if its edge has determined one.
+    pub claim: Option<Claim>,
+    /// The hash of the cookie that the claim rests on, if any.
+    pub claim_cookie: Option<u64>,
 }
 
 /// The sender of a request: a client or another node, with the shield level it addresses.
@@ -370,6 +377,11 @@ impl SiteRequest {
     pub fn is_authorized(&self) -> bool {
         let headers = &self.head.headers;
         headers.contains_key(header::AUTHORIZATION) || self.site.access.has_identity(headers)
+    }
+
+    /// Checks whether the client is more than a newcomer.
+    pub(crate) fn has_standing(&self) -> bool {
+        (self.client.claim).is_some_and(|claim| claim.standing > Standing::Newcomer)
     }
 
     /// Returns an internal request for the whole object, with this request's other headers.

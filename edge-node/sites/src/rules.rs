@@ -179,7 +179,6 @@ impl CompiledSite {
     pub fn check_access<'a>(
         &self,
         visit: AccessRequest<'_>,
-        query: Option<&str>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
     ) -> (Verdict, Checks) {
         let path = visit.path;
@@ -187,7 +186,7 @@ impl CompiledSite {
         if path.is_too_long {
             return (Verdict::TooLong, Checks::default());
         }
-        if let Some(index) = self.takedowns.of_url(path, query, host, &self.key) {
+        if let Some(index) = self.takedowns.of_url(path, visit.query, host, &self.key) {
             return (Verdict::TakenDown { index }, Checks::default());
         }
         if let Some(maintenance) = &self.config.maintenance {

@@ -226,11 +226,12 @@ impl ExplainRequest {
                 host,
                 path: self.target.path(),
             },
+            query: self.target.query(),
             headers: &self.headers,
             client: self.client,
         };
         let country = |address| sites.country(address);
-        let (verdict, checks) = site.check_access(visit, self.target.query(), country);
+        let (verdict, checks) = site.check_access(visit, country);
         let bypass = site.bypass(&path, &settings.rules, &self.headers, checks);
         site.remove_cookies(&settings.rules, bypass.is_none(), &mut self.headers);
         settings

@@ -429,6 +429,7 @@ mod tests {
             path: &path,
             method: &method,
             url,
+            query: None,
             headers: &headers,
             client: None,
         };
@@ -459,7 +460,7 @@ mod tests {
                 target: "/",
                 rules: &compiled_site.key,
             },
-            verdict: compiled_site.check_access(visit, None, |_| None).0,
+            verdict: compiled_site.check_access(visit, |_| None).0,
             taken_down: None,
             client: None,
             method: &method,

@@ -1,12 +1,14 @@
 //! The access actions that need state or keys: rate limits, logins, signed links, the browser challenge and checks by
-//! other services.
+//! other services. Also the standing of visitors, by which a saturated origin's time is shared.
 
 mod challenge;
 pub(super) mod decoding;
+pub(super) mod evidence;
 mod limiter;
 mod passwords;
 pub(super) mod permissions;
 pub(super) mod service;
+pub(super) mod visitors;
 
 use std::{net::IpAddr, time::Duration};
 
@@ -33,6 +35,7 @@ use self::{
     limiter::{Counter, Limiter, Quota},
     passwords::{LoginError, Passwords, basic_credentials},
     permissions::Permissions,
+    visitors::Visitors,
 };
 
 /// How many wrong passwords an address may send.
@@ -41,11 +44,16 @@ const LOGIN_FAILURES: Rate = Rate {
     period: Duration::from_secs(60),
 };
 
+/// The proof of work that an overload asks for, in bits. It only shows that the client runs scripts: no difficulty that
+/// a phone can bear would slow a scraper down to the origin's pace.
+const OVERLOAD_DIFFICULTY: u8 = 10;
+
 /// The counters, remembered logins and keys of this node.
 pub(crate) struct AccessControl {
     limiter: Limiter,
     passwords: Passwords,
     pub(super) permissions: Permissions,
+    pub(super) visitors: Visitors,
     pub(super) secret: Option<ClusterSecret>,
     /// The key for challenges on a standalone node.
     own_key: [u8; 32],
@@ -78,6 +86,7 @@ impl AccessControl {
             limiter: Limiter::new(),
             passwords: Passwords::new(),
             permissions: Permissions::new(),
+            visitors: Visitors::default(),
             secret,
             own_key: rand::random(),
         }
@@ -235,14 +244,31 @@ impl AccessControl {
             .ok_or(Refusal::Challenge(difficulty))
     }
 
-    /// Returns the part of the challenge page that solves a challenge for this visitor.
-    pub(super) fn challenge_body(&self, request: CheckedRequest<'_>, difficulty: u8) -> String {
-        let key = self
-            .challenge_keys()
-            .first()
-            .copied()
-            .unwrap_or(self.own_key);
-        holder(request).page_body(&key, difficulty, request.now_ms / 1000)
+    /// Checks whether the visitor has solved a challenge of any kind.
+    pub(super) fn has_solved_any(&self, request: CheckedRequest<'_>) -> bool {
+        let keys = self.challenge_keys();
+        let now_s = request.now_ms / 1000;
+        roaming_holder(request).has_solved(&keys, OVERLOAD_DIFFICULTY, now_s)
+            || holder(request).has_solved(&keys, 1, now_s)
+    }
+
+    /// Returns the part of the challenge page that solves a challenge for this visitor, if `refusal` is one.
+    pub(super) fn challenge_body(
+        &self,
+        request: CheckedRequest<'_>,
+        refusal: Refusal,
+    ) -> Option<String> {
+        let (holder, difficulty) = match refusal {
+            Refusal::Challenge(difficulty) => (holder(request), difficulty),
+            Refusal::OverloadChallenge => (roaming_holder(request), OVERLOAD_DIFFICULTY),
+            Refusal::Limited(_) | Refusal::Other(_) => return None,
+        };
+        let key = self.challenge_keys().first().copied();
+        Some(holder.page_body(
+            &key.unwrap_or(self.own_key),
+            difficulty,
+            request.now_ms / 1000,
+        ))
     }
 
     fn challenge_keys(&self) -> Vec<[u8; 32]> {
@@ -254,7 +280,15 @@ impl AccessControl {
 fn holder(request: CheckedRequest<'_>) -> Holder<'_> {
     Holder {
         site: &request.site.name,
-        address: request.address,
+        address: Some(request.address),
         headers: request.headers,
+    }
+}
+
+/// Returns the holder of a ticket for any network, so that a visitor whose address changes is challenged only once.
+fn roaming_holder(request: CheckedRequest<'_>) -> Holder<'_> {
+    Holder {
+        address: None,
+        ..holder(request)
     }
 }

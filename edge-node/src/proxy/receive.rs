@@ -10,6 +10,7 @@ pub(super) mod parse;
 mod plain_http;
 pub(super) mod purge_methods;
 mod rules;
+mod standing;
 mod untrusted;
 mod visit;
 
@@ -28,7 +29,7 @@ use serve::{
 use sites::{Sites, forward};
 use upstream::http_client::{CallClient, grpc};
 
-use super::{Proxy, pass::tunnel};
+use super::{Proxy, access::CheckedRequest, pass::tunnel};
 
 impl Proxy {
     /// Validates a request and resolves its site and cache key. `identity` is that of its access record, if any.
@@ -74,6 +75,13 @@ impl Proxy {
                 visitor: visitor.address,
             });
         }
+        let sent = CheckedRequest {
+            site,
+            address: visitor.address,
+            headers: &parts.headers,
+            now_ms: self.services().now(),
+        };
+        let claim = self.claim(sent, &parts);
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),
             decision: endpoints.decide(visitor.scheme, &visitor.host, http_policy),
@@ -98,6 +106,9 @@ impl Proxy {
         };
         let mut site_request = SiteRequest::new(self.services(), &sites, selected, head, caller);
         site_request.client.login = login;
+        if let Some(claim) = claim {
+            claim.attach_to(&mut site_request);
+        }
         // A trusted proxy may have many pending requests: they come from many visitors, and it does read the responses.
         site_request.client.has_many_requests =
             !site_request.client.is_proxied && connection.has_many_pending();

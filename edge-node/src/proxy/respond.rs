@@ -281,7 +281,7 @@ impl Proxy {
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, ERROR_TYPE);
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        let is_shed = matches!(error.kind, Kind::Overloaded | Kind::OriginBusy);
+        let is_shed = error.kind.is_shed();
         let forwarded = request.and_then(|request| request.progress.forwarded.get());
         let handled = match forwarded.filter(|_| !is_shed) {
             None => Handling::Generated,

@@ -107,19 +107,18 @@ impl Pages {
         }
     }
 
-    /// Learns from a cache hit, unless there were enough others in this second.
-    pub fn learn_from_hit(&self, hit: &Delivery<'_, impl HeaderSource>) {
-        let first = hit.now_ms / 1_000 * HITS_PER_S_MAX;
+    /// Checks whether a cache hit is to be learned from, which it is unless there were enough others in this second.
+    pub fn samples_hit(&self, now_ms: u64) -> bool {
+        let first = now_ms / 1_000 * HITS_PER_S_MAX;
         let count = self.hit_count.load(Ordering::Relaxed);
-        if count != first + HITS_PER_S_MAX - 1 {
-            let is_same_second = (first..first + HITS_PER_S_MAX).contains(&count);
-            // A count that is lost to another thread does no harm.
-            (self.hit_count).store(
-                if is_same_second { count + 1 } else { first },
-                Ordering::Relaxed,
-            );
-            self.learn(hit);
+        if count == first + HITS_PER_S_MAX - 1 {
+            return false;
         }
+        let is_same_second = (first..first + HITS_PER_S_MAX).contains(&count);
+        let next = if is_same_second { count + 1 } else { first };
+        // A count that is lost to another thread does no harm.
+        self.hit_count.store(next, Ordering::Relaxed);
+        true
     }
 
     /// Records the request, if it is a browser's for a shared file of a page on the same host.

@@ -37,7 +37,7 @@ use std::{
 use cluster::{
     object::key::Key,
     site::{Site, origin::Origin, rules::Statuses},
-    wire::{HEALTH_PROBLEMS_MAX, OriginProblem},
+    wire::{HEALTH_PROBLEMS_MAX, OriginProblem, Overload},
 };
 use http::{
     HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri,
@@ -59,7 +59,9 @@ use self::{
     latency::Latencies,
     misconfiguration::Misconfigurations,
     pools::PoolKey,
-    queue::{Limits, OriginQueue, OriginSlot, QueueError, Traffic},
+    queue::{
+        Demand, Limits, OriginQueue, OriginSlot, QueueError, SHAPES_MAX, Traffic, standing::Claim,
+    },
     refusals::Refusals,
     selection::{OriginReport, OriginState, OriginStates},
 };
@@ -84,6 +86,22 @@ use crate::{
 const ORIGINS_TRIED_MAX: usize = 4;
 /// The round trips that a connection through a tunnel may take beyond its timeout. On a full uplink, each takes seconds.
 const CONNECT_ROUND_TRIPS: u32 = 4;
+/// Maximum number of URL shapes of all sites, about 2 MiB, and the number that each site may have anyway.
+const ALL_SHAPES_MAX: usize = 8_192;
+const SHAPES_MIN: usize = 4;
+
+/// A request that needs a slot at the origin.
+#[derive(Clone, Copy, Debug)]
+pub struct SlotRequest<'a> {
+    /// The client's address, unless many visitors may share it.
+    pub client: Option<IpAddr>,
+    /// The client's claim to the time of a saturated origin.
+    pub claim: Claim,
+    /// The path and query.
+    pub target: &'a str,
+    /// Whether the request has a body.
+    pub has_body: bool,
+}
 
 /// The reason why an origin sent no complete response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -153,28 +171,52 @@ impl Origins {
         }
     }
 
-    /// Waits for a slot at the site's origins. The slot counts towards the share of `client`, so that one client cannot
+    /// Waits for a slot at the site's origins. The slot counts towards the client's share, so that one client cannot
     /// take all slots.
     ///
     /// # Errors
     ///
-    /// The queue is full, or no slot became free in time.
+    /// The queue is full, no slot became free in time, or the origin is overloaded.
     pub async fn acquire_slot(
         &self,
         site: &Site,
-        client: Option<IpAddr>,
+        request: SlotRequest<'_>,
     ) -> Result<OriginSlot, QueueError> {
-        let queue = self.queue(&site.name);
-        let client = client.map(clients::client);
-        queue.acquire(Limits::of(site), client).await
+        let (queue, sites) = self.queue(&site.name);
+        let demand = site.has_overload_protection().then(|| Demand {
+            target: request.target,
+            claim: request.claim,
+            has_body: request.has_body,
+            shapes_max: (ALL_SHAPES_MAX / sites).clamp(SHAPES_MIN, SHAPES_MAX),
+        });
+        let client = request.client.map(clients::client);
+        queue.acquire(Limits::of(site), client, demand).await
     }
 
-    /// Takes a slot at the site's origins if at least half of them are free. For optional requests.
+    /// Takes a slot at the site's origins if at least half of them are free, and the origin is not saturated. For
+    /// optional requests.
     pub fn acquire_spare_slot(&self, site: &Site) -> Option<OriginSlot> {
-        let queue = self.queue(&site.name);
+        let (queue, _) = self.queue(&site.name);
         let limits = Limits::of(site);
-        let is_idle = queue.traffic().active * 2 <= limits.slots;
+        let is_idle = queue.traffic().active * 2 <= limits.slots && !self.is_saturated(site);
         is_idle.then(|| queue.try_acquire(limits))?
+    }
+
+    /// Checks whether the time of the site's origins is shared by standing, here or at a shield.
+    pub fn is_saturated(&self, site: &Site) -> bool {
+        site.has_overload_protection() && self.queue(&site.name).0.is_saturated()
+    }
+
+    /// Records that a shield has refused a request because the site's origin is overloaded.
+    pub fn record_remote_overload(&self, site: &Site) {
+        self.queue(&site.name).0.record_report();
+    }
+
+    /// Returns the sites whose origins are overloaded; at most [`HEALTH_PROBLEMS_MAX`].
+    pub fn overloads(&self) -> Vec<Overload> {
+        let queues = locked(&self.queues);
+        let all = (queues.iter()).filter_map(|(site, queue)| queue.overload(site));
+        all.take(HEALTH_PROBLEMS_MAX).collect()
     }
 
     /// Forgets the queues of sites that are no longer `served`, and the idle ones of access services.
@@ -197,12 +239,14 @@ impl Origins {
         queue.is_some_and(|queue| queue.traffic().waiting > 0)
     }
 
-    fn queue(&self, site: &str) -> OriginQueue {
+    /// Returns the queue of `site`, and the number of sites that have one.
+    fn queue(&self, site: &str) -> (OriginQueue, usize) {
         let mut queues = locked(&self.queues);
-        match queues.get(site) {
+        let queue = match queues.get(site) {
             Some(queue) => queue.clone(),
             None => queues.entry(site.to_owned()).or_default().clone(),
-        }
+        };
+        (queue, queues.len())
     }
 
     /// Returns the site's origins in the order in which they are tried for `key`, each with its state.
@@ -349,6 +393,7 @@ impl Origins {
             }
             body = empty();
         }
+        slot.record_response(newest.as_ref().map(|(response, ..)| response.status()));
         if let Some((response, withheld, origin)) = newest {
             let url = &origin.url;
             let response =

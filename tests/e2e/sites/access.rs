@@ -202,6 +202,37 @@ async fn a_deny_for_some_methods_applies_to_the_target_of_a_rewrite() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rules_match_queries_and_know_search_engines_by_their_address() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/w", MockResponse::bytes("page").max_age(600));
+    let rules = "access = [{ action = 'deny', addresses = ['@search'], query = ['diff'] }, \
+                 { action = 'challenge', query = { action = 'history' } }]";
+    let plan = Plan::standalone(&origin.url())
+        .edge_setting("listen", "trusted_proxies", vec!["127.0.0.1"])
+        .site(|site| apply_rules(site, rules));
+    let cluster = started(plan).await;
+    let [google, other] = ["66.249.66.1", "192.0.2.1"];
+    // The second round has cache hits.
+    for _ in 0..2 {
+        for (address, target, status) in [
+            (google, "/w?action=history", 200),
+            (other, "/w?action=history", 403),
+            (other, "/w?title=A&action=%68istory", 403),
+            (other, "/w?action=view", 200),
+            (other, "/w?diff=1", 200),
+            (google, "/w?diff=1", 403),
+        ] {
+            let headers = [
+                ("x-forwarded-for", address),
+                ("user-agent", "Googlebot/2.1"),
+            ];
+            let response = cluster.edges[0].get_with(target, &headers).await.unwrap();
+            assert_eq!(response.status, status, "{address} {target}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_last_valid_address_list_survives_a_site_change_and_a_restart() {
     let origin = Origin::start().await.unwrap();
     let dir = tempfile::tempdir().unwrap();

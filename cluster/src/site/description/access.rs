@@ -96,10 +96,18 @@ impl Access {
             HeaderSetting::Flag(false) => format!("no {name}"),
             value => format!("{name}: {value}"),
         };
+        let parameter = |(name, setting): (&String, &HeaderSetting)| match setting {
+            HeaderSetting::Flag(_) => header((name, setting)),
+            value => format!("{name}={value}"),
+        };
         [
             ("by", or(&self.methods)),
             ("to", or(&self.hosts)),
             (path_words(&self.paths), or(&self.paths)),
+            (
+                "whose query has",
+                and(&Vec::from_iter(self.query.iter().map(parameter))),
+            ),
             ("from", or(&addresses)),
             ("from", or(&countries)),
             ("whose User-Agent contains", or(&self.agents)),

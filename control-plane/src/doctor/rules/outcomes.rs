@@ -35,18 +35,26 @@ const MARGIN_MS: u64 = 3_000;
 /// Finds sites whose visitors get server errors.
 pub(super) fn errors(facts: &Facts) -> Vec<Finding> {
     let sites = (facts.sites.iter()).filter(|site| !facts.memory.had_maintenance(&site.name));
+    // The finding about an overload explains its errors.
+    let sites = sites.filter(|site| !super::overload::is_reported(facts, &site.name));
     let found = sites.filter_map(|site| {
         let name = &site.name;
-let traffic = facts.traffic.get(&*site.name)?;
-        let [.., errors] = traffic.statuses;
-        let percent = errors.saturating_mul(100).checked_div(traffic.requests)?;
+        let percent = error_percent(facts, name)?;
         let summary = format!("{percent}% of the requests for {name} get a 5xx response");
         let hint = "Check the origin and its log. If an edge generates the errors, their `Cache-Status` has the cause.";
         let hint = format!("{hint}{}", change_before(facts, name, facts.now_ms, facts.now_ms).unwrap_or_default());
         let finding = Finding::new(format!("errors-{name}"), Severity::Bad, summary, hint);
-        (errors >= ERRORS_MIN && percent >= ERRORS_PERCENT_MIN).then(|| finding.of_site(name))
+        Some(finding.of_site(name))
     });
     found.collect()
+}
+
+/// Returns the percentage of the recent responses of `site` that are server errors, unless those are rare.
+pub(super) fn error_percent(facts: &Facts, site: &str) -> Option<u64> {
+    let traffic = facts.traffic.get(site)?;
+    let [.., errors] = traffic.statuses;
+    let percent = errors.saturating_mul(100).checked_div(traffic.requests)?;
+    (errors >= ERRORS_MIN && percent >= ERRORS_PERCENT_MIN).then_some(percent)
 }
 
 /// Finds sites whose visitors get client errors for requests that used to succeed.

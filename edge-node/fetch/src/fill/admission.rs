@@ -13,7 +13,10 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
-use upstream::origin::queue::{OriginSlot, QueueError};
+use upstream::origin::{
+    SlotRequest,
+    queue::{OriginSlot, QueueError},
+};
 
 use crate::request::SiteRequest;
 
@@ -73,16 +76,23 @@ impl Admission {
     pub(crate) async fn origin_slot(
         &self,
         request: &SiteRequest,
+        has_body: bool,
     ) -> Result<OriginSlot, ServeError> {
-        let client = self.client(request);
+        let wanted = SlotRequest {
+            client: self.client(request),
+            claim: request.client.claim.unwrap_or_default(),
+            target: request.target(),
+            has_body,
+        };
         let origins = &self.services.upstream.origins;
-        let slot = origins.acquire_slot(request.site(), client).await;
+        let slot = origins.acquire_slot(request.site(), wanted).await;
         slot.map_err(|rejection| {
-            let reason = match rejection {
-                QueueError::Full => Shed::OriginQueueFull,
-                QueueError::Timeout => Shed::OriginQueueTimeout,
+            let (kind, reason) = match rejection {
+                QueueError::Full => (Kind::OriginBusy, Shed::OriginQueueFull),
+                QueueError::Timeout => (Kind::OriginBusy, Shed::OriginQueueTimeout),
+                QueueError::Overloaded => (Kind::OriginOverloaded, Shed::OriginOverloaded),
             };
-            self.shed_for(Kind::OriginBusy, reason, rejection)
+            self.shed_for(kind, reason, rejection)
         })
     }
 
@@ -95,7 +105,7 @@ impl Admission {
     ) -> Result<OriginSlot, ServeError> {
         tokio::select! {
             biased;
-            slot = self.origin_slot(request) => slot,
+            slot = self.origin_slot(request, false) => slot,
             () = filler.no_waiters() => Err(self.shed(Shed::Unwanted, "no client is waiting for the fill")),
         }
     }

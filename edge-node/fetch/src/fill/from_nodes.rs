@@ -59,6 +59,7 @@ impl SiteRequest {
             forwarded: Some(Forwarded {
                 version: self.head.version,
                 on_interim,
+                claim: self.client.claim,
             }),
             ..self.anonymous_request(headers)
         }

@@ -283,7 +283,7 @@ impl Fetcher {
                     .fill_origin_slot(site_request, filler)
                     .await?
             }
-            None => self.admission.origin_slot(site_request).await?,
+            None => self.admission.origin_slot(site_request, false).await?,
         };
         let mut moment = self.services.moment();
         let request = site_request.to_origin(method, headers, http_client::empty());

@@ -368,6 +368,11 @@ impl Fetcher {
                 let admission = &self.admission;
                 admission.shed_by_shield(&shield.id, Kind::OriginBusy)
             }
+            Refusal::OriginOverloaded => {
+                let origins = &self.services.upstream.origins;
+                origins.record_remote_overload(request.site());
+                (self.admission).shed_by_shield(&shield.id, Kind::OriginOverloaded)
+            }
             // The shield cannot share the slice. Do not fetch it from the origin either: each waiting request fetches
             // its own range.
             Refusal::Pass if request.object.slice.is_some() => {

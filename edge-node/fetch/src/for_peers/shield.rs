@@ -498,6 +498,7 @@ impl PeerService {
             ..RequestHead::get(uri, headers)
         };
         let mut request = SiteRequest::new(self.services(), &sites, selected, head, caller);
+        request.client.claim = protocol::parse_claim(&fill_request.fields);
         request.requester = Requester {
             level: fill_request.level,
             node: Some(fill_request.requester),

@@ -141,7 +141,7 @@ impl Fetcher {
                 response.extensions_mut().insert(ConditionsSent);
                 ShieldResult::Private(Box::new(response))
             }
-            Err(error) => ShieldResult::Refused(refusal_of(&origin_error(error))),
+            Err(error) => ShieldResult::Refused(refusal_of(request, &origin_error(error))),
         }
     }
 
@@ -224,11 +224,11 @@ impl Fetcher {
                 return Some(ShieldResult::StaleOnError(
                     entry,
                     delivery,
-                    refusal_of(&error),
+                    refusal_of(request, &error),
                 ));
             }
             FetchResult::Failed(_) if self.admission.is_shutting_down() => Refusal::Unknown,
-            FetchResult::Failed(error) => refusal_of(&error),
+            FetchResult::Failed(error) => refusal_of(request, &error),
         };
         Some(ShieldResult::Refused(refusal))
     }
@@ -243,14 +243,17 @@ fn may_wait_for(request: &SiteRequest, entry: &Entry) -> bool {
 }
 
 /// Maps a local error to the refusal that the requesting node gets.
-fn refusal_of(error: &ServeError) -> Refusal {
+fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
     let fault = match error.kind {
         // Older nodes know only one fault for these. The error detail tells them apart.
         Kind::Unreachable | Kind::PrivateOrigin | Kind::NoConnector => OriginFault::Unreachable,
         Kind::BadResponse | Kind::ResponseTooLarge | Kind::ResponseLength => OriginFault::BadAnswer,
         Kind::Timeout => OriginFault::Timeout,
         Kind::Blocked => return Refusal::TakenDown,
-        Kind::OriginBusy => return Refusal::OriginBusy,
+        Kind::OriginOverloaded if request.client.claim.is_some() => {
+            return Refusal::OriginOverloaded;
+        }
+        Kind::OriginBusy | Kind::OriginOverloaded => return Refusal::OriginBusy,
         Kind::Overloaded => return Refusal::Busy,
         // Any other error is local to this node, so the requester may succeed with another node.
         _ => return Refusal::Unknown,

@@ -46,11 +46,12 @@ impl SiteRequest {
                 host: &host,
                 path: head.uri.path(),
             },
+            query: head.uri.query(),
             headers: &head.headers,
             client: caller.visitor.known_address(),
         };
         let country = |address| sites.country(address);
-        let (verdict, checks) = site.check_access(visit, head.uri.query(), country);
+        let (verdict, checks) = site.check_access(visit, country);
         let fallback = site.check_substitute(visit, |plan| plan.fallback, country);
         let settings = site.settings(&path).into_owned();
         let rules = settings.rules.clone();
@@ -81,6 +82,8 @@ impl SiteRequest {
                 is_proxied: caller.previous_hop.is_trusted_proxy,
                 has_many_requests: false,
                 has_weakened_etag,
+                claim: None,
+                claim_cookie: None,
             },
             progress: RequestProgress::with_identity(caller.identity),
             metrics: caller.metrics,

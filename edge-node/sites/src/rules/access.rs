@@ -1,13 +1,14 @@
 //! The access rules of a site: which of them match a request.
 
 pub mod address_file;
+mod query;
 
 use std::{net::IpAddr, sync::atomic::AtomicBool, time::Duration};
 
 use aho_corasick::AhoCorasick;
 use cluster::site::{
     Site,
-    access::{Access, Action, Per, UNKNOWN_COUNTRY},
+    access::{Access, Action, Addresses, Per, UNKNOWN_COUNTRY},
     headers::HeaderSetting,
     path_pattern::{DecodedPath, PathPattern},
     redirects::RequestUrl,
@@ -17,7 +18,7 @@ use http::{HeaderMap, HeaderValue, Method, header};
 use runtime::{forwarded::HeaderSource, request_error::Kind};
 use settings::host::matches_any;
 
-use self::address_file::AddressFile;
+use self::address_file::{AddressFile, is_search_engine};
 use super::path::{LaxPatterns, PathForms};
 use crate::forward;
 
@@ -57,6 +58,8 @@ pub struct AccessRequest<'a> {
     pub method: &'a Method,
     /// The visitor's URL.
     pub url: RequestUrl<'a>,
+    /// The query, without the question mark.
+    pub query: Option<&'a str>,
     /// The headers; at least those that [`AccessList::headers`] names.
     pub headers: &'a HeaderMap,
     /// The client's address. If it is unknown, no rule about addresses or countries matches.
@@ -70,6 +73,8 @@ pub enum Refusal {
     Limited(Duration),
     /// The visitor must solve a challenge of this difficulty.
     Challenge(u8),
+    /// The visitor must solve a challenge, because the origin is overloaded.
+    OverloadChallenge,
     /// Any other error.
     Other(Kind),
 }
@@ -79,7 +84,7 @@ impl Refusal {
     pub fn kind(self) -> Kind {
         match self {
             Self::Limited(_) => Kind::RateLimited,
-            Self::Challenge(_) => Kind::Challenge,
+            Self::Challenge(_) | Self::OverloadChallenge => Kind::Challenge,
             Self::Other(kind) => kind,
         }
     }
@@ -370,6 +375,7 @@ impl AccessRule {
         let stops_robots = rule.action == Action::Challenge
             || rule.action != Action::Allow && self.agents.is_some();
         let is_match = self.has_method(visit)
+            && query::matches(&rule.query, visit.query, rule.action != Action::Allow)
             && (rule.hosts.is_empty() || matches_any(visit.url.host, &rule.hosts))
             && !(stops_robots && visit.path.forms().all(is_for_robots));
         if is_match {
@@ -405,8 +411,7 @@ impl AccessRule {
                 let own = LaxPatterns::new([own]);
                 !own.cover(visit.path) || own.cover_form(&path.template)
             };
-            self.written.is_for_everybody()
-                && self.written.methods.is_empty()
+            self.written.is_for_whole_paths()
                 && !allows_some
                 && self.paths.iter().all(covers_template)
         };
@@ -443,8 +448,11 @@ impl AccessRule {
         let inside = |address| {
             // A list that could not be read fails closed.
             let is_listed = |file: &AddressFile| file.contains(address).unwrap_or(restricts);
-            rule.addresses.iter().any(|own| own.contains(address))
-                || self.file.as_ref().is_some_and(is_listed)
+            let contains = |own: &Addresses| match own {
+                Addresses::Network(network) => network.contains(address),
+                Addresses::Search => is_search_engine(address),
+            };
+            rule.addresses.iter().any(contains) || self.file.as_ref().is_some_and(is_listed)
         };
         let among = |address| {
             let code = country(address).unwrap_or(UNKNOWN_COUNTRY);
@@ -454,7 +462,12 @@ impl AccessRule {
             let mut agents = visit.headers.get_all(header::USER_AGENT).iter();
             agents.any(|agent| names.is_match(agent.as_bytes()))
         };
+        // A search engine would index the challenge.
+        let is_exempt = rule.action == Action::Challenge
+            && !rule.addresses.contains(&Addresses::Search)
+            && visit.client.is_some_and(is_search_engine);
         !self.is_blank
+            && !is_exempt
             && (rule.addresses.is_empty() && self.file.is_none()
                 || visit.client.is_some_and(inside))
             && self.agents.as_ref().is_none_or(is_agent)
@@ -521,6 +534,7 @@ origins = ['http://o']
             method: &method.parse().unwrap(),
             client: client.parse().ok(),
             url: url(path),
+            query: None,
             headers: &HeaderMap::new(),
         };
         match rules.evaluate(visit, None, country).0 {
@@ -615,6 +629,7 @@ origins = ['http://o']
             method: &Method::GET,
             client: Some([1, 1, 1, 1].into()),
             url: url("/b"),
+            query: None,
             headers: &HeaderMap::new(),
         };
         let never = |_| panic!("the country must not be looked up");

@@ -61,6 +61,7 @@ pub(super) fn is_plain(site: &Site) -> bool {
         connect_timeout: _,
         origin_queue: _,
         origin_queue_timeout: _,
+        overload_protection: _,
         failover: _,
         health: _,
         between_bytes_timeout: _,

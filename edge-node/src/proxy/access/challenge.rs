@@ -10,24 +10,31 @@ use http::{HeaderMap, HeaderValue, header};
 
 /// How long a solved challenge is valid, in seconds.
 const VALID_S: u64 = 7 * 24 * 60 * 60;
+/// A ticket for any network ends up to this much earlier, at random, so that no two browsers get the same.
+const ROAMING_SPREAD_S: u64 = 24 * 60 * 60;
 /// Number of hex digits of the signature. With it, the cookie fits one SHA-256 block, as the script assumes.
 const SIGNATURE_DIGITS: usize = 32;
 
 /// The visitor for whom a ticket is valid.
 pub(super) struct Holder<'a> {
     pub site: &'a str,
-    pub address: IpAddr,
+    /// `None` for a ticket that is valid in any network.
+    pub address: Option<IpAddr>,
     pub headers: &'a HeaderMap,
 }
 
 impl Holder<'_> {
     /// Returns the part of the challenge page that solves a new ticket.
     pub(super) fn page_body(&self, key: &[u8; 32], difficulty: u8, now_s: u64) -> String {
+        let valid_s = match self.address {
+            Some(_) => VALID_S,
+            None => VALID_S - rand::random_range(0..ROAMING_SPREAD_S),
+        };
         include_str!("challenge.html")
-            .replace("@TICKET@", &self.ticket(key, now_s + VALID_S))
+            .replace("@TICKET@", &self.ticket(key, now_s + valid_s))
             .replace("@BITS@", &difficulty.to_string())
             .replace("@COOKIE@", CHALLENGE)
-            .replace("@MAX_AGE@", &VALID_S.to_string())
+            .replace("@MAX_AGE@", &valid_s.to_string())
     }
 
     /// Checks whether the request has the cookie of a solved ticket that one of `keys` has signed.
@@ -49,7 +56,8 @@ impl Holder<'_> {
     }
 
     fn ticket(&self, key: &[u8; 32], expires: u64) -> String {
-        let network = ClientAddress::Truncated.disclosed(self.address);
+        let network =
+            (self.address).and_then(|address| ClientAddress::Truncated.disclosed(address));
         let agent = self.headers.get(header::USER_AGENT);
         let mut signature = blake3::Hasher::new_keyed(key);
         signature.update(format!("{expires} {} {network:?} ", self.site).as_bytes());
@@ -77,7 +85,7 @@ mod tests {
         let none = HeaderMap::new();
         let holder = |site, address: &str, headers| Holder {
             site,
-            address: address.parse().unwrap(),
+            address: address.parse().ok(),
             headers,
         };
         let ticket = holder("www", "192.0.2.1", &none).ticket(&key, 100);
@@ -98,6 +106,7 @@ mod tests {
         for other in [
             holder("shop", "192.0.2.1", &solved),
             holder("www", "192.0.3.1", &solved),
+            holder("www", "any", &solved),
             holder("www", "192.0.2.1", &other_browser),
         ] {
             assert!(!other.has_solved(&[key], 8, 100));

@@ -36,7 +36,7 @@ use sites::rules::{
 use state::pages::Delivery;
 
 use super::{FastProxy, host_context::HostContext};
-use crate::proxy::access::CheckedRequest;
+use crate::proxy::access::{CheckedRequest, evidence::Content, visitors::Visit};
 
 /// The parts of a plain request that a cache lookup needs.
 pub(super) struct HitRequest<'a> {
@@ -122,11 +122,11 @@ impl HostContext {
             path: &forms,
             method: request.method,
             url,
+            query,
             headers: request.headers,
             client: request.visitor.known_address(),
         };
-        let (verdict, checks) =
-            site.check_access(visit, query, |address| self.sites.country(address));
+        let (verdict, checks) = site.check_access(visit, |address| self.sites.country(address));
         let settings = site.settings(&forms);
         let is_served = verdict == Verdict::Serve
             && site.redirects.find_redirect(url).is_none()
@@ -274,11 +274,21 @@ impl FastProxy {
             .then_some(())
     }
 
-    /// Records a hit for a request with these `headers`, which may be for a file of a page.
+    /// Records a hit for a request with these `headers`, which may be for a page or for a file of one.
     pub(super) fn record_page_file(&self, hit: &Hit<'_>, headers: &impl HeaderSource) {
         let site = &*hit.context.site;
         let host = &*hit.context.host;
-        self.services().pages.learn_from_hit(&Delivery {
+        let pages = &self.services().pages;
+        if !pages.samples_hit(hit.now_ms) {
+            return;
+        }
+        let head = &hit.entry.head;
+        if site.config.has_overload_protection() {
+            let visit = Visit::new(&site.config, hit.visitor.address, hit.now_ms);
+            let visitors = &self.proxy.state.access.visitors;
+            visitors.record_response(visit, Content::of(head.status, &head.headers), None);
+        }
+        pages.learn(&Delivery {
             url: SiteUrl {
                 site,
                 host,

@@ -171,6 +171,7 @@ impl Proxy {
                     (self.state.access).count(rule, CheckedRequest::of(request), Count::Misses);
                 counted.map_err(|refusal| refuse(request, index, refusal))?;
             }
+            self.record_miss(request);
         }
         self.check_miss(request, body).await
     }

@@ -74,7 +74,9 @@ impl Proxy {
                 header::RETRY_AFTER,
                 (wait.as_millis().div_ceil(1000) as u64).max(1).into(),
             ),
-            (Some(Refusal::Challenge(_)), _) => (header::CONTENT_SECURITY_POLICY, CHALLENGE_POLICY),
+            (Some(Refusal::Challenge(_) | Refusal::OverloadChallenge), _) => {
+                (header::CONTENT_SECURITY_POLICY, CHALLENGE_POLICY)
+            }
             (_, Some(Kind::Maintenance)) => (header::RETRY_AFTER, MAINTENANCE_RETRY_S.into()),
             (_, Some(Kind::Login)) => {
                 let basic = format!("Basic realm=\"{}\", charset=\"UTF-8\"", request.site().name);
@@ -111,14 +113,11 @@ impl Proxy {
             return;
         }
         let node = self.services().me.as_str();
-        let page = match (refusal, own, error) {
-            (Some(Refusal::Challenge(difficulty)), ..) => {
-                let body = self
-                    .state
-                    .access
-                    .challenge_body(CheckedRequest::of(request), difficulty);
-                page("Checking your browser", &body, node)
-            }
+        let checked = CheckedRequest::of(request);
+        let challenge =
+            refusal.and_then(|refusal| self.state.access.challenge_body(checked, refusal));
+        let page = match (challenge, own, error) {
+            (Some(body), ..) => page("Checking your browser", &body, node),
             (_, Some(own), _) => own.clone(),
             (_, None, Some(error)) => built_in_page(error, node),
             (_, None, None) => return,

@@ -36,6 +36,8 @@ label! {
         OriginQueueFull = "origin-queue-full",
         /// A request to an origin that waited in the queue for too long.
         OriginQueueTimeout = "origin-queue-timeout",
+        /// A request that was refused or challenged because the origin is overloaded.
+        OriginOverloaded = "origin-overloaded",
         /// A miss that the shield refused, because the shield or the origin was overloaded.
         Shield = "home",
         /// An idle connection, closed to make room for a new one.

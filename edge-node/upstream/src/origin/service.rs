@@ -65,7 +65,7 @@ impl Origins {
     ) -> Result<Response<Option<Bytes>>, CheckError> {
         let queue = self.service_queue(site, service);
         let client = clients::client(client);
-        let acquired = queue.acquire(LIMITS, Some(client)).await;
+        let acquired = queue.acquire(LIMITS, Some(client), None).await;
         let _slot = acquired.map_err(|_| CheckError::NotSent(self.not_sent(site, service)))?;
         let deadline = Instant::now() + timeout;
         let sending = timeout_at(deadline, self.exchange(site, service, request, timeout));

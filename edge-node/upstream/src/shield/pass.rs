@@ -137,7 +137,7 @@ impl Shields {
         relay: Relay,
         object: SiteObject<'_>,
         request: Request<Body>,
-        slot: OriginSlot,
+        mut slot: OriginSlot,
     ) -> PassOutcome {
         let id = relay.id.clone();
         let (parts, body) = request.into_parts();
@@ -163,15 +163,21 @@ impl Shields {
         };
         let (may_repeat, kind, detail) = match result {
             Ok((head, frames)) => match response(head, frames, tunnel, replay).await {
-                Ok(mut response) if !response.body().is_end_stream() => {
+                Ok(mut response) => {
+                    slot.record_response(Some(response.status()));
+                    if response.body().is_end_stream() {
+                        return self.relayed(Ok(response), id);
+                    }
                     return self.relayed(hold_slot(&mut response, slot).map(|()| response), id);
                 }
-                Ok(response) => return self.relayed(Ok(response), id),
                 Err(error) => {
                     return self.relayed(Err(relay_error(&id, Fault::InvalidHttp, error)), id);
                 }
             },
-            Err(Failure::Origin(error)) => return self.relayed(Err(error), id),
+            Err(Failure::Origin(error)) => {
+                slot.record_response(None);
+                return self.relayed(Err(error), id);
+            }
             Err(_) if replay.has_failed() => (false, Fault::RequestBody, String::new()),
             Err(Failure::Unsent(detail)) => (true, Fault::Connect, detail),
             Err(Failure::Relay(error)) => (is_safe, Fault::ClosedEarly, error.to_string()),

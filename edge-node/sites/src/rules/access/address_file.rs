@@ -6,11 +6,11 @@ use std::{
     net::IpAddr,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{Arc, LazyLock, Mutex},
 };
 
 use arc_swap::ArcSwapOption;
-use cluster::wire::AddressFileProblem;
+use cluster::{site::access::SEARCH_ENGINES, wire::AddressFileProblem};
 use runtime::{
     conditions::Condition,
     process::replace::{Readers, replace_concurrently},
@@ -156,6 +156,13 @@ impl Ranges {
             .last()
             .is_some_and(|(_, last)| address <= *last)
     }
+}
+
+/// Checks whether `address` is in the published networks of a search engine.
+pub fn is_search_engine(address: IpAddr) -> bool {
+    static NETWORKS: LazyLock<Ranges> =
+        LazyLock::new(|| Ranges::parse(SEARCH_ENGINES).expect("the built-in list is valid"));
+    NETWORKS.contains(address)
 }
 
 /// Returns the first and the last address of a network, as numbers.

@@ -90,6 +90,8 @@ pub enum Refusal {
     },
     /// The shield has reached the origin's request limit. The requester must not go to the origin directly.
     OriginBusy,
+    /// Like `OriginBusy`, because the origin is overloaded and other requests came first.
+    OriginOverloaded,
     /// The shield lacks purges that the requester knows.
     Behind,
     /// The site has taken the object down.
@@ -128,7 +130,7 @@ impl Refusal {
             Self::Crossed => "crossed",
             Self::Unknown => "unknown",
             Self::Busy => "busy",
-            Self::OriginBusy => "origin_busy",
+            Self::OriginBusy | Self::OriginOverloaded => "origin_busy",
             Self::Behind => "behind",
             Self::TakenDown => "taken_down",
             Self::SentOn => "sent_on",

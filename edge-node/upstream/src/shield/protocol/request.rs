@@ -12,6 +12,7 @@ use runtime::forwarded::Scheme;
 use super::invalid_response;
 use crate::{
     http_client::OnInterim,
+    origin::queue::standing::Claim,
     peers::{
         HOST_HEADER, PORT_HEADER, PeerError, SCHEME_HEADER, SITE_HEADER, TARGET_HEADER,
         may_reach_peers, parse_header,
@@ -38,6 +39,8 @@ const NEXT_REQUESTED: &str = "asked";
 const PURGED_HEADER: &str = "cdn-purged";
 /// Request: the visitor's address as far as the origin may know it, or `unknown`. A node of the first preview omits it.
 const VISITOR_HEADER: &str = "cdn-visitor";
+/// Request: the visitor's [`Claim`]. Only a requester that sends it understands the refusal `OriginOverloaded`.
+const CLAIM_HEADER: &str = "cdn-claim";
 /// Request: the nodes that the request has been through (RFC 8586).
 const LOOP_HEADER: HeaderName = HeaderName::from_static("cdn-loop");
 /// Request: the HTTP version and the target of a forwarded request, `VERSION TARGET`.
@@ -100,6 +103,8 @@ pub struct Forwarded<'a> {
     pub version: Version,
     /// The callback for the origin's interim responses.
     pub on_interim: Option<&'a OnInterim>,
+    /// The visitor's claim to the time of a saturated origin, if its edge has determined one.
+    pub claim: Option<Claim>,
 }
 
 /// A forwarded request as the shield receives it.
@@ -200,6 +205,11 @@ pub fn parse_visitor(headers: &HeaderMap) -> Option<IpAddr> {
     }
 }
 
+/// Returns the visitor's claim in a request, if it has a valid one.
+pub fn parse_claim(headers: &HeaderMap) -> Option<Claim> {
+    parse_header(headers, CLAIM_HEADER)
+}
+
 /// Checks whether the requester can be redirected to a second shield.
 pub fn may_be_redirected(headers: &HeaderMap) -> bool {
     headers
@@ -231,6 +241,9 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
         let (_, version) = version.unwrap_or(VERSIONS[0]);
         headers.insert(REQUEST_HEADER, joined(&[version.as_bytes(), b" ", target])?);
         pack_headers(wanted.headers, &mut headers)?;
+        if let Some(claim) = forwarded.claim {
+            headers.insert(CLAIM_HEADER, joined(&[claim.to_string().as_bytes()])?);
+        }
     } else {
         headers = anonymous_headers(wanted.headers);
         headers.insert(TARGET_HEADER, joined(&[target])?);
@@ -341,6 +354,7 @@ mod tests {
                 forwarded: Some(Forwarded {
                     version,
                     on_interim: None,
+                    claim: None,
                 }),
                 ..shield_request(&headers)
             };

@@ -98,6 +98,7 @@ fn with_conditions(
         hosts: random.maybe(percent, &[&format!("['{}']", hosts[0])]),
         agents: random.maybe(percent, &["['@ai']", "['firefox']"]),
         headers: random.maybe(percent, &["{ X-Team = 'blue' }", "{ X-Team = false }"]),
+        query: random.maybe(percent, &["{ debug = false }"]),
         // The caller varies these by action.
         status: None,
         rate: None,

@@ -130,6 +130,7 @@ fn site(random: &mut Random, seed: u64, environment: &Environment) -> Site {
         origin_concurrency: random.maybe(10, &["2", "64"]),
         origin_queue: random.maybe(10, &["1", "64"]),
         origin_queue_timeout: random.maybe(10, &["'1s'"]),
+        overload_protection: random.maybe(10, &["false"]),
         object_max: random.maybe(10, &["'512B'", "'1MiB'"]),
         stale_while_revalidate: random.maybe(25, &["'0s'", "'1h'", "'1h'"]),
         stale_if_error: random.maybe(25, &["'0s'", "'1h'", "'1h'"]),

@@ -1,0 +1,93 @@
+//! The rule that finds origins with more requests than they can serve. No I/O.
+
+use std::collections::BTreeMap;
+
+use cluster::wire::Overload;
+
+use super::{Finding, outcomes::error_percent};
+use crate::doctor::{Facts, Severity, format::list};
+
+/// Maximum number of URL shapes named.
+const SHOWN_MAX: usize = 3;
+
+/// Finds sites whose origin is overloaded.
+pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
+    let mut by_site = BTreeMap::<&str, Vec<&Overload>>::new();
+    for overload in reports(facts) {
+        by_site.entry(&overload.site).or_default().push(overload);
+    }
+    let finding = |(site, reports): (&str, Vec<&Overload>)| {
+        let (severity, errors) = match error_percent(facts, site) {
+            Some(percent) => (
+                Severity::Bad,
+                format!("{percent}% of all requests get a 5xx response. "),
+            ),
+            None => (Severity::Warn, String::new()),
+        };
+        let summary = format!("the origin of {site} is overloaded{}", causes(&reports));
+        let hint = format!(
+            "{errors}Signed-in users and known readers go first; new browsers get a challenge, and other clients may \
+             get 503. To relieve the origin, cache these URLs, or add an access rule for them."
+        );
+        let for_s = reports.iter().map(|report| report.for_s).max();
+        let since = for_s.map(|for_s| facts.now_ms.saturating_sub(for_s.saturating_mul(1_000)));
+        let finding = Finding::new(format!("overload-{site}"), severity, summary, hint);
+        finding.of_site(site).since(since)
+    };
+    by_site.into_iter().map(finding).collect()
+}
+
+/// Checks whether an edge reports the origin of `site` as overloaded.
+pub(super) fn is_reported(facts: &Facts, site: &str) -> bool {
+    reports(facts).any(|overload| overload.site == site)
+}
+
+fn reports(facts: &Facts) -> impl Iterator<Item = &Overload> {
+    (facts.health_reports()).flat_map(|(_, health)| &health.overloads)
+}
+
+/// Names the URL shapes with the greatest mean share in the edges' `reports`.
+fn causes(reports: &[&Overload]) -> String {
+    let mut sums = BTreeMap::<&str, usize>::new();
+    for share in reports.iter().flat_map(|report| &report.shapes) {
+        *sums.entry(&share.shape).or_default() += usize::from(share.percent);
+    }
+    let mut sums = Vec::from_iter(sums);
+    sums.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
+    let named = |(shape, sum): &(&str, usize)| format!("{shape} ({}%)", sum / reports.len());
+    let shapes = Vec::from_iter(sums.iter().take(SHOWN_MAX).map(named));
+    if shapes.is_empty() {
+        String::new()
+    } else {
+        format!(" by requests for {}", list(&shapes, SHOWN_MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::wire::ShapeShare;
+
+    use super::*;
+
+    #[test]
+    fn shapes_are_ordered_by_their_mean_share_on_all_edges() {
+        let report = |shapes: &[(&str, u8)]| Overload {
+            shapes: (shapes.iter())
+                .map(|(shape, percent)| ShapeShare {
+                    shape: (*shape).to_owned(),
+                    percent: *percent,
+                })
+                .collect(),
+            ..Overload::default()
+        };
+        let first = report(&[("/blame/*", 60), ("/commit/*", 40)]);
+        let second = report(&[("/commit/*", 100)]);
+        let text = causes(&[&first, &second]);
+        assert!(
+            text.starts_with(" by requests for /commit/* (70%)"),
+            "{text}"
+        );
+        assert!(text.ends_with("/blame/* (30%)"), "{text}");
+        assert_eq!(causes(&[&report(&[])]), "");
+    }
+}

@@ -1,0 +1,184 @@
+//! Finds out from response times whether an origin is saturated. Pure.
+//!
+//! *Work* is the sum of the usual times of requests. A flood of twenty times the capacity builds twenty seconds of
+//! backlog at the origin in each second, which is before its first response is late. So, as in TCP's slow start, a
+//! sudden surge of newcomers may have only a *window* of work at the origin. The window widens as soon as responses
+//! come promptly.
+
+use super::{
+    flights::{Load, Sample},
+    limit::Limit,
+    meter::{Meter, Seconds},
+};
+
+/// The window always has room for this many requests, and for this much work.
+const WINDOW_REQUESTS_MIN: usize = 8;
+const WINDOW_WORK_MIN: Seconds = 1.5;
+/// The window is this many times the work that the origin has handled at once without delay.
+const WINDOW_GROWTH: f64 = 3.0;
+/// Slow pages would keep newcomers waiting for long, so the window has this many more requests, times the cube of the
+/// response time.
+const SLOW_PAGE_REQUESTS: f64 = 24.0;
+/// Requests are a surge if they ask for this many times the greatest recent rate of work.
+const SURGE_FACTOR: f64 = 2.0;
+/// Requests exceed the capacity if they ask for this many times the current rate of work.
+const EXCESS_FACTOR: f64 = 1.5;
+/// Ending a limit as useless was a mistake if the origin is saturated again within this time.
+const MISTAKE_WITHIN: Seconds = 60.0;
+/// A period of lateness ends after this long without any.
+const LATENESS_GAP_MAX: Seconds = 3.0;
+/// The factor by which response times and the number of requests must grow in it, to show saturation without a surge.
+const GROWTH_MIN: f64 = 1.5;
+/// Saturation ends after this long without pressure.
+const RECOVERY: Seconds = 10.0;
+
+/// The knowledge about an origin's capacity.
+#[derive(Debug, Default)]
+pub(super) struct Capacity {
+    /// The work per second that requests ask for, and that the origin completes.
+    offered: Meter<1>,
+    completed: Meter<1>,
+    /// The greatest recent value of `completed`.
+    best_rate: Meter<60>,
+    /// The most work that the origin has recently handled at once without delay.
+    proven: Meter<600>,
+    lateness: Option<Lateness>,
+    /// The limit while the origin is saturated.
+    pub limit: Option<Limit>,
+    /// The last time at which the origin could not have taken all requests.
+    pressed_at: Seconds,
+    /// The factor by which the origin was last taken to have become slower, and when.
+    slowdown: Option<(f64, Seconds)>,
+    /// How often in a row that was a mistake.
+    mistakes: u32,
+}
+
+/// A period in which the origin's responses are late, in rounds of responses.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lateness {
+    seen_at: Seconds,
+    rounds: u32,
+    /// The number of responses in the current round, and the sum of their times.
+    responses: usize,
+    taken: Seconds,
+    /// The mean time of the second round, and the number of requests at its end. The first has only the fastest responses.
+    settled: Option<(Seconds, usize)>,
+    keeps_growing: bool,
+}
+
+impl Lateness {
+    fn record(&mut self, taken: Seconds, load: Load) {
+        self.responses += 1;
+        self.taken += taken;
+        if self.responses < WINDOW_REQUESTS_MIN.max(load.requests / 2) {
+            return;
+        }
+        let mean = std::mem::take(&mut self.taken) / std::mem::take(&mut self.responses) as f64;
+        self.rounds += 1;
+        if self.rounds > 1 {
+            let (time, requests) = *self.settled.get_or_insert((mean, load.requests));
+            self.keeps_growing =
+                mean > GROWTH_MIN * time && load.requests as f64 > GROWTH_MIN * requests as f64;
+        }
+    }
+}
+
+impl Capacity {
+    /// Checks whether a newcomer's request must wait for evidence of more capacity. `slowness` is the time that its
+    /// response will take at least.
+    pub(super) fn holds_newcomers(&self, load: Load, slowness: Seconds, now: Seconds) -> bool {
+        let requests = WINDOW_REQUESTS_MIN as f64 + SLOW_PAGE_REQUESTS * slowness.powi(3);
+        load.requests as f64 >= requests
+            && load.work >= WINDOW_WORK_MIN.max(WINDOW_GROWTH * self.proven.sum(now))
+            && self.is_surge(now)
+    }
+
+    /// Checks whether responses at this load show the usual times.
+    pub(super) fn is_calm(&self, load: Load, now: Seconds) -> bool {
+        self.limit.is_none() && (load.is_light() || !self.is_surge(now))
+    }
+
+    /// Checks whether requests arrive faster than the origin completes them.
+    pub(super) fn is_exceeded(&self, now: Seconds) -> bool {
+        let completed = self.completed.sum(now);
+        self.offered.sum(now) > EXCESS_FACTOR * completed && self.best_rate.sum(now) > 0.0
+    }
+
+    pub(super) fn record_arrival(&mut self, cost: Seconds, now: Seconds) {
+        self.offered.add(cost, now);
+    }
+
+    pub(super) fn record_completion(&mut self, cost: Seconds, now: Seconds) {
+        self.completed.add(cost, now);
+        self.best_rate.raise(self.completed.sum(now), now);
+    }
+
+    /// Learns from a response, at this `load`. If the limit does not help because the origin has become slower at any
+    /// load, ends it and returns by which factor.
+    pub(super) fn record(&mut self, sample: &Sample, load: Load, now: Seconds) -> Option<f64> {
+        let Some(limit) = &mut self.limit else {
+            if let Some(lateness) = self.lateness.as_mut().filter(|_| sample.is_late()) {
+                lateness.record(sample.taken, load);
+            }
+            if sample.is_prompt() {
+                self.proven
+                    .raise(sample.load.work * sample.relevance(), now);
+            }
+            return None;
+        };
+        limit.adapt(sample, load);
+        let factor = limit.slowdown()?;
+        self.limit = None;
+        self.slowdown = Some((factor, now));
+        Some(factor)
+    }
+
+    /// Starts to limit the origin if it is saturated. `is_late` checks whether many of its requests are overdue.
+    /// Returns the factor that undoes a slowdown, if that has turned out to be a mistake.
+    ///
+    /// Lateness alone is no proof: an origin may have become slower for other reasons. Then the requests do not come
+    /// faster than before, and their times do not keep rising with their number.
+    pub(super) fn look_for_saturation(
+        &mut self,
+        load: Load,
+        is_late: impl FnOnce() -> bool,
+        now: Seconds,
+    ) -> Option<f64> {
+        let is_suspect = self.limit.is_none() && load.requests >= WINDOW_REQUESTS_MIN;
+        self.lateness = self
+            .lateness
+            .filter(|own| now - own.seen_at < LATENESS_GAP_MAX);
+        if !is_suspect || !is_late() {
+            return None;
+        }
+        let lateness = self.lateness.get_or_insert_default();
+        lateness.seen_at = now;
+        let keeps_growing = lateness.keeps_growing;
+        if !keeps_growing && !self.holds_newcomers(load, 0.0, now) {
+            return None;
+        }
+        let mistake = self
+            .slowdown
+            .take()
+            .filter(|(_, at)| now - at < MISTAKE_WITHIN);
+        self.mistakes = mistake.map_or(0, |_| self.mistakes.saturating_add(1));
+        self.limit = Some(Limit::new(load, self.mistakes));
+        self.lateness = None;
+        self.pressed_at = now;
+        mistake.map(|(factor, _)| 1.0 / factor)
+    }
+
+    /// Ends the saturation if there has been no pressure for a while. `has_backlog` tells whether requests wait for long.
+    pub(super) fn look_for_recovery(&mut self, has_backlog: bool, now: Seconds) {
+        if now - self.pressed_at > RECOVERY {
+            self.limit = None;
+        }
+        if has_backlog || self.is_surge(now) {
+            self.pressed_at = now;
+        }
+    }
+
+    fn is_surge(&self, now: Seconds) -> bool {
+        self.offered.sum(now) > SURGE_FACTOR * self.best_rate.sum(now)
+    }
+}

@@ -1,0 +1,217 @@
+//! The requests that await their response headers, as far as they keep the origin busy. Pure.
+
+use std::collections::BTreeMap;
+
+use super::{
+    meter::Seconds,
+    shapes::{Shape, Shapes, Usual},
+    standing::Claim,
+};
+
+/// The number of late requests, none of them overtaken, that shows a backlog at the origin.
+const OVERDUE_MIN: usize = 4;
+/// The time after which any page is late, unless it is known to take longer.
+const UNKNOWN_PAGE_LATE_AFTER: Seconds = 8.0;
+/// A request that has been overtaken, and is this much older than twice its usual time, is a long poll or an upload.
+const LONG_LIVED_AFTER: Seconds = 3.0;
+/// Maximum number of requests that are tracked, and the longest time for one whose client has left.
+const FLIGHTS_MAX: usize = 4_096;
+const ABANDONED_MAX: Seconds = 30.0;
+
+/// A request for the origin's time.
+#[derive(Clone, Debug)]
+pub(super) struct Job {
+    pub shape: Shape,
+    pub claim: Claim,
+    /// The origin time that it is expected to take.
+    pub cost: Seconds,
+    /// Whether the response time depends on the origin alone. That of a request with a body depends on the client.
+    pub is_timed: bool,
+    /// Whether the usual time of its shape was established when it arrived.
+    pub is_known: bool,
+}
+
+/// The requests at the origin.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    pub requests: usize,
+    pub work: Seconds,
+}
+
+impl Load {
+    /// Checks whether these are too few requests to wait for each other for long.
+    pub(super) fn is_light(self) -> bool {
+        self.requests <= 3
+    }
+}
+
+/// The timing of a response.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub taken: Seconds,
+    pub usual: Usual,
+    /// The request's expected cost, and the load when it was sent, including it.
+    pub cost: Seconds,
+    pub load: Load,
+    /// Whether it was sent while the origin was saturated.
+    pub was_limited: bool,
+}
+
+impl Sample {
+    /// Checks whether the request has waited at the origin for long.
+    pub(super) fn is_late(&self) -> bool {
+        self.taken > self.usual.late_after()
+    }
+
+    /// Checks whether the request has not waited at all, as far as that can be told.
+    pub(super) fn is_prompt(&self) -> bool {
+        self.taken < 1.25 * self.usual.seconds + 0.05
+    }
+
+    /// Returns how much a response in time says about the other requests, from 0 to 1. A web server delivers static
+    /// files at once, however busy the application is.
+    pub(super) fn relevance(&self) -> f64 {
+        let cost = self.cost.min(self.usual.seconds);
+        (cost * self.load.requests as f64 / self.load.work).min(1.0)
+    }
+}
+
+/// A request at the origin.
+#[derive(Debug)]
+pub(super) struct Flight {
+    pub job: Job,
+    pub sent_at: Seconds,
+    /// The load when it was sent, including it.
+    pub load: Load,
+    pub phase: Phase,
+    is_abandoned: bool,
+}
+
+/// The state of the origin when a request was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Calm,
+    Surge,
+    Saturated,
+}
+
+/// The requests at the origin, by a number that rises in the order of sending.
+#[derive(Debug, Default)]
+pub(super) struct Flights {
+    all: BTreeMap<u64, Flight>,
+    work: Seconds,
+    sent: u64,
+    last_sent_at: Seconds,
+    /// The greatest number of a request whose response came in time. The earlier ones are *overtaken*.
+    overtaking: u64,
+    /// The same for responses that say much about the others.
+    relevant_overtaking: u64,
+    /// When the last page got its response.
+    page_answered_at: Seconds,
+}
+
+impl Flights {
+    pub(super) fn load(&self) -> Load {
+        Load {
+            requests: self.all.len(),
+            work: self.work,
+        }
+    }
+
+    /// Returns how long ago the last request was sent.
+    pub(super) fn pause(&self, now: Seconds) -> Seconds {
+        now - self.last_sent_at
+    }
+
+    /// Returns how long the oldest request for a page has waited, unless another page has got its response meanwhile.
+    pub(super) fn silence(&self, now: Seconds) -> Seconds {
+        let mut flights = self.all.values();
+        let oldest = flights.find(|flight| flight.job.claim.is_page);
+        let oldest = oldest.filter(|flight| flight.sent_at >= self.page_answered_at);
+        oldest.map_or(0.0, |flight| now - flight.sent_at)
+    }
+
+    /// Adds a request, and returns its number.
+    pub(super) fn start(&mut self, job: Job, phase: Phase, now: Seconds) -> u64 {
+        if self.all.len() >= FLIGHTS_MAX
+            && let Some(oldest) = self.all.keys().next().copied()
+        {
+            self.remove(oldest);
+        }
+        self.sent += 1;
+        self.last_sent_at = now;
+        self.work += job.cost;
+        let flight = Flight {
+            job,
+            sent_at: now,
+            load: Load {
+                requests: self.all.len() + 1,
+                work: self.work,
+            },
+            phase,
+            is_abandoned: false,
+        };
+        self.all.insert(self.sent, flight);
+        self.sent
+    }
+
+    /// Removes a request that has got its response. Returns `None` if it no longer counted.
+    pub(super) fn finish(&mut self, number: u64, now: Seconds) -> Option<Flight> {
+        let flight = self.remove(number)?;
+        if flight.job.claim.is_page {
+            self.page_answered_at = now;
+        }
+        Some(flight)
+    }
+
+    /// Records that the response to a request came in time.
+    pub(super) fn record_in_time(&mut self, number: u64, is_relevant: bool) {
+        self.overtaking = self.overtaking.max(number);
+        if is_relevant {
+            self.relevant_overtaking = self.relevant_overtaking.max(number);
+        }
+    }
+
+    /// Checks whether several requests are late and have not been overtaken. An unknown request that is not for a page
+    /// may be a long poll.
+    pub(super) fn is_late(&self, shapes: &Shapes, now: Seconds) -> bool {
+        let flights = self.all.range(self.relevant_overtaking..);
+        let mut overdue = flights.filter(|(_, Flight { job, sent_at, .. })| {
+            let age = now - sent_at;
+            let is_late = |usual: Usual| age > usual.late_after();
+            job.is_timed
+                && (job.is_known || job.claim.is_page)
+                && (shapes.usual(&job.shape).is_some_and(is_late)
+                    || !job.is_known && age > UNKNOWN_PAGE_LATE_AFTER)
+        });
+        overdue.nth(OVERDUE_MIN - 1).is_some()
+    }
+
+    /// Records that nobody will see the response to a request. It still counts, because many origins finish their work.
+    pub(super) fn abandon(&mut self, number: u64) {
+        if let Some(flight) = self.all.get_mut(&number) {
+            flight.is_abandoned = true;
+        }
+    }
+
+    /// Removes the requests that evidently do not occupy the origin any more.
+    pub(super) fn expire(&mut self, now: Seconds) {
+        let overtaking = self.overtaking;
+        self.all.retain(|number, flight| {
+            let age_max = match (flight.is_abandoned, *number < overtaking) {
+                (true, true) => flight.job.cost,
+                (true, false) => ABANDONED_MAX,
+                (false, true) => 2.0 * flight.job.cost + LONG_LIVED_AFTER,
+                (false, false) => Seconds::INFINITY,
+            };
+            now - flight.sent_at < age_max
+        });
+        self.work = self.all.values().map(|flight| flight.job.cost).sum();
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Flight> {
+        let flight = self.all.remove(&number)?;
+        self.work = (self.work - flight.job.cost).max(0.0);
+        Some(flight)
+    }
+}

@@ -1,0 +1,159 @@
+//! What the visitor's edge knows about a client, as far as the origin queue needs it. Pure.
+
+use std::{fmt, str::FromStr};
+
+/// The longest pause within a series of quick clicks, in seconds.
+const BROWSING_IDLE_MAX_S: u8 = 5;
+
+/// The kind of client, in ascending order of trust.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// Nothing is known about the client.
+    #[default]
+    Newcomer,
+    /// The address belongs to a search engine.
+    Search,
+    /// The client has solved a challenge.
+    Solved,
+    /// The address has loaded a page and then its files, or has returned after an hour or more.
+    Reader,
+    /// The client has a session that the origin created at a login.
+    Member,
+}
+
+impl Standing {
+    /// All standings, each with its name.
+    pub(super) const ALL: [(Self, &str); 5] = [
+        (Self::Newcomer, "newcomer"),
+        (Self::Search, "search"),
+        (Self::Solved, "solved"),
+        (Self::Reader, "reader"),
+        (Self::Member, "member"),
+    ];
+
+    /// Returns the weight of this standing's share of the origin's time.
+    pub(super) const fn weight(self) -> f64 {
+        match self {
+            Self::Newcomer => 1.0,
+            Self::Search => 2.0,
+            Self::Solved => 4.0,
+            Self::Reader => 16.0,
+            Self::Member => 256.0,
+        }
+    }
+}
+
+/// The order of requests with the same standing and URL shape. The lowest goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    /// How much the address or session has requested recently, on a logarithmic scale. A person has 0.
+    pub usage: u8,
+    /// The seconds since its last response, so that a visit in progress comes before a new one.
+    pub idle_s: u8,
+    /// Like `usage`, for the client's network.
+    pub network_usage: u8,
+}
+
+impl Default for Rank {
+    fn default() -> Self {
+        Self {
+            usage: 0,
+            idle_s: u8::MAX,
+            network_usage: 0,
+        }
+    }
+}
+
+/// A request's claim to the origin's time. It travels to a shield as text: `reader 1 0 0 2 1`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    /// The kind of client.
+    pub standing: Standing,
+    /// Whether this is a browser's request for a page.
+    pub is_page: bool,
+    /// Whether the address has requested nothing else from the origin recently.
+    pub is_first: bool,
+    /// The order among similar requests.
+    pub rank: Rank,
+}
+
+impl Claim {
+    /// Checks whether the request gets a challenge instead of being refused.
+    pub fn may_be_challenged(self) -> bool {
+        self.standing == Standing::Newcomer && self.is_page
+    }
+
+    /// Checks whether this is a person who has just had another response.
+    pub(super) fn is_browsing(self) -> bool {
+        self.standing >= Standing::Reader
+            && self.rank.usage == 0
+            && self.rank.idle_s < BROWSING_IDLE_MAX_S
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (_, standing) = Standing::ALL[self.standing as usize];
+        out.write_str(standing)?;
+        let numbers = [
+            self.is_page.into(),
+            self.is_first.into(),
+            self.rank.usage,
+            self.rank.idle_s,
+            self.rank.network_usage,
+        ];
+        (numbers.iter()).try_for_each(|number| write!(out, " {number}"))
+    }
+}
+
+impl FromStr for Claim {
+    type Err = ();
+
+    /// Ignores further words, so that a later release can add some.
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let mut words = text.split(' ');
+        let first = words.next();
+        let mut standings = Standing::ALL.into_iter();
+        let (standing, _) = standings.find(|(_, name)| Some(*name) == first).ok_or(())?;
+        let mut number = || words.next().and_then(|word| word.parse().ok()).ok_or(());
+        Ok(Self {
+            standing,
+            is_page: number()? == 1,
+            is_first: number()? == 1,
+            rank: Rank {
+                usage: number()?,
+                idle_s: number()?,
+                network_usage: number()?,
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_claim_survives_the_way_to_a_shield() {
+        for (standing, _) in Standing::ALL {
+            for is_page in [false, true] {
+                let rank = Rank {
+                    usage: 1,
+                    idle_s: 255,
+                    network_usage: 3,
+                };
+                let claim = Claim {
+                    standing,
+                    is_page,
+                    is_first: !is_page,
+                    rank,
+                };
+                assert_eq!(claim.to_string().parse(), Ok(claim));
+                assert_eq!(format!("{claim} more").parse(), Ok(claim));
+            }
+        }
+        for text in ["", "reader", "king 1 0 0 0 0", "reader 1 0 0 256 0"] {
+            assert_eq!(text.parse::<Claim>(), Err(()), "{text}");
+        }
+    }
+}
