@@ -18,7 +18,7 @@ use http::{HeaderMap, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use state::metrics;
 use tokio::time::timeout;
-use upstream::origin::OriginBody;
+use upstream::origin::{OriginBody, queue::Saturation};
 
 use super::{
     fill::{Fetcher, running_fill::RunningFill},
@@ -352,7 +352,7 @@ impl Fetcher {
         let outranks = !leads && request.has_standing();
         let may_pass = outranks
             && !self.is_known_cacheable(request)
-            && self.services.upstream.origins.is_saturated(request.site());
+            && self.services.upstream.origins.saturation(request.site()) != Saturation::None;
         let outcome = if may_pass {
             let in_time = Box::pin(timeout(SATURATED_JOIN_WAIT_MAX, waiting)).await;
             let Ok(outcome) = in_time else {

@@ -60,7 +60,8 @@ use self::{
     misconfiguration::Misconfigurations,
     pools::PoolKey,
     queue::{
-        Demand, Limits, OriginQueue, OriginSlot, QueueError, SHAPES_MAX, Traffic, standing::Claim,
+        Demand, Limits, OriginQueue, OriginSlot, QueueError, SHAPES_MAX, Saturation, Traffic,
+        standing::Claim,
     },
     refusals::Refusals,
     selection::{OriginReport, OriginState, OriginStates},
@@ -198,17 +199,18 @@ impl Origins {
     pub fn acquire_spare_slot(&self, site: &Site) -> Option<OriginSlot> {
         let (queue, _) = self.queue(&site.name);
         let limits = Limits::of(site);
-        let is_idle = queue.traffic().active * 2 <= limits.slots && !self.is_saturated(site);
+        let is_idle =
+            queue.traffic().active * 2 <= limits.slots && queue.saturation() == Saturation::None;
         is_idle.then(|| queue.try_acquire(limits))?
     }
 
-    /// Checks whether the time of the site's origins is shared by standing, here or at a shield.
-    pub fn is_saturated(&self, site: &Site) -> bool {
-        site.has_overload_protection() && self.queue(&site.name).0.is_saturated()
+    /// Returns who finds the site's origin saturated.
+    pub fn saturation(&self, site: &Site) -> Saturation {
+        self.queue(&site.name).0.saturation()
     }
 
-    /// Records that a shield has refused a request because the site's origin is overloaded.
-    pub fn record_remote_overload(&self, site: &Site) {
+    /// Records that another edge finds the site's origin saturated.
+    pub fn record_remote_saturation(&self, site: &Site) {
         self.queue(&site.name).0.record_report();
     }
 

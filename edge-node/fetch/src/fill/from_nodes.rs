@@ -60,6 +60,7 @@ impl SiteRequest {
                 version: self.head.version,
                 on_interim,
                 claim: self.client.claim,
+                is_origin_saturated: false,
             }),
             ..self.anonymous_request(headers)
         }

@@ -32,7 +32,7 @@ use tokio::{
 use tracing::debug;
 use upstream::{
     http_client::Fault,
-    origin::OriginBody,
+    origin::{OriginBody, queue::Saturation},
     peers::PeerError,
     shield::{
         protocol::{
@@ -125,13 +125,17 @@ impl Fetcher {
         let deadline = request.deadline();
         let headers = self.shield_headers(request);
         let on_interim = request.on_interim();
-        let wanted = ShieldRequest {
+        let mut wanted = ShieldRequest {
             etag: stored.and_then(|entry| entry.head.headers.get(header::ETAG)),
             allows_swarm: true,
             // A URL that is cacheable for guests may be private for a visitor with credentials.
             may_hedge: self.is_known_cacheable(request) && !request.has_credentials(),
             ..request.forwarded_request(&headers, on_interim.as_ref())
         };
+        if let Some(forwarded) = &mut wanted.forwarded {
+            let saturation = self.services.upstream.origins.saturation(request.site());
+            forwarded.is_origin_saturated = saturation == Saturation::Here;
+        }
         let purge_position = self.services.purges.as_of();
         let mut shields = self.services.upstream.shields.request(route, wanted);
         let mut busy = None;
@@ -370,7 +374,7 @@ impl Fetcher {
             }
             Refusal::OriginOverloaded => {
                 let origins = &self.services.upstream.origins;
-                origins.record_remote_overload(request.site());
+                origins.record_remote_saturation(request.site());
                 (self.admission).shed_by_shield(&shield.id, Kind::OriginOverloaded)
             }
             // The shield cannot share the slice. Do not fetch it from the origin either: each waiting request fetches

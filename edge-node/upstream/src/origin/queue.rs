@@ -57,8 +57,6 @@ const LONG_LIVED: Limits = Limits {
 };
 /// How long a request waits, beyond the queue's timeout, if it would otherwise wait at the origin.
 const HOLD_MAX: Duration = Duration::from_secs(30);
-/// How long the origin counts as overloaded after a shield has reported that.
-const REPORT_VALID: Duration = Duration::from_secs(5);
 /// Maximum number of URL shapes in a report, and the least percentage of the demand that each must have.
 const REPORTED_SHAPES_MAX: usize = 3;
 const REPORTED_PERCENT_MIN: u8 = 5;
@@ -104,6 +102,17 @@ pub struct Traffic {
     pub waiting: usize,
 }
 
+/// The edge that finds an origin saturated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Saturation {
+    /// No edge does, as far as this one knows.
+    None,
+    /// Only another edge does.
+    Elsewhere,
+    /// This edge does.
+    Here,
+}
+
 /// The channel that gives a waiter its slot.
 type Waker = oneshot::Sender<Result<OriginSlot, QueueError>>;
 
@@ -118,8 +127,6 @@ struct Shared {
     created: Instant,
     /// Whether a task advances the state for its waiters.
     is_ticking: AtomicBool,
-    /// When a shield last reported that the origin is overloaded.
-    reported: Mutex<Option<Instant>>,
     /// The separate slots of long-lived responses, once there has been one.
     long_lived: Mutex<Option<OriginQueue>>,
 }
@@ -130,7 +137,6 @@ impl Default for Shared {
             state: Mutex::default(),
             created: Instant::now(),
             is_ticking: AtomicBool::new(false),
-            reported: Mutex::default(),
             long_lived: Mutex::default(),
         }
     }
@@ -220,16 +226,22 @@ impl OriginQueue {
         Traffic { active, waiting }
     }
 
-    /// Checks whether the origin is saturated, as seen here or by a shield.
-    pub(super) fn is_saturated(&self) -> bool {
-        let reported = *locked(&self.0.reported);
+    /// Returns who finds the origin saturated.
+    pub(super) fn saturation(&self) -> Saturation {
         let (state, now) = self.state();
-        state.is_saturated(now) || reported.is_some_and(|at| at.elapsed() < REPORT_VALID)
+        if state.is_saturated(now) {
+            Saturation::Here
+        } else if state.capacity.is_reported(now) {
+            Saturation::Elsewhere
+        } else {
+            Saturation::None
+        }
     }
 
-    /// Records that a shield has refused a request because the origin is overloaded.
+    /// Records that another edge finds the origin saturated.
     pub(super) fn record_report(&self) {
-        *locked(&self.0.reported) = Some(Instant::now());
+        let (mut state, now) = self.state();
+        state.capacity.record_report(now);
     }
 
     /// Describes the overload of the origin of `site`, if it has lasted for longer than a burst.

@@ -6,13 +6,13 @@
 //! come promptly.
 
 use super::{
-    flights::{Load, Sample},
+    flights::{CROWD_MIN, Load, Sample},
     limit::Limit,
     meter::{Meter, Seconds},
 };
 
 /// The window always has room for this many requests, and for this much work.
-const WINDOW_REQUESTS_MIN: usize = 8;
+const WINDOW_REQUESTS_MIN: usize = CROWD_MIN;
 const WINDOW_WORK_MIN: Seconds = 1.5;
 /// The window is this many times the work that the origin has handled at once without delay.
 const WINDOW_GROWTH: f64 = 3.0;
@@ -29,6 +29,8 @@ const MISTAKE_WITHIN: Seconds = 60.0;
 const LATENESS_GAP_MAX: Seconds = 3.0;
 /// The factor by which response times and the number of requests must grow in it, to show saturation without a surge.
 const GROWTH_MIN: f64 = 1.5;
+/// How long another edge's report of saturation is valid.
+const REPORT_VALID: Seconds = 3.0;
 /// Saturation ends after this long without pressure.
 const RECOVERY: Seconds = 10.0;
 
@@ -37,8 +39,8 @@ const RECOVERY: Seconds = 10.0;
 pub(super) struct Capacity {
     /// The work per second that requests ask for, and that the origin completes.
     offered: Meter<1>,
-    completed: Meter<1>,
-    /// The greatest recent value of `completed`.
+    completed: Meter<3>,
+    /// The greatest recent rate of `completed`.
     best_rate: Meter<60>,
     /// The most work that the origin has recently handled at once without delay.
     proven: Meter<600>,
@@ -51,6 +53,10 @@ pub(super) struct Capacity {
     slowdown: Option<(f64, Seconds)>,
     /// How often in a row that was a mistake.
     mistakes: u32,
+    /// When another edge last reported that the origin is saturated.
+    reported_at: Option<Seconds>,
+    /// When this edge last had a limit.
+    limited_at: Option<Seconds>,
 }
 
 /// A period in which the origin's responses are late, in rounds of responses.
@@ -87,6 +93,12 @@ impl Capacity {
     /// Checks whether a newcomer's request must wait for evidence of more capacity. `slowness` is the time that its
     /// response will take at least.
     pub(super) fn holds_newcomers(&self, load: Load, slowness: Seconds, now: Seconds) -> bool {
+        // A slowdown may have been a mistake, so its times are no reason for a wider window.
+        let slowness = if self.slowdown.is_some() {
+            0.0
+        } else {
+            slowness
+        };
         let requests = WINDOW_REQUESTS_MIN as f64 + SLOW_PAGE_REQUESTS * slowness.powi(3);
         load.requests as f64 >= requests
             && load.work >= WINDOW_WORK_MIN.max(WINDOW_GROWTH * self.proven.sum(now))
@@ -95,13 +107,22 @@ impl Capacity {
 
     /// Checks whether responses at this load show the usual times.
     pub(super) fn is_calm(&self, load: Load, now: Seconds) -> bool {
-        self.limit.is_none() && (load.is_light() || !self.is_surge(now))
+        self.limit.is_none() && !self.is_reported(now) && (load.is_light() || !self.is_surge(now))
     }
 
     /// Checks whether requests arrive faster than the origin completes them.
     pub(super) fn is_exceeded(&self, now: Seconds) -> bool {
-        let completed = self.completed.sum(now);
-        self.offered.sum(now) > EXCESS_FACTOR * completed && self.best_rate.sum(now) > 0.0
+        let completed = self.completed.rate(now);
+        self.offered.rate(now) > EXCESS_FACTOR * completed && self.best_rate.sum(now) > 0.0
+    }
+
+    /// Checks whether another edge finds the origin saturated.
+    pub(super) fn is_reported(&self, now: Seconds) -> bool {
+        self.reported_at.is_some_and(|at| now - at < REPORT_VALID)
+    }
+
+    pub(super) fn record_report(&mut self, now: Seconds) {
+        self.reported_at = Some(now);
     }
 
     pub(super) fn record_arrival(&mut self, cost: Seconds, now: Seconds) {
@@ -110,7 +131,7 @@ impl Capacity {
 
     pub(super) fn record_completion(&mut self, cost: Seconds, now: Seconds) {
         self.completed.add(cost, now);
-        self.best_rate.raise(self.completed.sum(now), now);
+        self.best_rate.raise(self.completed.rate(now), now);
     }
 
     /// Learns from a response, at this `load`. If the limit does not help because the origin has become slower at any
@@ -148,19 +169,20 @@ impl Capacity {
         self.lateness = self
             .lateness
             .filter(|own| now - own.seen_at < LATENESS_GAP_MAX);
-        if !is_suspect || !is_late() {
+        self.slowdown = self.slowdown.filter(|(_, at)| now - at < MISTAKE_WITHIN);
+        // Another edge may know the usual times better, unless it has yet to notice that the saturation has ended.
+        let is_reported =
+            self.is_reported(now) && self.limited_at.is_none_or(|at| now - at > 2.0 * RECOVERY);
+        if !is_suspect || !(is_reported || is_late()) {
             return None;
         }
         let lateness = self.lateness.get_or_insert_default();
         lateness.seen_at = now;
         let keeps_growing = lateness.keeps_growing;
-        if !keeps_growing && !self.holds_newcomers(load, 0.0, now) {
+        if !is_reported && !keeps_growing && !self.holds_newcomers(load, 0.0, now) {
             return None;
         }
-        let mistake = self
-            .slowdown
-            .take()
-            .filter(|(_, at)| now - at < MISTAKE_WITHIN);
+        let mistake = self.slowdown.take();
         self.mistakes = mistake.map_or(0, |_| self.mistakes.saturating_add(1));
         self.limit = Some(Limit::new(load, self.mistakes));
         self.lateness = None;
@@ -170,6 +192,9 @@ impl Capacity {
 
     /// Ends the saturation if there has been no pressure for a while. `has_backlog` tells whether requests wait for long.
     pub(super) fn look_for_recovery(&mut self, has_backlog: bool, now: Seconds) {
+        if self.limit.is_some() {
+            self.limited_at = Some(now);
+        }
         if now - self.pressed_at > RECOVERY {
             self.limit = None;
         }
@@ -179,6 +204,6 @@ impl Capacity {
     }
 
     fn is_surge(&self, now: Seconds) -> bool {
-        self.offered.sum(now) > SURGE_FACTOR * self.best_rate.sum(now)
+        self.offered.rate(now) > SURGE_FACTOR * self.best_rate.sum(now)
     }
 }

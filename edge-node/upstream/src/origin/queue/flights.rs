@@ -10,6 +10,8 @@ use super::{
 
 /// The number of late requests, none of them overtaken, that shows a backlog at the origin.
 const OVERDUE_MIN: usize = 4;
+/// The number of requests at the origin from which on a backlog would delay any page.
+pub(super) const CROWD_MIN: usize = 8;
 /// The time after which any page is late, unless it is known to take longer.
 const UNKNOWN_PAGE_LATE_AFTER: Seconds = 8.0;
 /// A request that has been overtaken, and is this much older than twice its usual time, is a long poll or an upload.
@@ -106,8 +108,8 @@ pub(super) struct Flights {
     overtaking: u64,
     /// The same for responses that say much about the others.
     relevant_overtaking: u64,
-    /// When the last page got its response.
-    page_answered_at: Seconds,
+    /// The same for known pages that were sent in a crowd.
+    overtaking_page: u64,
 }
 
 impl Flights {
@@ -123,12 +125,13 @@ impl Flights {
         now - self.last_sent_at
     }
 
-    /// Returns how long the oldest request for a page has waited, unless another page has got its response meanwhile.
-    pub(super) fn silence(&self, now: Seconds) -> Seconds {
-        let mut flights = self.all.values();
-        let oldest = flights.find(|flight| flight.job.claim.is_page);
-        let oldest = oldest.filter(|flight| flight.sent_at >= self.page_answered_at);
-        oldest.map_or(0.0, |flight| now - flight.sent_at)
+    /// Returns the age of the oldest request for a page, and whether a later page has come in time.
+    pub(super) fn oldest_page(&self, now: Seconds) -> (Seconds, bool) {
+        let mut flights = self.all.iter();
+        let oldest = flights.find(|(_, flight)| flight.job.claim.is_page);
+        oldest.map_or((0.0, false), |(number, flight)| {
+            (now - flight.sent_at, *number < self.overtaking_page)
+        })
     }
 
     /// Adds a request, and returns its number.
@@ -155,20 +158,17 @@ impl Flights {
         self.sent
     }
 
-    /// Removes a request that has got its response. Returns `None` if it no longer counted.
-    pub(super) fn finish(&mut self, number: u64, now: Seconds) -> Option<Flight> {
-        let flight = self.remove(number)?;
-        if flight.job.claim.is_page {
-            self.page_answered_at = now;
-        }
-        Some(flight)
-    }
-
     /// Records that the response to a request came in time.
-    pub(super) fn record_in_time(&mut self, number: u64, is_relevant: bool) {
-        self.overtaking = self.overtaking.max(number);
-        if is_relevant {
+    pub(super) fn record_in_time(&mut self, number: u64, sample: &Sample, is_page: bool) {
+        // A long time that is compared with a guess may include a backlog.
+        if sample.usual.is_measured || sample.taken < LONG_LIVED_AFTER / 2.0 {
+            self.overtaking = self.overtaking.max(number);
+        }
+        if sample.relevance() > 0.5 {
             self.relevant_overtaking = self.relevant_overtaking.max(number);
+        }
+        if is_page && sample.usual.is_measured && sample.load.requests >= CROWD_MIN {
+            self.overtaking_page = self.overtaking_page.max(number);
         }
     }
 
@@ -201,6 +201,9 @@ impl Flights {
             let age_max = match (flight.is_abandoned, *number < overtaking) {
                 (true, true) => flight.job.cost,
                 (true, false) => ABANDONED_MAX,
+                (false, true) if flight.job.claim.is_page => {
+                    2.0 * flight.job.cost + UNKNOWN_PAGE_LATE_AFTER
+                }
                 (false, true) => 2.0 * flight.job.cost + LONG_LIVED_AFTER,
                 (false, false) => Seconds::INFINITY,
             };
@@ -209,7 +212,8 @@ impl Flights {
         self.work = self.all.values().map(|flight| flight.job.cost).sum();
     }
 
-    fn remove(&mut self, number: u64) -> Option<Flight> {
+    /// Removes a request. Returns `None` if it no longer counted.
+    pub(super) fn remove(&mut self, number: u64) -> Option<Flight> {
         let flight = self.all.remove(&number)?;
         self.work = (self.work - flight.job.cost).max(0.0);
         Some(flight)

@@ -18,6 +18,8 @@ const SPARE_CAPACITY_STEP: f64 = 0.6;
 const SHARE_WEIGHT: f64 = 0.1;
 /// The number of requests by which flows with little traffic may exceed the limit.
 pub(super) const HEADROOM: f64 = 2.0;
+/// Maximum number of cheap requests that count as one typical request.
+const CHEAP_REQUESTS_MAX: f64 = 3.0;
 /// The time that counts as usual for a shape whose measured time may include a backlog.
 const GUESS: Seconds = 0.25;
 /// The number of responses that can show a limit to be useless. It doubles with each mistake, up to the number that is
@@ -71,7 +73,8 @@ impl Limit {
 
     /// Checks whether `load` leaves room for another request, with this `headroom`.
     pub(super) fn has_room(&self, load: Load, headroom: f64) -> bool {
-        load.work / self.unit + 0.5 < self.requests + headroom
+        let typical = (load.work / self.unit).max(load.requests as f64 / CHEAP_REQUESTS_MAX);
+        typical + 0.5 < self.requests + headroom
     }
 
     /// Learns from a response. `load` is that of the origin now.

@@ -16,6 +16,11 @@ impl<const SPAN_S: u32> Meter<SPAN_S> {
         self.sum * ((self.at - now) / f64::from(SPAN_S)).exp()
     }
 
+    /// Returns the input per second.
+    pub(super) fn rate(self, now: Seconds) -> f64 {
+        self.sum(now) / f64::from(SPAN_S)
+    }
+
     pub(super) fn add(&mut self, value: f64, now: Seconds) {
         self.sum = self.sum(now) + value;
         self.at = now;

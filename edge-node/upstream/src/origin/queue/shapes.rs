@@ -56,6 +56,8 @@ pub(super) struct Usual {
     pub seconds: Seconds,
     /// Whether it rests on enough responses in calm. Otherwise it is the shortest time under load, or a mean of few.
     pub is_established: bool,
+    /// Whether it rests on any.
+    pub is_measured: bool,
 }
 
 /// The measurements behind a [`Usual`].
@@ -186,6 +188,7 @@ impl UsualTime {
         Some(Usual {
             seconds: self.seconds?,
             is_established: self.samples >= SAMPLES_MIN,
+            is_measured: self.samples > 0,
         })
     }
 

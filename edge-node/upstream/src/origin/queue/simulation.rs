@@ -26,10 +26,10 @@ const LIMITS: Limits = Limits {
 /// How the origin works on its requests.
 #[derive(Clone, Copy, Debug)]
 enum Server {
-    /// This many at a time, in the order of arrival.
+    /// This many at a time, in the order of arrival, each on a CPU of its own.
     Workers(usize),
-    /// All at once, on a processor that is this many times as fast as one worker.
-    Shared(f64),
+    /// This many at a time, on one CPU.
+    OneCpu(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,6 +74,8 @@ struct Scenario {
     slowdown: f64,
     /// The arrivals per second of readers, members and tools each.
     people: f64,
+    /// The number of URL shapes of articles, and of commit pages: 1 to 4.
+    shapes: usize,
 }
 
 const MODEL: Scenario = Scenario {
@@ -87,6 +89,7 @@ const MODEL: Scenario = Scenario {
     spread: 0.5,
     slowdown: 1.0,
     people: 1.0,
+    shapes: 1,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -186,10 +189,11 @@ impl World {
     }
 
     fn page(&mut self, commits: f64) -> &'static str {
+        let shape = self.number() as usize % self.scenario.shapes;
         if self.uniform() < commits {
-            "/commit/1"
+            ["/commit/1", "/commit/blame", "/commit/diff", "/commit/log"][shape]
         } else {
-            "/wiki/1"
+            ["/wiki/1", "/issues/1", "/issues", "/explore"][shape]
         }
     }
 
@@ -213,7 +217,7 @@ impl World {
                     Who::Scraper if surge == Surge::Mimic => {
                         (100 + self.number() % 3_000, self.page(0.5))
                     }
-                    Who::Scraper => (self.number(), "/commit/1"),
+                    Who::Scraper => (self.number(), self.page(1.0)),
                 };
                 self.send(Request {
                     who,
@@ -267,6 +271,10 @@ impl World {
             has_body: false,
             shapes_max: SHAPES_MAX,
         };
+        let first = request.address as usize % self.queues.len();
+        if first != edge && self.queues[first].is_saturated(self.now) {
+            self.queues[edge].capacity.record_report(self.now);
+        }
         let queue = &mut self.queues[edge];
         let job = queue.job(demand, self.now);
         match queue.arrive(Waiter {
@@ -299,7 +307,7 @@ impl World {
         let mut usual = match request.target {
             "/poll" if self.uniform() < 0.3 => 0.05,
             "/poll" => 20.0,
-            "/commit/1" => times[1],
+            target if target.starts_with("/commit/") => times[1],
             _ => times[0],
         };
         if self.now >= self.start {
@@ -320,7 +328,7 @@ impl World {
         let count = self.origin.len();
         let (working, speed, busy) = match self.scenario.server {
             Server::Workers(all) => (all, 1.0, count.min(all) as f64 / all as f64),
-            Server::Shared(speed) => (count, speed / count as f64, count.min(1) as f64),
+            Server::OneCpu(all) => (all, 1.0 / count.min(all) as f64, count.min(1) as f64),
         };
         if (self.start..self.start + SURGE).contains(&self.now) {
             self.results.busy += busy * STEP / SURGE;
@@ -415,9 +423,11 @@ fn people_are_served_during_a_flood() {
         ..MODEL
     };
     let one_cpu = Scenario {
-        server: Server::Shared(1.0),
-        times: [0.02, 0.13],
-        rate: 150.0,
+        server: Server::OneCpu(10_000),
+        times: [0.03, 0.17],
+        rate: 115.0,
+        people: 0.5,
+        shapes: 3,
         ..MODEL
     };
     let cold = Scenario {

@@ -2,8 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
-/// The longest pause within a series of quick clicks, in seconds.
-const BROWSING_IDLE_MAX_S: u8 = 5;
+/// The longest pause within a series of clicks or calls, in seconds.
+const CONTINUATION_IDLE_MAX_S: u8 = 5;
 
 /// The kind of client, in ascending order of trust.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,11 +83,11 @@ impl Claim {
         self.standing == Standing::Newcomer && self.is_page
     }
 
-    /// Checks whether this is a person who has just had another response.
-    pub(super) fn is_browsing(self) -> bool {
-        self.standing >= Standing::Reader
+    /// Checks whether the request continues a visit, or an exchange such as a fetch by git.
+    pub(super) fn is_continuation(self) -> bool {
+        (self.standing >= Standing::Reader || !self.is_page)
             && self.rank.usage == 0
-            && self.rank.idle_s < BROWSING_IDLE_MAX_S
+            && self.rank.idle_s < CONTINUATION_IDLE_MAX_S
     }
 }
 

@@ -22,6 +22,10 @@ const COST_MAX: Seconds = 5.0;
 const PAUSE_MAX: Seconds = 2.0;
 /// The longest response time that widens the window. An origin that shares one CPU among all requests would never respond.
 const SLOWNESS_MAX: Seconds = 2.0;
+/// The number of responses in calm after which a long silence is more likely a backlog than a slow origin.
+const CALM_RESPONSES_MIN: u8 = 4;
+/// How long pages of an unknown shape may then take before the window widens without evidence.
+const UNKNOWN_WAIT: Seconds = 3.0;
 /// Requests are refused only after the queue has been in use for this long. A burst is over by then.
 const BURST_MAX: Seconds = 4.0;
 /// The queue counts as in use, and requests are refused, until this long after the last reason for it.
@@ -85,12 +89,14 @@ pub(super) struct QueueState<W> {
     pub shares: HashMap<IpAddr, usize>,
     waiters: Waiters<W>,
     flights: Flights,
-    capacity: Capacity,
+    pub capacity: Capacity,
     /// The first and the latest time of the current backlog.
     backlog: Option<(Seconds, Seconds)>,
     /// The time until which requests are refused.
     overloaded_until: Seconds,
     advanced_at: Seconds,
+    /// The number of responses whose time was measured in calm.
+    calm_responses: u8,
 }
 
 impl<W> Default for QueueState<W> {
@@ -106,6 +112,7 @@ impl<W> Default for QueueState<W> {
             backlog: None,
             overloaded_until: 0.0,
             advanced_at: 0.0,
+            calm_responses: 0,
         }
     }
 }
@@ -149,20 +156,25 @@ impl<W> QueueState<W> {
             return None;
         }
         let cost = match usual {
-            Some(usual) if usual.is_established && !is_poll => usual.seconds.min(COST_MAX),
-            Some(usual) => usual.seconds.min(COST_UNKNOWN),
+            Some(usual) if usual.is_measured && !is_poll => usual.seconds.min(COST_MAX),
+            // Under load, responses take twice their usual time or more.
+            Some(usual) => (usual.seconds / 2.0).min(COST_UNKNOWN),
             None => COST_UNKNOWN,
         };
         let cost = cost.max(COST_MIN);
         self.capacity.record_arrival(cost, now);
         self.shapes.record_demand(&shape, cost, now);
-        Some(Job {
+        let job = Job {
             shape,
             claim,
             cost,
             is_timed: !demand.has_body,
             is_known: usual.is_some_and(|usual| usual.is_established),
-        })
+        };
+        if self.is_saturated(now) {
+            self.waiters.record_demand(&job, now);
+        }
+        Some(job)
     }
 
     /// Takes a slot if one is free for this request and no waiter is entitled to it.
@@ -219,7 +231,7 @@ impl<W> QueueState<W> {
     /// Learns from the response headers of a request. An `is_error` may have cost the origin nothing.
     pub(super) fn record_response(&mut self, number: u64, is_error: bool, now: Seconds) {
         let load = self.flights.load();
-        let Some(flight) = self.flights.finish(number, now).filter(|_| !is_error) else {
+        let Some(flight) = self.flights.remove(number).filter(|_| !is_error) else {
             return;
         };
         let job = &flight.job;
@@ -227,6 +239,9 @@ impl<W> QueueState<W> {
         let taken = now - flight.sent_at;
         let usual = self.shapes.usual(&job.shape);
         let is_calm = flight.phase == Phase::Calm && self.capacity.is_calm(load, now);
+        if is_calm {
+            self.calm_responses = self.calm_responses.saturating_add(1);
+        }
         self.shapes.learn(&job.shape, |usual| {
             if is_calm {
                 usual.record_calm(taken, now);
@@ -242,15 +257,15 @@ impl<W> QueueState<W> {
             usual: usual.unwrap_or(Usual {
                 seconds: taken,
                 is_established: false,
+                is_measured: false,
             }),
             cost: job.cost,
             load: flight.load,
             was_limited: flight.phase == Phase::Saturated,
         };
-        // A long time that is compared with a guess may include a backlog.
-        if !sample.is_late() && (sample.usual.is_established || taken < SLOWNESS_MAX) {
+        if usual.is_some() && !sample.is_late() {
             self.flights
-                .record_in_time(number, sample.relevance() > 0.5);
+                .record_in_time(number, &sample, job.claim.is_page);
         }
         if let Some(slowdown) = self.capacity.record(&sample, load, now) {
             self.shapes.scale(slowdown);
@@ -363,27 +378,27 @@ impl<W> QueueState<W> {
         }
         let largest = self.client_at_limit();
         let has_share = |waiter: &Waiter<W>| waiter.client.is_none() || waiter.client != largest;
-        let is_due = self.flights.pause(now) > PAUSE_MAX;
-        if self.is_saturated(now) && (is_due || self.has_room(HEADROOM)) {
-            let may_go = |job: &Job| is_due || self.has_room(self.headroom(job, now));
+        let load = self.flights.load();
+        if self.is_saturated(now) {
+            let is_due = self.flights.pause(now) > PAUSE_MAX;
+            let has_room = is_due || self.has_room(HEADROOM);
+            let may_go = |job: &Job| has_room && (is_due || self.has_room(self.headroom(job, now)));
             let is_newest_first = self.backlog_age(now).is_some();
-            let next = self.waiters.next(is_newest_first, may_go, has_share, now);
-            if next.is_some() {
-                return next;
-            }
+            self.waiters.next(is_newest_first, may_go, has_share, now)
+        } else if self.capacity.holds_newcomers(load, 0.0, now) {
+            let may_go = |job: &Job| !self.is_held(job, now);
+            self.waiters.next(false, may_go, has_share, now)
+        } else {
+            let first = self.waiters.by_age().find(|(_, waiter)| has_share(waiter));
+            first.map(|(ticket, _)| ticket)
         }
-        let is_saturated = self.is_saturated(now);
-        let may_go = |job: &Job| !is_saturated && !self.is_held(job, now);
-        let mut waiters = self.waiters.by_age();
-        let first = waiters.find(|(_, own)| has_share(own) && own.job.as_ref().is_none_or(may_go));
-        first.map(|(ticket, _)| ticket)
     }
 
     /// Returns by how many requests `job` may exceed the limit, so that it need not wait for the end of another.
     fn headroom(&self, job: &Job, now: Seconds) -> f64 {
         if self.waiters.is_sparse(job, now) {
             HEADROOM
-        } else if job.claim.is_browsing() {
+        } else if job.claim.is_continuation() {
             HEADROOM / 2.0
         } else {
             0.0
@@ -405,9 +420,20 @@ impl<W> QueueState<W> {
         }
         // An unknown request may be a long poll, or one of many parallel calls of a program.
         let is_suspect = job.is_timed && (job.is_known || claim.is_page && claim.is_first);
-        let usual = self.shapes.usual(&job.shape).map(|usual| usual.seconds);
-        let slowness = usual.unwrap_or_else(|| self.flights.silence(now));
-        is_suspect && (self.capacity).holds_newcomers(load, slowness.min(SLOWNESS_MAX), now)
+        is_suspect && (self.capacity).holds_newcomers(load, self.slowness(job, now), now)
+    }
+
+    /// Returns how long the response to `job` would take without a backlog, as far as there is evidence for that.
+    fn slowness(&self, job: &Job, now: Seconds) -> Seconds {
+        let (age, is_overtaken) = self.flights.oldest_page(now);
+        let is_warm = self.calm_responses >= CALM_RESPONSES_MIN;
+        let slowness = match self.shapes.usual(&job.shape) {
+            Some(usual) if usual.is_measured || !is_warm => usual.seconds,
+            _ if is_overtaken || !is_warm => age,
+            // By then, the pages that are known would have shown a backlog.
+            _ => age - UNKNOWN_WAIT,
+        };
+        slowness.clamp(0.0, SLOWNESS_MAX)
     }
 
     /// Checks whether the configured limits leave a slot for `client`.

@@ -1,7 +1,7 @@
 //! The requests in the queue, and the order in which they get the origin's time. Pure.
 //!
-//! Requests with the same standing and URL shape form a *flow*. The flow that has recently had the least origin time
-//! for its weight goes next. A flow with few requests therefore hardly waits, whatever its standing.
+//! Requests with the same standing, kind and URL shape form a *flow*. Flows with little demand go first, whatever their
+//! standing. Otherwise the flow that has recently had the least origin time for its weight goes next.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,13 +18,13 @@ use super::{
 /// The part of a standing's origin time that counts against each of its flows, so that many shapes earn little more
 /// than one.
 const SHARED_SPENDING: f64 = 0.125;
-/// The share of the origin's time up to which a flow of newcomers is sparse. It is larger for a higher standing.
-/// A sparse flow also has few waiters, or a small part of all.
-const SPARSE_SHARE: f64 = 0.1;
-const SPARSE_WAITERS_MAX: usize = 4;
-const SPARSE_WAITERS_ONE_IN: usize = 20;
-/// A flow without waiters is forgotten once its recent origin time is below this.
-const SPENDING_MIN: Seconds = 0.001;
+/// The share of the origin's time that a sparse flow asks for at most: for known people, for programs such as git, and
+/// for new browsers.
+const SPARSE_SHARE_OF_PEOPLE: f64 = 0.5;
+const SPARSE_SHARE_OF_PROGRAMS: f64 = 0.25;
+const SPARSE_SHARE_OF_BROWSERS: f64 = 0.08;
+/// A flow without waiters is forgotten once its recent demand is below this.
+const DEMAND_MIN: Seconds = 0.01;
 
 /// A request in the queue. `W` wakes it.
 #[derive(Debug)]
@@ -41,14 +41,25 @@ pub(super) struct Waiter<W> {
 pub(super) struct Waiters<W> {
     all: BTreeMap<u64, Waiter<W>>,
     tickets: u64,
-    flows: BTreeMap<(Standing, Shape), Flow>,
+    /// The tickets of the waiters without a job.
+    exempt: BTreeSet<u64>,
+    flows: BTreeMap<FlowKey, Flow>,
     /// The recent origin time of each standing.
     spent: [Meter<5>; Standing::ALL.len()],
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FlowKey {
+    standing: Standing,
+    is_page: bool,
+    shape: Shape,
 }
 
 #[derive(Debug, Default)]
 struct Flow {
     tickets: BTreeSet<(Rank, u64)>,
+    /// The origin time that its requests have recently asked for, and that they have got.
+    demand: Meter<5>,
     spent: Meter<5>,
     /// The cost of its latest request.
     cost: Seconds,
@@ -59,6 +70,7 @@ impl<W> Default for Waiters<W> {
         Self {
             all: BTreeMap::new(),
             tickets: 0,
+            exempt: BTreeSet::new(),
             flows: BTreeMap::new(),
             spent: Default::default(),
         }
@@ -86,6 +98,8 @@ impl<W> Waiters<W> {
             let flow = self.flows.entry(flow_of(job)).or_default();
             flow.tickets.insert((job.claim.rank, self.tickets));
             flow.cost = job.cost;
+        } else {
+            self.exempt.insert(self.tickets);
         }
         self.all.insert(self.tickets, waiter);
         self.tickets
@@ -93,12 +107,18 @@ impl<W> Waiters<W> {
 
     pub(super) fn remove(&mut self, ticket: u64) -> Option<Waiter<W>> {
         let waiter = self.all.remove(&ticket)?;
+        self.exempt.remove(&ticket);
         if let Some(job) = &waiter.job
             && let Some(flow) = self.flows.get_mut(&flow_of(job))
         {
             flow.tickets.remove(&(job.claim.rank, ticket));
         }
         Some(waiter)
+    }
+
+    pub(super) fn record_demand(&mut self, job: &Job, now: Seconds) {
+        let flow = self.flows.entry(flow_of(job)).or_default();
+        flow.demand.add(job.cost, now);
     }
 
     /// Counts a request that goes to the origin against its flow and its standing.
@@ -118,6 +138,9 @@ impl<W> Waiters<W> {
         now: Seconds,
     ) -> Option<u64> {
         let may_go = |ticket: &u64| self.all.get(ticket).is_some_and(&may_go);
+        if let Some(ticket) = self.exempt.iter().copied().find(may_go) {
+            return Some(ticket);
+        }
         let first_of = |flow: &Flow| {
             let (rank, oldest) = flow.tickets.iter().find(|(_, ticket)| may_go(ticket))?;
             self.all
@@ -133,21 +156,32 @@ impl<W> Waiters<W> {
                 same_rank.next()
             }
         };
-        let candidates = (self.flows.iter())
-            .filter_map(|(key, flow)| Some((first_of(flow)?, self.score(key.0, flow, now))));
-        let (ticket, _) = candidates.min_by(|a, b| a.1.total_cmp(&b.1))?;
+        let candidates = self.flows.iter().filter_map(|(key, flow)| {
+            let ticket = first_of(flow)?;
+            let is_heavy = !self.is_sparse_flow(key, flow, now);
+            Some((ticket, is_heavy, self.score(key.standing, flow, now)))
+        });
+        let (ticket, ..) = candidates.min_by(|a, b| a.1.cmp(&b.1).then(a.2.total_cmp(&b.2)))?;
         Some(ticket)
     }
 
-    /// Checks whether the flow of `job` takes so little of the origin's time that it need not wait for a free slot.
+    /// Checks whether the flow of `job` asks for so little of the origin's time that it need not wait for a free slot.
     pub(super) fn is_sparse(&self, job: &Job, now: Seconds) -> bool {
-        let own = self.flows.get(&flow_of(job));
+        let key = flow_of(job);
+        let own = self.flows.get(&key);
+        own.is_none_or(|flow| self.is_sparse_flow(&key, flow, now))
+    }
+
+    fn is_sparse_flow(&self, key: &FlowKey, flow: &Flow, now: Seconds) -> bool {
         let all: f64 = self.spent.iter().map(|spent| spent.sum(now)).sum();
-        let share_max = SPARSE_SHARE * job.claim.standing.weight().sqrt();
-        let waiters_max = SPARSE_WAITERS_MAX.max(self.all.len() / SPARSE_WAITERS_ONE_IN);
-        own.is_none_or(|flow| {
-            flow.tickets.len() <= waiters_max && flow.spent.sum(now) <= share_max * all
-        })
+        let share = if key.standing >= Standing::Reader {
+            SPARSE_SHARE_OF_PEOPLE
+        } else if key.is_page {
+            SPARSE_SHARE_OF_BROWSERS
+        } else {
+            SPARSE_SHARE_OF_PROGRAMS
+        };
+        flow.demand.sum(now) - flow.cost <= share * all
     }
 
     /// Returns the ticket of the waiter that is least likely to get its turn: the last of the longest flow.
@@ -162,7 +196,7 @@ impl<W> Waiters<W> {
     /// Forgets the flows that have been idle for long.
     pub(super) fn expire(&mut self, now: Seconds) {
         (self.flows)
-            .retain(|_, flow| !flow.tickets.is_empty() || flow.spent.sum(now) > SPENDING_MIN);
+            .retain(|_, flow| !flow.tickets.is_empty() || flow.demand.sum(now) > DEMAND_MIN);
     }
 
     /// Returns the recent origin time of a flow, divided by its weight. Cheap shapes weigh more, because the same time
@@ -173,6 +207,10 @@ impl<W> Waiters<W> {
     }
 }
 
-fn flow_of(job: &Job) -> (Standing, Shape) {
-    (job.claim.standing, job.shape.clone())
+fn flow_of(job: &Job) -> FlowKey {
+    FlowKey {
+        standing: job.claim.standing,
+        is_page: job.claim.is_page,
+        shape: job.shape.clone(),
+    }
 }

@@ -41,6 +41,8 @@ const PURGED_HEADER: &str = "cdn-purged";
 const VISITOR_HEADER: &str = "cdn-visitor";
 /// Request: the visitor's [`Claim`]. Only a requester that sends it understands the refusal `OriginOverloaded`.
 const CLAIM_HEADER: &str = "cdn-claim";
+/// Request: the requester finds the origin saturated.
+pub const SATURATED_HEADER: &str = "cdn-saturated";
 /// Request: the nodes that the request has been through (RFC 8586).
 const LOOP_HEADER: HeaderName = HeaderName::from_static("cdn-loop");
 /// Request: the HTTP version and the target of a forwarded request, `VERSION TARGET`.
@@ -105,6 +107,8 @@ pub struct Forwarded<'a> {
     pub on_interim: Option<&'a OnInterim>,
     /// The visitor's claim to the time of a saturated origin, if its edge has determined one.
     pub claim: Option<Claim>,
+    /// Whether this edge finds the origin saturated.
+    pub is_origin_saturated: bool,
 }
 
 /// A forwarded request as the shield receives it.
@@ -241,6 +245,9 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
         let (_, version) = version.unwrap_or(VERSIONS[0]);
         headers.insert(REQUEST_HEADER, joined(&[version.as_bytes(), b" ", target])?);
         pack_headers(wanted.headers, &mut headers)?;
+        if forwarded.is_origin_saturated {
+            headers.insert(SATURATED_HEADER, HeaderValue::from_static("1"));
+        }
         if let Some(claim) = forwarded.claim {
             headers.insert(CLAIM_HEADER, joined(&[claim.to_string().as_bytes()])?);
         }
@@ -355,6 +362,7 @@ mod tests {
                     version,
                     on_interim: None,
                     claim: None,
+                    is_origin_saturated: false,
                 }),
                 ..shield_request(&headers)
             };
