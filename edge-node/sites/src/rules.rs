@@ -253,7 +253,7 @@ impl CompiledSite {
                     .iter()
                     .any(|own| own.as_bytes() == name)
             });
-        } else if !self.is_plain {
+        } else {
             cookie::retain(headers, |name| name != cookie::CHALLENGE.as_bytes());
         }
     }

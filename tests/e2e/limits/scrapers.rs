@@ -142,7 +142,7 @@ fn solve(page: &str) -> Result<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn people_come_first_while_scrapers_overload_the_origin() {
     // The challenge must work although the origin does not get the agent.
-    let (_origin, cluster) = forge("privacy.user_agent = false").await;
+    let (origin, cluster) = forge("privacy.user_agent = false").await;
     let control = cluster.control.as_ref().unwrap();
     let member = Visitor::new(&cluster, 1, 1);
     member
@@ -184,6 +184,12 @@ async fn people_come_first_while_scrapers_overload_the_origin() {
             });
             served.await.unwrap();
         }
+        stranger()
+            .send(Method::GET, "/about", &solved)
+            .await
+            .unwrap();
+        let mut received = origin.received("/about").into_iter();
+        assert!(received.all(|request| request.header("cookie").is_none()));
         let others = [(Method::GET, &GIT[..]), (Method::POST, &BROWSER)];
         for (method, headers) in others {
             let response = stranger().send(method, "/commit/1", headers).await.unwrap();

@@ -243,14 +243,14 @@ impl RequestHead {
                 *value = url.unwrap_or_else(|_| HeaderValue::from_static(""));
             }
         }
-        if site.is_plain {
-            return;
-        }
         let may_be_stored = matches!(self.method, Method::GET | Method::HEAD)
             && !bypasses
             && !headers.contains_key(header::UPGRADE)
             && !wants_event_stream(headers);
         site.remove_cookies(&settings.rules, may_be_stored, headers);
+        if site.is_plain {
+            return;
+        }
         let request_id = caller.identity.as_ref().map_or("", Identity::id);
         let variables = Variables::new(&site.config, &caller.visitor, country, request_id);
         settings

@@ -16,9 +16,9 @@ const WINDOW_REQUESTS_MIN: usize = CROWD_MIN;
 const WINDOW_WORK_MIN: Seconds = 1.5;
 /// The window is this many times the work that the origin has handled at once without delay.
 const WINDOW_GROWTH: f64 = 3.0;
-/// Slow pages would keep newcomers waiting for long, so the window has this many more requests, times the cube of the
+/// Slow pages would keep newcomers waiting for long, so the window has this many more requests, times the fourth power of the
 /// response time.
-const SLOW_PAGE_REQUESTS: f64 = 24.0;
+const SLOW_PAGE_REQUESTS: f64 = 10.0;
 /// Requests are a surge if they ask for this many times the greatest recent rate of work.
 const SURGE_FACTOR: f64 = 2.0;
 /// Requests exceed the capacity if they ask for this many times the current rate of work.
@@ -99,7 +99,7 @@ impl Capacity {
         } else {
             slowness
         };
-        let requests = WINDOW_REQUESTS_MIN as f64 + SLOW_PAGE_REQUESTS * slowness.powi(3);
+        let requests = WINDOW_REQUESTS_MIN as f64 + SLOW_PAGE_REQUESTS * slowness.powi(4);
         load.requests as f64 >= requests
             && load.work >= WINDOW_WORK_MIN.max(WINDOW_GROWTH * self.proven.sum(now))
             && self.is_surge(now)

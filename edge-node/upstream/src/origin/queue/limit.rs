@@ -27,6 +27,8 @@ const GUESS: Seconds = 0.25;
 const EVIDENCE_MIN: u32 = 6;
 const EVIDENCE_MAX: u32 = 80;
 const IN_TIME_ONE_IN: u32 = 6;
+/// The least slowdown that more evidence can show. A busy origin with a short backlog has less.
+const SLOWDOWN_MIN: f64 = 4.0;
 /// A limit that leaves responses with this share of their time in the backlog has not relieved the origin.
 const UNRELIEVED_SHARE: f64 = 0.75;
 
@@ -83,7 +85,7 @@ impl Limit {
         let weight = (sample.cost.min(sample.usual.seconds) / self.unit).min(1.0);
         let is_typical = weight > 0.5;
         if !sample.was_limited {
-            if is_typical {
+            if is_typical && !sample.load.is_light() {
                 self.backlog.add(sample);
             }
             return;
@@ -116,13 +118,14 @@ impl Limit {
     pub(super) fn slowdown(&self) -> Option<f64> {
         let evidence_min = (EVIDENCE_MIN << self.mistakes.min(8)).min(EVIDENCE_MAX);
         let count = self.light.count;
-        let is_always_late = self.successes * IN_TIME_ONE_IN <= count;
-        // Some responses of an origin that is only a little slower come in time, so that takes more evidence.
-        let has_evidence = count >= evidence_min * if is_always_late { 1 } else { IN_TIME_ONE_IN };
-        let is_useless = has_evidence
+        let factor = self.light.taken / self.light.usual;
+        let is_always_late = count >= evidence_min && self.successes * IN_TIME_ONE_IN <= count;
+        // If the origin is only a few times slower, some responses come in time, so that takes more evidence.
+        let is_mostly_late = count >= evidence_min * IN_TIME_ONE_IN && factor > SLOWDOWN_MIN;
+        let is_useless = (is_always_late || is_mostly_late)
             && self.backlog.count > 0
             && self.light.mean().min(self.light.latest) > UNRELIEVED_SHARE * self.backlog.mean();
-        is_useless.then(|| self.light.taken / self.light.usual)
+        is_useless.then_some(factor)
     }
 
     fn record_light(&mut self, sample: &Sample, is_late: bool) {
