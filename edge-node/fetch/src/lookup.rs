@@ -18,7 +18,7 @@ use http::{HeaderMap, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use state::metrics;
 use tokio::time::timeout;
-use upstream::origin::{OriginBody, queue::Saturation};
+use upstream::origin::OriginBody;
 
 use super::{
     fill::{Fetcher, running_fill::RunningFill},
@@ -34,8 +34,6 @@ const OUTAGE_WAIT_MAX: Duration = Duration::from_millis(100);
 /// How long a request for a stale object waits for an origin with no known outage: longer than most pages take, and
 /// about as long as people will wait.
 const STALE_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long a known client waits for another client's request to a saturated origin, if the response may not be shareable.
-const SATURATED_JOIN_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The result of a cache lookup.
 pub(crate) enum LookupResult {
@@ -348,20 +346,7 @@ impl Fetcher {
             CacheControl::default()
         };
         let waiting = self.outcome(request, &mut fill, waiter, stored.as_deref());
-        // The leader may be far back in the origin's queue, where this request would be at the front.
-        let outranks = !leads && request.has_standing();
-        let may_pass = outranks
-            && !self.is_known_cacheable(request)
-            && self.services.upstream.origins.saturation(request.site()) != Saturation::None;
-        let outcome = if may_pass {
-            let in_time = Box::pin(timeout(SATURATED_JOIN_WAIT_MAX, waiting)).await;
-            let Ok(outcome) = in_time else {
-                return FetchResult::Private(None);
-            };
-            outcome
-        } else {
-            waiting.await
-        };
+        let outcome = waiting.await;
         let own_headers = request.progress.take_own_headers();
         request.record_reload(&self.services.cache, &outcome);
         match outcome {
@@ -401,7 +386,13 @@ impl Fetcher {
                 Some(entry) if request.may_serve_on_error(&entry, self.services.now()) => {
                     FetchResult::StaleOnError(entry, error)
                 }
-                _ if outranks && error.kind == Kind::OriginOverloaded => FetchResult::Retry,
+                // The refusal was the leader's, and this request may fare better.
+                _ if error.kind == Kind::OriginOverloaded
+                    && !leads
+                    && !request.may_be_challenged() =>
+                {
+                    FetchResult::Retry
+                }
                 _ => FetchResult::Failed(error),
             },
         }

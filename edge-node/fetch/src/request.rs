@@ -52,10 +52,7 @@ use sites::{
 use state::{Services, metrics::SiteMetrics, purges::Purges};
 use upstream::{
     http_client::{OnInterim, login::Login},
-    origin::{
-        OriginBody,
-        queue::standing::{Claim, Standing},
-    },
+    origin::{OriginBody, queue::standing::Claim},
     shield::{protocol::Slice, route::Level},
 };
 
@@ -379,9 +376,9 @@ impl SiteRequest {
         headers.contains_key(header::AUTHORIZATION) || self.site.access.has_identity(headers)
     }
 
-    /// Checks whether the client is more than a newcomer.
-    pub(crate) fn has_standing(&self) -> bool {
-        (self.client.claim).is_some_and(|claim| claim.standing > Standing::Newcomer)
+    /// Checks whether the client gets a challenge if the origin is overloaded.
+    pub(crate) fn may_be_challenged(&self) -> bool {
+        self.client.claim.is_some_and(Claim::may_be_challenged)
     }
 
     /// Returns an internal request for the whole object, with this request's other headers.

@@ -7,12 +7,16 @@ use state::{Services, metrics::Shed};
 
 use cache::Filler;
 use cluster::membership::node::NodeId;
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    log_limit::LogLimit,
+    request_error::{Kind, ServeError},
+};
 
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
+use tracing::warn;
 use upstream::origin::{
     SlotRequest,
     queue::{OriginSlot, QueueError},
@@ -30,6 +34,8 @@ pub(crate) struct Admission {
     fills_max: u32,
     services: Arc<Services>,
     is_one_client: ClientCheck,
+    /// The rate limit for warnings about overloaded origins.
+    overload_log: LogLimit,
 }
 
 /// A function that checks whether an address belongs to a single client.
@@ -46,6 +52,7 @@ impl Admission {
             fills_max,
             services,
             is_one_client,
+            overload_log: LogLimit::default(),
         }
     }
 
@@ -86,6 +93,13 @@ impl Admission {
         };
         let origins = &self.services.upstream.origins;
         let slot = origins.acquire_slot(request.site(), wanted).await;
+        let site = &*request.site().name;
+        if matches!(slot, Err(QueueError::Overloaded)) && self.overload_log.is_due(site) {
+            warn!(
+                site,
+                "origin is overloaded; refusing or challenging some requests. `control-plane doctor` names the URLs that take its time"
+            );
+        }
         slot.map_err(|rejection| {
             let (kind, reason) = match rejection {
                 QueueError::Full => (Kind::OriginBusy, Shed::OriginQueueFull),

@@ -6,6 +6,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 const LOGIN_WORDS: [&str; 9] = [
     "login", "logon", "log-in", "signin", "sign-in", "sign_in", "session", "auth", "anmelden",
 ];
+/// Parts of URLs that have one of those words, but sign nobody in.
+const OTHER_WORDS: [&str; 6] = [
+    "logout", "log-out", "signout", "sign-out", "sign_out", "regist",
+];
 /// Minimum length of a session's value, and maximum number of cookies that one response may add.
 const SESSION_BYTES_MIN: usize = 8;
 const SESSIONS_PER_RESPONSE_MAX: usize = 6;
@@ -91,7 +95,12 @@ pub(in crate::proxy) fn is_login(
         }
     };
     let target = uri.path_and_query().map_or("", |target| target.as_str());
-    method == Method::POST && names_login(target) && is_success()
+    let is_other = || {
+        OTHER_WORDS
+            .iter()
+            .any(|word| target.to_ascii_lowercase().contains(word))
+    };
+    method == Method::POST && names_login(target) && !is_other() && is_success()
 }
 
 /// Returns the names and values of the cookies that a response sets, and that may be sessions.
@@ -205,6 +214,7 @@ mod tests {
             ("GET", "/user/login", 303, "location: /", false),
             ("POST", "/language", 303, "location: /", false),
             ("POST", "/language?login", 303, "location: /", false),
+            ("POST", "/auth/logout", 302, "location: /", false),
             ("POST", "/author/ann", 303, "location: /", false),
         ] {
             let status = StatusCode::from_u16(status).unwrap();

@@ -368,25 +368,16 @@ impl QueuePosition<'_> {
         let result = match timeout(wait_max, &mut self.granted).await {
             Ok(result) => result,
             Err(_) => {
-                self.check_may_stay()?;
+                let may_stay = self.queue.state().0.waits_in_place_of_origin(self.ticket);
+                if !may_stay {
+                    return Err(QueueError::Timeout);
+                }
                 let held = timeout(HOLD_MAX, &mut self.granted).await;
                 held.map_err(|_| QueueError::Timeout)?
             }
         };
         // A closed channel means that the request was evicted in favour of another client's.
         result.unwrap_or(Err(QueueError::Full))
-    }
-
-    /// Fails unless the request may wait beyond the queue's timeout.
-    fn check_may_stay(&self) -> Result<(), QueueError> {
-        let (state, now) = self.queue.state();
-        if state.is_overloaded(now) {
-            Err(QueueError::Overloaded)
-        } else if state.waits_in_place_of_origin(self.ticket) {
-            Ok(())
-        } else {
-            Err(QueueError::Timeout)
-        }
     }
 }
 

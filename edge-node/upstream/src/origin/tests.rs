@@ -57,7 +57,11 @@ impl Fixture {
     }
 
     async fn send(&self, request: Request<Body>) -> Result<Response<OriginBody>, OriginError> {
-        let slot = self.origins.acquire_slot(&self.site, None).await.unwrap();
+        let slot = self
+            .origins
+            .acquire_slot(&self.site, slot_request(None))
+            .await
+            .unwrap();
         self.origins
             .fetch(&self.site, KEY, "www.example.com", request, slot)
             .await
@@ -838,15 +842,28 @@ async fn requests_queued_by_their_client_limit_count_as_congestion() {
         slots.push(
             fixture
                 .origins
-                .acquire_slot(&fixture.site, client)
+                .acquire_slot(&fixture.site, slot_request(client))
                 .await
                 .unwrap(),
         );
     }
     assert!(!fixture.origins.has_queued_requests("www"));
-    let mut next = Box::pin(fixture.origins.acquire_slot(&fixture.site, client));
+    let mut next = Box::pin(
+        fixture
+            .origins
+            .acquire_slot(&fixture.site, slot_request(client)),
+    );
     assert!((&mut next).now_or_never().is_none());
     assert!(fixture.origins.has_queued_requests("www"));
 }
 
 mod http2;
+
+fn slot_request(client: Option<IpAddr>) -> SlotRequest<'static> {
+    SlotRequest {
+        client,
+        claim: Claim::default(),
+        target: "/",
+        has_body: false,
+    }
+}

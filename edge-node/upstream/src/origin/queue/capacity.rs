@@ -38,7 +38,7 @@ const RECOVERY: Seconds = 10.0;
 #[derive(Debug, Default)]
 pub(super) struct Capacity {
     /// The work per second that requests ask for, and that the origin completes.
-    offered: Meter<1>,
+    offered: Meter<2>,
     completed: Meter<3>,
     /// The greatest recent rate of `completed`.
     best_rate: Meter<60>,
@@ -179,7 +179,9 @@ impl Capacity {
         let lateness = self.lateness.get_or_insert_default();
         lateness.seen_at = now;
         let keeps_growing = lateness.keeps_growing;
-        if !is_reported && !keeps_growing && !self.holds_newcomers(load, 0.0, now) {
+        // An origin that has been steadily late was not made so by a surge.
+        let is_sudden = lateness.settled.is_none() && self.holds_newcomers(load, 0.0, now);
+        if !is_reported && !keeps_growing && !is_sudden {
             return None;
         }
         let mistake = self.slowdown.take();

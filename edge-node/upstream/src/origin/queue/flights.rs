@@ -12,6 +12,8 @@ use super::{
 const OVERDUE_MIN: usize = 4;
 /// The number of requests at the origin from which on a backlog would delay any page.
 pub(super) const CROWD_MIN: usize = 8;
+/// The relevance from which on a response in time shows that earlier requests do not wait in a backlog.
+const RELEVANCE_MIN: f64 = 0.25;
 /// The time after which any page is late, unless it is known to take longer.
 const UNKNOWN_PAGE_LATE_AFTER: Seconds = 8.0;
 /// A request that has been overtaken, and is this much older than twice its usual time, is a long poll or an upload.
@@ -110,6 +112,8 @@ pub(super) struct Flights {
     relevant_overtaking: u64,
     /// The same for known pages that were sent in a crowd.
     overtaking_page: u64,
+    /// The weight of the late responses since the last one in time.
+    late_responses: usize,
 }
 
 impl Flights {
@@ -164,7 +168,10 @@ impl Flights {
         if sample.usual.is_measured || sample.taken < LONG_LIVED_AFTER / 2.0 {
             self.overtaking = self.overtaking.max(number);
         }
-        if sample.relevance() > 0.5 {
+        if sample.relevance() > RELEVANCE_MIN || is_page {
+            self.late_responses = 0;
+        }
+        if sample.relevance() > RELEVANCE_MIN {
             self.relevant_overtaking = self.relevant_overtaking.max(number);
         }
         if is_page && sample.usual.is_measured && sample.load.requests >= CROWD_MIN {
@@ -172,19 +179,30 @@ impl Flights {
         }
     }
 
-    /// Checks whether several requests are late and have not been overtaken. An unknown request that is not for a page
-    /// may be a long poll.
+    /// Records that the response to a request came late.
+    pub(super) fn record_late(&mut self, sample: &Sample) {
+        if sample.was_limited {
+            self.late_responses = 0;
+        } else if sample.usual.is_measured {
+            self.late_responses += lateness(sample.taken, sample.usual);
+        }
+    }
+
+    /// Checks whether several requests are late, or have been, and have not been overtaken.
     pub(super) fn is_late(&self, shapes: &Shapes, now: Seconds) -> bool {
         let flights = self.all.range(self.relevant_overtaking..);
-        let mut overdue = flights.filter(|(_, Flight { job, sent_at, .. })| {
+        let weights = flights.map(|(number, Flight { job, sent_at, .. })| {
             let age = now - sent_at;
-            let is_late = |usual: Usual| age > usual.late_after();
-            job.is_timed
-                && (job.is_known || job.claim.is_page)
-                && (shapes.usual(&job.shape).is_some_and(is_late)
-                    || !job.is_known && age > UNKNOWN_PAGE_LATE_AFTER)
+            // An unknown request may be a long poll, above all if it is not for a page, or a page has overtaken it.
+            let is_suspect = job.is_known || job.claim.is_page && *number >= self.overtaking_page;
+            match shapes.usual(&job.shape) {
+                _ if !job.is_timed || !is_suspect => 0,
+                _ if !job.is_known && age > UNKNOWN_PAGE_LATE_AFTER => 1,
+                Some(usual) if job.claim.is_page => lateness(age, usual),
+                usual => usual.is_some_and(|usual| age > usual.late_after()).into(),
+            }
         });
-        overdue.nth(OVERDUE_MIN - 1).is_some()
+        self.late_responses + weights.sum::<usize>() >= OVERDUE_MIN
     }
 
     /// Records that nobody will see the response to a request. It still counts, because many origins finish their work.
@@ -218,4 +236,10 @@ impl Flights {
         self.work = (self.work - flight.job.cost).max(0.0);
         Some(flight)
     }
+}
+
+/// Returns 1 for a late time, and 2 for one that is far too late for an established shape.
+fn lateness(taken: Seconds, usual: Usual) -> usize {
+    let late_after = usual.late_after();
+    usize::from(taken > late_after) + usize::from(usual.is_established && taken > 2.0 * late_after)
 }

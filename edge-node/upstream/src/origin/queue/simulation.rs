@@ -474,6 +474,13 @@ fn nobody_is_turned_away_or_held_for_long_if_the_origin_has_capacity() {
         slowdown: 20.0,
         ..ROOMY
     };
+    let very_slow = Scenario {
+        people: 2.0,
+        times: [0.04, 0.04],
+        slowdown: 150.0,
+        spread: 0.0,
+        ..suddenly_slow
+    };
     let polls = Scenario {
         surge: Surge::Polls,
         ..ROOMY
@@ -487,6 +494,7 @@ fn nobody_is_turned_away_or_held_for_long_if_the_origin_has_capacity() {
         (always_slow, 1.0),
         (burst, 0.6),
         (suddenly_slow, 0.0),
+        (very_slow, 0.0),
         (polls, 0.0),
         (nearly_full, 0.0),
     ] {

@@ -54,6 +54,13 @@ pub struct Rank {
     pub network_usage: u8,
 }
 
+impl Rank {
+    /// Checks whether the client has just had a response.
+    pub(super) fn is_active(self) -> bool {
+        self.idle_s < CONTINUATION_IDLE_MAX_S
+    }
+}
+
 impl Default for Rank {
     fn default() -> Self {
         Self {
@@ -87,7 +94,7 @@ impl Claim {
     pub(super) fn is_continuation(self) -> bool {
         (self.standing >= Standing::Reader || !self.is_page)
             && self.rank.usage == 0
-            && self.rank.idle_s < CONTINUATION_IDLE_MAX_S
+            && self.rank.is_active()
     }
 }
 

@@ -34,6 +34,8 @@ const LINGERING: Seconds = 2.0;
 const BACKLOG_WAIT: Seconds = 0.3;
 /// How long a browser waits for a slot before it gets a challenge.
 const CHALLENGE_WAIT: Seconds = 0.4;
+/// How long another unknown browser waits. Known clients that request the same URL wait for it.
+const PAGE_WAIT: Seconds = 2.0;
 /// Maximum number of waiters while requests are refused. Most of them would time out anyway.
 const OVERLOADED_WAITERS_MAX: usize = 256;
 /// The interval at which [`QueueState::advance`] does its work.
@@ -263,7 +265,9 @@ impl<W> QueueState<W> {
             load: flight.load,
             was_limited: flight.phase == Phase::Saturated,
         };
-        if usual.is_some() && !sample.is_late() {
+        if sample.is_late() {
+            self.flights.record_late(&sample);
+        } else if usual.is_some() {
             self.flights
                 .record_in_time(number, &sample, job.claim.is_page);
         }
@@ -331,10 +335,20 @@ impl<W> QueueState<W> {
 
     /// Removes the waiters that have waited for too long, and those for which there is no room.
     fn shed(&mut self, now: Seconds) -> Vec<W> {
+        let wait = self.limits.wait.as_secs_f64();
         let is_overdue = |(_, waiter): &(u64, &Waiter<W>)| {
-            let patience = match &waiter.job {
-                Some(job) if job.claim.may_be_challenged() => CHALLENGE_WAIT,
-                _ => self.limits.wait.as_secs_f64(),
+            let patience = match waiter.job.as_ref().map(|job| job.claim) {
+                Some(claim) if claim.may_be_challenged() => CHALLENGE_WAIT,
+                // A client that sends each request after a response cannot make the queue grow.
+                Some(claim)
+                    if claim.rank.is_active() && (!claim.is_page || claim.rank.usage > 0) =>
+                {
+                    Seconds::INFINITY
+                }
+                Some(claim) if claim.is_page && claim.standing < Standing::Reader => {
+                    wait.min(PAGE_WAIT)
+                }
+                _ => wait,
             };
             now - waiter.arrived_at >= patience
         };

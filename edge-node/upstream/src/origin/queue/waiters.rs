@@ -150,7 +150,8 @@ impl<W> Waiters<W> {
                 .filter(|job| is_open(job))?;
             let same_rank = flow.tickets.range((*rank, *oldest)..=(*rank, u64::MAX));
             let mut same_rank = same_rank.map(|(_, ticket)| *ticket);
-            if is_newest_first {
+            // The next request of an active client would overtake its earlier ones for ever.
+            if is_newest_first && !(rank.is_active() && rank.usage > 0) {
                 same_rank.rfind(may_go)
             } else {
                 same_rank.next()
