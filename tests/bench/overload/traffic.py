@@ -13,7 +13,7 @@ from client import FAILURES
 from fronts import Front
 from origin import USERS, Capacity, Origin, Repository
 from processes import START_TIMEOUT_S
-from scrapers import Scraper
+from scrapers import Scraper, with_random_parameter
 from visitors import TIMEOUT_S, Browser, Record, Tool, Visitor
 
 # A page is on time if it arrives within ON_TIME_S. The first SETTLE_S of the flood are not counted.
@@ -183,10 +183,24 @@ class Traffic:
         await asyncio.sleep(delay_s)
         async for _ in self.arrivals(self.scraper_per_s(), rng):
             address = rng.choice(self.scraper_addresses) if scraper.reuses_addresses else next(unused)
-            browser = browsers.get(address) or self.browser("scraper", address, solver)
+            browser = browsers.get(address)
+            tries_login = scraper.tries_login and browser is None
+            if browser is None:
+                browser = self.browser("scraper", address, solver)
+                browser.page_headers = scraper.headers(self.origin, rng)
             if scraper.keeps_state:
                 browsers[address] = browser
-            self.spawn(self.view(browser, self.origin.page(rng, scraper.expensive_share), scraper.loads_style_sheet))
+            path = self.origin.page(rng, scraper.expensive_share)
+            if scraper.varies_urls:
+                path = with_random_parameter(path, rng)
+            self.spawn(self.scrape_page(browser, path, scraper.loads_style_sheet, tries_login))
+
+    async def scrape_page(self, browser: Browser, path: str, loads_style_sheet: bool, tries_login: bool) -> None:
+        if tries_login:
+            login = self.origin.login("nobody")
+            with suppress(*FAILURES):
+                await browser.log_in(login._replace(fields=dict.fromkeys(login.fields, "wrong")))
+        await self.view(browser, path, loads_style_sheet)
 
     async def view(self, browser: Browser, path: str, loads_style_sheet: bool = True) -> None:
         """Loads a page and then its style sheet. Only the page is timed."""

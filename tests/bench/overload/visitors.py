@@ -127,13 +127,14 @@ class Browser(Visitor):
     def __init__(self, who: str, address: str, server: Endpoint, log: list[Record], solver: Solver | None) -> None:
         super().__init__(who, address, server, log)
         self.solver = solver
+        self.page_headers = NAVIGATION
         self.current_path: str | None = None
         self.cached_style_sheet: str | None = None
 
     async def navigate(self, path: str) -> Response:
         """Loads a page, through redirects and challenges."""
         for _ in range(HOPS_MAX):
-            response = await self.request(path, NAVIGATION | self.referrer())
+            response = await self.request(path, self.page_headers | self.referrer())
             challenge = challenge_in(response)
             if response.status in REDIRECTS:
                 path = local_path(response.headers["location"])
