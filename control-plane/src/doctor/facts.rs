@@ -10,7 +10,8 @@ use cluster::{
     membership::node::{NodeId, Role},
     site::Site,
     wire::{
-        CertificateStatus, ClockSkew, EdgeHealth, NodeStatus, QuarantinedNode, RefusedLink, SameId,
+        CertificateStatus, ClockSkew, EdgeHealth, NodeStatus, Overload, QuarantinedNode,
+        RefusedLink, SameId,
     },
 };
 
@@ -186,6 +187,11 @@ impl Facts {
     pub(super) fn edges(&self) -> impl Iterator<Item = &NodeFacts> {
         let nodes = self.nodes.iter();
         nodes.filter(|node| node.status.alive && node.status.role == Role::Edge)
+    }
+
+    /// Returns the overloaded origins that the edges report.
+    pub(crate) fn overloads(&self) -> impl Iterator<Item = &Overload> {
+        (self.health_reports()).flat_map(|(_, health)| &health.overloads)
     }
 
     /// Returns the edges that reported their health, each with its report.

@@ -36,7 +36,7 @@ const MARGIN_MS: u64 = 3_000;
 pub(super) fn errors(facts: &Facts) -> Vec<Finding> {
     let sites = (facts.sites.iter()).filter(|site| !facts.memory.had_maintenance(&site.name));
     // The finding about an overload explains its errors.
-    let sites = sites.filter(|site| !super::overload::is_reported(facts, &site.name));
+    let sites = sites.filter(|site| !facts.overloads().any(|own| own.site == site.name));
     let found = sites.filter_map(|site| {
         let name = &site.name;
         let percent = error_percent(facts, name)?;

@@ -13,7 +13,7 @@ const SHOWN_MAX: usize = 3;
 /// Finds sites whose origin is overloaded.
 pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
     let mut by_site = BTreeMap::<&str, Vec<&Overload>>::new();
-    for overload in reports(facts) {
+    for overload in facts.overloads() {
         by_site.entry(&overload.site).or_default().push(overload);
     }
     let finding = |(site, reports): (&str, Vec<&Overload>)| {
@@ -35,15 +35,6 @@ pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
         finding.of_site(site).since(since)
     };
     by_site.into_iter().map(finding).collect()
-}
-
-/// Checks whether an edge reports the origin of `site` as overloaded.
-pub(super) fn is_reported(facts: &Facts, site: &str) -> bool {
-    reports(facts).any(|overload| overload.site == site)
-}
-
-fn reports(facts: &Facts) -> impl Iterator<Item = &Overload> {
-    (facts.health_reports()).flat_map(|(_, health)| &health.overloads)
 }
 
 /// Names the URL shapes with the greatest mean share in the edges' `reports`.

@@ -138,6 +138,13 @@ impl Flights {
         })
     }
 
+    /// Checks whether enough pages and known requests are at the origin to show whether the others are long polls.
+    pub(super) fn has_witnesses(&self) -> bool {
+        let jobs = self.all.values().map(|flight| &flight.job);
+        let mut witnesses = jobs.filter(|job| job.is_known || job.claim.is_page);
+        witnesses.nth(OVERDUE_MIN / 2 - 1).is_some()
+    }
+
     /// Adds a request, and returns its number.
     pub(super) fn start(&mut self, job: Job, phase: Phase, now: Seconds) -> u64 {
         if self.all.len() >= FLIGHTS_MAX

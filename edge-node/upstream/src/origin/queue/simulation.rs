@@ -54,8 +54,9 @@ enum Surge {
     Scripts,
     /// More readers.
     Readers,
-    /// Long polls of 0.05 or 20 s.
+    /// Long polls of 0.05 or 20 s, or of 20 s only.
     Polls,
+    SilentPolls,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -202,7 +203,7 @@ impl World {
         let is_surge = (self.start..self.start + self.scenario.length).contains(&self.now);
         let surging = match surge {
             Surge::Readers => Who::Reader,
-            Surge::Polls => Who::Poller,
+            Surge::Polls | Surge::SilentPolls => Who::Poller,
             _ => Who::Scraper,
         };
         let rate = self.scenario.rate * f64::from(is_surge && surge != Surge::None);
@@ -305,7 +306,7 @@ impl World {
         let angle = std::f64::consts::TAU * self.uniform();
         let normal = (-2.0 * (1.0 - self.uniform()).ln()).sqrt() * angle.cos();
         let mut usual = match request.target {
-            "/poll" if self.uniform() < 0.3 => 0.05,
+            "/poll" if self.scenario.surge == Surge::Polls && self.uniform() < 0.3 => 0.05,
             "/poll" => 20.0,
             target if target.starts_with("/commit/") => times[1],
             _ => times[0],
@@ -494,8 +495,15 @@ fn nobody_is_turned_away_or_held_for_long_if_the_origin_has_capacity() {
         (always_slow, 1.0),
         (burst, 0.6),
         (suddenly_slow, 0.0),
-        (very_slow, 0.0),
-        (polls, 0.0),
+        (very_slow, 0.5),
+        (polls, 0.5),
+        (
+            Scenario {
+                surge: Surge::SilentPolls,
+                ..polls
+            },
+            0.5,
+        ),
         (nearly_full, 0.0),
     ] {
         let results = World::run(scenario, 1);

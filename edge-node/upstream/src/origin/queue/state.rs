@@ -434,7 +434,9 @@ impl<W> QueueState<W> {
         }
         // An unknown request may be a long poll, or one of many parallel calls of a program.
         let is_suspect = job.is_timed && (job.is_known || claim.is_page && claim.is_first);
-        is_suspect && (self.capacity).holds_newcomers(load, self.slowness(job, now), now)
+        is_suspect
+            && self.flights.has_witnesses()
+            && (self.capacity).holds_newcomers(load, self.slowness(job, now), now)
     }
 
     /// Returns how long the response to `job` would take without a backlog, as far as there is evidence for that.
