@@ -5,8 +5,10 @@ mod dns;
 mod inspection;
 mod join;
 mod misbehaviour_reports;
+mod preview;
 mod recovery;
 mod registry;
+mod requests;
 mod store_id;
 pub mod top_k;
 mod trust;
@@ -37,10 +39,18 @@ pub use self::{
         AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
         MISBEHAVIOUR_REPORTS, MisbehaviourReport,
     },
+    preview::{
+        DRAFT_BYTES_MAX, EdgePreview, Effect, Example, PREVIEW, PREVIEW_TIMEOUT, Preview, Severity,
+        SiteDraft, TRIAL_URLS_MAX,
+    },
     recovery::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, Copies, StoredSiteSet},
     registry::{
         SiteAction, SiteChangeResponse, SiteDifference, SiteHistory, SiteRollback, SiteVersion,
         SitesPut, SitesPutResponse,
+    },
+    requests::{
+        CacheFilter, EdgeRequests, Grouping, REQUEST_ROWS_MAX, REQUESTS, RecentRequest,
+        RequestFilter, RequestRow, RuleCount, SAMPLE_QUERY_BYTES_MAX, SampleQuery,
     },
     store_id::{CopyVersion, StoreId},
     trust::{

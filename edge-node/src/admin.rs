@@ -1,8 +1,12 @@
-//! The admin listener: `/metrics /livez /readyz /explain /peers`, for the operator and Prometheus.
+//! The admin listener: `/metrics /livez /readyz /explain /peers`, for the operator and Prometheus. Control planes
+//! also get the recent [`requests`], and the [`preview`] of a change, through the peer listener.
 
 mod copies;
 mod explain;
 mod gauges;
+mod preview;
+mod replay;
+mod requests;
 mod why;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -36,7 +40,7 @@ use tokio::sync::watch;
 use tower::ServiceBuilder;
 use upstream::Upstream;
 
-use crate::{certificates::Certificates, dns::Dns, trust::TrustState};
+use crate::{certificates::Certificates, config::Config, dns::Dns, trust::TrustState};
 
 /// Response timeout, needed because `/explain` may read from disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,6 +52,8 @@ const REQUESTS_MAX: usize = 32;
 pub(crate) struct Admin {
     /// This node's ID.
     pub me: NodeId,
+    /// The configuration.
+    pub config: Arc<ArcSwap<Config>>,
     /// The sites served.
     pub sites: Arc<ArcSwap<Sites>>,
     /// The ports and schemes on which visitors reach this node.

@@ -13,8 +13,8 @@
 //!   for a client. That may cause requests to other nodes, but never another prefetch.
 //! - Name servers and control planes read the state of [steering](dns), from memory only.
 //! - A control plane drains this node, or returns it to service, for the operator.
-//! - A control plane requests this node's [health](inspection), an explanation of how it would handle a request, or an
-//!   origin's [response](audit) to it.
+//! - A control plane requests this node's [health](inspection), an explanation of how it would handle a request, an
+//!   origin's [response](audit) to it, the [recent] requests, or the preview of a change.
 //!
 //! A sender that does not prove that it knows the cluster secret is disconnected without any response
 //! ([`serve::ConnectionLimits::gated`]).
@@ -29,6 +29,7 @@ mod padding;
 mod pieces;
 mod prefetch;
 mod purges;
+mod recent;
 mod trust;
 mod tunnels;
 pub(crate) mod upload_limits;
@@ -77,6 +78,7 @@ use self::{
     audit::AUDITS_MAX,
     body::{PeerBody, Transfer},
     inspection::INSPECTIONS_MAX,
+    recent::SAMPLE_QUERIES_MAX,
     upload_limits::Uploads,
 };
 use crate::{admin::Admin, peer_api::prefetch::Warmer, trust::TrustState};
@@ -110,6 +112,9 @@ pub(crate) struct PeerApi {
     unconfirmed_pushes: Semaphore,
     unconfirmed_log_limit: LogLimit,
     inspections: Semaphore,
+    /// The slots for queries of the recent requests, and for previews.
+    sample_queries: Arc<Semaphore>,
+    fetcher: Arc<Fetcher>,
     auditor: Auditor,
     audits: Semaphore,
     purges: Purges,
@@ -146,6 +151,8 @@ impl PeerApi {
             tunnels: fetcher.services().upstream.origins.tunnels().clone(),
             windows: fetcher.services().upstream.windows.clone(),
             service: PeerService::new(fetcher.clone()),
+            sample_queries: Arc::new(Semaphore::new(SAMPLE_QUERIES_MAX)),
+            fetcher: fetcher.clone(),
             auditor: Auditor::new(fetcher.clone()),
             warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),
             cache,
@@ -199,6 +206,8 @@ impl PeerApi {
             (&Method::POST, wire::SECRET) => self.new_secret(&from, connection, request).await,
             (&Method::POST, wire::ADOPTION) => Box::pin(self.adopt(connection, request)).await,
             (&Method::POST, wire::AUDIT) => Box::pin(self.audit(connection, request)).await,
+            (&Method::POST, wire::REQUESTS) => Box::pin(self.requests(connection, request)).await,
+            (&Method::POST, wire::PREVIEW) => Box::pin(self.preview(connection, request)).await,
             (&Method::POST, wire::PADDING) => padding::discard(request.into_body()).await,
             (&Method::POST, path) if path.starts_with(wire::PASS) => self.pass(request),
             (&Method::GET, path) if path.starts_with(wire::TUNNEL) => {

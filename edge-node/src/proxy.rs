@@ -211,13 +211,12 @@ impl Proxy {
                 Ok(received) => received,
                 Err(error) => return self.error_response(None, request_line, &error, closes),
             };
-        in_flight.belongs_to(
-            &site_request.metrics,
-            &site_request.site().privacy,
-            &site_request.object.host,
-        );
+        in_flight.belongs_to(&site_request);
         let mut site_request = Arc::new(site_request);
         let origin_response = self.serve(&mut site_request, upgrade, Some(body)).await;
+        if let Ok(response) = &origin_response {
+            in_flight.set_unedited_response(response.headers());
+        }
         let response = self.finish(&site_request, origin_response, closes).await;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             connection.set_tunnel();

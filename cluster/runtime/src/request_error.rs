@@ -159,6 +159,8 @@ pub struct ServeError {
     pub kind: Kind,
     /// Details for the log only: they may contain addresses that the client must not see.
     pub detail: String,
+    /// The index of the access rule that refuses the request.
+    pub rule: Option<u8>,
 }
 
 impl ServeError {
@@ -167,6 +169,15 @@ impl ServeError {
         Self {
             kind,
             detail: detail.to_string(),
+            rule: None,
+        }
+    }
+
+    /// Creates the error with which the access rule at `index` of `site` refuses a request.
+    pub fn of_rule(kind: Kind, site: &str, index: usize) -> Self {
+        Self {
+            rule: index.try_into().ok(),
+            ..Self::new(kind, format!("access rule {} of site {site}", index + 1))
         }
     }
 }

@@ -106,8 +106,12 @@ impl Site {
         }
     }
 
-    /// Normalises a stored site, and fails if it is invalid.
-    pub(super) fn checked(&self) -> Result<Self, BadSite> {
+    /// Normalises a stored site, as an edge does.
+    ///
+    /// # Errors
+    ///
+    /// The site is invalid.
+    pub fn checked(&self) -> Result<Self, BadSite> {
         let (site, _) = self.normalize_entries();
         match site.check() {
             Ok(()) => Ok(site),

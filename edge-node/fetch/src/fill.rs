@@ -24,6 +24,7 @@ pub(super) mod running_fill;
 pub(super) mod shield;
 pub(super) mod slice;
 pub(super) mod source_order;
+mod trial;
 mod verification;
 pub(super) mod version;
 pub(super) mod witnesses;

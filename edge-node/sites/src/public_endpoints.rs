@@ -129,7 +129,12 @@ impl PublicEndpoints {
 
     /// Checks whether requests can arrive over HTTPS, directly or through a trusted proxy.
     pub fn sees_https(&self) -> bool {
-        self.0.listens_for_https || self.0.trusts_proxies.load(Ordering::Relaxed)
+        self.0.listens_for_https || self.may_be_behind_tls()
+    }
+
+    /// Checks whether a trusted proxy in front of this node may terminate TLS.
+    pub fn may_be_behind_tls(&self) -> bool {
+        self.0.trusts_proxies.load(Ordering::Relaxed)
     }
 
     /// Returns the scheme under which a URL with this scheme is served. An HTTPS URL is served as plain HTTP if a proxy

@@ -145,6 +145,7 @@ impl Parts {
     pub(super) fn admin(&self, ready: watch::Receiver<Readiness>) -> Admin {
         Admin {
             me: self.config.load().id.clone(),
+            config: self.config.clone(),
             sites: self.sites.clone(),
             public_endpoints: self.public_endpoints.clone(),
             purges: self.purges.clone(),
@@ -184,6 +185,7 @@ impl Parts {
             sites.clone(),
             upstream.clone(),
             self.metrics.clone(),
+            self.records.clone(),
             self.reports.is_some(),
         ));
         tasks.spawn(self.floods.clone().run_logger());

@@ -176,7 +176,11 @@ pub(super) fn json_response(status: StatusCode, what: &impl Serialize) -> Respon
     response_with(status, PeerBody::Whole(Some(Bytes::from(body))))
 }
 
-fn error_response(status: StatusCode, error: &str, field: Option<&str>) -> Response<PeerBody> {
+pub(super) fn error_response(
+    status: StatusCode,
+    error: &str,
+    field: Option<&str>,
+) -> Response<PeerBody> {
     let body = ErrorResponse {
         error: error.to_owned(),
         field: field.map(str::to_owned),

@@ -277,6 +277,10 @@ impl Proxy {
         let siteless = || Trace::new(Outcome::Error, Source::Memory, status);
         let mut trace = request.map_or_else(siteless, trace);
         trace.request_line = what;
+        trace.refusing_rule = error.rule;
+        if let (Some(request), Some(index)) = (request, error.rule) {
+            request.site.observations.record_refusal(index);
+        }
         let text = format!("{message}\n");
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, ERROR_TYPE);

@@ -1,5 +1,5 @@
 //! Request records: one per visitor request, created when its response has ended. The access [`log`] reads all of them,
-//! and the [`summary`] and the search for [`regressions`] a sample.
+//! and the [`summary`], the search for [`regressions`] and the list of [`recent`] requests a sample.
 //!
 //! A record starts as a [`Draft`], which holds the request's details until the response has ended. If neither reader is
 //! enabled, a request costs two relaxed atomic loads.
@@ -8,6 +8,7 @@
 
 mod draft;
 pub(crate) mod log;
+pub(crate) mod recent;
 mod regressions;
 pub(crate) mod summary;
 
@@ -32,6 +33,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 pub(crate) use self::draft::{Draft, Head};
 use self::{
     log::{AccessLog, AccessLogConfig},
+    recent::Sample,
     summary::Samples,
 };
 
@@ -151,6 +153,15 @@ impl Records {
         self.wanted() != 0 || self.0.samples.draw()
     }
 
+    /// Decides whether a request that needs a record is sampled.
+    fn is_sampled(&self) -> bool {
+        match self.wanted() {
+            // Without an access log, the record exists only because it was sampled.
+            0 => self.0.samples.is_enabled(),
+            _ => self.0.samples.draw(),
+        }
+    }
+
     /// Returns the sample for summaries.
     pub(crate) fn samples(&self) -> &Samples {
         &self.0.samples
@@ -175,16 +186,14 @@ impl Records {
     /// Completes the record from `draft` and passes it to all readers.
     pub(crate) fn write(&self, draft: &Draft, completion: &Completion<'_>) {
         let record = draft.record(completion);
-        let samples = &self.0.samples;
-        let is_sampled = match &*self.0.log.load() {
-            Some(log) => {
-                log.write(&record, draft);
-                samples.draw()
+        if let Some(log) = &*self.0.log.load() {
+            log.write(&record, draft);
+        }
+        if draft.is_sampled {
+            let samples = &self.0.samples;
+            if let Some(site) = self.0.parts.sites.load().compiled_site(record.site) {
+                samples.keep(Sample::of(&record, draft, &site.config));
             }
-            // Without an access log, the record exists only because it was sampled.
-            None => samples.is_enabled(),
-        };
-        if is_sampled {
             samples.note(&record);
         }
     }

@@ -12,6 +12,7 @@ mod digest_mismatch;
 mod failures;
 mod framing;
 mod health_check;
+mod isolated;
 mod latency;
 mod misconfiguration;
 mod overrides;

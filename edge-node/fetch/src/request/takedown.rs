@@ -38,8 +38,7 @@ impl TakedownCheck {
                     451 => Kind::Blocked,
                     _ => Kind::Denied,
                 };
-                let detail = format!("access rule {} of site {}", rule + 1, request.site().name);
-                Err(ServeError::new(kind, detail))
+                Err(ServeError::of_rule(kind, &request.site().name, rule))
             }
         }
     }

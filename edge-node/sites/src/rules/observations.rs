@@ -2,10 +2,16 @@
 
 use std::{
     cmp::Reverse,
-    sync::{Mutex, atomic::AtomicBool},
+    sync::{
+        Mutex, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
-use cluster::wire::{CredentialName, LostHits};
+use cluster::{
+    site::rules::RULES_MAX,
+    wire::{CredentialName, LostHits},
+};
 use runtime::sync::locked;
 
 /// After this time, all counts are halved. Without a lost hit for as long, none are reported.
@@ -20,6 +26,8 @@ pub struct Observations {
     /// Whether the origin has sent Early Hints of its own.
     pub origin_sends_hints: AtomicBool,
     losses: Mutex<Option<Losses>>,
+    /// The number of refused requests, by access rule.
+    refusals: OnceLock<Box<[AtomicU64]>>,
 }
 
 #[derive(Debug, Default)]
@@ -35,6 +43,21 @@ struct Losses {
 }
 
 impl Observations {
+    /// Counts a request that the access rule at `index` has refused.
+    pub fn record_refusal(&self, index: u8) {
+        let counters = (self.refusals).get_or_init(|| (0..RULES_MAX).map(|_| 0.into()).collect());
+        if let Some(counter) = counters.get(usize::from(index)) {
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the index of each access rule that has refused requests, and their number.
+    pub fn refusals(&self) -> impl Iterator<Item = (usize, u64)> {
+        let counters = self.refusals.get().into_iter().flatten();
+        let counts = counters.map(|counter| counter.load(Ordering::Relaxed));
+        counts.enumerate().filter(|(_, count)| *count > 0)
+    }
+
     /// Records a request that got the same response from the origin that guests get from the cache, because of these
     /// `credentials`. The site has had `hits_total` hits.
     pub fn record_lost_hit(&self, credentials: Vec<CredentialName>, hits_total: u64, now_ms: u64) {

@@ -95,6 +95,7 @@ impl HostContext {
             versions: protocol,
             source: (logged_address, visitor.scheme),
             host: &self.host,
+            port: visitor.explicit_port(),
             method: method.as_str(),
             target,
             headers,

@@ -86,6 +86,7 @@ impl FastProxy {
             let head = context.record_head(protocol, &visitor, request.method(), target, headers);
             let is_proxied = !visitors.has_one_visitor();
             let mut draft = records.draft(&Head { is_proxied, ..head });
+            draft.set_unedited_response(&hit.entry.head.headers);
             draft.set_response(status, response.headers());
             record.write(records, &draft, &context, received, source, body_bytes);
         }

@@ -120,6 +120,7 @@ impl Session for FastSession {
             let is_proxied = !self.visitors.has_one_visitor();
             let sent = context.record_head(protocol, &visitor, &method, request.target, request);
             self.draft.fill(records, &Head { is_proxied, ..sent });
+            self.draft.set_unedited_response(&hit.entry.head.headers);
             self.draft.add_response_bytes(&head);
             self.draft.add_response_bytes(&out[head_start..]);
             self.record = Some(record);

@@ -59,6 +59,7 @@ impl Proxy {
                 // A rejected request belongs to no site, but the privacy settings of the host's site still apply.
                 source: (sites.visible_address(address, host), scheme),
                 host,
+                port: None,
                 method: request.method().as_str(),
                 target: target.or(authority).unwrap_or_default(),
                 headers,
@@ -95,7 +96,10 @@ impl Proxy {
             "" => sites.address_visible_to_all(address),
             host => sites.visible_address(address, host),
         };
-        let draft = || Box::new(Draft::from_request_line(protocol, logged_address(), line));
+        let draft = || {
+            let draft = Draft::from_request_line(records, protocol, logged_address(), line);
+            Box::new(draft)
+        };
         InFlightRequest::new(Account {
             metrics: services.metrics.clone(),
             records: records.clone(),

@@ -247,6 +247,5 @@ impl Proxy {
 /// Notes that the access rule with this index refuses the request, and returns the error.
 pub(super) fn refuse(request: &SiteRequest, index: usize, refusal: Refusal) -> ServeError {
     let _ = request.progress.refusal.set(refusal);
-    let detail = format!("access rule {} of site {}", index + 1, request.site().name);
-    ServeError::new(refusal.kind(), detail)
+    ServeError::of_rule(refusal.kind(), &request.site().name, index)
 }

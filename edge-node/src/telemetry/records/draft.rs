@@ -31,6 +31,8 @@ pub(crate) struct Head<'a, F> {
     pub source: (IpAddr, Scheme),
     /// The host without port, or as sent.
     pub host: &'a str,
+    /// The port in `Host`, unless it is the scheme's or not yet known.
+    pub port: Option<u16>,
     /// The method.
     pub method: &'a str,
     /// Path and query.
@@ -60,6 +62,16 @@ pub(crate) struct Draft {
     request_bytes: Option<u64>,
     /// The status line and headers of the response, as in HTTP/1.1.
     response: Vec<u8>,
+    /// Whether the request is sampled.
+    pub(super) is_sampled: bool,
+    /// The request headers as `name:value` lines, if the request is sampled.
+    request: Vec<u8>,
+    /// The response headers before the site's rules changed them, in the same form.
+    unedited: Vec<u8>,
+    /// The port in `Host`, unless it is the scheme's.
+    pub port: Option<u16>,
+    /// The index of the access rule that has refused the request.
+    pub refusing_rule: Option<u8>,
 }
 
 impl Default for Draft {
@@ -78,6 +90,11 @@ impl Default for Draft {
             identity: None,
             request_bytes: None,
             response: Vec::new(),
+            is_sampled: false,
+            request: Vec::new(),
+            unedited: Vec::new(),
+            port: None,
+            refusing_rule: None,
         }
     }
 }
@@ -96,6 +113,13 @@ impl Draft {
         });
         self.request_bytes = (wanted & MESSAGES != 0).then(|| request_bytes(head));
         self.response.clear();
+        self.port = head.port;
+        self.is_sampled = records.is_sampled();
+        self.request.clear();
+        self.unedited.clear();
+        if self.is_sampled {
+            self.copy_request_headers(head.headers);
+        }
         self.words.clear();
         self.word(0, head.method);
         self.word(1, &without_token(head.target));
@@ -122,15 +146,15 @@ impl Draft {
 
     /// Frees oversized buffers once the record is written, because thousands of connections may be idle.
     pub(crate) fn shrink(&mut self) {
-        if self.words.capacity() + self.fields.capacity() + self.response.capacity()
-            > KEPT_BYTES_MAX
-        {
+        let headers = self.request.capacity() + self.unedited.capacity() + self.response.capacity();
+        if self.words.capacity() + self.fields.capacity() + headers > KEPT_BYTES_MAX {
             *self = Self::default();
         }
     }
 
     /// Creates the draft for a request that could not be parsed, from its first line.
     pub(crate) fn from_request_line(
+        records: &Records,
         versions: ProtocolVersions,
         address: IpAddr,
         line: &[u8],
@@ -142,6 +166,7 @@ impl Draft {
                 None => Scheme::Http,
             },
             visitor: specified_address(address),
+            is_sampled: records.is_sampled(),
             ..Self::default()
         };
         let line = String::from_utf8_lossy(line.trim_ascii_end());
@@ -187,6 +212,21 @@ impl Draft {
             }
         }
         self.response.extend_from_slice(b"\r\n");
+    }
+
+    /// Keeps the response headers before the site's rules change them, if the request is sampled. The cache judges
+    /// these, and a preview applies other rules to them.
+    pub(crate) fn set_unedited_response(&mut self, headers: &HeaderMap) {
+        if self.is_sampled {
+            for (name, value) in headers {
+                add_line(&mut self.unedited, name.as_str(), value.as_bytes());
+            }
+        }
+    }
+
+    /// Returns the header lines of a sampled request, and of its response.
+    pub(super) fn header_lines(&self) -> (&[u8], &[u8]) {
+        (&self.request, &self.unedited)
     }
 
     /// Returns the sizes of the request and of the response headers.
@@ -254,6 +294,18 @@ impl Draft {
         }
     }
 
+    fn copy_request_headers(&mut self, headers: &impl HeaderSource) {
+        let mut names = Vec::from_iter(headers.names().map(str::to_ascii_lowercase));
+        // `User-Agent` comes first, because the sample drops the headers that exceed its limit.
+        names.sort_by(|a, b| (a != "user-agent", a).cmp(&(b != "user-agent", b)));
+        names.dedup();
+        for name in &names {
+            for value in headers.values(name) {
+                add_line(&mut self.request, name, value);
+            }
+        }
+    }
+
     fn word(&mut self, at: usize, word: &str) {
         self.words.push_str(word);
         self.word_ends[at] = self.words.len();
@@ -291,6 +343,12 @@ impl Draft {
         self.fields
             .get(start..self.field_ends[at])
             .unwrap_or_default()
+    }
+}
+
+fn add_line(lines: &mut Vec<u8>, name: &str, value: &[u8]) {
+    for part in [name.as_bytes(), b":", value, b"\n"] {
+        lines.extend_from_slice(part);
     }
 }
 

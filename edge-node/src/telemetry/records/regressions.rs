@@ -20,6 +20,7 @@ use state::metrics::Outcome;
 
 use self::series::{Distinct, Failure, Series};
 use super::Record;
+use crate::telemetry::agents::is_robot;
 
 /// Maximum number of URLs, patterns, user agents and addresses remembered as successful, and of hosts.
 const SUCCESSES_MAX: usize = 16_384;
@@ -32,8 +33,6 @@ const SERIES_MAX: usize = 1_024;
 const STATUSES: [u16; 8] = [400, 401, 403, 404, 405, 413, 421, 429];
 /// The details of this node's own refusals that working sites give to all new visitors, or to the late ones.
 const INTENDED: [&str; 2] = ["challenge", "expired-link"];
-/// Words in the `User-Agent` of robots, in lower case. Their results do not count.
-const ROBOTS: [&[u8]; 4] = [b"bot", b"crawl", b"spider", b"scrap"];
 /// The extensions of the files that each deployment renames.
 const BUILT_FILES: [&str; 5] = [".js", ".mjs", ".css", ".map", ".json"];
 
@@ -84,16 +83,13 @@ struct Hashes {
 impl<'a> Attempt<'a> {
     /// Returns the attempt in a record, if it says anything about what visitors get.
     pub(super) fn of(record: &Record<'a>, weight: u64) -> Option<Self> {
-        let is_robot = ROBOTS.iter().any(|word| {
-            (record.agent.windows(word.len())).any(|text| text.eq_ignore_ascii_case(word))
-        });
         let is_own = record.outcome == Outcome::Error;
         let counts = match record.status {
             // This node's own redirects, as to HTTPS, work whatever is broken behind them.
             200..400 => !is_own,
             status => STATUSES.contains(&status) && !(is_own && INTENDED.contains(&record.detail)),
         };
-        (counts && !is_robot && record.target.starts_with('/')).then(|| Self {
+        (counts && !is_robot(record.agent) && record.target.starts_with('/')).then(|| Self {
             at_ms: record.ended_ms,
             site: record.site,
             host: record.host,

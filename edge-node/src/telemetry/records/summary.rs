@@ -23,9 +23,11 @@ use cluster::{
     },
 };
 use runtime::sync::locked;
+use sites::Sites;
 
 use super::{
     Record,
+    recent::{RecentRequests, Sample, Weighted},
     regressions::{Attempt, Regressions},
 };
 
@@ -58,6 +60,7 @@ struct Inner {
     notes: Mutex<Vec<Note>>,
     lists: Mutex<BTreeMap<String, Lists>>,
     regressions: Mutex<Regressions>,
+    recent: Mutex<RecentRequests>,
 }
 
 /// A sampled request, which stands for N requests when one in N is sampled.
@@ -144,6 +147,28 @@ impl Samples {
             let less = every.saturating_mul(2).min(EVERY_MAX);
             self.0.every.store(less, Ordering::Relaxed);
         }
+    }
+
+    /// Adds a sampled request to the recent ones.
+    pub(super) fn keep(&self, sample: Sample) {
+        let every = self.0.every.load(Ordering::Relaxed).max(1);
+        locked(&self.0.recent).add(sample, every.into(), &mut rand::rng());
+    }
+
+    /// Drops the recent requests that are too old, whose site is gone, or that have more than its `privacy` now allows.
+    pub(crate) fn expire(&self, sites: &Sites, now_ms: u64) {
+        locked(&self.0.recent).retain(now_ms, |sample| {
+            let site = sites.compiled_site(&sample.site);
+            site.is_some_and(|site| sample.obeys(site.config.privacy))
+        });
+    }
+
+    /// Returns the recent requests of `sites`, the rarest first.
+    pub(crate) fn recent(&self, sites: &Sites, now_ms: u64) -> Vec<Weighted> {
+        self.expire(sites, now_ms);
+        let mut all = locked(&self.0.recent).all();
+        all.sort_by_key(|(crowd, _)| *crowd);
+        all.into_iter().map(|(_, request)| request).collect()
     }
 
     /// Records that a TLS handshake for `host` has failed for lack of a certificate.

@@ -68,6 +68,12 @@ impl Credentials {
         }
     }
 
+    /// Returns the same credentials, with an empty cache of secret headers.
+    pub(super) fn isolated(&self) -> Self {
+        let certificates = self.certificates.clone();
+        Self::new(self.secret.clone(), certificates, self.clock.clone())
+    }
+
     /// Returns the site's TLS settings for an origin, if there are any. A `fingerprint` replaces the site's `ca_file`.
     pub(super) fn tls(
         &self,

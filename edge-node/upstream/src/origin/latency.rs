@@ -138,6 +138,11 @@ impl Latencies {
         }
     }
 
+    /// Returns an empty record that measures in the same way.
+    pub(super) fn isolated(&self) -> Self {
+        Self::new(self.distances.clone())
+    }
+
     /// Returns the latencies to advertise, by label, in milliseconds; [`UNREACHABLE_MS`] if no origin is reachable.
     pub(super) fn advertised(&self) -> BTreeMap<String, f64> {
         let existing = locked(&self.by_label);

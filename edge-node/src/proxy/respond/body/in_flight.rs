@@ -1,12 +1,10 @@
 //! Accounting for a request, from its headers to the end of its response.
 
-use std::sync::Arc;
-
 use cache::deliver::cache_status;
-use cluster::{membership::node::NodeId, site::privacy::Privacy};
-use http::Response;
+use cluster::membership::node::NodeId;
+use fetch::SiteRequest;
+use http::{HeaderMap, Response};
 use serve::visitor::identity::Identity;
-use state::metrics::SiteMetrics;
 use upstream::origin::is_endless;
 
 use super::{
@@ -25,14 +23,23 @@ impl InFlightRequest {
         Self(Some((account, guard)))
     }
 
-    /// Assigns the request to a site and host.
-    pub(crate) fn belongs_to(&mut self, site: &Arc<SiteMetrics>, privacy: &Privacy, host: &str) {
+    /// Assigns the request to its site and host.
+    pub(crate) fn belongs_to(&mut self, request: &SiteRequest) {
         let Some((account, _)) = &mut self.0 else {
             return;
         };
-        account.site = Some(site.clone());
+        account.site = Some(request.metrics.clone());
         if let Some(draft) = &mut account.draft {
-            draft.set_site(privacy, host);
+            draft.set_site(&request.site().privacy, &request.object.host);
+            draft.port = request.client.visitor.explicit_port();
+        }
+    }
+
+    /// Notes the response headers before the site's rules change them.
+    pub(crate) fn set_unedited_response(&mut self, headers: &HeaderMap) {
+        let account = self.0.as_mut().map(|(account, _)| account);
+        if let Some(draft) = account.and_then(|account| account.draft.as_mut()) {
+            draft.set_unedited_response(headers);
         }
     }
 
@@ -59,6 +66,9 @@ impl InFlightRequest {
         if let Some(trace) = response.body_mut().trace_mut() {
             trace.status = status;
             trace.detail = detail;
+            if let Some(draft) = &mut account.draft {
+                draft.refusing_rule = trace.refusing_rule;
+            }
             trace.begin(account, guard);
             if is_endless {
                 // Like a tunnel, it is mostly idle, and must not make the edge look busy.

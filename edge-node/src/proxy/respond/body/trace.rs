@@ -35,6 +35,8 @@ pub(crate) struct Trace {
     pub source: Source,
     /// The `detail` in `Cache-Status`.
     pub detail: String,
+    /// The index of the access rule that has refused the request.
+    pub refusing_rule: Option<u8>,
     /// Body bytes read from disk; some of them may not have been sent.
     pub from_disk: Arc<AtomicU64>,
     /// The cached body that is still growing, some of it perhaps from peers.
@@ -65,6 +67,7 @@ impl Trace {
             outcome,
             source,
             detail: String::new(),
+            refusing_rule: None,
             from_disk: Arc::default(),
             growing: None,
             fetched: None,

@@ -63,6 +63,7 @@ fn record_request(records: &Records, draft: &mut Draft, site: &str, target: &str
         },
         source: ([192, 0, 2, 7].into(), Scheme::Http),
         host: "a.test",
+        port: None,
         method: "GET",
         target,
         headers: &fields,

@@ -1,0 +1,103 @@
+//! The preview of a site change: decides this edge's recent requests with the current sites and with the draft, and
+//! reports what differs. Nothing is stored, and no visitor's request is affected.
+//!
+//! [`comparison`] is pure. It uses the checks in [`access`], [`limits`], [`caching`] and [`headers`], which all read a
+//! [`change`], and judges clients by [`robots`]. [`trial`] then requests a few URLs from origins, and reads each
+//! [`page`].
+
+mod access;
+mod caching;
+mod change;
+mod comparison;
+mod headers;
+mod limits;
+mod page;
+mod robots;
+mod trial;
+
+use std::{sync::Arc, time::Duration};
+
+use cluster::{
+    site::{BadSite, Site},
+    wire::{EdgePreview, PREVIEW_TIMEOUT, SiteDraft},
+};
+use fetch::Fetcher;
+use sites::Sites;
+use tokio::{task::spawn_blocking, time::Instant};
+
+use self::{change::Versions, comparison::Comparison};
+use super::Admin;
+
+/// The time after which no more requests are replayed. The rarest come first.
+const REPLAY_TIME_MAX: Duration = Duration::from_millis(800);
+/// The time after which trial fetches end, so that the response reaches the control plane in time.
+const TIME_MAX: Duration = PREVIEW_TIMEOUT.saturating_sub(Duration::from_millis(400));
+
+impl Admin {
+    /// Returns the effects of `draft` on this edge's recent requests.
+    ///
+    /// # Errors
+    ///
+    /// This edge would not accept the draft.
+    pub(crate) async fn preview(
+        &self,
+        draft: SiteDraft,
+        fetcher: &Fetcher,
+    ) -> Result<EdgePreview, String> {
+        let started = Instant::now();
+        let trial_urls = draft.trial_urls;
+        let admin = self.clone();
+        let replaying = spawn_blocking(move || admin.replay(&draft, started + REPLAY_TIME_MAX));
+        let replayed = replaying.await.map_err(|error| error.to_string())?;
+        let (versions, comparison) = replayed.map_err(|error| error.to_string())?;
+        let Comparison { mut report, trials } = comparison;
+        let deadline = started + TIME_MAX;
+        (trials.run(&versions, fetcher, trial_urls, deadline, &mut report)).await;
+        Ok(report.into_previews())
+    }
+
+    /// Compiles the draft, and replays the recent requests until `deadline`. Blocking.
+    fn replay(
+        &self,
+        draft: &SiteDraft,
+        deadline: Instant,
+    ) -> Result<(Versions, Comparison), BadSite> {
+        let mut current = self.sites.load_full();
+        if draft.sites.iter().any(Site::uses_countries) {
+            current = self.with_geo(current);
+        }
+        let config = self.config.load();
+        let changed = apply(draft, &current, config.cache.honour_client_reload)?;
+        changed.refresh_address_files(&config.data_dir);
+        let names = draft.sites.iter().filter_map(|site| site.tls.as_deref());
+        let versions = Versions {
+            certificates: names
+                .filter(|name| self.certificates.named(name).is_some())
+                .map(str::to_owned)
+                .collect(),
+            endpoints: self.public_endpoints.clone(),
+            current,
+            draft: Arc::new(changed),
+        };
+        let recent = self.samples.recent(&versions.current, self.clock.unix_ms());
+        let comparison = Comparison::of(&versions, recent, || Instant::now() < deadline);
+        Ok((versions, comparison))
+    }
+}
+
+/// Returns the sites that this edge would serve after the change.
+fn apply(draft: &SiteDraft, current: &Sites, honour_client: bool) -> Result<Sites, BadSite> {
+    let new = draft.sites.iter().map(|site| site.checked().map(Arc::new));
+    let new = new.collect::<Result<Vec<_>, _>>()?;
+    let is_replaced = |site: &Arc<Site>| {
+        draft.deleted.contains(&site.name) || new.iter().any(|own| own.name == site.name)
+    };
+    let map = current.map();
+    let (removed, mut all): (Vec<_>, Vec<_>) = map.sites().iter().cloned().partition(is_replaced);
+    all.extend(new.iter().cloned());
+    let map = map.with_changes(map.version(), all, &removed, &new)?;
+    Ok(current.updated(map, honour_client, current.geo()))
+}
+
+#[cfg(test)]
+mod tests;

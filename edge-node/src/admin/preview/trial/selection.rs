@@ -1,0 +1,203 @@
+//! Selects the URLs and the servers that a preview tries. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use cluster::site::Site;
+use http::{HeaderMap, header};
+use rand::seq::SliceRandom as _;
+use sites::rules::origin_plan::{OriginPlan, OriginTarget};
+use state::metrics::Outcome;
+
+use crate::{
+    admin::{
+        preview::{
+            change::{Change, Finding},
+            headers::edited,
+        },
+        replay::{Decision, Handling, media_type},
+    },
+    telemetry::records::recent::{Sample, Weighted},
+};
+
+/// The requests whose result after the change depends on a server.
+#[derive(Default)]
+pub(in crate::admin::preview) struct Trials {
+    /// The URLs that may be requested, without their queries.
+    candidates: BTreeMap<String, Candidate>,
+    /// The requests that would get a new rewrite and cannot be repeated, each with the rewrite.
+    rewritten: Vec<(Arc<str>, Weighted)>,
+    /// The requests that would need one of these servers, none of which they use now.
+    pub(super) new_servers: Vec<(Vec<String>, Weighted)>,
+    pub(super) sites_with_new_servers: Vec<Arc<Site>>,
+}
+
+struct Candidate {
+    sample: Arc<Sample>,
+    /// The first path segment and the media type. The trial covers as many kinds as it can.
+    kind: (String, String),
+    rewrite: Option<Arc<str>>,
+    successes: u64,
+    /// Whether one success shows that the URL is meant to be requested again.
+    is_public: bool,
+}
+
+impl Trials {
+    /// Notes what must be tried for a request, and says how its way to the origin changes.
+    pub(in crate::admin::preview) fn consider(&mut self, change: &Change) -> Option<Finding> {
+        let old = change.before.plan()?;
+        let Some(new) = change.after.plan() else {
+            if matches!(change.after.decision, Decision::Redirect { .. }) {
+                self.add_candidate(change, None);
+            }
+            return None;
+        };
+        for (_, rule) in change.new_checks() {
+            if let Some(service) = rule
+                .written
+                .service
+                .as_ref()
+                .filter(|_| !rule.written.fails_open())
+            {
+                self.add_servers(change, vec![service.name().to_owned()]);
+            }
+        }
+        let urls = |plan: &OriginPlan| {
+            Vec::from_iter(
+                plan.site
+                    .origins
+                    .iter()
+                    .map(|origin| origin.name().to_owned()),
+            )
+        };
+        let has_other_origins = !urls(new).iter().any(|url| urls(old).contains(url));
+        if has_other_origins {
+            self.add_servers(change, urls(new));
+        }
+        let is_rewritten = uri(old.target.as_ref()) != uri(new.target.as_ref());
+        let template = new.target.as_ref().map(|target| target.template.clone());
+        // An index file has the template `/`, and falls back to its directory.
+        let rewrite = template.filter(|template| is_rewritten && &**template != "/");
+        if is_rewritten || is_fetched_differently(change, old, new) {
+            let is_candidate = self.add_candidate(change, rewrite.clone());
+            let untried = rewrite.filter(|_| !is_candidate);
+            (self.rewritten).extend(untried.map(|rewrite| (rewrite, weighted(change))));
+        }
+        if has_other_origins {
+            Some(Finding::intended("go to another origin"))
+        } else {
+            is_rewritten.then(|| Finding::intended("reach the origin under another path"))
+        }
+    }
+
+    /// Returns up to `count` requests to repeat, of as many kinds as possible.
+    pub(in crate::admin::preview) fn urls(&self, count: usize) -> Vec<Arc<Sample>> {
+        let all = self.candidates.values();
+        let mut safe = Vec::from_iter(all.filter(|one| one.is_public || one.successes >= 2));
+        // Each edge tries other URLs.
+        safe.shuffle(&mut rand::rng());
+        let mut seen = HashMap::new();
+        safe.sort_by_cached_key(|one| {
+            let rank = seen.entry((&one.kind, &one.rewrite)).or_insert(0);
+            *rank += 1;
+            (*rank, one.kind.1 != "text/html")
+        });
+        safe.iter()
+            .take(count)
+            .map(|one| one.sample.clone())
+            .collect()
+    }
+
+    /// Returns the requests with a new rewrite that applies to no URL that could be tried.
+    pub(super) fn untried_rewrites(&self) -> impl Iterator<Item = &Weighted> {
+        let tried = self
+            .candidates
+            .values()
+            .filter_map(|one| one.rewrite.as_ref());
+        let tried = BTreeSet::from_iter(tried);
+        let untried = (self.rewritten.iter()).filter(move |(rewrite, _)| !tried.contains(rewrite));
+        untried.map(|(_, request)| request)
+    }
+
+    /// Adds the URL of a request, if requesting it again changes nothing at the origin. Returns whether it is such a URL.
+    fn add_candidate(&mut self, change: &Change, rewrite: Option<Arc<str>>) -> bool {
+        let sample = change.sample();
+        let exchange = &change.exchange;
+        let is_cached = !matches!(sample.outcome, Outcome::Pass);
+        // The query of a cached file is its version.
+        let needs_query = sample.query().is_some() && (exchange.is_dynamic() || !is_cached);
+        if &*sample.method != "GET"
+            || !matches!(sample.status, 200 | 206 | 304)
+            || !sample.is_path_whole
+            || needs_query
+            || exchange.headers.contains_key(header::AUTHORIZATION)
+        {
+            return false;
+        }
+        let path = sample.path();
+        let url = format!("{}://{}{path}", sample.scheme, sample.host);
+        let candidate = self.candidates.entry(url).or_insert_with(|| Candidate {
+            sample: Arc::new(Sample {
+                target: path.into(),
+                ..sample.clone()
+            }),
+            kind: (
+                path.split('/').nth(1).unwrap_or_default().to_owned(),
+                media_type(&exchange.response),
+            ),
+            rewrite,
+            successes: 0,
+            is_public: path == "/",
+        });
+        candidate.successes += 1;
+        candidate.is_public |= is_cached;
+        true
+    }
+
+    fn add_servers(&mut self, change: &Change, servers: Vec<String>) {
+        let site = &change.after.site.config;
+        if !(self.sites_with_new_servers.iter()).any(|own| Arc::ptr_eq(own, site)) {
+            self.sites_with_new_servers.push(site.clone());
+        }
+        self.new_servers.push((servers, weighted(change)));
+    }
+}
+
+/// Checks whether the origin's response, or what a browser makes of it, may differ for the same path.
+fn is_fetched_differently(change: &Change, old: &OriginPlan, new: &OriginPlan) -> bool {
+    let policy = |handling: &Handling| {
+        let mut headers = edited(handling, &change.exchange, HeaderMap::new());
+        headers.remove(header::CONTENT_SECURITY_POLICY)
+    };
+    let substitutes = |plan: &OriginPlan| {
+        [&plan.page, &plan.directory, &plan.fallback].map(|target| uri(target.as_ref()).cloned())
+    };
+    !connects_alike(&old.site, &new.site)
+        || substitutes(old) != substitutes(new)
+        || change.before.forwarded != change.after.forwarded
+        || change.exchange.is_page() && policy(&change.before) != policy(&change.after)
+}
+
+fn connects_alike(old: &Site, new: &Site) -> bool {
+    old.origins == new.origins
+        && old.origin_host == new.origin_host
+        && old.origin_header == new.origin_header
+        && old.ca_file == new.ca_file
+        && old.client_certificate == new.client_certificate
+        && old.follow_redirects == new.follow_redirects
+        && old.connect_timeout.0 <= new.connect_timeout.0
+        && old.between_bytes_timeout.0 <= new.between_bytes_timeout.0
+}
+
+fn uri(target: Option<&OriginTarget>) -> Option<&http::Uri> {
+    target.map(|target| &target.uri)
+}
+
+fn weighted(change: &Change) -> Weighted {
+    Weighted {
+        sample: change.exchange.sample.clone(),
+        weight: change.weight,
+    }
+}

@@ -1,0 +1,220 @@
+//! Applies the rules of a set of sites to a sampled request, in the order of the proxy and of `/explain`. No I/O.
+
+use std::{net::Ipv4Addr, sync::Arc};
+
+use cache::policy::{self, CacheControl, Freshness, RequestFacts, UnstorableReason, credentials};
+use cluster::site::redirects::RequestUrl;
+use http::{HeaderMap, Method, StatusCode, header};
+use serve::visitor::{Scheme, Visitor};
+use sites::{
+    ResolvedSite, Sites, forward,
+    public_endpoints::{PublicEndpoints, SchemeDecision},
+    rules::{
+        CompiledSite,
+        access::{AccessRequest, Checks, Verdict},
+        by_path::PathSettings,
+        headers::Variables,
+        origin_plan::OriginPlan,
+    },
+};
+
+use crate::telemetry::records::recent::Sample;
+
+/// A sampled request and its response, parsed.
+pub(super) struct Exchange {
+    pub sample: Arc<Sample>,
+    pub method: Method,
+    pub headers: HeaderMap,
+    pub status: StatusCode,
+    pub response: HeaderMap,
+}
+
+/// The handling of a request by one version of a site.
+pub(super) struct Handling {
+    pub site: Arc<CompiledSite>,
+    /// The host without its port.
+    pub host: String,
+    pub settings: Arc<PathSettings>,
+    pub decision: Decision,
+    /// The limits, logins and other rules with state that the request must pass first.
+    pub checks: Checks,
+    /// The reason why the request bypasses the cache.
+    pub bypass: Option<String>,
+    /// The request headers that the origin gets.
+    pub forwarded: HeaderMap,
+}
+
+/// The decision of a site's rules.
+pub(super) enum Decision {
+    /// The edge responds with an error.
+    Refuse {
+        status: u16,
+        /// The cause, as a phrase to follow the status.
+        cause: String,
+        /// The index of the access rule, if one refuses.
+        rule: Option<usize>,
+    },
+    ToHttps,
+    Redirect {
+        status: u16,
+        location: String,
+        /// The location as it is written, with its placeholders.
+        template: Arc<str>,
+    },
+    Serve(Box<OriginPlan>),
+}
+
+impl Exchange {
+    pub(super) fn of(sample: Arc<Sample>) -> Self {
+        Self {
+            method: sample.method.parse().unwrap_or_default(),
+            headers: sample.request_map(),
+            status: StatusCode::from_u16(sample.status).unwrap_or_default(),
+            response: sample.response_map(),
+            sample,
+        }
+    }
+
+    pub(super) fn visitor(&self) -> Visitor<'_> {
+        let sample = &self.sample;
+        let address = sample
+            .address
+            .unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
+        Visitor::new(address, sample.scheme, &*sample.host)
+    }
+
+    /// Checks whether the response is a page or data, and not a file such as an image. A 304 does not say.
+    pub(super) fn is_dynamic(&self) -> bool {
+        self.status != StatusCode::NOT_MODIFIED && !credentials::has_file_type(&self.response)
+    }
+
+    pub(super) fn is_page(&self) -> bool {
+        media_type(&self.response) == "text/html"
+    }
+}
+
+impl Handling {
+    /// Decides about a request. Returns `None` if no site has its host.
+    pub(super) fn of(
+        exchange: &Exchange,
+        sites: &Sites,
+        endpoints: &PublicEndpoints,
+    ) -> Option<Self> {
+        let sample = &*exchange.sample;
+        let ResolvedSite { site, host } = sites.select(&sample.host)?;
+        let path = site.path_forms(sample.path().as_bytes());
+        let url = RequestUrl {
+            is_https: sample.scheme == Scheme::Https,
+            host: &host,
+            path: sample.path(),
+        };
+        let visit = AccessRequest {
+            path: &path,
+            method: &exchange.method,
+            url,
+            headers: &exchange.headers,
+            client: sample.address,
+        };
+        let country = |address| sites.country(address);
+        let (verdict, checks) = site.check_access(visit, sample.query(), country);
+        let decision = match endpoints.decide(sample.scheme, &sample.host, site.config.http) {
+            SchemeDecision::Refuse => refuse(403, "because plain HTTP is refused"),
+            SchemeDecision::Redirect => Decision::ToHttps,
+            SchemeDecision::Serve => decide(&site, verdict, url, sample.query()),
+        };
+        let settings = site.settings(&path).into_owned();
+        let bypass = site.bypass(&path, &settings.rules, &exchange.headers, checks);
+        let bypass = bypass.map(|bypass| bypass.to_string());
+        let mut forwarded = exchange.headers.clone();
+        let may_be_stored = sample.is_read() && bypass.is_none();
+        site.remove_cookies(&settings.rules, may_be_stored, &mut forwarded);
+        let variables = Variables::new(&site.config, &exchange.visitor(), None, "");
+        (settings.headers).edit_request(&mut forwarded, &variables, false);
+        forward::conceal(&mut forwarded, &site.config.privacy);
+        Some(Self {
+            site,
+            host,
+            settings,
+            decision,
+            checks,
+            bypass,
+            forwarded,
+        })
+    }
+
+    /// Returns how the request is fetched, unless the edge responds itself.
+    pub(super) fn plan(&self) -> Option<&OriginPlan> {
+        match &self.decision {
+            Decision::Serve(plan) => Some(plan),
+            _ => None,
+        }
+    }
+
+    /// Decides whether the cache stores the response of `exchange`, if the origin got the headers `request`.
+    pub(super) fn storable(
+        &self,
+        request: &HeaderMap,
+        exchange: &Exchange,
+    ) -> Result<Freshness, UnstorableReason> {
+        let rules = &self.settings.rules;
+        let facts = RequestFacts {
+            method: &Method::GET,
+            authorized: request.contains_key(header::AUTHORIZATION),
+            credentials: self.site.credentials(rules, request),
+            url: None,
+            cache_control: CacheControl::default(),
+        };
+        let at_ms = exchange.sample.at_ms;
+        policy::storable(&facts, exchange.status, &exchange.response, rules, at_ms)
+    }
+}
+
+fn decide(
+    site: &CompiledSite,
+    verdict: Verdict,
+    url: RequestUrl<'_>,
+    query: Option<&str>,
+) -> Decision {
+    match verdict {
+        Verdict::TooLong => refuse(414, "because the path is too long"),
+        Verdict::TakenDown { .. } => refuse(451, "from a takedown"),
+        Verdict::Maintenance => refuse(503, "because the site is in maintenance"),
+        Verdict::Deny { status, rule } => Decision::Refuse {
+            status,
+            cause: format!("from access rule {}", rule + 1),
+            rule: Some(rule),
+        },
+        Verdict::Serve => match site.redirects.find_redirect(url) {
+            Some(line) => Decision::Redirect {
+                status: line.status,
+                location: line.target(query),
+                template: line.template,
+            },
+            None => site.origin_plan(url, query).map_or_else(
+                || refuse(400, "because the path is ambiguous under the rules"),
+                |plan| Decision::Serve(Box::new(plan)),
+            ),
+        },
+    }
+}
+
+fn refuse(status: u16, cause: &str) -> Decision {
+    Decision::Refuse {
+        status,
+        cause: cause.to_owned(),
+        rule: None,
+    }
+}
+
+/// Returns the media type in `Content-Type`, in lower case; empty if there is none.
+pub(super) fn media_type(headers: &HeaderMap) -> String {
+    let value = header_text(headers, header::CONTENT_TYPE.as_str());
+    let essence = value.split(';').next().unwrap_or_default();
+    essence.trim().to_ascii_lowercase()
+}
+
+/// Returns the first value of a header; empty if there is none.
+pub(super) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
+    let value = headers.get(name).and_then(|value| value.to_str().ok());
+    value.unwrap_or_default()
+}

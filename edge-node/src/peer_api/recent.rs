@@ -1,0 +1,93 @@
+//! Queries of this edge's recent requests, and previews of site changes. Only control planes may send them: the sample
+//! has visitors' addresses, and a preview sends requests to origins.
+
+use cluster::wire::{DRAFT_BYTES_MAX, SAMPLE_QUERY_BYTES_MAX};
+use http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
+use serde::de::DeserializeOwned;
+use serve::Connection;
+use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking};
+
+use super::{
+    PeerApi, PeerBody,
+    purges::{error_response, json_response},
+    signed_body,
+};
+use crate::admin::Admin;
+
+/// Maximum number of concurrent queries and previews, each of which reads the whole sample.
+pub(super) const SAMPLE_QUERIES_MAX: usize = 4;
+
+/// The status and the reason with which a request is refused.
+type Refusal = (StatusCode, String);
+
+impl PeerApi {
+    pub(super) async fn requests(
+        &self,
+        connection: &Connection,
+        request: Request<Incoming>,
+    ) -> Response<PeerBody> {
+        let responding = async {
+            let (admin, slot, query) = self
+                .accept(connection, request, SAMPLE_QUERY_BYTES_MAX)
+                .await?;
+            self.metrics.count_peer_response("requests");
+            let selecting = spawn_blocking(move || {
+                let _slot = slot;
+                json_response(StatusCode::OK, &admin.requests(&query))
+            });
+            let failed = |error: tokio::task::JoinError| {
+                (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+            };
+            selecting.await.map_err(failed)
+        };
+        responding.await.unwrap_or_else(refuse)
+    }
+
+    pub(super) async fn preview(
+        &self,
+        connection: &Connection,
+        request: Request<Incoming>,
+    ) -> Response<PeerBody> {
+        let responding = async {
+            let (admin, _slot, draft) = self.accept(connection, request, DRAFT_BYTES_MAX).await?;
+            self.metrics.count_peer_response("preview");
+            let preview = admin.preview(draft, &self.fetcher).await;
+            let preview = preview.map_err(|reason| (StatusCode::UNPROCESSABLE_ENTITY, reason))?;
+            Ok(json_response(StatusCode::OK, &preview))
+        };
+        responding.await.unwrap_or_else(refuse)
+    }
+
+    /// Checks the sender of a request, takes a slot for it, and parses its body.
+    async fn accept<T: DeserializeOwned + Send + 'static>(
+        &self,
+        connection: &Connection,
+        request: Request<Incoming>,
+        bytes_max: usize,
+    ) -> Result<(Admin, OwnedSemaphorePermit, T), Refusal> {
+        if self.control_plane(connection).is_none() {
+            let reason = "the sender is not a control plane that this edge knows over TLS";
+            return Err((StatusCode::FORBIDDEN, reason.to_owned()));
+        }
+        let slot = self.sample_queries.clone().try_acquire_owned();
+        let (Some(admin), Ok(slot)) = (self.operator.clone(), slot) else {
+            return Err((StatusCode::SERVICE_UNAVAILABLE, "it is busy".to_owned()));
+        };
+        let body = signed_body(request, bytes_max).await;
+        let body =
+            body.map_err(|status| (status, "the body is too large or damaged".to_owned()))?;
+        let invalid = |reason: String| (StatusCode::BAD_REQUEST, reason);
+        let parsed = spawn_blocking(move || serde_json::from_slice(&body)).await;
+        let parsed = parsed.map_err(|error| invalid(error.to_string()))?;
+        Ok((
+            admin,
+            slot,
+            parsed.map_err(|error| invalid(error.to_string()))?,
+        ))
+    }
+}
+
+fn refuse((status, reason): Refusal) -> Response<PeerBody> {
+    error_response(status, &reason, None)
+}
