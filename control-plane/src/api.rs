@@ -24,6 +24,7 @@ mod purges;
 mod quiet;
 mod rankings;
 pub(crate) mod recovery;
+pub(crate) mod requests;
 mod rollback;
 mod session;
 mod site_url;
@@ -64,18 +65,21 @@ use bytes::Bytes;
 use cluster::{
     crypto::secret::ClusterSecret,
     link::auth::{Verifier, document_mac, is_signed_with},
-    membership::{GossipStats, node::NodeId},
+    membership::{
+        GossipStats,
+        node::{NodeId, Role},
+    },
     purge_dialects::is_purge,
     site::Site,
     wire::{
         ADMISSIONS, CERTIFICATES, CONTROL_PLANES, EDGES, EXPLAIN, INVITATIONS, JOIN, MAC_HEADER,
-        MISBEHAVIOUR_REPORTS, NODES, PEERS, PURGES, SEALED_CERTIFICATES, SITES, SUMMARIES, TOP,
-        TRUST, USAGE, WARM,
+        MISBEHAVIOUR_REPORTS, NODES, PEERS, PREVIEW, PURGES, REQUESTS, SEALED_CERTIFICATES, SITES,
+        SUMMARIES, TOP, TRUST, USAGE, WARM,
     },
 };
 use runtime::clock::Clock;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{Semaphore, SemaphorePermit, watch},
     task::spawn_blocking,
 };
 
@@ -187,7 +191,7 @@ pub(crate) struct RequestState {
     /// The number of steered clients, for round-robin among equally near edges.
     round_robin: AtomicU64,
     is_stopping: AtomicBool,
-    /// The limit on concurrent `/v1/explain` and `/v1/dns` requests.
+    /// The limit on concurrent `/v1/explain`, `/v1/requests` and `/v1/dns` requests.
     explain_slots: Semaphore,
     /// Browser sessions.
     sessions: Sessions,
@@ -246,6 +250,23 @@ impl App {
 
     fn topology(&self) -> Arc<Topology> {
         self.topology.borrow().clone()
+    }
+
+    /// Returns the live edges, each with the address of its peer listener.
+    fn live_edges(&self) -> Vec<(NodeId, String)> {
+        let topology = self.topology();
+        let nodes = topology.live_nodes().map(|placed| placed.node);
+        let edges = nodes.filter(|node| node.role == Role::Edge && !node.peer.is_empty());
+        edges
+            .map(|node| (node.id.clone(), node.peer.clone()))
+            .collect()
+    }
+
+    /// Waits until a request may query all edges.
+    async fn query_slot(&self) -> Result<SemaphorePermit<'_>, ApiError> {
+        let reason = "this control plane is shutting down";
+        let slot = self.requests.explain_slots.acquire().await;
+        slot.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
     }
 
     /// Checks whether a request in the name of `node` really comes from that node, and not from another member.
@@ -331,6 +352,7 @@ fn resources() -> Router<Arc<App>> {
         .route(LIVE, get(live::stream))
         .route(CHANGES, get(changes::page))
         .route(EXPLAIN, get(explain::explain))
+        .route(REQUESTS, get(requests::list))
         .route(ORIGINS, get(origins::list))
         .route(PROBLEMS, get(problems::list))
         .route(DOCTOR, get(problems::doctor))
@@ -394,6 +416,8 @@ async fn count_responses(State(app): State<Arc<App>>, request: Request, next: Ne
         LIVE => "live",
         CHANGES => "changes",
         EXPLAIN => "explain",
+        REQUESTS => "requests",
+        PREVIEW => "sites",
         ORIGINS => "origins",
         PROBLEMS | DOCTOR => "problems",
         USAGE | TOP => "usage",

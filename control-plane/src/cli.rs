@@ -10,8 +10,10 @@ mod hash;
 mod invitations;
 mod manual;
 mod nodes;
+mod preview;
 mod progress;
 mod purge;
+mod requests;
 mod secret;
 mod sign;
 mod sites;
@@ -62,6 +64,7 @@ Examples:
   control-plane sites apply -f sites.toml --dry-run
   control-plane purge https://www.example.com/news
   control-plane explain https://www.example.com/news
+  control-plane requests --status 403
   control-plane doctor
 
 Exit codes:
@@ -87,7 +90,15 @@ enum Command {
     /// Run a control plane.
     Serve(ServeArguments),
     /// Check a configuration, and print the effective values.
-    Check(ServeArguments),
+    Check {
+        #[command(flatten)]
+        arguments: ServeArguments,
+        /// Also try the file's sites on the recent requests of the running cluster, and fail if they would harm them.
+        #[arg(long)]
+        preview: bool,
+        #[command(flatten)]
+        api: Api,
+    },
     /// Check the whole cluster, and report problems and how to fix them. Exits with 1 if a problem is rated bad.
     Doctor(Api),
     /// List all nodes of the cluster; invite, drain, resume, forget, adopt, revoke and readmit nodes.
@@ -141,6 +152,8 @@ enum Command {
     Purge(purge::PurgeCommand),
     /// Show what each edge has cached for a URL, how it would respond, and why.
     Explain(explain::Explain),
+    /// List or group recent requests: who was refused and by which rule, what is slow, and why it is not cached.
+    Requests(requests::Requests),
     /// Show the purge log.
     Purges {
         #[command(subcommand)]
@@ -344,7 +357,11 @@ pub fn api_options_last(mut words: Vec<OsString>) -> Vec<OsString> {
 pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
     let done = match arguments.command {
         Command::Serve(arguments) => serve(&arguments, env),
-        Command::Check(arguments) => check(&arguments, env),
+        Command::Check {
+            arguments,
+            preview,
+            api,
+        } => check(&arguments, env, preview.then_some(&api)),
         Command::Nodes(nodes) => nodes.run(),
         Command::Secret { command } => command.run(),
         Command::Dns(dns) => dns.run(),
@@ -369,6 +386,7 @@ pub fn run(arguments: Arguments, env: VarsOs) -> ExitCode {
         Command::Usage(usage) => usage.run(),
         Command::Top(top) => top.run(),
         Command::Explain(explain) => explain.run(),
+        Command::Requests(requests) => requests.run(),
         Command::Purge(purge) => purge.run(),
         Command::Purges { command } => command.run(),
         Command::Hash(hash) => hash.run(),
@@ -428,9 +446,11 @@ fn serve(
     tokio::runtime::Runtime::new()?.block_on(process::run(load, activated, takes_over))
 }
 
+/// Checks a configuration, and with a `cluster` previews its sites there.
 fn check(
     arguments: &ServeArguments,
     env: impl Iterator<Item = (OsString, OsString)>,
+    cluster: Option<&Api>,
 ) -> anyhow::Result<()> {
     let env: Vec<_> = env.collect();
     let (mut file, config) = arguments.read(env.iter().cloned())?;
@@ -464,7 +484,21 @@ fn check(
             .iter()
             .map(cluster::site::Site::describe_as_comments),
     );
-    print(&text)
+    print(&text)?;
+    cluster.map_or(Ok(()), |api| {
+        preview::check_file(api, config.id.to_string(), config.sites)
+    })
+}
+
+/// Asks a question on the terminal, and returns whether the answer is yes.
+fn confirm(question: &str) -> anyhow::Result<bool> {
+    write!(io::stderr(), "{question} [y/N] ")?;
+    let mut input = String::new();
+    io::stdin().read_line(&mut input)?;
+    Ok(matches!(
+        input.trim().to_ascii_lowercase().as_str(),
+        "y" | "yes"
+    ))
 }
 
 /// Reads a file, or standard input for "-". If it is too large, the error suggests splitting it into several `parts`.

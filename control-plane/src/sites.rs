@@ -18,6 +18,7 @@ pub(crate) mod change;
 pub(crate) mod commit;
 pub(crate) mod defaults;
 pub(crate) mod diff;
+mod draft;
 pub(crate) mod journal_entries;
 mod packed;
 mod recent;
@@ -397,6 +398,7 @@ impl Sites {
                 diff: diff::between(before.site(&edit.name), edit.site.as_ref()),
                 warnings: edit.site.iter().flat_map(useless_entries).collect(),
                 means: Vec::new(),
+                preview: None,
                 site: edit.name.clone(),
             };
             let results = edits.iter().map(result).collect();

@@ -25,6 +25,9 @@ pub struct SiteChangeResponse {
     /// A plain-language description of the site; only in a check of a single site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub means: Vec<String>,
+    /// The effects of the change on recent requests; absent without a preview. The harmful ones are in `warnings` too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preview: Option<super::Preview>,
 }
 
 /// The body of `POST /v1/sites`: sites to create or replace together or, with `?check=true`, only to validate.

@@ -13,7 +13,7 @@ use cluster::{
     purge_dialects::is_purge,
     wire::{
         ADMISSIONS, CERTIFICATES, ENVELOPES, INVITATIONS, JOIN, MISBEHAVIOUR_REPORTS, PURGES,
-        SEALED_CERTIFICATES, SUMMARIES, TOP, USAGE,
+        REQUESTS, SEALED_CERTIFICATES, SUMMARIES, TOP, USAGE,
     },
 };
 
@@ -40,6 +40,8 @@ pub(crate) enum Permission {
     Read,
     /// Read access to site traffic, which includes visitors' URLs. Needs credentials even if other reads are public.
     Usage,
+    /// Read access to recent requests: like [`Permission::Usage`], but a [`Role::Purge`] token has it for its sites.
+    Requests,
     /// Read access to purge receipts: like [`Permission::Read`], but a [`Role::Purge`] token has it for its sites.
     Receipt,
     /// Permission to purge. Once the site is known, [`Caller::check_site`] checks the permission for that site.
@@ -74,6 +76,7 @@ pub(crate) fn required_permission(method: &str, path: &str) -> Permission {
             BACKUP => Permission::Admin,
             SEALED_CERTIFICATES => Permission::Node,
             USAGE | TOP => Permission::Usage,
+            REQUESTS => Permission::Requests,
             _ if path.starts_with("/v1/targets/") => Permission::Usage,
             _ if inside(CERTIFICATES) => Permission::CertificateStatus,
             _ if inside(PURGES) => Permission::Receipt,
@@ -279,6 +282,10 @@ impl Caller {
             Permission::Usage => (
                 all || self.rights == Rights::Read,
                 "a token with role read or admin",
+            ),
+            Permission::Requests => (
+                all || matches!(self.rights, Rights::Read | Rights::Sites(_)),
+                "a token with role read or admin, or purge for the site",
             ),
             Permission::Receipt => (
                 all || public_read

@@ -115,8 +115,10 @@ async fn identify(
             refused => refused,
         })
         .map_err(|refused| Box::new(error_response(&refused)))?;
-    let is_private =
-        matches!(needed, Permission::Authenticated | Permission::Usage) || path == BACKUP;
+    let is_private = matches!(
+        needed,
+        Permission::Authenticated | Permission::Usage | Permission::Requests
+    ) || path == BACKUP;
     if caller.is_bootstrap() && is_private {
         session::check_host(headers).map_err(|error| Box::new(error.into_response()))?;
     }
@@ -195,6 +197,7 @@ fn is_public(needed: Permission, public_read: bool) -> bool {
         Permission::Read | Permission::Receipt | Permission::CertificateStatus => public_read,
         Permission::Authenticated
         | Permission::Usage
+        | Permission::Requests
         | Permission::Purge
         | Permission::Certificate
         | Permission::Node

@@ -9,7 +9,7 @@ use axum::{
     http::{StatusCode, Uri},
 };
 use cluster::{
-    membership::node::{NodeId, Role},
+    membership::node::NodeId,
     site::hidden::HIDDEN,
     wire::{EXPLAIN, ErrorResponse, ExplainResponse, StoredObject},
 };
@@ -102,23 +102,13 @@ pub(super) async fn explain(
     };
     let target = with_scheme(uri.query().unwrap_or_default(), scheme);
 
-    let busy = |_| {
-        ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "this control plane is shutting down",
-        )
-    };
-    let _permit = app.requests.explain_slots.acquire().await.map_err(busy)?;
-    let topology = app.topology();
-    let edges = topology.live_nodes().map(|placed| placed.node);
-    let edges = edges.filter(|node| node.role == Role::Edge && !node.peer.is_empty());
-    let edges = edges.map(|node| (node.id.clone(), node.peer.clone()));
+    let _permit = app.query_slot().await?;
     let inquiry = EdgeQuery {
         target: &target,
         timeout: EDGE_TIMEOUT,
         bytes_max: RESPONSE_BYTES_MAX,
     };
-    let responses = app.edges.query_all(edges.collect(), inquiry).await;
+    let responses = app.edges.query_all(app.live_edges(), inquiry).await;
     combine(format!("{scheme}{url}"), responses).map(Json)
 }
 

@@ -165,6 +165,7 @@ mod tests {
                         json!([{}, {"token": ["read"]}, {"token": ["certificates"]}])
                     }
                     Permission::Usage => json!([{"token": ["read"]}]),
+                    Permission::Requests => json!([{"token": ["read"]}, {"token": ["purge"]}]),
                     Permission::Certificate => json!([{"token": ["certificates"]}]),
                     Permission::Node => json!([{"node": []}]),
                     Permission::Purge => json!([{"token": ["purge"]}]),

@@ -1,6 +1,6 @@
 //! The site registry. `/v1/sites` supports `GET`, and `POST` for several sites atomically. `/v1/sites/{name}`
 //! supports `GET` (`?version=N` for an earlier version), `PUT`, `DELETE`, `GET …/history`, `POST …/rollback` and
-//! `POST …/check`. For its switches, see [`switches`].
+//! `POST …/check`. For its switches, see [`switches`]. A change has a [`preview`], except for a rollback.
 //!
 //! A site is sent as JSON or TOML according to `Content-Type`, and returned according to `Accept`. Its version is its
 //! `ETag`: with `If-Match`, a change requires that version; with `If-None-Match: *`, the site must be new.
@@ -8,6 +8,7 @@
 pub(crate) mod body;
 pub(super) mod brief;
 pub(crate) mod deleted;
+pub(crate) mod preview;
 pub(crate) mod switches;
 
 use std::{fmt::Display, sync::Arc};
@@ -27,8 +28,8 @@ use cluster::{
     purge::{Purge, Scope},
     site::{Site, keys::KEYS},
     wire::{
-        NODE_HEADER, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory, SiteRollback,
-        SitesPut, SitesPutResponse,
+        NODE_HEADER, PREVIEW, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory,
+        SiteRollback, SitesPut, SitesPutResponse,
     },
 };
 use serde::Deserialize;
@@ -37,6 +38,7 @@ use serde_json::Value;
 use self::{
     body::{JSON, parse_edit, with_line},
     brief::BriefList,
+    preview::Previews,
 };
 use super::{
     ApiError, App,
@@ -72,6 +74,7 @@ pub(super) fn routes() -> Router<Arc<App>> {
         .route(&format!("{one}/history"), get(history))
         .route(&format!("{one}/rollback"), post(roll_back))
         .route(&format!("{one}/check"), post(check))
+        .route(PREVIEW, post(preview::of_file))
         .merge(switches::routes())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
 }
@@ -273,12 +276,14 @@ async fn try_replace(
     let edit = parse_edit(&name, caller, headers, body)?;
     let is_new = app.sites.snapshot().site(&name).is_none();
     let expected = precondition(headers)?;
+    let previews = Previews::of_changes(app, headers, &[(edit.clone(), expected.clone())]).await?;
     purge_deleted_sites(app, std::slice::from_ref(&name), &edit.by).await?;
     let changed = app
         .sites
         .change(edit, expected, cluster_members(app))
         .await?;
-    let changed = with_warnings(app, changed);
+    let mut changed = with_warnings(app, changed);
+    previews.add_to(std::slice::from_mut(&mut changed));
     let status = if is_new && changed.changed {
         StatusCode::CREATED
     } else {
@@ -312,7 +317,8 @@ async fn replace_all(
         .iter()
         .filter_map(|(edit, _)| edit.site.clone())
         .collect();
-    let sites = if check {
+    let previews = Previews::of_changes(&app, &headers, &edits).await?;
+    let mut sites = if check {
         app.sites.check_all(edits, cluster_members(&app)).await?
     } else {
         let names = edits.iter().map(|(edit, _)| edit.name.clone());
@@ -321,16 +327,11 @@ async fn replace_all(
     };
     // A dry run does not store the sites, so compute the warnings from those in the request.
     let warnings = app.site_warnings();
-    let sites = sites
-        .into_iter()
-        .zip(&requested)
-        .map(|(mut changed, site)| {
-            changed.warnings = warnings(site);
-            changed
-        });
-    Ok(Json(SitesPutResponse {
-        sites: sites.collect(),
-    }))
+    for (changed, site) in sites.iter_mut().zip(&requested) {
+        changed.warnings = warnings(site);
+    }
+    previews.add_to(&mut sites);
+    Ok(Json(SitesPutResponse { sites }))
 }
 
 /// Parses the body of `POST /v1/sites`.
@@ -382,10 +383,13 @@ async fn remove(
 ) -> Result<Response, ApiError> {
     let edit = SiteEdit::delete(name, author(&caller, &headers));
     let expected = precondition_to_remove(&headers)?;
-    let changed = app
+    let edits = [(edit.clone(), expected.clone())];
+    let previews = Previews::of_changes(&app, &headers, &edits).await?;
+    let mut changed = app
         .sites
         .change(edit, expected, cluster_members(&app))
         .await?;
+    previews.add_to(std::slice::from_mut(&mut changed));
     Ok(change_response(StatusCode::OK, changed))
 }
 
@@ -429,15 +433,16 @@ async fn try_check(
 ) -> Result<SiteChangeResponse, ApiError> {
     let edit = parse_edit(name, caller, headers, body)?;
     let site = edit.site.clone();
-    let checking = app
-        .sites
-        .check(edit, precondition(headers)?, cluster_members(app));
+    let expected = precondition(headers)?;
+    let previews = Previews::of_changes(app, headers, &[(edit.clone(), expected.clone())]).await?;
+    let checking = app.sites.check(edit, expected, cluster_members(app));
     let mut checked = checking.await?;
     if let Some(site) = site {
         let warnings = app.site_warnings();
         checked.warnings = warnings(&site);
         checked.means = site.describe();
     }
+    previews.add_to(std::slice::from_mut(&mut checked));
     Ok(checked)
 }
 

@@ -127,7 +127,9 @@ impl PutArgs {
         };
         let path = path_of(CERTIFICATES, &self.name);
         let by = self.by.as_deref();
-        let response = self.api.send_by(by, Method::PUT, &path, json(&put))?;
+        let response = self
+            .api
+            .send_with(by, None, Method::PUT, &path, json(&put))?;
         show(&self.api, &response, "is stored")
     }
 }

@@ -15,10 +15,13 @@ use runtime::net::SystemNet;
 use serde::de::DeserializeOwned;
 use settings::text;
 
-use super::print;
+use super::{print, tables::plain};
 use crate::{
     access::tokens::Secret,
-    api::sites::AUTHOR_HEADER,
+    api::sites::{
+        AUTHOR_HEADER,
+        preview::{MODE_HEADER, REFUSAL_FIELD},
+    },
     config::{API_CA_VARIABLE, API_VARIABLE, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE},
 };
 
@@ -40,6 +43,11 @@ const TLS_HINT: &str =
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Rejection(pub(super) String);
+
+/// The error for a change that was refused because of its preview, with the warnings.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", format!("{}\nnothing was changed; use --force if you mean this", .0).trim_start())]
+pub(super) struct HarmfulChange(pub(super) String);
 
 #[derive(Debug, Args)]
 pub(super) struct Api {
@@ -144,13 +152,15 @@ impl Api {
 
     /// Sends a request with a JSON body, and returns the body of a successful response.
     pub(super) fn send(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
-        self.send_by(None, method, path, body)
+        self.send_with(None, None, method, path, body)
     }
 
-    /// Sends a request with a JSON body and the change's author `by`, and returns the body of a successful response.
-    pub(super) fn send_by(
+    /// Sends a request with a JSON body, the change's author `by` and its `preview` mode, and returns the body of a
+    /// successful response.
+    pub(super) fn send_with(
         &self,
         by: Option<&str>,
+        preview: Option<&str>,
         method: Method,
         path: &str,
         body: Bytes,
@@ -178,6 +188,9 @@ impl Api {
             .header(header::CONTENT_TYPE, "application/json");
         if let Some(by) = by.filter(|by| by.is_ascii()) {
             request = request.header(AUTHOR_HEADER, by);
+        }
+        if let Some(mode) = preview {
+            request = request.header(MODE_HEADER, mode);
         }
         if let Some(token) = self.token()? {
             let mut bearer =
@@ -235,6 +248,13 @@ fn error_of(status: StatusCode, path: &str, body: &[u8]) -> anyhow::Error {
             "responded with {status}, and does not look like a control plane; check the address in --api"
         );
     };
+    if status == StatusCode::CONFLICT && response.field.as_deref() == Some(REFUSAL_FIELD) {
+        let warnings = response
+            .error
+            .lines()
+            .map(|line| format!("warning: {}", plain(line)));
+        return HarmfulChange(Vec::from_iter(warnings).join("\n")).into();
+    }
     let step = match &*response.error {
         // The control plane sends this error for a path that it does not know.
         "no such resource" => OLDER_VERSION_HINT,

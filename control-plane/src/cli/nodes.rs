@@ -1,7 +1,7 @@
 //! `control-plane nodes`: lists nodes, invites new ones, drains and resumes edges, and forgets, revokes and readmits nodes.
 
 use std::{
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     time::Duration,
 };
 
@@ -169,15 +169,8 @@ fn confirm(id: &NodeId) -> anyhow::Result<bool> {
     if !io::stdin().is_terminal() {
         bail!("cannot ask for confirmation without a terminal: add --yes");
     }
-    let question = format!(
-        "{id} will no longer be trusted, and can rejoin only with a new invitation. Revoke it? [y/N] "
-    );
-    io::stderr().write_all(question.as_bytes())?;
-    let mut input = String::new();
-    io::stdin().read_line(&mut input)?;
-    Ok(matches!(
-        input.trim().to_ascii_lowercase().as_str(),
-        "y" | "yes"
+    super::confirm(&format!(
+        "{id} will no longer be trusted, and can rejoin only with a new invitation. Revoke it?"
     ))
 }
 

@@ -22,8 +22,10 @@ use settings::network::Network;
 use self::file::{FileSite, SiteFile};
 use super::{
     Api,
-    client::{Rejection, parsed, path_of},
+    client::{HarmfulChange, Rejection, parsed, path_of},
+    preview::{PreviewOptions, notes_text},
     print, table,
+    tables::plain,
 };
 use crate::store::json;
 
@@ -56,6 +58,8 @@ pub(super) enum SitesCommand {
         /// Check and compare only; exit with 3 if a site differs.
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        preview: PreviewOptions,
         #[command(flatten)]
         changing: ChangeOptions,
     },
@@ -104,6 +108,8 @@ pub(super) enum SitesCommand {
     Delete {
         /// Name of the site.
         name: String,
+        #[command(flatten)]
+        preview: PreviewOptions,
         #[command(flatten)]
         changing: ChangeOptions,
     },
@@ -159,40 +165,42 @@ impl SitesCommand {
                 changing: options,
             } => {
                 let wanted = json(&SiteRollback { version: *version });
-                options.make(
-                    Method::POST,
-                    &format!("{}/rollback", site_path(name)),
-                    wanted,
-                )
+                let path = format!("{}/rollback", site_path(name));
+                options.print(&options.send(Method::POST, &path, wanted, "skip")?)
             }
             Self::Delete {
                 name,
+                preview,
                 changing: options,
-            } => options.make(Method::DELETE, &site_path(name), Bytes::new()),
+            } => {
+                let path = site_path(name);
+                let send = |mode: &str| options.send(Method::DELETE, &path, Bytes::new(), mode);
+                options.print(&preview.change(send)?)
+            }
             Self::Apply {
                 file,
                 dry_run: false,
+                preview,
                 changing: options,
-            } => apply(file, options),
+            } => apply(file, preview, options),
             Self::Apply {
                 file,
+                preview,
                 changing: options,
                 ..
             } => {
                 let api = &options.api;
-                compare(api, &check_file(file, api)?.1)
+                compare(api, &check_file(file, api, preview.mode())?.1)
             }
-            Self::Diff { file, api } => compare(api, &check_file(file, api)?.1),
+            Self::Diff { file, api } => compare(api, &check_file(file, api, "skip")?.1),
         }
     }
 }
 
 impl ChangeOptions {
-    /// Makes a change, and prints its effect.
-    fn make(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<ExitCode> {
-        let response = self.send(method, path, body)?;
-        self.api
-            .print(&response, |changed| changed_text(&changed))?;
+    /// Prints the effect of a change.
+    fn print(&self, response: &Bytes) -> anyhow::Result<ExitCode> {
+        self.api.print(response, |changed| changed_text(&changed))?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -200,8 +208,8 @@ impl ChangeOptions {
     fn switch(&self, name: &str, switch: &str, on: Option<Bytes>) -> anyhow::Result<()> {
         let path = format!("{}/{switch}", site_path(name));
         let response = match on {
-            Some(body) => self.send(Method::PUT, &path, body)?,
-            None => self.send(Method::DELETE, &path, Bytes::new())?,
+            Some(body) => self.send(Method::PUT, &path, body, "skip")?,
+            None => self.send(Method::DELETE, &path, Bytes::new(), "skip")?,
         };
         self.api.print(&response, |switches: Switches| {
             if switches.is_off() {
@@ -212,8 +220,16 @@ impl ChangeOptions {
         })
     }
 
-    fn send(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
-        self.api.send_by(self.by.as_deref(), method, path, body)
+    /// Sends a change with its author. `preview` is the value of `CDN-Preview`.
+    fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+        preview: &str,
+    ) -> anyhow::Result<Bytes> {
+        let by = self.by.as_deref();
+        self.api.send_with(by, Some(preview), method, path, body)
     }
 }
 
@@ -262,9 +278,12 @@ fn switches_text(subject: &str, switches: &Switches) -> String {
 fn check_file(
     file: &SiteFile,
     api: &Api,
+    preview: &str,
 ) -> anyhow::Result<(Vec<FileSite>, Vec<SiteChangeResponse>)> {
     let sites = file.sites()?;
-    let response = api.send(
+    let response = api.send_with(
+        None,
+        Some(preview),
         Method::POST,
         &format!("{SITES}?check=true"),
         put_of(&sites, &[])?,
@@ -299,6 +318,9 @@ fn subject_of(sites: &[FileSite]) -> String {
 
 /// Builds the error for a failed check of these sites. It says "refused" only if the control plane rejected them.
 fn check_error(error: anyhow::Error, sites: &[FileSite]) -> anyhow::Error {
+    if error.is::<HarmfulChange>() {
+        return error;
+    }
     let what = if error.is::<Rejection>() {
         "refused"
     } else {
@@ -310,6 +332,9 @@ fn check_error(error: anyhow::Error, sites: &[FileSite]) -> anyhow::Error {
 /// Builds the error for a failed change of these sites. Unless the control plane rejected the change, it may have
 /// taken effect.
 fn apply_error(error: anyhow::Error, sites: &[FileSite]) -> anyhow::Error {
+    if error.is::<HarmfulChange>() {
+        return error;
+    }
     let what = if error.is::<Rejection>() {
         "not changed"
     } else {
@@ -332,8 +357,12 @@ fn compare(api: &Api, checked: &[SiteChangeResponse]) -> anyhow::Result<ExitCode
 }
 
 /// Creates or replaces the sites of a file, all or none.
-fn apply(file: &SiteFile, options: &ChangeOptions) -> anyhow::Result<ExitCode> {
-    let (sites, checked) = check_file(file, &options.api)?;
+fn apply(
+    file: &SiteFile,
+    preview: &PreviewOptions,
+    options: &ChangeOptions,
+) -> anyhow::Result<ExitCode> {
+    let (sites, checked) = check_file(file, &options.api, "skip")?;
     let differing = sites
         .into_iter()
         .zip(&checked)
@@ -342,7 +371,8 @@ fn apply(file: &SiteFile, options: &ChangeOptions) -> anyhow::Result<ExitCode> {
     let mut applied = Vec::new();
     if !differing.is_empty() {
         // Replace the sites only if they still have the versions that the file was compared with.
-        let response = options.send(Method::POST, SITES, put_of(&differing, &compared)?);
+        let body = put_of(&differing, &compared)?;
+        let response = preview.change(|mode| options.send(Method::POST, SITES, body.clone(), mode));
         let response = response.map_err(|error| apply_error(error, &differing))?;
         applied = parsed::<SitesPutResponse>(&response)?.sites;
     }
@@ -367,6 +397,7 @@ fn show_all(api: &Api, sites: &[SiteChangeResponse], is_applied: bool) -> anyhow
     if all <= MANY_SITES {
         for site in changed() {
             text.push_str(&diff_text(&site.site, &site.diff));
+            text.push_str(&preview_text(site));
         }
     }
     for site in sites {
@@ -394,16 +425,22 @@ fn changed_text(changed: &SiteChangeResponse) -> String {
             changed.site, changed.version
         );
     }
-    let diff = diff_text(&changed.site, &changed.diff);
+    let diff = diff_text(&changed.site, &changed.diff) + &preview_text(changed);
     format!(
         "{diff}{warnings}site {} is at version {}\n",
         changed.site, changed.version
     )
 }
 
+fn preview_text(changed: &SiteChangeResponse) -> String {
+    let preview = changed.preview.as_ref();
+    preview.map_or_else(String::new, |preview| notes_text(&changed.site, preview))
+}
+
 fn warnings_text(changed: &SiteChangeResponse) -> String {
     let warnings = changed.warnings.iter();
-    let warnings = warnings.map(|warning| format!("warning: site {}: {warning}\n", changed.site));
+    let warnings =
+        warnings.map(|warning| format!("warning: site {}: {}\n", changed.site, plain(warning)));
     warnings.collect()
 }
 
@@ -525,6 +562,7 @@ mod tests {
                 },
             ],
             warnings: vec!["no certificate for *.a.test".into()],
+            preview: None,
             means: Vec::new(),
         };
         let text = diff_text("www", &changed.diff);

@@ -338,7 +338,7 @@ pub(crate) fn check_size(site: &Site) -> Result<(), SiteRejection> {
 /// Checks that a site submitted through the API makes edges read only files in [`API_FILES_DIR`]. Otherwise it could
 /// send any file to an origin, or learn from errors which files exist. It may keep the files of its `current` version,
 /// which earlier releases accepted.
-fn check_edge_files(site: &Site, current: Option<&Site>) -> Result<(), BadSite> {
+pub(super) fn check_edge_files(site: &Site, current: Option<&Site>) -> Result<(), BadSite> {
     let kept = current.map(edge_files).unwrap_or_default();
     let is_allowed =
         |file: &Path| file.parent() == Some(Path::new(API_FILES_DIR)) && file.file_name().is_some();
@@ -359,7 +359,7 @@ fn check_edge_files(site: &Site, current: Option<&Site>) -> Result<(), BadSite> 
 }
 
 /// Returns the files that a site makes edges read, each with its key.
-fn edge_files(site: &Site) -> Vec<(&'static str, &String)> {
+pub(super) fn edge_files(site: &Site) -> Vec<(&'static str, &String)> {
     let header =
         (site.origin_header.iter()).map(|header| ("origin_header.value_file", &header.value_file));
     let lists = (site.access.iter()).map(|rule| ("access.addresses_file", &rule.addresses_file));

@@ -418,7 +418,15 @@ async fn check_usage(client: &mut SchemaClient<'_>) {
     client.get("/v1/usage", "/v1/usage?by=hour").await;
     client.get("/v1/usage", "/v1/usage?format=csv").await;
     client.get("/v1/top", "/v1/top?minutes=10").await;
+    client.get("/v1/requests", "/v1/requests?by=path").await;
+    let draft = json!({"node": "control", "sites": []});
+    let preview = "/v1/preview";
+    client
+        .request(Method::POST, preview, preview, draft, 200)
+        .await;
     for (template, path, status) in [
+        ("/v1/requests", "/v1/requests?by=colour", 400),
+        ("/v1/requests", "/v1/requests?site=none", 404),
         ("/v1/usage", "/v1/usage?month=12", 400),
         ("/v1/usage", "/v1/usage?site=none", 404),
         ("/v1/top", "/v1/top?minutes=0", 400),

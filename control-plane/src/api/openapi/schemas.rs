@@ -21,7 +21,7 @@ use crate::{
     access::tokens,
     api::{
         dns, explain, invitations, nodes, origins, session,
-        sites::{brief, switches},
+        sites::{brief, preview, switches},
         trust::TrustOutcome,
         tunnels,
     },
@@ -41,6 +41,7 @@ fn requests() -> SchemaGenerator {
     let mut types = generator(Contract::Deserialize);
     types.subschema_for::<InvitationRequest>();
     types.subschema_for::<Maintenance>();
+    types.subschema_for::<preview::FileDraft>();
     types.subschema_for::<session::SignIn>();
     types.subschema_for::<switches::DevelopRequest>();
     types.subschema_for::<tokens::TokenRequest>();
@@ -75,6 +76,8 @@ fn responses() -> SchemaGenerator {
     types.subschema_for::<journal::Entry>();
     types.subschema_for::<nodes::Nodes>();
     types.subschema_for::<origins::OriginStatus>();
+    types.subschema_for::<preview::Previews>();
+    types.subschema_for::<crate::api::requests::RecentRequests>();
     types.subschema_for::<session::SessionStatus>();
     types.subschema_for::<tokens::NewToken>();
     types.subschema_for::<tokens::TokenList>();

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use cluster::{http_client::read_body, membership::node::NodeId};
 use futures_util::{StreamExt as _, stream};
 use hyper::StatusCode;
-use tokio::time::timeout;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::EdgeClient;
 
@@ -15,7 +16,7 @@ const CONCURRENCY_MAX: usize = 256;
 /// Timeout for connecting to an edge.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// A GET request to send to edges, and its limits.
+/// A request to send to edges, and its limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EdgeQuery<'a> {
     /// The path with its query.
@@ -55,6 +56,33 @@ impl EdgeClient {
             });
         }
         let responses = stream::iter(queries).buffered(CONCURRENCY_MAX);
+        responses.collect().await
+    }
+
+    /// Posts `json` to these edges, and parses their responses. The query's timeout is for all of them together, with
+    /// their connections.
+    pub(crate) async fn post_all<T: DeserializeOwned>(
+        &self,
+        edges: Vec<(NodeId, String)>,
+        query: EdgeQuery<'_>,
+        json: Bytes,
+    ) -> Vec<(NodeId, Result<T, String>)> {
+        let deadline = Instant::now() + query.timeout;
+        let mut queries = Vec::new();
+        for (node, address) in edges {
+            let json = json.clone();
+            queries.push(async move {
+                let exchange = Box::pin(async {
+                    let mut connection = self.connect(&address, CONNECT_TIMEOUT).await?;
+                    (self.post_json(&mut connection, &node, query.target, json, query.bytes_max))
+                        .await
+                });
+                let late = |_| Err(format!("no response within {:?}", query.timeout));
+                let result = timeout_at(deadline, exchange).await.unwrap_or_else(late);
+                (node, result)
+            });
+        }
+        let responses = stream::iter(queries).buffer_unordered(CONCURRENCY_MAX);
         responses.collect().await
     }
 

@@ -1,0 +1,118 @@
+//! `GET /v1/requests`: the recent requests of all edges, filtered and grouped. The control plane stores none of them.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use axum::{
+    Json,
+    extract::{Query, State, rejection::QueryRejection},
+    http::StatusCode,
+};
+use cluster::{
+    membership::node::NodeId,
+    wire::{
+        EdgeRequests, REQUEST_ROWS_MAX, REQUESTS, RequestFilter, RequestRow, RuleCount, SampleQuery,
+    },
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{ApiError, App, blocking, error::truncated, explain::FailedEdge, extract::bad_query};
+use crate::{
+    access::rights::Caller, nodes::edge_client::query::EdgeQuery, sites::SiteRejection, store::json,
+};
+
+/// Timeout for the responses of the edges.
+const EDGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum size of an edge's response: the most rows, each of the largest size.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// The parameters whose values can be invalid.
+const TYPED_PARAMETERS: [&str; 8] = [
+    "status", "rule", "cache", "address", "since", "by", "slowest", "limit",
+];
+
+/// The response to `GET /v1/requests`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct RecentRequests {
+    /// The estimated number of matching requests.
+    pub requests: u64,
+    /// The newest requests, or the largest groups.
+    pub rows: Vec<RequestRow>,
+    /// The exact counters of the access rules that have refused requests, whatever the filter says besides `site`.
+    pub rules: Vec<RuleCount>,
+    /// The edges whose requests are missing.
+    pub unanswered: Vec<FailedEdge>,
+}
+
+/// Queries all live edges, and responds with their combined rows.
+pub(super) async fn list(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    filter: Result<Query<RequestFilter>, QueryRejection>,
+) -> Result<Json<RecentRequests>, ApiError> {
+    let Query(filter) = filter.map_err(|error| bad_query(&error, &TYPED_PARAMETERS))?;
+    if filter
+        .limit
+        .is_some_and(|limit| !(1..=REQUEST_ROWS_MAX).contains(&limit))
+    {
+        let reason = format!("must be 1 to {REQUEST_ROWS_MAX}");
+        return Err(ApiError::parameter("limit", reason));
+    }
+    let (own_sites, _) = caller.scope();
+    let sites = (!own_sites.is_empty()).then(|| own_sites.to_vec());
+    if let Some(site) = &filter.site {
+        if sites.as_ref().is_some_and(|own| !own.contains(site)) {
+            let reason = format!("{} may only see {}", caller.name, own_sites.join(", "));
+            return Err(ApiError::field(StatusCode::FORBIDDEN, "site", reason));
+        }
+        if app.sites.snapshot().site(site).is_none() {
+            return Err(SiteRejection::Unknown(truncated(site)).into());
+        }
+    }
+    let query = EdgeQuery {
+        target: REQUESTS,
+        timeout: EDGE_TIMEOUT,
+        bytes_max: RESPONSE_BYTES_MAX,
+    };
+    let body = json(&SampleQuery {
+        filter: filter.clone(),
+        sites,
+    });
+    let _permit = app.query_slot().await?;
+    let responses = app.edges.post_all(app.live_edges(), query, body).await;
+    blocking(move || combine(&filter, responses))
+        .await
+        .map(Json)
+}
+
+fn combine(
+    filter: &RequestFilter,
+    responses: Vec<(NodeId, Result<EdgeRequests, String>)>,
+) -> RecentRequests {
+    let mut all = RecentRequests::default();
+    let mut rules: BTreeMap<_, u64> = BTreeMap::new();
+    for (node, response) in responses {
+        match response {
+            Ok(edge) => {
+                all.requests = all.requests.saturating_add(edge.requests);
+                all.rows.extend(edge.rows);
+                for count in edge.rules {
+                    let total = rules.entry((count.site, count.rule)).or_default();
+                    *total = total.saturating_add(count.refused);
+                }
+            }
+            Err(why) => all.unanswered.push(FailedEdge { node, why }),
+        }
+    }
+    let rules = rules.into_iter();
+    RecentRequests {
+        rows: filter.combine(all.rows),
+        rules: rules
+            .map(|((site, rule), refused)| RuleCount {
+                site,
+                rule,
+                refused,
+            })
+            .collect(),
+        ..all
+    }
+}

@@ -1,0 +1,343 @@
+//! Site changes are tried on recent requests before visitors get them.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use cluster::wire::{Preview, SiteChangeResponse};
+use harness::{
+    doubles::origin::{MockResponse, Origin},
+    nodes::{
+        cluster::{Cluster, Node, Plan},
+        process::{Release, eventually, free_port, run},
+    },
+};
+use http::Method;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+use super::requests::{CHROME, recent, serve, site_with, visit};
+use crate::{
+    installed,
+    security::tokens::{call, command},
+    sites::registry::{self, HOST, all_respond, put},
+    started, text,
+};
+
+const PAGES: [&str; 2] = ["/", "/about/"];
+
+/// Starts an origin whose pages have an inline script, and this `name` in their titles.
+async fn origin_of(name: &'static str) -> Origin {
+    let origin = Origin::start().await.unwrap();
+    for page in PAGES {
+        origin.route_by(page, move |request| match request.header("host") {
+            Some("wrong.test") => MockResponse::status(301)
+                .header("location", "http://other.test/")
+                .into(),
+            _ => MockResponse::bytes(format!("<title>{name} {page}</title><script>a()</script>"))
+                .header("content-type", "text/html")
+                .header("cache-control", "no-store")
+                .into(),
+        });
+    }
+    origin.route(
+        "/about",
+        MockResponse::status(301).header("location", "/about/"),
+    );
+    origin
+}
+
+/// Starts a cluster in which Chrome has requested each page twice at each edge.
+pub(super) async fn visited(edges: usize) -> (Origin, Cluster) {
+    let origin = origin_of("Shop").await;
+    let cluster = registry::cluster(edges, &origin).await;
+    serve(&cluster, &site_with(&origin, json!({}))).await;
+    for edge in &cluster.edges {
+        for page in PAGES.repeat(2) {
+            assert_eq!(visit(edge, page, CHROME).await, 200);
+        }
+    }
+    recent(cluster.control.as_ref().unwrap(), "", 4 * edges as u64).await;
+    (origin, cluster)
+}
+
+async fn check(control: &Node, site: &Value) -> (Preview, String) {
+    let response = call(control, Method::POST, "/v1/sites/api/check", None, site).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    let checked: SiteChangeResponse = serde_json::from_slice(&response.body).unwrap();
+    let preview = checked.preview.unwrap();
+    let warnings = Vec::from_iter(preview.warnings()).join("\n");
+    (preview, warnings)
+}
+
+fn denying(origin: &Origin, agent: &str) -> Value {
+    site_with(
+        origin,
+        json!({"name": "api", "access": [{"action": "deny", "agents": [agent]}]}),
+    )
+}
+
+fn file_with(site: &Value) -> NamedTempFile {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, site.to_string()).unwrap();
+    file
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_gets_a_warning_unless_it_asks_for_a_refusal() {
+    let (origin, cluster) = visited(2).await;
+    let control = cluster.control.as_ref().unwrap();
+    let site = denying(&origin, "Safari");
+    let file = file_with(&site);
+    let warning =
+        "warning: site api: 8 of 8 recent requests would get 403 from access rule 1, such as GET";
+    let apply = ["sites", "apply", "-f", text(file.path())];
+    for (flags, expected) in [(&["--dry-run"][..], 3), (&["--strict"], 1)] {
+        let (code, output) = command(control, &[&apply[..], flags].concat(), None).await;
+        assert!(
+            code == expected && output.contains(warning),
+            "{code}: {output}"
+        );
+    }
+    let (code, output) = command(control, &["sites", "delete", "api", "--strict"], None).await;
+    assert!(code == 1 && output.contains("would get 421"), "{output}");
+    let refusing = control.send(
+        Method::PUT,
+        "/v1/sites/api",
+        &[("cdn-preview", "refuse")],
+        &site,
+    );
+    assert_eq!(refusing.await.unwrap().status, 409);
+
+    let (code, output) = command(control, &apply, None).await;
+    assert!(code == 0 && output.contains(warning), "{output}");
+    assert!(output.contains("1 of 1 sites changed"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs script")]
+async fn a_terminal_asks_before_a_harmful_change() {
+    let script = installed("script");
+    let (origin, cluster) = visited(1).await;
+    let control = cluster.control.as_ref().unwrap();
+    for (agent, answer, is_asked, is_changed) in [
+        ("Safari", "n", true, false),
+        ("GPTBot", "n", false, true),
+        ("Safari", "y", true, true),
+    ] {
+        let file = file_with(&denying(&origin, agent));
+        let line = format!(
+            "echo {answer} | {} -qec '{} sites apply -f {} --api {}' /dev/null",
+            text(&script),
+            text(&control.binary),
+            text(file.path()),
+            control.url("")
+        );
+        let (status, output) = run(Path::new("sh"), &["-c", &line], &[]).await.unwrap();
+        assert_eq!(
+            output.contains("Make this change anyway?"),
+            is_asked,
+            "{output}"
+        );
+        assert_eq!(
+            output.contains("1 of 1 sites changed"),
+            is_changed,
+            "{output}"
+        );
+        assert_eq!(status.success(), is_changed, "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_on_a_scraper_gets_no_warning() {
+    let (origin, cluster) = visited(1).await;
+    let control = cluster.control.as_ref().unwrap();
+    for _ in 0..36 {
+        visit(&cluster.edges[0], "/", "python-requests/2.31").await;
+    }
+    recent(control, "", 40).await;
+    let (preview, warnings) = check(control, &denying(&origin, "python")).await;
+    assert_eq!((preview.effects[0].count, &*warnings), (36, ""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn trial_fetches_find_what_only_the_origin_can_tell_and_affect_no_visitor() {
+    let (origin, cluster) = visited(1).await;
+    let control = cluster.control.as_ref().unwrap();
+    let twin = origin_of("Shop").await;
+    let other = origin_of("Wiki").await;
+    let closed = format!("http://127.0.0.1:{}", free_port());
+    let policy = |value| json!({"headers": {"Content-Security-Policy": value}});
+    for (keys, expected) in [
+        (json!({"origins": [twin.url()]}), ""),
+        (json!({"redirects": "/about/ / 302"}), ""),
+        (policy("script-src 'unsafe-inline'"), ""),
+        (policy("default-src 'self'"), "lose their inline scripts"),
+        (
+            json!({"origins": [other.url()]}),
+            "another page, with the title \"Wiki /\"",
+        ),
+        (
+            json!({"origins": [closed]}),
+            "2 of 2 URLs that were tried would get 502",
+        ),
+        (
+            json!({"origin_host": "wrong.test"}),
+            "redirected by the origin to http://other.test",
+        ),
+        (
+            json!({"rewrite": "/blog/:splat"}),
+            "would get 404 from the origin",
+        ),
+        (
+            json!({"redirects": "/about/ /none"}),
+            "be redirected, and get 404",
+        ),
+        (
+            json!({"access": [{"action": "check", "service": closed}]}),
+            "refuses connections",
+        ),
+    ] {
+        let site = site_with(&origin, keys);
+        // On a busy machine, the time for the trial may run out.
+        let checked = eventually("the trial is complete", async || {
+            let (preview, warnings) = check(control, &site).await;
+            let is_expected =
+                warnings.contains(expected) && warnings.is_empty() == expected.is_empty();
+            ensure!(is_expected, "{site}: {preview:#?}");
+            ensure!(
+                preview.tried_urls > 0 || site["access"].is_array(),
+                "{preview:#?}"
+            );
+            Ok(())
+        });
+        checked.await.unwrap();
+    }
+    assert!(
+        twin.received("/")
+            .iter()
+            .all(|request| request.header("host") == Some(HOST))
+    );
+    assert_eq!(
+        cluster.edges[0]
+            .get_with("/", &[("host", HOST)])
+            .await
+            .unwrap()
+            .status,
+        200
+    );
+    let report = call(control, Method::GET, "/v1/doctor", None, &Value::Null)
+        .await
+        .text();
+    assert!(!report.contains(&closed), "{report}");
+    recent(control, "", 5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_previews_the_sites_of_a_file_and_obeys_the_list_of_private_origins() {
+    let origin = origin_of("Shop").await;
+    let other = origin_of("Wiki").await;
+    let cluster = started(Plan::new(1, &origin.url())).await;
+    let control = cluster.control.as_ref().unwrap();
+    control.wait_for_edges(1).await.unwrap();
+    cluster.edges[0].get("/").await.unwrap();
+    recent(control, "", 1).await;
+    for (key, value, expected_code, expected) in [
+        (
+            "default_ttl",
+            toml::Value::from("1m"),
+            0,
+            "no result differs",
+        ),
+        ("hosts", vec!["b.test"].into(), 1, "would get 421"),
+        ("rewrite", "/blog/:splat".into(), 1, "would get 404"),
+        (
+            "origins",
+            vec![other.url()].into(),
+            0,
+            "not checked: the new origins",
+        ),
+    ] {
+        let mut config = control.read_config().unwrap();
+        config["site"][0]
+            .as_table_mut()
+            .unwrap()
+            .insert(key.to_owned(), value);
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(&file, config.to_string()).unwrap();
+        let arguments = ["check", "--preview", "--config", text(file.path())];
+        let (code, output) = command(control, &arguments, None).await;
+        assert!(
+            code == expected_code && output.contains(expected),
+            "{key}: {output}"
+        );
+    }
+    assert_eq!(other.requests(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_waits_for_a_silent_edge_only_until_a_deadline_and_force_asks_no_edge() {
+    let (origin, mut cluster) = visited(2).await;
+    cluster.edges[1].process().freeze();
+    let control = cluster.control.as_ref().unwrap();
+    let changed = put(control, "api", &denying(&origin, "Safari")).await;
+    let preview = changed.preview.unwrap();
+    let [reason] = &preview.not_checked[..] else {
+        panic!("{preview:?}");
+    };
+    assert!(
+        reason.contains("edge-2") && ["1.5s", "1.8s"].iter().any(|limit| reason.ends_with(limit)),
+        "{reason}"
+    );
+    assert!(
+        changed.warnings[0].starts_with("4 of 4"),
+        "{:?}",
+        changed.warnings
+    );
+
+    let previews = async || {
+        cluster.edges[0]
+            .metric("edge_peer_answers_total", &["preview"])
+            .await
+    };
+    let before = previews().await.unwrap();
+    let file = file_with(&site_with(&origin, json!({"name": "api"})));
+    let version = changed.version.to_string();
+    for arguments in [
+        ["sites", "apply", "--force", "-f", text(file.path())],
+        ["sites", "rollback", "api", "--version", &version],
+    ] {
+        let (code, output) = command(control, &arguments, None).await;
+        assert_eq!(code, 0, "{output}");
+    }
+    assert!(before > 0.0 && previews().await.unwrap() == before);
+    cluster.edges[1].process().thaw();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+async fn an_older_edge_is_named_and_does_not_hold_up_a_change() {
+    let origin = origin_of("Shop").await;
+    let plan = Plan::new(2, &origin.url()).control_setting("origins", "allow_private", true);
+    let mut cluster = plan.prepare().await.unwrap();
+    cluster.edges[0].run_with(&Release::V0_2.binaries());
+    cluster.start().await.unwrap();
+    cluster.settled().await.unwrap();
+    let control = cluster.control.as_ref().unwrap();
+    control.wait_for_edges(2).await.unwrap();
+    put(control, "api", &site_with(&origin, json!({}))).await;
+    all_respond(&cluster, "/", 200).await;
+    let changed = put(
+        control,
+        "api",
+        &site_with(&origin, json!({"access": [{"action": "deny"}]})),
+    )
+    .await;
+    let reasons = changed.preview.unwrap().not_checked.join("\n");
+    assert!(
+        reasons.contains("edge-1") && reasons.contains("older version"),
+        "{reasons}"
+    );
+    all_respond(&cluster, "/", 403).await;
+    let (code, output) = command(control, &["requests"], None).await;
+    assert!(code == 0 && output.contains("edge-1: missing"), "{output}");
+}
