@@ -37,14 +37,16 @@ export async function site(name, version) {
 export const history = (name) => ask('GET', `/v1/sites/${part(name)}/history`);
 /** Precondition headers: an update must match the version that was read; without a version, the site must not exist. */
 const seen = (version) => (version ? { 'If-Match': `"${version}"` } : { 'If-None-Match': '*' });
-/** POST /v1/sites/{name}/check: `diff`, `means` and `warnings`; a validation error has a `line` */
-export const check = (name, toml, signal) => ask('POST', `/v1/sites/${part(name)}/check`, { body: toml, type: 'application/toml', signal });
+/** Selects what a change does about its preview: `warn`, `refuse` or `skip`. */
+const previewing = (mode) => ({ 'CDN-Preview': mode });
+/** POST /v1/sites/{name}/check, for each keystroke and so without a preview: `diff`, `means` and `warnings`; a validation error has a `line` */
+export const check = (name, toml, signal) => ask('POST', `/v1/sites/${part(name)}/check`, { body: toml, type: 'application/toml', headers: previewing('skip'), signal });
 /** PUT /v1/sites/{name} */
-export const save = (name, toml, version) => ask('PUT', `/v1/sites/${part(name)}`, { body: toml, type: 'application/toml', headers: seen(version) });
+export const save = (name, toml, version, mode) => ask('PUT', `/v1/sites/${part(name)}`, { body: toml, type: 'application/toml', headers: { ...seen(version), ...previewing(mode) } });
 /** POST /v1/sites/{name}/rollback */
 export const rollBack = (name, to, version) => ask('POST', `/v1/sites/${part(name)}/rollback`, { body: { version: to }, headers: seen(version) });
 /** DELETE /v1/sites/{name} */
-export const remove = (name, version) => ask('DELETE', `/v1/sites/${part(name)}`, { headers: seen(version) });
+export const remove = (name, version, mode) => ask('DELETE', `/v1/sites/${part(name)}`, { headers: { ...seen(version), ...previewing(mode) } });
 /** GET /v1/sites/{name}/switches: `maintenance` and `develop_until_ms` */
 export const switches = (name) => ask('GET', `/v1/sites/${part(name)}/switches`);
 /** PUT /v1/sites/{name}/maintenance with the networks that are still served, or DELETE for `false`; returns the switches */

@@ -72,6 +72,19 @@ function inserted(access, fresh) {
   return [...access.slice(0, at), fresh, ...access.slice(at)];
 }
 
+/**
+ * Returns the site with the access rule that a link's `query` proposes, or `null` if there is none or the site has it.
+ * The rule goes above the one with the number `before`.
+ */
+export function withAccessRule(site, query) {
+  const conditions = ['addresses', 'agents', 'countries', 'paths'].filter((key) => query.get(key)).map((key) => [key, [query.get(key)]]);
+  if (!site || !fitsForm(site) || !conditions.length || !['allow', 'deny'].includes(query.get('action'))) return null;
+  const fresh = { action: query.get('action'), ...Object.fromEntries(conditions) }, { access = [] } = site;
+  if (access.some((one) => JSON.stringify(one) === JSON.stringify(fresh))) return null;
+  const before = Number(query.get('before'));
+  return { ...site, access: before > 0 ? access.toSpliced(before - 1, 0, fresh) : inserted(access, fresh) };
+}
+
 /** An access rule for the whole site. Its value is `null` if there is none, and otherwise holds the `shown` keys. */
 function rule(fresh, others, shown = [], fits = () => true) {
   const isIt = (one) => Object.entries(fresh).every(([key, value]) => String(one[key]) === String(value))

@@ -3,6 +3,7 @@
 import { Refused } from '../api.js';
 import * as api from '../api-sites.js';
 import { field, form, input, select } from '../forms.js';
+import { previewed } from '../preview.js';
 import { HTTPS, PRESETS, edited, nameFor } from '../settings.js';
 import { written } from '../toml.js';
 import { tunnels, wanted } from '../tunnel.js';
@@ -31,9 +32,10 @@ export default async function newSite() {
     const id = name.value.trim() || nameFor(hosts.value) || 'site';
     const site = edited({ name: id }, { hosts: hosts.value, origins: origins.value, preset: create.elements.preset.value, tls: tls.value });
     if (isPrivate.checked) site.origins = site.origins.map((url) => ({ url, tunnel: tunnel.value || id }));
-    const answer = await api.save(id, written(site)).catch((error) => {
+    const answer = await previewed('Create', (mode) => api.save(id, written(site), 0, mode)).catch((error) => {
       throw error.status === 412 ? new Refused(`A site named ${id} already exists. Enter another name.`, { status: 412, field: 'name' }) : error;
     });
+    if (!answer) return;
     if (isPrivate.checked && !tunnel.value) wanted.add(id);
     const warnings = (answer.warnings ?? []).filter((warning) => !warning.includes('tunnels create'));
     toast(h('b', `Site ${id} created. `), warnings.map((warning) => h('p', coded(asSentence(warning)))));

@@ -1,6 +1,7 @@
 //! The control room, tested in a browser with clicks and keyboard input. The page must show what the edges really do.
 
 mod edges;
+mod requests;
 mod sessions;
 mod settings;
 mod sites;

@@ -70,6 +70,7 @@ async fn a_purge_shows_the_receipt_of_each_edge() {
         .unwrap();
 
     // The change log also shows the receipts, although they arrive after the entry was created.
+    page.click("More").await.unwrap();
     page.click("Changes").await.unwrap();
     page.wait_for_text(&["Who did what, and when"])
         .await

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The screenshot name and the route of each view.
-const VIEWS: [(&str, &str); 20] = [
+const VIEWS: [(&str, &str); 22] = [
     ("overview", "#/"),
     ("purge", "#/purge"),
     ("sites", "#/sites"),
@@ -32,6 +32,8 @@ const VIEWS: [(&str, &str); 20] = [
     ("site-setup", "#/sites/shop?tab=setup"),
     ("new-site", "#/sites/new"),
     ("explain", "#/explain?url=http://site.test/page"),
+    ("requests", "#/requests"),
+    ("request-groups", "#/requests?by=agent"),
     ("edges", "#/edges"),
     ("invitation", "#/edges?invite"),
     ("edge", "#/edges/edge-1"),
