@@ -28,8 +28,8 @@ use tokio::{task::spawn_blocking, time::Instant};
 use self::{change::Versions, comparison::Comparison};
 use super::Admin;
 
-/// The time after which no more requests are replayed. The rarest come first.
-const REPLAY_TIME_MAX: Duration = Duration::from_millis(800);
+/// How long requests are replayed, once the draft is compiled. The rarest come first.
+const REPLAY_TIME_MAX: Duration = Duration::from_millis(500);
 /// The time after which trial fetches end, so that the response reaches the control plane in time.
 const TIME_MAX: Duration = PREVIEW_TIMEOUT.saturating_sub(Duration::from_millis(400));
 
@@ -44,24 +44,19 @@ impl Admin {
         draft: SiteDraft,
         fetcher: &Fetcher,
     ) -> Result<EdgePreview, String> {
-        let started = Instant::now();
+        let deadline = Instant::now() + TIME_MAX;
         let trial_urls = draft.trial_urls;
         let admin = self.clone();
-        let replaying = spawn_blocking(move || admin.replay(&draft, started + REPLAY_TIME_MAX));
+        let replaying = spawn_blocking(move || admin.replay(&draft));
         let replayed = replaying.await.map_err(|error| error.to_string())?;
         let (versions, comparison) = replayed.map_err(|error| error.to_string())?;
         let Comparison { mut report, trials } = comparison;
-        let deadline = started + TIME_MAX;
         (trials.run(&versions, fetcher, trial_urls, deadline, &mut report)).await;
         Ok(report.into_previews())
     }
 
-    /// Compiles the draft, and replays the recent requests until `deadline`. Blocking.
-    fn replay(
-        &self,
-        draft: &SiteDraft,
-        deadline: Instant,
-    ) -> Result<(Versions, Comparison), BadSite> {
+    /// Compiles the draft, and replays the recent requests. Blocking.
+    fn replay(&self, draft: &SiteDraft) -> Result<(Versions, Comparison), BadSite> {
         let mut current = self.sites.load_full();
         if draft.sites.iter().any(Site::uses_countries) {
             current = self.with_geo(current);
@@ -80,6 +75,7 @@ impl Admin {
             draft: Arc::new(changed),
         };
         let recent = self.samples.recent(&versions.current, self.clock.unix_ms());
+        let deadline = Instant::now() + REPLAY_TIME_MAX;
         let comparison = Comparison::of(&versions, recent, || Instant::now() < deadline);
         Ok((versions, comparison))
     }

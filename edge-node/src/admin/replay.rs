@@ -3,7 +3,7 @@
 use std::{net::Ipv4Addr, sync::Arc};
 
 use cache::policy::{self, CacheControl, Freshness, RequestFacts, UnstorableReason, credentials};
-use cluster::site::redirects::RequestUrl;
+use cluster::site::{access::Action, redirects::RequestUrl};
 use http::{HeaderMap, Method, StatusCode, header};
 use serve::visitor::{Scheme, Visitor};
 use sites::{
@@ -148,6 +148,16 @@ impl Handling {
             Decision::Serve(plan) => Some(plan),
             _ => None,
         }
+    }
+
+    /// Checks whether the request needs a password, a signed link or the permission of a sign-on service.
+    pub(super) fn needs_login(&self) -> bool {
+        let mut rules = self.site.access.selected(self.checks);
+        rules.any(|(_, rule)| match rule.written.action {
+            Action::Login | Action::Signed => true,
+            Action::Check => !rule.written.is_crowdsec(),
+            Action::Allow | Action::Deny | Action::Limit | Action::Challenge => false,
+        })
     }
 
     /// Decides whether the cache stores the response of `exchange`, if the origin got the headers `request`.

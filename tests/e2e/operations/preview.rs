@@ -233,6 +233,27 @@ async fn trial_fetches_find_what_only_the_origin_can_tell_and_affect_no_visitor(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_trial_fetch_passes_no_login() {
+    let (origin, cluster) = visited(1).await;
+    let twin = origin_of("Shop").await;
+    let signed = json!({"action": "signed", "paths": ["/about/"], "keys": ["0123456789abcdef0123456789abcdef"]});
+    let site = site_with(
+        &origin,
+        json!({"origins": [twin.url()], "access": [signed]}),
+    );
+    let checked = eventually("both URLs are tried", async || {
+        let (preview, _) = check(cluster.control.as_ref().unwrap(), &site).await;
+        ensure!(preview.tried_urls == 2, "{preview:#?}");
+        Ok(preview.not_checked)
+    });
+    assert_eq!(
+        checked.await.unwrap(),
+        ["the origin's responses behind a login"]
+    );
+    assert!(!twin.received("/").is_empty() && twin.received("/about/").is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn check_previews_the_sites_of_a_file_and_obeys_the_list_of_private_origins() {
     let origin = origin_of("Shop").await;
     let other = origin_of("Wiki").await;

@@ -169,15 +169,7 @@ pub(super) fn compare_checks(
             Action::Allow | Action::Deny | Action::Limit => continue,
         });
     }
-    let protects = |rule: &Access| match rule.action {
-        Action::Login | Action::Signed => true,
-        Action::Check => !rule.is_crowdsec(),
-        Action::Allow | Action::Deny | Action::Limit | Action::Challenge => false,
-    };
-    let mut remaining = change.after.site.access.selected(change.after.checks);
-    if change.old_checks().any(|old| protects(&old.written))
-        && !remaining.any(|(_, rule)| protects(&rule.written))
-    {
+    if change.before.needs_login() && !change.after.needs_login() {
         findings.push(Finding::harmful("no longer need a login or a signed link"));
     }
     findings

@@ -20,7 +20,7 @@ use super::{
 use crate::telemetry::records::recent::{Sample, Weighted};
 
 /// An origin counts as silent if its first response takes this long, and this many times as long as the current one's.
-const SILENCE_MIN: Duration = Duration::from_millis(700);
+const SILENCE_MIN: Duration = Duration::from_millis(600);
 const SLOWER_MIN: u32 = 4;
 
 impl Trials {
@@ -114,7 +114,11 @@ fn compare_all(
         let finding = match (old.get(index), new.get(index)) {
             (Some((Visit::Page(old), _)), Some((new, _))) => compare(old, new),
             // The URL says nothing about the draft if it fails for a guest anyway.
-            (Some((Visit::Failed(_) | Visit::Unknown(_), _)), _) => continue,
+            (Some((Visit::Failed(_), _)), _) => continue,
+            (Some((Visit::Unknown(reason), _)), _) => {
+                report.of_site(sample).skip(reason.clone());
+                continue;
+            }
             (Some((_, took)), None) if index == 0 && time > SILENCE_MIN.max(*took * SLOWER_MIN) => {
                 Some(Finding::harmful(
                     "get no response in time, unlike from the current origin",

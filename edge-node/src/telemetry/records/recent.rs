@@ -18,7 +18,7 @@ pub(crate) use self::sample::Sample;
 
 /// Maximum memory of the sample, with its tables.
 const BYTES_MAX: usize = 8 << 20;
-/// Maximum number of requests, so that an edge can replay them all within a second.
+/// Maximum number of requests, because a preview replays them all.
 const REQUESTS_MAX: usize = 8_192;
 /// Number of counters of similar requests. A collision only makes a request look less rare.
 const COUNTERS: usize = 1 << 16;

@@ -70,7 +70,7 @@ async fn a_403_and_an_uncached_path_are_explained_in_three_clicks_each() {
             .unwrap();
         picture(&mut page, "requests-of-visitor", width).await;
         page.click("Explain").await.unwrap();
-        page.wait_for_text(&["Denied with 403", "rule 2 of site api"])
+        page.wait_for_text(&["This request is refused", "rule 2 of site api"])
             .await
             .unwrap();
         picture(&mut page, "explain-visitor", width).await;

@@ -82,6 +82,10 @@ impl Visitor<'_> {
                     is_moved = true;
                     location.clone()
                 }
+                // The origin may rely on the edge to keep guests out.
+                Decision::Serve(_) if handling.needs_login() => {
+                    return Visit::Unknown("the origin's responses behind a login".to_owned());
+                }
                 Decision::Serve(_) => {
                     let response = match self.fetch(&exchange, &handling).await {
                         Ok(response) => response,
