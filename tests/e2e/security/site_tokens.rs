@@ -251,6 +251,8 @@ async fn every_route_refuses_a_token_for_another_site() {
         let segments = template.split('/').map(|segment| match segment {
             "{seq}" => &seq,
             "{url}" => "blog.example.test/a",
+            // Without a site, a token gets the requests of its own.
+            "requests" => "requests?site=blog",
             _ if segment.starts_with('{') => "blog",
             _ => segment,
         });
