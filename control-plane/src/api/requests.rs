@@ -79,9 +79,12 @@ pub(super) async fn list(
     });
     let _permit = app.query_slot().await?;
     let responses = app.edges.post_all(app.live_edges(), query, body).await;
-    blocking(move || combine(&filter, responses))
-        .await
-        .map(Json)
+    let mut recent = blocking(move || combine(&filter, responses)).await?;
+    for RequestRow { last, .. } in &mut recent.rows {
+        let locate = |address| app.places.locate(address).location?.country;
+        last.country = last.country.take().or_else(|| locate(last.address?));
+    }
+    Ok(Json(recent))
 }
 
 fn combine(

@@ -38,7 +38,11 @@ impl Admin {
     /// Returns the recent requests that match `query`. Blocking.
     pub(crate) fn requests(&self, query: &SampleQuery) -> EdgeRequests {
         let filter = &query.filter;
-        let sites = self.with_geo(self.sites.load_full());
+        let mut sites = self.sites.load_full();
+        // Opening the database is slow. The control plane can add the countries of the rows.
+        if filter.country.is_some() || filter.by == Some(Grouping::Country) {
+            sites = self.with_geo(sites);
+        }
         let now_ms = self.clock.unix_ms();
         let is_selected = |site: &str| {
             filter.site.as_ref().is_none_or(|own| own == site)
