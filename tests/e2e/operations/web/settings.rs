@@ -204,7 +204,7 @@ async fn the_form_changes_what_edges_do_and_keeps_the_other_keys() {
     page.click("Block AI crawlers").await.unwrap();
     page.click("Browser challenge").await.unwrap();
     page.wait_for_text(&["action challenge"]).await.unwrap();
-    save(&mut page).await;
+    save_despite_warnings(&mut page).await;
     eventually("the edge challenges browsers", async || {
         let headers = [("host", HOST), ("accept", "text/html")];
         let response = edge.get_with("/page", &headers).await?;
@@ -219,7 +219,7 @@ async fn the_form_changes_what_edges_do_and_keeps_the_other_keys() {
     page.fill("Requests", "2").await.unwrap();
     page.select_option("Per", "hour").await.unwrap();
     page.wait_for_text(&["rate 2/h"]).await.unwrap();
-    save(&mut page).await;
+    save_despite_warnings(&mut page).await;
     responds(edge, "/page", &[], 429).await;
 
     page.click("Rate limit").await.unwrap();
@@ -464,6 +464,20 @@ async fn site_page() -> (Origin, Cluster, Page, String) {
 async fn save(page: &mut Page) {
     page.click("Save").await.unwrap();
     page.wait_for_text(&["No unsaved changes"]).await.unwrap();
+}
+
+/// Saves a change that may harm the test's own earlier requests, depending on how often it has polled.
+async fn save_despite_warnings(page: &mut Page) {
+    page.click("Save").await.unwrap();
+    let saving = eventually("the change is saved", async || {
+        let text = page.text().await?;
+        if text.contains("Save anyway") {
+            page.click("Save anyway").await?;
+        }
+        ensure!(text.contains("No unsaved changes"), "{text}");
+        Ok(())
+    });
+    saving.await.unwrap();
 }
 
 async fn saved(control: &Node, token: &str, name: &str) -> Value {
