@@ -112,11 +112,12 @@ impl Handling {
             path: &path,
             method: &exchange.method,
             url,
+            query: sample.query(),
             headers: &exchange.headers,
             client: sample.address,
         };
         let country = |address| sites.country(address);
-        let (verdict, checks) = site.check_access(visit, sample.query(), country);
+        let (verdict, checks) = site.check_access(visit, country);
         let decision = match endpoints.decide(sample.scheme, &sample.host, site.config.http) {
             SchemeDecision::Refuse => refuse(403, "because plain HTTP is refused"),
             SchemeDecision::Redirect => Decision::ToHttps,

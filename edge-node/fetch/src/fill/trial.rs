@@ -8,7 +8,7 @@ use serve::visitor::Visitor;
 use sites::{Sites, public_endpoints::SchemeDecision};
 use upstream::{
     http_client,
-    origin::{OriginBody, OriginError, Origins},
+    origin::{OriginBody, OriginError, Origins, SlotRequest},
     shield::pass::SiteObject,
 };
 
@@ -42,7 +42,13 @@ impl Fetcher {
         };
         let head = RequestHead::get(target.parse().ok()?, headers);
         let request = SiteRequest::new(services, sites, selected, head, caller);
-        let slot = origins.acquire_slot(request.site(), None).await.ok()?;
+        let wanted = SlotRequest {
+            client: None,
+            claim: Default::default(),
+            target,
+            has_body: false,
+        };
+        let slot = origins.acquire_slot(request.site(), wanted).await.ok()?;
         let object = SiteObject {
             site: &*request.site,
             key: request.object_key(),

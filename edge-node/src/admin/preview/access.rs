@@ -3,7 +3,7 @@
 use std::{collections::HashSet, net::IpAddr};
 
 use cluster::site::{
-    access::{Access, Action},
+    access::{Access, Action, Addresses},
     headers::HeaderSetting,
     https::{AUTO, INTERNAL},
     normal_host,
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     admin::replay::{Decision, Exchange},
-    telemetry::agents::is_browser,
+    telemetry::agents::{is_browser, is_robot},
 };
 
 /// The browsers, by address and agent, that would get a challenge instead of a page, and so could solve it.
@@ -48,19 +48,27 @@ fn missing_data(rule: &Access, exchange: &Exchange) -> Option<&'static str> {
             && exchange.headers.contains_key(&name)
             && !sample.has_value_of(&name)
     };
+    let needs_parameter = |(name, wanted): (&String, &HeaderSetting)| {
+        let mut pairs = sample.query().unwrap_or_default().split('&');
+        !matches!(wanted, HeaderSetting::Flag(_))
+            && pairs.any(|pair| pair.trim_end_matches('=').eq_ignore_ascii_case(name))
+    };
     let privacy = sample.privacy.client_address;
+    let is_undecided = |addresses: &Addresses| match addresses {
+        // A network that starts within the client's may or may not contain the client.
+        Addresses::Network(network) => privacy.disclosed(network.first()) == sample.address,
+        Addresses::Search => is_robot(sample.agent().as_bytes()),
+    };
     let needs_address = match privacy {
         ClientAddress::Full => false,
         ClientAddress::None => rule.selects_by_address(),
-        // A network that starts within the client's may or may not contain the client.
         ClientAddress::Truncated => {
-            let mut starts = rule.addresses.iter().map(|network| network.first());
-            rule.addresses_file.is_some()
-                || starts.any(|start| privacy.disclosed(start) == sample.address)
+            rule.addresses_file.is_some() || rule.addresses.iter().any(is_undecided)
         }
     };
     let needs = [
         (rule.headers.iter().any(needs_value), "header values"),
+        (rule.query.iter().any(needs_parameter), "query values"),
         (needs_address, "whole addresses"),
         (
             !rule.agents.is_empty() && !sample.privacy.user_agent,

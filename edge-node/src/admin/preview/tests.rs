@@ -119,6 +119,7 @@ fn harmful_changes_are_named_with_their_result() {
     let changes = [
         ("", "access = [{ action = 'deny', agents = ['Safari'] }]", "7 of 90 recent requests would get 403 from access rule 1, such as GET http://a.test/ from Chrome"),
         ("", "access = [{ action = 'deny', agents = ['git'] }]", "from git"),
+        ("", "access = [{ action = 'deny', query = { v = true } }]", "1 of 90"),
         ("", "access = [{ action = 'deny', methods = ['POST'] }]", "2 of 90"),
         ("", "access = [{ action = 'deny', paths = ['/posts/'] }]", "from python-requests"),
         ("", "access = [{ action = 'deny', addresses = ['192.0.0.0/8'] }]", "9 of 90"),
@@ -225,6 +226,8 @@ fn a_rule_that_needs_missing_data_is_not_checked() {
             Some("header values"),
         ),
         ("action = 'deny', headers = { x-other = 'a' }", None),
+        ("action = 'deny', query = { p = '1' }", Some("query values")),
+        ("action = 'deny', query = { action = 'edit' }", None),
         (
             "action = 'deny', addresses = ['192.0.2.1']",
             Some("whole addresses"),
