@@ -82,6 +82,8 @@ pub(crate) async fn serve(
     let mut drain = Some(drain);
     loop {
         let accepted = tokio::select! {
+            // Bytes that arrived before a ping must not count as a late reply to it.
+            biased;
             accepted = connection.accept() => accepted,
             error = &mut silence => return Err(error),
         };
