@@ -304,7 +304,8 @@ mod tests {
             .chain(IN_ORIGIN_SINCE_SOCKETS.iter().map(|(key, _)| *key))
             .chain(IN_RULE.iter().map(|(key, _)| *key))
             .chain(IN_ACCESS.iter().map(|(key, _)| *key))
-            .chain(IN_ACCESS_SINCE_CHECKS.iter().map(|(key, _)| *key));
+            .chain(IN_ACCESS_SINCE_CHECKS.iter().map(|(key, _)| *key))
+            .chain(IN_ACCESS_SINCE_QUERIES.iter().map(|(key, _)| *key));
         for key in required {
             keys.retain(|inner| !inner.starts_with(&format!("{key}.")));
             listed.insert(key.to_owned());

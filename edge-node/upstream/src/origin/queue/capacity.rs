@@ -29,6 +29,10 @@ const MISTAKE_WITHIN: Seconds = 60.0;
 const LATENESS_GAP_MAX: Seconds = 3.0;
 /// The factor by which response times and the number of requests must grow in it, to show saturation without a surge.
 const GROWTH_MIN: f64 = 1.5;
+/// The number of standard deviations by which the number of requests may vary by chance.
+const NOISE_MAX: f64 = 4.0;
+/// The number of response times for which they grow at any origin that has become slower.
+const SETTLING: f64 = 2.0;
 /// How long another edge's report of saturation is valid.
 const REPORT_VALID: Seconds = 3.0;
 /// Saturation ends after this long without pressure.
@@ -62,30 +66,43 @@ pub(super) struct Capacity {
 /// A period in which the origin's responses are late, in rounds of responses.
 #[derive(Clone, Copy, Debug, Default)]
 struct Lateness {
+    began_at: Seconds,
     seen_at: Seconds,
-    rounds: u32,
     /// The number of responses in the current round, and the sum of their times.
     responses: usize,
     taken: Seconds,
-    /// The mean time of the second round, and the number of requests at its end. The first has only the fastest responses.
-    settled: Option<(Seconds, usize)>,
+    /// Whether a round has ended.
+    is_steady: bool,
+    /// The number of rounds since the start, which has only the fastest responses.
+    rounds: u32,
+    /// The sums of their mean times, and of the numbers of requests at their ends.
+    times: Seconds,
+    requests: f64,
     keeps_growing: bool,
 }
 
 impl Lateness {
-    fn record(&mut self, taken: Seconds, load: Load) {
+    fn record(&mut self, taken: Seconds, load: Load, now: Seconds) {
         self.responses += 1;
         self.taken += taken;
         if self.responses < WINDOW_REQUESTS_MIN.max(load.requests / 2) {
             return;
         }
-        let mean = std::mem::take(&mut self.taken) / std::mem::take(&mut self.responses) as f64;
-        self.rounds += 1;
-        if self.rounds > 1 {
-            let (time, requests) = *self.settled.get_or_insert((mean, load.requests));
-            self.keeps_growing =
-                mean > GROWTH_MIN * time && load.requests as f64 > GROWTH_MIN * requests as f64;
+        let time = std::mem::take(&mut self.taken) / std::mem::take(&mut self.responses) as f64;
+        self.is_steady = true;
+        if self.rounds == 0 && now - self.began_at < SETTLING * time {
+            return;
         }
+        let requests = load.requests as f64;
+        if self.rounds > 0 {
+            let earlier = self.requests / f64::from(self.rounds);
+            self.keeps_growing = time > GROWTH_MIN * self.times / f64::from(self.rounds)
+                && requests > GROWTH_MIN * earlier
+                && requests > earlier + NOISE_MAX * earlier.sqrt();
+        }
+        self.rounds += 1;
+        self.times += time;
+        self.requests += requests;
     }
 }
 
@@ -139,7 +156,7 @@ impl Capacity {
     pub(super) fn record(&mut self, sample: &Sample, load: Load, now: Seconds) -> Option<f64> {
         let Some(limit) = &mut self.limit else {
             if let Some(lateness) = self.lateness.as_mut().filter(|_| sample.is_late()) {
-                lateness.record(sample.taken, load);
+                lateness.record(sample.taken, load, now);
             }
             if sample.is_prompt() {
                 self.proven
@@ -176,11 +193,14 @@ impl Capacity {
         if !is_suspect || !(is_reported || is_late()) {
             return None;
         }
-        let lateness = self.lateness.get_or_insert_default();
+        let lateness = self.lateness.get_or_insert(Lateness {
+            began_at: now,
+            ..Lateness::default()
+        });
         lateness.seen_at = now;
         let keeps_growing = lateness.keeps_growing;
         // An origin that has been steadily late was not made so by a surge.
-        let is_sudden = lateness.settled.is_none() && self.holds_newcomers(load, 0.0, now);
+        let is_sudden = !lateness.is_steady && self.holds_newcomers(load, 0.0, now);
         if !is_reported && !keeps_growing && !is_sudden {
             return None;
         }

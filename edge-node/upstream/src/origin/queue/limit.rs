@@ -22,8 +22,8 @@ pub(super) const HEADROOM: f64 = 2.0;
 const CHEAP_REQUESTS_MAX: f64 = 3.0;
 /// The time that counts as usual for a shape whose measured time may include a backlog.
 const GUESS: Seconds = 0.25;
-/// The number of responses that can show a limit to be useless. It doubles with each mistake, up to the number that is
-/// remembered. At most one in this many of them may have come in time.
+/// The number of responses that can show a limit to be useless. It doubles with each mistake, and for guessed times, up to
+/// the number that is remembered. At most one in this many of them may have come in time.
 const EVIDENCE_MIN: u32 = 6;
 const EVIDENCE_MAX: u32 = 80;
 const IN_TIME_ONE_IN: u32 = 6;
@@ -48,6 +48,8 @@ pub(super) struct Limit {
     /// The recent responses to requests that had little company, and how many of them came in time.
     light: Responses,
     successes: u32,
+    /// Whether the usual time of one of them was not established, so that it may only have seemed late.
+    has_guessed: bool,
 }
 
 /// The number of responses, and the sums of their times and of their usual times.
@@ -68,6 +70,7 @@ impl Limit {
             in_time: 0.5,
             mistakes,
             successes: 0,
+            has_guessed: false,
             backlog: Responses::default(),
             light: Responses::default(),
         }
@@ -116,7 +119,8 @@ impl Limit {
 
     /// Returns the factor by which the origin has become slower, if it is just as slow with few requests as with many.
     pub(super) fn slowdown(&self) -> Option<f64> {
-        let evidence_min = (EVIDENCE_MIN << self.mistakes.min(8)).min(EVIDENCE_MAX);
+        let doubts = self.mistakes.min(8) + u32::from(self.has_guessed);
+        let evidence_min = (EVIDENCE_MIN << doubts).min(EVIDENCE_MAX);
         let count = self.light.count;
         let factor = self.light.taken / self.light.usual;
         let is_always_late = count >= evidence_min && self.successes * IN_TIME_ONE_IN <= count;
@@ -136,6 +140,7 @@ impl Limit {
             self.successes /= 2;
         }
         self.light.add(sample);
+        self.has_guessed |= !sample.usual.is_established;
         self.successes += u32::from(!is_late);
     }
 

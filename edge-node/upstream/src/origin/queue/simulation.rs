@@ -475,6 +475,10 @@ fn nobody_is_turned_away_or_held_for_long_if_the_origin_has_capacity() {
         slowdown: 20.0,
         ..ROOMY
     };
+    let unevenly_slow = Scenario {
+        spread: 0.8,
+        ..suddenly_slow
+    };
     let very_slow = Scenario {
         people: 2.0,
         times: [0.04, 0.04],
@@ -495,7 +499,8 @@ fn nobody_is_turned_away_or_held_for_long_if_the_origin_has_capacity() {
         (always_slow, 1.0),
         (burst, 0.6),
         (suddenly_slow, 0.0),
-        (very_slow, 0.5),
+        (unevenly_slow, 0.0),
+        (very_slow, 1.0),
         (polls, 0.5),
         (
             Scenario {

@@ -21,7 +21,7 @@ const SHARED_SPENDING: f64 = 0.125;
 /// The share of the origin's time that a sparse flow asks for at most: for known people, for programs such as git, and
 /// for new browsers.
 const SPARSE_SHARE_OF_PEOPLE: f64 = 0.5;
-const SPARSE_SHARE_OF_PROGRAMS: f64 = 0.25;
+const SPARSE_SHARE_OF_PROGRAMS: f64 = 0.5;
 const SPARSE_SHARE_OF_BROWSERS: f64 = 0.08;
 /// A flow without waiters is forgotten once its recent demand is below this.
 const DEMAND_MIN: Seconds = 0.01;
