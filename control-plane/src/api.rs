@@ -67,7 +67,7 @@ use cluster::{
     link::auth::{Verifier, document_mac, is_signed_with},
     membership::{
         GossipStats,
-        node::{NodeId, Role},
+        node::{NodeId, Phase, Role},
     },
     purge_dialects::is_purge,
     site::Site,
@@ -259,6 +259,16 @@ impl App {
         let edges = nodes.filter(|node| node.role == Role::Edge && !node.peer.is_empty());
         edges
             .map(|node| (node.id.clone(), node.peer.clone()))
+            .collect()
+    }
+
+    /// Returns the edges that have stopped responding, each with that as the reason why a query lacks them.
+    fn silent_edges<T>(&self) -> Vec<(NodeId, Result<T, String>)> {
+        let nodes = self.topology().statuses().into_iter();
+        let silent = nodes
+            .filter(|node| node.role == Role::Edge && !node.alive && node.phase != Phase::Draining);
+        silent
+            .map(|node| (node.id, Err("it has stopped responding".to_owned())))
             .collect()
     }
 

@@ -78,7 +78,7 @@ use self::{
     audit::AUDITS_MAX,
     body::{PeerBody, Transfer},
     inspection::INSPECTIONS_MAX,
-    recent::SAMPLE_QUERIES_MAX,
+    recent::{SAMPLE_QUERIES_MAX, SAMPLE_READERS_MAX},
     upload_limits::Uploads,
 };
 use crate::{admin::Admin, peer_api::prefetch::Warmer, trust::TrustState};
@@ -114,6 +114,7 @@ pub(crate) struct PeerApi {
     inspections: Semaphore,
     /// The slots for queries of the recent requests, and for previews.
     sample_queries: Arc<Semaphore>,
+    sample_readers: Arc<Semaphore>,
     fetcher: Arc<Fetcher>,
     auditor: Auditor,
     audits: Semaphore,
@@ -152,6 +153,7 @@ impl PeerApi {
             windows: fetcher.services().upstream.windows.clone(),
             service: PeerService::new(fetcher.clone()),
             sample_queries: Arc::new(Semaphore::new(SAMPLE_QUERIES_MAX)),
+            sample_readers: Arc::new(Semaphore::new(SAMPLE_READERS_MAX)),
             fetcher: fetcher.clone(),
             auditor: Auditor::new(fetcher.clone()),
             warmer: Warmer::new(Prefetcher::new(fetcher), metrics.clone()),

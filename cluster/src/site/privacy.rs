@@ -77,6 +77,16 @@ impl ClientAddress {
             (Self::Truncated, v6 @ IpAddr::V6(_)) => Some(masked(v6, IPV6_BITS)),
         }
     }
+
+    /// Returns the number of bits that are left of `address`, if it is truncated.
+    pub fn prefix(self, address: IpAddr) -> Option<u8> {
+        let bits = if address.is_ipv4() {
+            IPV4_BITS
+        } else {
+            IPV6_BITS
+        };
+        (self == Self::Truncated).then_some(bits)
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ pub const DRAFT_BYTES_MAX: usize = 6 << 20;
 pub const PREVIEW_TIMEOUT: Duration = Duration::from_millis(1_800);
 /// Maximum number of URLs that all edges together try with a draft.
 pub const TRIAL_URLS_MAX: usize = 20;
+/// The reason for a site of which no URL was tried, although the change concerns its origin.
+pub const NOTHING_TRIED: &str = "the origin's responses: no URL could be tried";
 /// Maximum number of examples of an [`Effect`].
 const EXAMPLES_MAX: usize = 4;
 /// Maximum number of effects of one site, and of reasons why requests were not checked.
@@ -132,6 +134,9 @@ impl Preview {
         }
         for reason in other.not_checked {
             self.skip(reason);
+        }
+        if self.tried_urls > 0 {
+            self.not_checked.retain(|reason| reason != NOTHING_TRIED);
         }
     }
 

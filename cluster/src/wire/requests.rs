@@ -115,7 +115,7 @@ pub struct RequestRow {
     pub requests: u64,
     /// Their total time to the first byte, in milliseconds.
     pub wait_ms: u64,
-    /// The newest of them.
+    /// The newest of those with the most common result.
     pub last: RecentRequest,
 }
 
@@ -135,6 +135,9 @@ pub struct RecentRequest {
     /// The client's address, as far as the site's `privacy` allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
+    /// The number of bits that are left of `address`, if it is truncated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<u8>,
     /// The ISO code of the client's country.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub country: Option<String>,
@@ -209,11 +212,11 @@ impl RequestFilter {
 
 impl RequestRow {
     fn add(&mut self, other: Self) {
-        self.requests = self.requests.saturating_add(other.requests);
-        self.wait_ms = self.wait_ms.saturating_add(other.wait_ms);
-        if other.last.at_ms > self.last.at_ms {
+        if (other.requests, other.last.at_ms) > (self.requests, self.last.at_ms) {
             self.last = other.last;
         }
+        self.requests = self.requests.saturating_add(other.requests);
+        self.wait_ms = self.wait_ms.saturating_add(other.wait_ms);
     }
 }
 
@@ -227,8 +230,8 @@ mod tests {
         for (by, slowest, expected) in [
             (None, false, [(2, 3), (4, 2)]),
             (None, true, [(4, 2), (2, 3)]),
-            (Some(Grouping::Path), false, [(7, 3), (4, 2)]),
-            (Some(Grouping::Path), true, [(4, 2), (7, 3)]),
+            (Some(Grouping::Path), false, [(7, 1), (4, 2)]),
+            (Some(Grouping::Path), true, [(4, 2), (7, 1)]),
         ] {
             let rows = rows.map(|(path, requests, wait_ms, at_ms)| RequestRow {
                 group: by.map(|_| path.to_owned()),

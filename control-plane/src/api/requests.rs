@@ -78,7 +78,8 @@ pub(super) async fn list(
         sites,
     });
     let _permit = app.query_slot().await?;
-    let responses = app.edges.post_all(app.live_edges(), query, body).await;
+    let mut responses = app.edges.post_all(app.live_edges(), query, body).await;
+    responses.extend(app.silent_edges());
     let mut recent = blocking(move || combine(&filter, responses)).await?;
     for RequestRow { last, .. } in &mut recent.rows {
         let locate = |address| app.places.locate(address).location?.country;

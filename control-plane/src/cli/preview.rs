@@ -1,6 +1,9 @@
 //! The preview of site changes on the command line: its text, and the question before a harmful change.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal as _, Write as _},
+};
 
 use anyhow::bail;
 use axum::http::Method;
@@ -87,10 +90,24 @@ pub(super) fn check_file(api: &Api, node: String, sites: Vec<Site>) -> anyhow::R
     Ok(())
 }
 
+/// Formats what the previews of many sites have not checked.
+pub(super) fn not_checked_text<'p>(previews: impl Iterator<Item = &'p Preview>) -> String {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for reason in previews.flat_map(|preview| &preview.not_checked) {
+        *counts.entry(reason).or_default() += 1;
+    }
+    let line = |(reason, count)| format!("preview: not checked for {count} of the sites: {reason}");
+    counts
+        .into_iter()
+        .map(|one| plain(&line(one)) + "\n")
+        .collect()
+}
+
 /// Formats all of a preview but its warnings.
 pub(super) fn notes_text(site: &str, preview: &Preview) -> String {
     let tried = match preview.tried_urls {
         0 => String::new(),
+        1 => ", and 1 URL at the origin".to_owned(),
         count => format!(", and {count} URLs at the origin"),
     };
     let verdict = if preview.effects.is_empty() {

@@ -125,9 +125,15 @@ fn request_text(request: &RecentRequest) -> String {
         "{time} {} {} {}",
         request.status, request.method, request.url
     );
+    let is_refused = request.cache == "error" && (400..500).contains(&request.status);
+    let result = if is_refused {
+        "refused"
+    } else {
+        &request.cache
+    };
     let second = format!(
-        "{from}; {} in {} ms at {}",
-        request.cache, request.wait_ms, request.node
+        "{from}; {result} in {} ms at {}",
+        request.wait_ms, request.node
     );
     format!(
         "{}\n{}{}",
@@ -137,7 +143,7 @@ fn request_text(request: &RecentRequest) -> String {
     )
 }
 
-/// Formats a table of the groups. Where a group is about one thing, a line below it gives the newest request's reason.
+/// Formats a table of the groups. Where a group is about one thing, a line below it gives the usual reason.
 fn groups_text(recent: &RecentRequests, by: &str) -> String {
     let cells = |row: &RequestRow| {
         let group = row.group.clone().filter(|group| !group.is_empty());

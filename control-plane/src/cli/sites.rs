@@ -23,7 +23,7 @@ use self::file::{FileSite, SiteFile};
 use super::{
     Api,
     client::{HarmfulChange, Rejection, parsed, path_of},
-    preview::{PreviewOptions, notes_text},
+    preview::{PreviewOptions, not_checked_text, notes_text},
     print, table,
     tables::plain,
 };
@@ -399,6 +399,9 @@ fn show_all(api: &Api, sites: &[SiteChangeResponse], is_applied: bool) -> anyhow
             text.push_str(&diff_text(&site.site, &site.diff));
             text.push_str(&preview_text(site));
         }
+    } else {
+        let previews = changed().filter_map(|site| site.preview.as_ref());
+        text.push_str(&not_checked_text(previews));
     }
     for site in sites {
         text.push_str(&warnings_text(site));

@@ -68,7 +68,7 @@ function result({ requests: total, rows, rules, unanswered }, filter) {
   const missing = unanswered.map(({ node, why }) => h('p', state('warn', `The requests of ${node} are missing: ${why}.`)));
   if (!rows.length) return h('section', { class: 'wrap none' }, h('h2', 'No recent request matches'), h('p', 'Edges keep their samples in memory, so a restart empties them.'), missing);
   const drawn = filter.by
-    ? table('cards requests', [GROUPS[filter.by], ['Requests', 'n'], ['Share', 'n'], ['Wait', 'n'], 'Newest', 'Actions'], rows.map((row) => groupRow(row, total, rules, filter)))
+    ? table('cards requests', [GROUPS[filter.by], ['Requests', 'n'], ['Share', 'n'], ['Wait', 'n'], 'Usual result', 'Actions'], rows.map((row) => groupRow(row, total, rules, filter)))
     : table('cards requests', ['Request', 'Client', 'Edge', ['Wait', 'n'], 'Result', 'Actions'], rows.map(requestRow));
   return h('section', { class: 'wrap' }, h('header', { class: 'head is-result' }, h('h2', plural(total, 'request')), h('p', 'On a busy edge, counts are estimates.')),
     missing, h('div', { class: 'card flush' }, drawn));
@@ -103,16 +103,17 @@ function actions(request, by) {
   // The sample has no values, and the names are enough for most rules.
   const sent = [agent && `User-Agent: ${agent}`, cookies.length > 0 && `Cookie: ${cookies.map((name) => `${name}=`).join('; ')}`, headers.includes('authorization') && 'Authorization: hidden'];
   for (const header of sent.filter(Boolean)) explain.append('header', header);
-  const condition = isAdmin() && conditionOf(request, by);
+  // An `allow` rule before a login would open it.
+  const condition = isAdmin() && request.status !== 401 && conditionOf(request, by);
   const change = { tab: 'editor', action: rule ? 'allow' : 'deny', before: rule, ...condition };
   return h('td', { class: 'does' }, h('p', { class: 'row' }, api.me.reads && h('a', { class: 'quiet', href: `#/explain?${explain}` }, 'Explain'),
     condition && h('a', { class: 'quiet', href: api.query(`#/sites/${encodeURIComponent(site)}`, change) }, rule ? 'Allow' : 'Block')));
 }
 
 /** Returns the condition of an access rule for a row, or nothing if the row is not about a kind of request. */
-function conditionOf({ url, address, agent, client, country }, by) {
+function conditionOf({ url, address, prefix, agent, client, country }, by) {
   const path = withoutScheme(url).match(/\/[^?]*/)?.[0] ?? '/';
-  const byAgent = agent && !BROWSERS.includes(client) && { agents: client };
-  const byAddress = address && { addresses: address };
-  return { '': byAddress || byAgent, address: byAddress, agent: byAgent, country: country && { countries: country }, path: { paths: `${path.replaceAll('*', '%2A')}$` } }[by];
+  const byAgent = agent && !BROWSERS.includes(client) && /^\w[\w.-]{2,}$/.test(client) && { agents: client };
+  const byAddress = address && { addresses: prefix ? `${address}/${prefix}` : address };
+  return { '': byAddress || byAgent, address: byAddress, agent: byAgent, country: country && { countries: country }, path: { paths: `${path.replace(/[*:$]/g, (sign) => `%${sign.charCodeAt(0).toString(16)}`)}$` } }[by];
 }

@@ -2,8 +2,8 @@
 //! reports what differs. Nothing is stored, and no visitor's request is affected.
 //!
 //! [`comparison`] is pure. It uses the checks in [`access`], [`limits`], [`caching`] and [`headers`], which all read a
-//! [`change`], and judges clients by [`robots`]. [`trial`] then requests a few URLs from origins, and reads each
-//! [`page`].
+//! [`change`]. It judges clients by [`robots`], and finds the rules that stay [`undecided`]. [`trial`] then requests a few
+//! URLs from origins, and reads each [`page`].
 
 mod access;
 mod caching;
@@ -14,6 +14,7 @@ mod limits;
 mod page;
 mod robots;
 mod trial;
+mod undecided;
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +24,7 @@ use cluster::{
 };
 use fetch::Fetcher;
 use sites::Sites;
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::{sync::Semaphore, task::spawn_blocking, time::Instant};
 
 use self::{change::Versions, comparison::Comparison};
 use super::Admin;
@@ -34,7 +35,7 @@ const REPLAY_TIME_MAX: Duration = Duration::from_millis(500);
 const TIME_MAX: Duration = PREVIEW_TIMEOUT.saturating_sub(Duration::from_millis(400));
 
 impl Admin {
-    /// Returns the effects of `draft` on this edge's recent requests.
+    /// Returns the effects of `draft` on this edge's recent requests. Reads them once it has a permit of `readers`.
     ///
     /// # Errors
     ///
@@ -43,11 +44,16 @@ impl Admin {
         &self,
         draft: SiteDraft,
         fetcher: &Fetcher,
+        readers: Arc<Semaphore>,
     ) -> Result<EdgePreview, String> {
         let deadline = Instant::now() + TIME_MAX;
         let trial_urls = draft.trial_urls;
         let admin = self.clone();
-        let replaying = spawn_blocking(move || admin.replay(&draft));
+        let permit = readers.acquire_owned().await;
+        let replaying = spawn_blocking(move || {
+            let _permit = permit;
+            admin.replay(draft)
+        });
         let replayed = replaying.await.map_err(|error| error.to_string())?;
         let (versions, comparison) = replayed.map_err(|error| error.to_string())?;
         let Comparison { mut report, trials } = comparison;
@@ -56,13 +62,15 @@ impl Admin {
     }
 
     /// Compiles the draft, and replays the recent requests. Blocking.
-    fn replay(&self, draft: &SiteDraft) -> Result<(Versions, Comparison), BadSite> {
+    fn replay(&self, mut draft: SiteDraft) -> Result<(Versions, Comparison), BadSite> {
         let mut current = self.sites.load_full();
         if draft.sites.iter().any(Site::uses_countries) {
             current = self.with_geo(current);
         }
         let config = self.config.load();
-        let changed = apply(draft, &current, config.cache.honour_client_reload)?;
+        let honour_client = config.cache.honour_client_reload;
+        let current = after_maintenance(&mut draft, current, honour_client)?;
+        let changed = apply(&draft, &current, honour_client)?;
         changed.refresh_address_files(&config.data_dir);
         let names = draft.sites.iter().filter_map(|site| site.tls.as_deref());
         let versions = Versions {
@@ -79,6 +87,30 @@ impl Admin {
         let comparison = Comparison::of(&versions, recent, || Instant::now() < deadline);
         Ok((versions, comparison))
     }
+}
+
+/// Ends the maintenance of the changed sites, in `draft` and in the returned sites. A change during maintenance takes
+/// effect for visitors when that ends.
+fn after_maintenance(
+    draft: &mut SiteDraft,
+    current: Arc<Sites>,
+    honour_client: bool,
+) -> Result<Arc<Sites>, BadSite> {
+    let mut reopened = SiteDraft::default();
+    for site in &mut draft.sites {
+        let served = current.compiled_site(&site.name);
+        if let Some(served) = served.filter(|own| own.config.maintenance.is_some()) {
+            site.maintenance = None;
+            reopened.sites.push(Site {
+                maintenance: None,
+                ..Site::clone(&served.config)
+            });
+        }
+    }
+    if reopened.sites.is_empty() {
+        return Ok(current);
+    }
+    apply(&reopened, &current, honour_client).map(Arc::new)
 }
 
 /// Returns the sites that this edge would serve after the change.

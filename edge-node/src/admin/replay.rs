@@ -21,10 +21,15 @@ use sites::{
 use crate::telemetry::records::recent::Sample;
 
 /// A sampled request and its response, parsed.
+#[derive(Clone)]
 pub(super) struct Exchange {
     pub sample: Arc<Sample>,
     pub method: Method,
     pub headers: HeaderMap,
+    /// The query, as access rules see it.
+    pub query: Option<String>,
+    /// The headers, and after a `?` the parameters, whose values are known from the rule that has allowed the request.
+    pub restored: Vec<String>,
     pub status: StatusCode,
     pub response: HeaderMap,
 }
@@ -69,6 +74,8 @@ impl Exchange {
         Self {
             method: sample.method.parse().unwrap_or_default(),
             headers: sample.request_map(),
+            query: sample.query().map(str::to_owned),
+            restored: Vec::new(),
             status: StatusCode::from_u16(sample.status).unwrap_or_default(),
             response: sample.response_map(),
             sample,
@@ -112,7 +119,7 @@ impl Handling {
             path: &path,
             method: &exchange.method,
             url,
-            query: sample.query(),
+            query: exchange.query.as_deref(),
             headers: &exchange.headers,
             client: sample.address,
         };

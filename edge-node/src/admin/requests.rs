@@ -14,6 +14,7 @@ use cluster::{
     },
 };
 use http::header;
+use settings::network::Network;
 use sites::Sites;
 use state::metrics::Outcome;
 
@@ -26,7 +27,7 @@ use crate::telemetry::{
     records::recent::{Sample, Weighted},
 };
 
-/// The totals of a row, and its newest request.
+/// The totals of a row, and the newest request with its most common result.
 struct Totals {
     group: Option<String>,
     requests: u64,
@@ -113,6 +114,7 @@ impl Admin {
             method: sample.method.to_string(),
             url: sample.url(),
             address: sample.address,
+            prefix: (sample.address).and_then(|one| sample.privacy.client_address.prefix(one)),
             country: country(sample, sites).map(str::to_owned),
             agent: sample.agent().to_owned(),
             client: client_name(sample.agent()).to_owned(),
@@ -135,6 +137,10 @@ fn matches(filter: &RequestFilter, sample: &Sample, sites: &Sites, now_ms: u64) 
         let agent = sample.agent().to_ascii_lowercase();
         agent.contains(&part.to_ascii_lowercase())
     };
+    let is_in = |network: Network| {
+        let disclosed = sample.privacy.client_address.disclosed(network.first());
+        (sample.address).is_some_and(|one| network.contains(one) || disclosed == Some(one))
+    };
     let is_from = |code: &String| {
         code.eq_ignore_ascii_case(country(sample, sites).unwrap_or(UNKNOWN_COUNTRY))
     };
@@ -142,7 +148,7 @@ fn matches(filter: &RequestFilter, sample: &Sample, sites: &Sites, now_ms: u64) 
         && (filter.rule).is_none_or(|own| rule_number(sample) == Some(own))
         && (filter.cache).is_none_or(|own| has_result(sample, own))
         && (filter.since).is_none_or(|own| age_ms <= own.0.as_millis())
-        && (filter.address).is_none_or(|own| sample.address.is_some_and(|one| own.contains(one)))
+        && filter.address.is_none_or(is_in)
         && (filter.path.as_ref()).is_none_or(|part| sample.url().contains(part))
         && filter.agent.as_ref().is_none_or(has_agent)
         && filter.country.as_ref().is_none_or(is_from)
@@ -169,30 +175,41 @@ fn is_uncached(sample: &Sample) -> bool {
 
 /// Returns a row for each group, or without a grouping for each request.
 fn totals(recent: Vec<Weighted>, by: Option<Grouping>, sites: &Sites) -> Vec<Totals> {
-    let mut rows: Vec<Totals> = Vec::new();
-    let mut positions = HashMap::new();
-    for Weighted { sample, weight } in recent {
-        let group = by.map(|by| group_of(&sample, by, sites));
-        let position = match &group {
-            Some(group) => *positions.entry(group.clone()).or_insert(rows.len()),
-            None => rows.len(),
-        };
-        if position == rows.len() {
-            rows.push(Totals {
-                group,
-                requests: 0,
-                wait_ms: 0,
-                last: sample.clone(),
-            });
-        }
-        let row = &mut rows[position];
-        row.requests += weight;
-        row.wait_ms += weight * sample.wait_ms;
-        if sample.at_ms > row.last.at_ms {
-            row.last = sample;
-        }
+    let row = |group, Weighted { sample, weight }| Totals {
+        group,
+        requests: weight,
+        wait_ms: weight * sample.wait_ms,
+        last: sample,
+    };
+    let Some(by) = by else {
+        return recent.into_iter().map(|one| row(None, one)).collect();
+    };
+    let mut groups: HashMap<String, Vec<Weighted>> = HashMap::new();
+    for one in recent {
+        let group = group_of(&one.sample, by, sites);
+        groups.entry(group).or_default().push(one);
     }
-    rows
+    let rows = groups.into_iter().filter_map(|(group, all)| {
+        Some(Totals {
+            requests: all.iter().map(|one| one.weight).sum(),
+            wait_ms: all.iter().map(|one| one.weight * one.sample.wait_ms).sum(),
+            ..row(Some(group), typical(&all)?.clone())
+        })
+    });
+    rows.collect()
+}
+
+/// Returns the newest of the requests with the most common result.
+fn typical(requests: &[Weighted]) -> Option<&Weighted> {
+    let result = |Weighted { sample, .. }: &Weighted| {
+        let is_guest = !sample.has_header("cookie") && !sample.has_header("authorization");
+        (sample.status, sample.outcome.label(), sample.rule, is_guest)
+    };
+    let mut counts: HashMap<_, u64> = HashMap::new();
+    for one in requests {
+        *counts.entry(result(one)).or_default() += one.weight;
+    }
+    (requests.iter()).max_by_key(|one| (counts[&result(one)], one.sample.at_ms))
 }
 
 /// Returns the value by which a request is grouped; empty if it has none.

@@ -15,8 +15,9 @@ use super::{
 };
 use crate::admin::Admin;
 
-/// Maximum number of concurrent queries and previews, each of which reads the whole sample.
-pub(super) const SAMPLE_QUERIES_MAX: usize = 4;
+/// Maximum number of concurrent queries and previews, and of those among them that read the sample.
+pub(super) const SAMPLE_QUERIES_MAX: usize = 16;
+pub(super) const SAMPLE_READERS_MAX: usize = 2;
 
 /// The status and the reason with which a request is refused.
 type Refusal = (StatusCode, String);
@@ -28,12 +29,13 @@ impl PeerApi {
         request: Request<Incoming>,
     ) -> Response<PeerBody> {
         let responding = async {
-            let (admin, slot, query) = self
+            let (admin, _slot, query) = self
                 .accept(connection, request, SAMPLE_QUERY_BYTES_MAX)
                 .await?;
             self.metrics.count_peer_response("requests");
+            let permit = self.sample_readers.clone().acquire_owned().await;
             let selecting = spawn_blocking(move || {
-                let _slot = slot;
+                let _permit = permit;
                 json_response(StatusCode::OK, &admin.requests(&query))
             });
             let failed = |error: tokio::task::JoinError| {
@@ -52,7 +54,9 @@ impl PeerApi {
         let responding = async {
             let (admin, _slot, draft) = self.accept(connection, request, DRAFT_BYTES_MAX).await?;
             self.metrics.count_peer_response("preview");
-            let preview = admin.preview(draft, &self.fetcher).await;
+            let preview = admin
+                .preview(draft, &self.fetcher, self.sample_readers.clone())
+                .await;
             let preview = preview.map_err(|reason| (StatusCode::UNPROCESSABLE_ENTITY, reason))?;
             Ok(json_response(StatusCode::OK, &preview))
         };

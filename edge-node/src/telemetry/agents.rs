@@ -54,7 +54,7 @@ pub(crate) fn client_name(agent: &str) -> &str {
     let products = own.split([' ', ';', '(', ')', ',']);
     let mut names = products.filter_map(|product| product.split('/').next());
     let robot = names.clone().find(|name| is_robot(name.as_bytes()));
-    let name = robot.or_else(|| names.find(|name| !name.is_empty()));
+    let name = robot.or_else(|| names.find(|name| !matches!(*name, "" | "Mozilla")));
     name.map_or("an unnamed client", |name| {
         &name[..name.floor_char_boundary(NAME_CHARS_MAX)]
     })
@@ -68,6 +68,8 @@ fn browser(agent: &str) -> Option<&'static str> {
 
 fn has_any(agent: &[u8], words: &[&str]) -> bool {
     let agent = String::from_utf8_lossy(agent).to_ascii_lowercase();
+    // Cubot makes phones.
+    let agent = agent.replace("cubot", "");
     words.iter().any(|word| agent.contains(word))
 }
 
@@ -93,6 +95,8 @@ mod tests {
                 "Googlebot",
                 false,
             ),
+            (&chrome.replace("X11", "CUBOT X30"), "Chrome", true),
+            ("Mozilla/5.0 zgrab/0.x", "zgrab", false),
             ("git/2.39.5", "git", false),
             ("", "an unnamed client", false),
         ] {

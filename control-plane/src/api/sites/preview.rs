@@ -93,9 +93,6 @@ impl Previews {
                 return Err(ApiError::parameter(MODE_HEADER.as_str(), reason));
             }
         };
-        if app.live_edges().is_empty() {
-            return Ok(Self::default());
-        }
         let draft = app
             .sites
             .draft(edits.to_vec(), &cluster_members(app))
@@ -136,6 +133,10 @@ impl Previews {
             return Ok(previews);
         }
         let mut edges = app.live_edges();
+        if edges.is_empty() {
+            previews.skip("all requests: the control plane knows no running edge");
+            return Ok(previews);
+        }
         // Each edge that tries URLs gets an equal share of them.
         let others = edges.split_off(edges.len().min(draft.trial_urls));
         draft.trial_urls /= edges.len().max(1);
@@ -158,7 +159,7 @@ impl Previews {
             app.edges.post_all(edges, query, with_trials),
             app.edges.post_all(others, query, without),
         );
-        previews.combine(first.into_iter().chain(rest));
+        previews.combine(first.into_iter().chain(rest).chain(app.silent_edges()));
         Ok(previews)
     }
 

@@ -3,11 +3,9 @@
 use std::{collections::HashSet, net::IpAddr};
 
 use cluster::site::{
-    access::{Access, Action, Addresses},
-    headers::HeaderSetting,
+    access::{Access, Action},
     https::{AUTO, INTERNAL},
     normal_host,
-    privacy::ClientAddress,
 };
 use serve::visitor::Scheme;
 use settings::host::authority;
@@ -16,10 +14,11 @@ use sites::{public_endpoints::SchemeDecision, rules::navigation::accepts_html};
 use super::{
     change::{Change, Finding, Versions},
     robots::Robots,
+    undecided,
 };
 use crate::{
     admin::replay::{Decision, Exchange},
-    telemetry::agents::{is_browser, is_robot},
+    telemetry::agents::is_browser,
 };
 
 /// The browsers, by address and agent, that would get a challenge instead of a page, and so could solve it.
@@ -38,78 +37,21 @@ pub(super) fn solvers(changes: &[Change]) -> Solvers<'_> {
         .collect()
 }
 
-/// Returns what `rule` needs to decide about a request, if the sample lacks it. Every condition of an access rule that
-/// reads more than the sample holds must be listed here.
-fn missing_data(rule: &Access, exchange: &Exchange) -> Option<&'static str> {
-    let sample = &exchange.sample;
-    let needs_value = |(name, wanted): (&String, &HeaderSetting)| {
-        let name = name.to_ascii_lowercase();
-        !matches!(wanted, HeaderSetting::Flag(_))
-            && exchange.headers.contains_key(&name)
-            && !sample.has_value_of(&name)
-    };
-    let needs_parameter = |(name, wanted): (&String, &HeaderSetting)| {
-        let mut pairs = sample.query().unwrap_or_default().split('&');
-        !matches!(wanted, HeaderSetting::Flag(_))
-            && pairs.any(|pair| pair.trim_end_matches('=').eq_ignore_ascii_case(name))
-    };
-    let privacy = sample.privacy.client_address;
-    let is_undecided = |addresses: &Addresses| match addresses {
-        // A network that starts within the client's may or may not contain the client.
-        Addresses::Network(network) => privacy.disclosed(network.first()) == sample.address,
-        Addresses::Search => is_robot(sample.agent().as_bytes()),
-    };
-    let needs_address = match privacy {
-        ClientAddress::Full => false,
-        ClientAddress::None => rule.selects_by_address(),
-        ClientAddress::Truncated => {
-            rule.addresses_file.is_some() || rule.addresses.iter().any(is_undecided)
-        }
-    };
-    let needs = [
-        (rule.headers.iter().any(needs_value), "header values"),
-        (rule.query.iter().any(needs_parameter), "query values"),
-        (needs_address, "whole addresses"),
-        (
-            !rule.agents.is_empty() && !sample.privacy.user_agent,
-            "agents",
-        ),
-    ];
-    let (_, data) = needs.into_iter().find(|(is_needed, _)| *is_needed)?;
-    rule.has_path(sample.path()).then_some(data)
-}
-
-/// Returns the index of the first rule of the draft that the sample cannot decide, and the data that it lacks.
-fn undecided_rule(change: &Change) -> Option<(usize, &'static str)> {
-    let rules = &change.after.site.config.access;
-    let decided = match change.after.decision {
-        Decision::Refuse {
-            rule: Some(index), ..
-        } => index,
-        _ => rules.len(),
-    };
-    // A refusal is certain unless its own rule, or an earlier `allow`, is not.
-    let matters = |(index, rule): &(usize, &Access)| {
-        decided == rules.len()
-            || *index == decided
-            || *index < decided && rule.action == Action::Allow
-    };
-    let mut rules = rules.iter().enumerate().filter(matters);
-    rules.find_map(|(index, rule)| Some((index, missing_data(rule, &change.exchange)?)))
-}
-
 /// Compares the decisions of the rules without state.
 pub(super) fn compare(change: &Change, versions: &Versions, robots: &Robots<'_>) -> Vec<Finding> {
     let sample = change.sample();
     let mut findings = Vec::from_iter(certificate(change, versions));
     let rules = &change.after.site.config.access;
-    let undecided = undecided_rule(change);
-    if let Some((index, data)) = undecided.filter(|_| *rules != change.before.site.config.access) {
-        let reason = format!("access rule {}: the sample has no {data}", index + 1);
-        findings.push(Finding::NotChecked(reason));
+    let undecided = undecided::reason(&change.after, &change.exchange);
+    if *rules != change.before.site.config.access {
+        findings.extend(undecided.clone().map(Finding::NotChecked));
     }
     findings.extend(match (&change.before.decision, &change.after.decision) {
-        (Decision::Refuse { .. }, _) | (Decision::ToHttps, Decision::ToHttps) => None,
+        // Either the request is from before that rule, or the sample does not show why it was allowed.
+        (Decision::Refuse { .. }, _) => {
+            undecided::reason(&change.before, &change.exchange).map(Finding::NotChecked)
+        }
+        (Decision::ToHttps, Decision::ToHttps) => None,
         (_, Decision::Refuse { rule: Some(_), .. }) if undecided.is_some() => None,
         (
             _,
@@ -151,7 +93,7 @@ pub(super) fn compare_checks(
 ) -> Vec<Finding> {
     let sample = change.sample();
     let mut findings = Vec::new();
-    if undecided_rule(change).is_some() {
+    if undecided::reason(&change.after, &change.exchange).is_some() {
         return findings;
     }
     for (number, rule) in change.new_checks() {
@@ -171,7 +113,7 @@ pub(super) fn compare_checks(
             Action::Check => not_checked("only its service can decide"),
             Action::Challenge if has_passed => continue,
             Action::Challenge if can_solve(rule, &change.exchange, solvers) => {
-                Finding::intended(format!("follow a challenge from access rule {number}"))
+                Finding::intended(format!("first get a challenge from access rule {number}"))
             }
             Action::Challenge => refused("403 and a challenge that they cannot solve"),
             Action::Allow | Action::Deny | Action::Limit => continue,

@@ -116,7 +116,10 @@ fn is_cached(handling: &Handling, exchange: &Exchange) -> bool {
 fn dropped_parameter(change: &Change) -> Option<&str> {
     let is_in_key = |handling: &Handling, pair| !handling.site.key.query_of(pair).is_empty();
     let is_tracking = |name: &str| {
-        name.ends_with("clid") || TRACKING.iter().any(|prefix| name.starts_with(prefix))
+        name.ends_with("clid")
+            || TRACKING.iter().any(|prefix| name.starts_with(prefix))
+            // In an API, `ref` usually is a branch.
+            || matches!(name, "ref" | "referrer") && change.exchange.is_page()
     };
     let pairs = change.sample().query()?.split('&');
     pairs

@@ -10,6 +10,7 @@ use super::{
     headers, limits,
     robots::Robots,
     trial::Trials,
+    undecided,
 };
 use crate::{
     admin::replay::{Decision, Exchange, Handling},
@@ -63,7 +64,7 @@ impl Comparison {
             let finding = match finding {
                 // Only the requests of visitors decide whether an effect concerns most of a site.
                 Finding::Differs(Severity::Notable, result) if robots.has(change.sample()) => {
-                    Finding::intended(result)
+                    Finding::intended(format!("{result} (robots)"))
                 }
                 finding => finding,
             };
@@ -90,8 +91,23 @@ fn replay(request: &Weighted, versions: &Versions, report: &mut Report) -> Optio
     if !has_succeeded && !sample.is_generated {
         return None;
     }
-    let exchange = Exchange::of(sample.clone());
-    let before = Handling::of(&exchange, &versions.current, &versions.endpoints)?;
+    let mut exchange = Exchange::of(sample.clone());
+    let current =
+        |exchange: &Exchange| Handling::of(exchange, &versions.current, &versions.endpoints);
+    let mut before = current(&exchange)?;
+    let is_allowed = |restored: &Exchange| {
+        let is_refused = |handling: &Handling| matches!(handling.decision, Decision::Refuse { .. });
+        current(restored).is_some_and(|handling| {
+            !is_refused(&handling) && (is_refused(&before) || handling.checks != before.checks)
+        })
+    };
+    if has_succeeded
+        && let Some(restored) =
+            undecided::restore(&exchange, &before.site.config.access, is_allowed)
+    {
+        before = current(&restored)?;
+        exchange = restored;
+    }
     let after = Handling::of(&exchange, &versions.draft, &versions.endpoints);
     let finding = match (after, &before.decision) {
         (Some(after), _) if has_succeeded => {

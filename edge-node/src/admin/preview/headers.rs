@@ -28,7 +28,12 @@ pub(super) fn compare(change: &Change) -> Vec<Finding> {
         findings.extend(broken_response(exchange, &old, &new).map(Finding::harmful));
         let forbids = |headers| header_text(headers, "x-robots-tag").contains("noindex");
         if exchange.is_page() && forbids(&new) && !forbids(&old) {
-            findings.push(Finding::notable("tell search engines to drop the page"));
+            let result = "tell search engines to drop the page";
+            findings.push(if exchange.sample.path() == "/" {
+                Finding::harmful(result)
+            } else {
+                Finding::intended(result)
+            });
         }
     }
     findings

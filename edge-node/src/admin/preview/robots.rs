@@ -9,20 +9,35 @@ use crate::telemetry::{
     records::recent::{Sample, Weighted},
 };
 
-/// Minimum number of requests of a scraper.
+/// Minimum number of requests of a scraper, and of requests for missing URLs of a scanner.
 const SCRAPER_REQUESTS_MIN: u64 = 30;
+const SCANNER_MISSES_MIN: u64 = 3;
 
 /// A site, an agent, and for a browser its address, because many visitors share a browser's agent.
 type Client<'a> = (&'a str, &'a str, Option<IpAddr>);
 
-/// The scrapers of all sites: clients that send most of a site's requests, and behave like no browser or member.
+/// The clients of all sites that behave like no browser or member, and that are scrapers or scanners.
 pub(super) struct Robots<'a> {
-    scrapers: Vec<Client<'a>>,
+    clients: HashMap<Client<'a>, Kind>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Sends most of a site's requests, from one address.
+    Scraper,
+    /// The same from several addresses, as the site's own app or a package manager does too.
+    Crowd,
+    /// Mostly requests URLs that do not exist.
+    Scanner,
 }
 
 #[derive(Default)]
 struct Behaviour {
     requests: u64,
+    /// The number of requests that got 404 or 405.
+    misses: u64,
+    address: Option<IpAddr>,
+    has_one_address: bool,
     is_visitor: bool,
 }
 
@@ -32,37 +47,72 @@ impl<'a> Robots<'a> {
         let mut clients: HashMap<Client<'_>, Behaviour> = HashMap::new();
         for Weighted { sample, weight } in recent {
             *totals.entry(&sample.site).or_default() += weight;
-            let behaviour = clients.entry(client(sample)).or_default();
-            behaviour.requests += weight;
-            behaviour.is_visitor |= sample.headers.contains("\nauthorization:")
-                || is_browser(sample.agent()) && is_page_file(sample);
+            clients
+                .entry(client(sample))
+                .or_default()
+                .add(sample, *weight);
         }
-        let is_scraper = |((site, agent, _), behaviour): &(Client<'_>, Behaviour)| {
-            behaviour.requests >= SCRAPER_REQUESTS_MIN
-                && behaviour.requests * 2 > totals[site]
-                && !behaviour.is_visitor
-                && !is_welcome(agent)
-        };
-        let scrapers = clients.into_iter().filter(is_scraper);
+        let clients = clients.into_iter().filter_map(|(client, behaviour)| {
+            let (site, ..) = client;
+            Some((client, behaviour.kind(totals[site])?))
+        });
         Self {
-            scrapers: scrapers.map(|(client, _)| client).collect(),
+            clients: clients.collect(),
         }
     }
 
-    /// Checks whether a request comes from a scraper, or from a robot that is no search engine, monitor or feed reader.
+    /// Checks whether a request comes from a scraper, a scanner, or a robot that is no search engine, monitor or feed reader.
     pub(super) fn has(&self, sample: &Sample) -> bool {
-        is_unwelcome_robot(sample) || self.scrapers.contains(&client(sample))
+        is_unwelcome_robot(sample) || self.clients.contains_key(&client(sample))
     }
 
     /// Checks whether `rule` is probably meant to stop this request. A scraper looks like the one busy client of an
     /// API, so the rule must single it out.
     pub(super) fn is_target(&self, sample: &Sample, rule: &Access) -> bool {
-        let singles_out = match rule.action {
-            Action::Limit | Action::Challenge => true,
-            _ if is_browser(sample.agent()) => !rule.addresses.is_empty(),
-            _ => rule.selects_by_address() || !rule.agents.is_empty(),
+        let names_it = if is_browser(sample.agent()) {
+            !rule.addresses.is_empty()
+        } else {
+            rule.selects_by_address() || !rule.agents.is_empty()
         };
-        is_unwelcome_robot(sample) || singles_out && self.has(sample)
+        match self.clients.get(&client(sample)) {
+            _ if is_unwelcome_robot(sample) => true,
+            Some(Kind::Scanner) => true,
+            Some(Kind::Scraper) => {
+                names_it || matches!(rule.action, Action::Limit | Action::Challenge)
+            }
+            Some(Kind::Crowd) => !rule.agents.is_empty() || !rule.addresses.is_empty(),
+            None => false,
+        }
+    }
+}
+
+impl Behaviour {
+    fn add(&mut self, sample: &Sample, weight: u64) {
+        let is_first = self.requests == 0;
+        self.has_one_address = is_first || self.has_one_address && self.address == sample.address;
+        self.address = sample.address;
+        self.requests += weight;
+        if matches!(sample.status, 404 | 405) {
+            self.misses += weight;
+        }
+        self.is_visitor |= is_welcome(sample.agent())
+            || sample.has_header("authorization")
+            || is_browser(sample.agent()) && (is_page_file(sample) || sample.has_header("cookie"));
+    }
+
+    /// Classifies a client of a site with `total` requests.
+    fn kind(&self, total: u64) -> Option<Kind> {
+        if self.is_visitor {
+            None
+        } else if self.misses >= SCANNER_MISSES_MIN && self.misses * 3 > self.requests * 2 {
+            Some(Kind::Scanner)
+        } else if self.requests < SCRAPER_REQUESTS_MIN || self.requests * 2 <= total {
+            None
+        } else if self.has_one_address {
+            Some(Kind::Scraper)
+        } else {
+            Some(Kind::Crowd)
+        }
     }
 }
 

@@ -89,13 +89,14 @@ fn compare(before: &str, after: &str, samples: Vec<Sample>) -> Comparison {
         sites: vec![site(before)],
     };
     let current = Sites::default().updated(SiteMap::new(&set).unwrap(), true, None);
-    let draft = SiteDraft {
+    let mut draft = SiteDraft {
         sites: vec![site(after)],
         ..SiteDraft::default()
     };
+    let current = after_maintenance(&mut draft, Arc::new(current), true).unwrap();
     let versions = Versions {
         draft: Arc::new(apply(&draft, &current, true).unwrap()),
-        current: Arc::new(current),
+        current,
         endpoints: PublicEndpoints::new(PublicEndpointsParts::default()),
         certificates: Vec::new(),
     };
@@ -148,6 +149,8 @@ fn harmful_changes_are_named_with_their_result() {
         ("", "headers = { Content-Type = 'text/html' }", "text/css labelled as text/html"),
         ("", "headers = { Cache-Control = 'public, max-age=600' }", "stay in browsers"),
         ("", "cors = ['http://c.test']", "CORS"),
+        ("", "headers = { X-Robots-Tag = 'noindex' }", "search engines"),
+        ("maintenance = { except = [] }", "maintenance = { except = [] }\nhosts = ['a.test']\nhttp = 'refuse'", "plain HTTP is refused"),
     ];
     for (before, after, expected) in changes {
         let preview = preview(before, after, traffic());
@@ -211,6 +214,82 @@ fn a_scraper_that_poses_as_a_browser_is_only_meant_by_its_address() {
 }
 
 #[test]
+fn a_busy_client_that_may_be_a_visitor_is_not_taken_for_a_scraper() {
+    let mut app = traffic().split_off(9);
+    for (sample, n) in app.iter_mut().zip(0..) {
+        sample.address = Some([198, 51, 100, n].into());
+    }
+    let mut owner = traffic().split_off(9);
+    for sample in &mut owner {
+        sample.headers = format!("user-agent:{CHROME}\ncookie:session=\n").into();
+    }
+    for (samples, rule) in [
+        (app, "action = 'challenge'"),
+        (owner, "action = 'limit', rate = '10/10m'"),
+    ] {
+        let preview = preview("", &format!("access = [{{ {rule} }}]"), samples);
+        assert_eq!(preview.warnings().count(), 1, "{rule}: {preview:#?}");
+    }
+}
+
+#[test]
+fn a_block_on_a_path_that_only_a_scanner_requests_gets_no_warning() {
+    for (status, warnings) in [(404, 0), (200, 1)] {
+        let scan = |target| Sample::example("GET", target, &[("user-agent", "zgrab/0.x")], &[]);
+        let mut samples = vec![scan("/xmlrpc.php")];
+        samples.extend(["/.env", "/.git/config", "/a.sql"].map(|target| Sample {
+            status,
+            ..scan(target)
+        }));
+        let after = "access = [{ action = 'deny', paths = ['/xmlrpc.php'] }]";
+        assert_eq!(preview("", after, samples).warnings().count(), warnings);
+    }
+}
+
+#[test]
+fn a_request_that_was_allowed_by_a_value_is_replayed_with_that_value() {
+    let samples = vec![Sample::example(
+        "GET",
+        "/?key=SECRET",
+        &[("user-agent", CHROME), ("x-key", "SECRET")],
+        &[HTML],
+    )];
+    for (table, name) in [("headers", "X-Key"), ("query", "key")] {
+        let rules = |first: &str, values: &[&str]| {
+            let allow =
+                |value| format!("{{ action = 'allow', {table} = {{ {name} = '{value}' }} }}, ");
+            let allowed = String::from_iter(values.iter().map(allow));
+            format!("access = [{first}{allowed}{{ action = 'deny' }}]")
+        };
+        let safari = "{ action = 'deny', agents = ['Safari'] }, ";
+        for (before, after, warnings, not_checked) in [
+            (rules("", &["SECRET"]), rules("", &[]), 1, 0),
+            (rules("", &["SECRET"]), rules("", &["new"]), 1, 0),
+            (rules("", &["SECRET"]), rules(safari, &["SECRET"]), 1, 0),
+            (rules("", &["SECRET"]), rules("", &["new", "SECRET"]), 0, 0),
+            (rules("", &["new", "SECRET"]), rules("", &["new"]), 0, 1),
+            (rules("", &["new", "SECRET"]), rules("", &[]), 1, 0),
+        ] {
+            let preview = preview(&before, &after, samples.clone());
+            let found = (preview.warnings().count(), preview.not_checked.len());
+            assert_eq!(found, (warnings, not_checked), "{after}: {preview:#?}");
+            assert!(!format!("{preview:?}").contains("SECRET"));
+        }
+    }
+}
+
+#[test]
+fn a_request_that_was_allowed_for_an_unknown_reason_is_not_checked() {
+    let mut sample = Sample::example("GET", "/", &[], &[HTML]);
+    sample.privacy.client_address = ClientAddress::Truncated;
+    sample.address = Some([192, 0, 2, 0].into());
+    let before = "access = [{ action = 'allow', addresses = ['192.0.2.1'] }, { action = 'deny' }]";
+    let preview = preview(before, "access = [{ action = 'deny' }]", vec![sample]);
+    let expected = "access rule 1: the sample has no whole addresses";
+    assert_eq!(preview.not_checked, [expected]);
+}
+
+#[test]
 fn a_rule_that_needs_missing_data_is_not_checked() {
     let truncated = || {
         let mut samples = traffic();
@@ -246,6 +325,8 @@ fn a_rule_that_needs_missing_data_is_not_checked() {
 fn only_urls_that_are_safe_to_repeat_are_tried() {
     let mut samples = traffic();
     samples.extend(traffic().into_iter().take(9));
+    let download = [("content-type", "application/zip"), PRIVATE];
+    samples.extend([0; 2].map(|_| Sample::example("GET", "/once/1", &[], &download)));
     let tried = |after| {
         let urls = compare("", after, samples.clone()).trials.urls(20);
         let mut targets = Vec::from_iter(urls.iter().map(|sample| sample.target.to_string()));

@@ -6,7 +6,7 @@ mod visit;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use cluster::site::Site;
+use cluster::{site::Site, wire::NOTHING_TRIED};
 use fetch::Fetcher;
 use sites::Sites;
 use tokio::time::{Instant, timeout_at};
@@ -73,6 +73,12 @@ impl Trials {
             deadline.saturating_duration_since(started),
             report,
         );
+        for sample in self.wanted() {
+            let preview = report.of_site(sample);
+            if preview.tried_urls == 0 {
+                preview.skip(NOTHING_TRIED.to_owned());
+            }
+        }
         for (servers, Weighted { sample, weight }) in &self.new_servers {
             let problems: Option<Vec<_>> = servers.iter().map(|url| unreachable.get(url)).collect();
             if let (Some(url), Some([problem, ..])) = (servers.first(), problems.as_deref()) {

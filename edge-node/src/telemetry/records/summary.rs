@@ -167,6 +167,11 @@ impl Samples {
     pub(crate) fn recent(&self, sites: &Sites, now_ms: u64) -> Vec<Weighted> {
         self.expire(sites, now_ms);
         let mut all = locked(&self.0.recent).all();
+        // A new site may have the name of a deleted one.
+        all.retain(|(_, Weighted { sample, .. })| {
+            let selected = sites.select(&sample.host);
+            selected.is_some_and(|own| own.site.config.name == *sample.site)
+        });
         all.sort_by_key(|(crowd, _)| *crowd);
         all.into_iter().map(|(_, request)| request).collect()
     }

@@ -110,6 +110,11 @@ impl Trials {
             .collect()
     }
 
+    /// Returns a request for each URL whose result depends on a server.
+    pub(super) fn wanted(&self) -> impl Iterator<Item = &Sample> {
+        self.candidates.values().map(|one| &*one.sample)
+    }
+
     /// Returns the requests with a new rewrite that applies to no URL that could be tried.
     pub(super) fn untried_rewrites(&self) -> impl Iterator<Item = &Weighted> {
         let tried = self
@@ -128,7 +133,10 @@ impl Trials {
         let is_cached = !matches!(sample.outcome, Outcome::Pass);
         // The query of a cached file is its version.
         let needs_query = sample.query().is_some() && (exchange.is_dynamic() || !is_cached);
+        // A link to a private download may work only a few times.
+        let is_private_file = !is_cached && !is_text(&media_type(&exchange.response));
         if &*sample.method != "GET"
+            || is_private_file
             || !matches!(sample.status, 200 | 206 | 304)
             || !sample.is_path_whole
             || needs_query
@@ -178,6 +186,12 @@ fn is_fetched_differently(change: &Change, old: &OriginPlan, new: &OriginPlan) -
         || substitutes(old) != substitutes(new)
         || change.before.forwarded != change.after.forwarded
         || change.exchange.is_page() && policy(&change.before) != policy(&change.after)
+}
+
+/// Checks whether a media type is that of a page, a feed or an API's response. A 304 has none.
+fn is_text(media_type: &str) -> bool {
+    let mut ends = ["html", "json", "xml", "text/plain", "css", "javascript"].into_iter();
+    media_type.is_empty() || ends.any(|end| media_type.ends_with(end))
 }
 
 fn connects_alike(old: &Site, new: &Site) -> bool {

@@ -134,6 +134,15 @@ impl Sample {
         agent.unwrap_or_default()
     }
 
+    /// Checks whether the request has had a header with this lower-case name.
+    pub(crate) fn has_header(&self, name: &str) -> bool {
+        let mut names = self
+            .headers
+            .lines()
+            .filter_map(|line| line.split(':').next());
+        names.any(|own| own == name)
+    }
+
     /// Checks whether the value of the request header with this lower-case name was kept.
     pub(crate) fn has_value_of(&self, name: &str) -> bool {
         redact::keeps_value(name, self.privacy)

@@ -193,7 +193,7 @@ impl Capacity {
         if !is_suspect || !(is_reported || is_late()) {
             return None;
         }
-        let lateness = self.lateness.get_or_insert(Lateness {
+        let lateness = self.lateness.get_or_insert_with(|| Lateness {
             began_at: now,
             ..Lateness::default()
         });
