@@ -23,7 +23,7 @@ const WITHOUT_ZONE: &str = "\
 No zone is configured. To send visitors to their nearest edge:
 
 1. Set `dns = \":53\"` in [listen] of two to four edges, and give each a host name.
-2. Add this to the control plane's configuration, and restart it:
+2. Add this to the control plane's configuration, and reload it:
 
    [dns]
    zone = \"cdn.example.com\"

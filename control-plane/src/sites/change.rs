@@ -132,7 +132,7 @@ pub(crate) enum SiteRejection {
         found: Option<u64>,
     },
     #[error(
-        "site {name:?} is in the configuration file of {file}: change it there and restart that control plane"
+        "site {name:?} is in the configuration file of {file}: change it there and reload that control plane"
     )]
     InFile {
         name: String,

@@ -19,7 +19,7 @@ export default async function dns({ signal, again }) {
   const status = await api.ask('GET', '/v1/dns', { signal });
   if (!status.zone) {
     return [band('DNS', 'Send each visitor to the nearest healthy edge.'), h('div', { class: 'wrap lifted' }, h('div', { class: 'card' },
-      h('h2', 'No zone is configured'), h('p', coded('Set `listen.dns = ":53"` on two to four edges, and give each a host name. Then add this to the configuration of the control plane, and restart it:')),
+      h('h2', 'No zone is configured'), h('p', coded('Set `listen.dns = ":53"` on two to four edges, and give each a host name. Then add this to the configuration of the control plane, and reload it:')),
       h('pre', SETUP)))];
   }
   return [

@@ -94,7 +94,7 @@ async fn the_commands_apply_compare_and_roll_back() {
         (&["delete", "s1"][..], "GET /v1/sites lists them"),
         (
             &["delete", "site"],
-            "change it there and restart that control plane",
+            "change it there and reload that control plane",
         ),
         (&["show", "s1"], "no site \"s1\""),
         (

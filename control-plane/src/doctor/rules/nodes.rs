@@ -170,8 +170,8 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
         return Vec::new();
     };
     let hint = format!(
-        "Edges keep them, and apply no deletions meanwhile. Restore a backup, or copy them into the store: \
-         `control-plane restore --from-edge {first}`. To drop them instead, run `control-plane restore --discard`. \
+        "Edges keep them, and apply no deletions meanwhile. Restore a backup that has them, or copy them into the \
+         store: `control-plane restore --from-edge {first}`. To drop them instead, run `control-plane restore --discard`. \
          If the store's disk is only missing, mount it and restart."
     );
     let edges = list(edges, NODES_SHOWN_MAX);

@@ -63,6 +63,9 @@ impl Sample {
         let rule = draft.refusing_rule;
         let reason = match rule.and_then(|index| site.access.get(usize::from(index))) {
             Some(rule) => rule.hidden().describe(),
+            None if record.detail == "challenge" => {
+                "a challenge, because the origin is overloaded".to_owned()
+            }
             None if is_generated => record.detail.to_owned(),
             None => String::new(),
         };
