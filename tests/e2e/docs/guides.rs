@@ -1,4 +1,4 @@
-//! The tutorial and the recipes. `guides.py` runs them, and also works without cargo.
+//! The tutorial, the recipes and the TOML examples. `guides.py` and `examples.py` run them, and also work without cargo.
 
 use harness::nodes::process::{Binaries, checkout};
 use tokio::process::Command;
@@ -17,6 +17,21 @@ async fn the_tutorial_runs_as_printed() {
 #[cfg_attr(not(feature = "external"), ignore = "needs Python")]
 async fn the_file_of_each_recipe_is_valid() {
     check("recipes").await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "external"), ignore = "needs Python and openssl")]
+async fn every_toml_example_is_valid() {
+    installed("openssl");
+    let programs = Binaries::find().await.unwrap();
+    let output = Command::new(installed("python3"))
+        .arg(checkout().join("tests/e2e/docs/examples.py"))
+        .arg(programs.edge_node.parent().unwrap())
+        .output()
+        .await
+        .unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
 }
 
 async fn check(part: &str) {
