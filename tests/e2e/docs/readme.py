@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the README's commands for one edge and for a cluster as printed, on machines that are network namespaces.
+"""Runs the commands of docs/quick-start.md and docs/cluster.md as printed, on machines that are network namespaces.
 
 Usage: readme.py EDGE_NODE CONTROL_PLANE
 
@@ -23,19 +23,20 @@ from pathlib import Path
 
 from namespaces import isolate
 
-README = (Path(__file__).resolve().parents[3] / "README.md").read_text()
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+QUICK_START, CLUSTER = ((DOCS / name).read_text() for name in ("quick-start.md", "cluster.md"))
 HOST = "203.0.113.1"
 SITE, ORIGIN, CA = "www.example.com", "origin.example.com", "acme-v02.api.letsencrypt.org"
 TIMEOUT_S = 120
 
 
 def one_edge(edge):
-    plain, public = commands("One edge in front of a site")
+    plain, request, public = commands(QUICK_START.split("\n## One edge in front of a site\n")[1])
     edge.serve_origin(3000)
     process = edge.start(plain)
     response = eventually(edge.run, "curl -fsSi http://localhost:8080/")
     assert 'detail="origin"' in response and response.endswith("from the origin"), response
-    eventually(edge.run, "curl -fsSi http://localhost:8080/ | grep '; hit'")
+    eventually(edge.run, f"{request} | grep '; hit'")
     stop(process)
 
     process = edge.start(public)
@@ -44,9 +45,9 @@ def one_edge(edge):
 
 
 def cluster(control, name_server, other):
-    serve, invite, join_as_name_server, join, dns, watch = commands("A cluster")
-    [config] = re.findall(r"```toml\n(.*?)```", README, re.S)
-    # The only change to the README's text: the origin's certificate is not from a public CA.
+    serve, invite, join_as_name_server, join, watch, dns, doctor = commands(CLUSTER)
+    [config] = re.findall(r"```toml\n(.*?)```", CLUSTER, re.S)
+    # The only change to the page's text: the origin's certificate is not from a public CA.
     config = config.replace("[[site]]\n", f'[[site]]\nca_file = "{Path("host.pem").resolve()}"\n')
     (control.home / "control-plane.toml").write_text(config)
     control.start(serve)
@@ -65,6 +66,9 @@ def cluster(control, name_server, other):
     watching = control.start(watch)
     eventually(control.run, f"grep -E '{name_server.name} .* ready' {watching.log} && grep -E '{other.name} .* ready' {watching.log}")
 
+    # The zone is not delegated in this network, so the doctor has findings.
+    eventually(control.run, f"{doctor} | grep 'Checked: '")
+
 
 def serves_the_site(edge):
     """Checks the certificate and the redirect to HTTPS."""
@@ -73,10 +77,9 @@ def serves_the_site(edge):
     eventually(edge.run, f"{curl} | grep -Fx 'from the origin https://{SITE}/'")
 
 
-def commands(heading):
-    """Returns the lines of the shell blocks in a section of the README."""
-    section = README.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return "".join(re.findall(r"```sh\n(.*?)```", section, re.S)).splitlines()
+def commands(text):
+    """Returns the lines of the shell blocks in a page."""
+    return "".join(re.findall(r"```sh\n(.*?)```", text, re.S)).splitlines()
 
 
 class Machine:

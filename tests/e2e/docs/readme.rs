@@ -1,4 +1,5 @@
-//! Getting started: every command in README.md, and the responses that it and `cargo lab` promise.
+//! Getting started: every command in README.md and the first pages of the manual, and the responses that they and
+//! `cargo lab` promise.
 
 use std::{
     collections::BTreeSet,
@@ -17,8 +18,9 @@ use harness::{
 
 use crate::installed;
 
-/// Every line of the README's shell blocks, without comments, and every inline command, with the file that runs it.
-const COMMANDS: [(&str, &str); 15] = [
+const PAGES: [&str; 3] = ["README.md", "docs/quick-start.md", "docs/cluster.md"];
+/// Every line of these pages' shell blocks, without comments, and every inline command, with the file that runs it.
+const COMMANDS: [(&str, &str); 17] = [
     ("cargo lab", HERE),
     ("cargo lab --help", HERE),
     ("cargo test --workspace --locked", ".ci/run"),
@@ -37,6 +39,10 @@ const COMMANDS: [(&str, &str); 15] = [
     ),
     ("edge-node --origin http://localhost:3000", ON_MACHINES),
     (
+        "curl -si http://localhost:8080/ | grep cache-status",
+        ON_MACHINES,
+    ),
+    (
         "edge-node --origin http://localhost:3000 --host www.example.com --https :443 --acme-contact you@example.com",
         ON_MACHINES,
     ),
@@ -48,15 +54,12 @@ const COMMANDS: [(&str, &str); 15] = [
     ("edge-node join TOKEN", ON_MACHINES),
     ("edge-node join TOKEN --dns :53", ON_MACHINES),
     ("control-plane dns", ON_MACHINES),
+    ("control-plane doctor", ON_MACHINES),
     ("control-plane nodes --watch", ON_MACHINES),
 ];
 const HERE: &str = "tests/e2e/docs/readme.rs";
 const ON_MACHINES: &str = "tests/e2e/docs/readme.py";
 const SECRET: &str = "head -c 32 /dev/urandom | base64 > secret && chmod 600 secret";
-
-fn readme() -> String {
-    page("README.md")
-}
 
 /// Reads a page of the manual.
 fn page(path: &str) -> String {
@@ -116,10 +119,10 @@ async fn started(
 
 #[test]
 fn every_readme_command_is_covered_by_a_test() {
-    let blocks = blocks(&readme(), "sh");
+    let pages = PAGES.map(page).concat();
+    let blocks = blocks(&pages, "sh");
     let lines = blocks.iter().flat_map(|block| block.lines()).map(command);
-    let readme = readme();
-    let sentences = readme.split("```").step_by(2);
+    let sentences = pages.split("```").step_by(2);
     let quoted = sentences.flat_map(|text| text.split('`').skip(1).step_by(2));
     let is_command = |text: &&str| {
         let programs = ["cargo ", "sudo ", "edge-node ", "control-plane "];
@@ -293,7 +296,7 @@ async fn the_lab_behaves_as_documented() {
         assert!(is_true, "{command}   # {claim:?}\n{response}");
     }
 
-    // Run the README's `nodes --watch` command against this lab's API port.
+    // Run the manual's `nodes --watch` command against this lab's API port.
     let api = format!("--api http://127.0.0.1:{}", port - 181);
     let watch = format!("timeout 2 control-plane nodes --watch {api} || true");
     let nodes = shell(&watch, here).await.unwrap();
@@ -335,7 +338,7 @@ async fn one_edge_listens_on_loopback_and_stores_its_data_in_the_current_directo
 
 /// Returns the configuration files for a manually configured cluster, with their names.
 fn files_by_hand() -> Vec<(String, String)> {
-    let blocks = blocks(&page("docs/deploy.md"), "toml").into_iter();
+    let blocks = blocks(&page("docs/reference/deployment.md"), "toml").into_iter();
     // Each TOML block starts with its file name: `# edge.toml, on each …`.
     let named = blocks.filter_map(|block| {
         let name = block.strip_prefix("# ")?.split(',').next()?.to_owned();
@@ -362,7 +365,7 @@ async fn the_documented_cluster_config_files_are_valid() {
 
     // The file for the systemd unit.
     let all = blocks(&page("docs/deploy.md"), "toml");
-    let block = all.iter().find(|block| block.starts_with("[node]"));
+    let block = all.iter().find(|block| block.contains("[node]"));
     fs::write(dir.path().join("unit.toml"), block.unwrap()).unwrap();
     let checked = shell("control-plane check --config unit.toml", dir.path());
     let checked = checked.await.unwrap();
@@ -372,9 +375,10 @@ async fn the_documented_cluster_config_files_are_valid() {
 #[test]
 fn every_example_configuration_turns_public_reading_off() {
     for path in [
-        "README.md",
+        "docs/cluster.md",
         "docs/tutorial.md",
         "docs/deploy.md",
+        "docs/reference/deployment.md",
         "install.sh",
         "deploy/debian/postinst",
         "deploy/control-plane.toml",
