@@ -23,6 +23,9 @@ from namespaces import isolate
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 STEP = re.compile(r"(<!-- retry -->\n)?```sh\n(.*?)```\n(?:\n```text\n(.*?)```\n)?", re.S)
+# What a reader's file has before a recipe is added.
+ACME = '[acme]\ncontact = ["you@example.com"]\n'
+LISTEN = '[listen]\nhttp = ":80"\nhttps = ":443"\n'
 STEP_TIMEOUT_S = 300
 RETRY_TIMEOUT_S = 90
 # Values that differ between runs: TTLs, cache keys, purge numbers, times, and the load and site version in `nodes`.
@@ -71,15 +74,20 @@ def enable_loopback():
 
 
 def recipes(directory):
-    """Checks each recipe's file as a control plane's, and its site as a standalone edge's."""
+    """Checks each recipe's sites in a control plane's file and in a standalone edge's, unless it is an edge's whole file."""
     pages = sorted(set((DOCS / "recipes").glob("*.md")) - {DOCS / "recipes/README.md"})
     assert pages, "there are no recipes"
     for page in pages:
         config = "".join(re.findall(r"```toml\n(.*?)```", page.read_text(), re.S))
         for secret in re.findall(r'file = "(.*?)"', config):
             (directory / secret).write_text(os.urandom(32).hex() + "\n")
-        standalone = '[listen]\nhttp = ":80"\nhttps = ":443"\n' + config
-        for program, text in (("control-plane", config), ("edge-node", standalone)):
+        if "[acme]" not in config:
+            config = ACME + config
+        if config.startswith("# edge.toml"):
+            files = {"edge-node": config}
+        else:
+            files = {"control-plane": config, "edge-node": LISTEN + config}
+        for program, text in files.items():
             (directory / "config.toml").write_text(text)
             check = subprocess.run([program, "check", "--config", "config.toml"], text=True,
                                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
