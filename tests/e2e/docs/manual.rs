@@ -230,10 +230,12 @@ fn messages() -> String {
 
 #[test]
 fn every_message_in_the_manual_exists_in_a_program() {
-    let page = file("docs/troubleshooting.md");
+    let pages = file("docs/troubleshooting.md") + &file("docs/reference/messages.md");
     let known = messages();
     let mut count = 0;
-    for row in page.lines().filter(|line| line.starts_with("| ")) {
+    // A symptom is a heading in the guide, and the first cell of a row in the reference.
+    let is_symptom = |line: &&str| line.starts_with("### ") || line.starts_with("| ");
+    for row in pages.lines().filter(is_symptom) {
         let symptom = row.split(" | ").next().unwrap();
         // Variable parts are written as `…`.
         let quoted = symptom.split('`').skip(1).step_by(2);
