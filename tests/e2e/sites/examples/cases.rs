@@ -147,6 +147,13 @@ pub(super) const CASES: &[Case] = &[
         GET /robots.txt | user-agent: ClaudeBot | =200  cached",
     ),
     example(
+        "Query parameters",
+        r"
+        GET /index.php?title=Home&action=history | | =403
+        GET /index.php?action=history&feed=atom  | | =200  cached
+        GET /index.php?title=Home                | | =200  cached",
+    ),
+    example(
         "Address lists",
         r"
         GET /a | | =200  cached  <cache-control: private
