@@ -11,7 +11,7 @@ PROGRAMS is the directory with edge-node and control-plane. A comment in a block
   # oauth2-proxy.cfg     another program's file, which is listed and not checked
 
 A block without such a comment has [[site]] tables, or the keys and [[site.…]] tables of one site. A site gets `name`, `hosts` and
-`origins` if it has none, and the files that an example names are created.
+`origins` if it has none, an edge without sites gets a control plane, and the files that an example names are created.
 """
 
 import os
@@ -90,12 +90,16 @@ def check(name, block):
     if name == "sites.toml" and set(keys) != {"site"}:
         return "this is more than sites: start the block with `# edge.toml` or `# control-plane.toml`"
     Path(name).write_text(config)
+    env = dict(os.environ)
+    if name == "edge.toml" and not keys.keys() & {"site", "cluster"}:
+        Path("secret").write_bytes(content("secret_file", "secret"))
+        env |= {"EDGE_CLUSTER__CONTROL_PLANE": "http://control.example.com:7900", "EDGE_CLUSTER__SECRET_FILE": "secret"}
     for program in PROGRAMS[name]:
         # A cluster has a command for maintenance.
         if (name, program) == ("sites.toml", "control-plane") and any("maintenance" in site for site in keys["site"]):
             continue
         listen = ["--https", ":443"] if (name, program) == ("sites.toml", "edge-node") else []
-        result = subprocess.run([program, "check", "--config", name, *listen], text=True, capture_output=True)
+        result = subprocess.run([program, "check", "--config", name, *listen], env=env, text=True, capture_output=True)
         if result.returncode != 0:
             return f"{program} check:\n{textwrap.indent(result.stderr.strip(), '    ')}"
     return None
