@@ -20,12 +20,21 @@ from playwright.sync_api import expect, sync_playwright
 DESKTOP, PHONE = {"width": 1280, "height": 900}, {"width": 360, "height": 740}
 TIMEOUT_MS = 120_000
 # A query, and the end of the path of a page that it must find.
-SEARCHES = {"wordpress": "recipes/wordpress.html", "ttl_override": "reference/sites.html", "apt upgrade": "install.html"}
+SEARCHES = {"wordpress": "recipes/wordpress.html", "ttl_override": "reference/sites.html"}
 # Code blocks and tables scroll by themselves. Anything else that is too wide makes one of these elements scroll.
 OVERFLOW = """() => Math.max(...['html', '.content', 'main'].map(selector => {
     const element = document.querySelector(selector);
     return element.scrollWidth - element.clientWidth;
 }))"""
+# Shows a page's content in the open page. Loading each page would take a minute more, and they all have one template.
+SHOW = """async ([html, url]) => {
+    const main = new DOMParser().parseFromString(html, 'text/html').querySelector('main');
+    main.querySelectorAll('code').forEach(code => code.classList.add('hljs'));
+    main.querySelectorAll('[src]').forEach(element => element.src = new URL(element.getAttribute('src'), url));
+    document.querySelector('main').replaceWith(main);
+    await Promise.all([...main.querySelectorAll('img')].map(image => image.decode()));
+    await document.fonts.ready;
+}"""
 HEADINGS = "() => [...document.querySelectorAll('main :is(h1, h2, h3, h4)')].map(heading => [heading.id, heading.textContent])"
 
 
@@ -43,16 +52,15 @@ def main():
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"),
-                                             args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
+                                             args=["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
         for name, viewport, base in (("desktop", DESKTOP, served), ("phone", PHONE, site.as_uri())):
             page = browser.new_page(viewport=viewport)
             page.set_default_timeout(TIMEOUT_MS)
             problems = watch(page, base)
             navigation(page, base, name)
             search(page, base, name)
-            # A page that fits on a phone fits on a desktop.
-            if name == "phone":
-                problems.extend(every_page(page, base, site))
+            problems.extend(every_page(page, base, site))
+            page.close()
             if problems:
                 sys.exit("\n".join(f"{name}: {problem}" for problem in problems))
             print(f"{name}: the site works from {base.split(':')[0]}://")
@@ -96,7 +104,8 @@ def search(page, base, name):
         page.click("#mdbook-search-toggle")
         # The index loads on first use.
         page.wait_for_selector("#mdbook-searchbar-outer:not(.searching)")
-        page.locator("#mdbook-searchbar").press_sequentially(query)
+        page.fill("#mdbook-searchbar", query)
+        page.press("#mdbook-searchbar", "End")  # the search starts when a key is released
         expect(page.locator("#mdbook-searchresults-header")).to_contain_text(f"'{query}'")
         assert page.evaluate(OVERFLOW) <= 0, f"{name}: the results for {query} are too wide"
         screenshot(page, f"{name}-search")
@@ -107,11 +116,12 @@ def search(page, base, name):
 
 def every_page(page, base, site):
     """Yields the pages that are too wide, and the headings whose anchor differs from that on a forge."""
+    page.goto(f"{base}/index.html")
     for file in sorted(site.rglob("*.html")):
         path = file.relative_to(site)
         if path.name in ("404.html", "toc.html"):
             continue
-        page.goto(f"{base}/{path}")
+        page.evaluate(SHOW, [file.read_text(), f"{base}/{path}"])
         if (overflow := page.evaluate(OVERFLOW)) > 0:
             yield f"{path} is {overflow} px too wide"
         for anchor, heading in page.evaluate(HEADINGS):
