@@ -27,8 +27,8 @@ const STATUS: &[u8] = b"\x08\x03";
 const TABLE_BYTES_INITIAL: u32 = 4_096;
 /// Maximum size of the header blocks that wait for one request. Each fits into the smallest frame that clients accept.
 const WAITING_BYTES_MAX: usize = 16_000;
-/// How long a final response waits for the interim ones, if the client does not read.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a final response waits for the interim ones. It could not be written before them, so waiting costs nothing.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The requests of one connection that may get interim responses. There is at most one per open stream.
 #[derive(Debug, Default)]
@@ -266,5 +266,16 @@ mod tests {
         drop(guard);
         assert_eq!(written(&[]), [(1, 5 + 6 + 2 + 200)]);
         assert!(written(&[]).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_final_response_waits_for_a_busy_connection_task() {
+        let queue = Arc::new(FrameQueue::default());
+        let (sender, _guard) = queue.register(1);
+        sender.send(StatusCode::EARLY_HINTS, &HeaderMap::new());
+        let mut flushed = std::pin::pin!(sender.flush());
+        assert!(timeout(Duration::from_secs(5), &mut flushed).await.is_err());
+        queue.write_due([(1, 1)].into_iter(), Waker::noop(), |_, _| true);
+        assert!(timeout(Duration::ZERO, flushed).await.is_ok());
     }
 }
