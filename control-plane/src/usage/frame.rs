@@ -469,7 +469,7 @@ mod tests {
             ..Content::default()
         };
         let bytes = encode(Kind::Minutes, &content).len();
-        // The disk usage figures in docs/usage.md are based on this frame size.
+        // The disk usage figures in docs/reference/usage.md are based on this frame size.
         assert!(bytes < 1_200 * 110, "{bytes}");
     }
 }

@@ -487,7 +487,7 @@ async fn top_lists_urls_referrers_countries_and_errors_and_needs_read_access() {
 /// Edges and sites of a large cluster.
 const EDGES: usize = 200;
 const SITES: usize = 1_000;
-/// The control plane's memory limit: the records' size from docs/usage.md, plus its base usage.
+/// The control plane's memory limit: the records' size from docs/reference/usage.md, plus its base usage.
 const RESIDENT_BYTES_MAX: u64 = 400 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
