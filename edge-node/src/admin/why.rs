@@ -255,7 +255,8 @@ impl Case<'_> {
         }
         if !self.may_reuse(head) {
             let reason = if self.url.shares(head.status, &head.headers) {
-                "not for a request with cookies or other credentials: the origin gave no lifetime; see harmless"
+                "not for a request with cookies or other credentials: the origin gave no lifetime; see the site's \
+                 harmless.cookies"
             } else {
                 "not for this spelling of the URL: only 2xx responses without a URL in Refresh are shared between \
                      spellings"
