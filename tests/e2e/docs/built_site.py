@@ -20,7 +20,12 @@ from playwright.sync_api import expect, sync_playwright
 DESKTOP, PHONE = {"width": 1280, "height": 900}, {"width": 360, "height": 740}
 TIMEOUT_MS = 120_000
 # A query, and the end of the path of a page that it must find.
-SEARCHES = {"wordpress": "recipes/wordpress.html", "ttl_override": "reference/sites.html", "sso": "recipes/sign-on.html"}
+SEARCHES = {
+    "wordpress": "recipes/wordpress.html",
+    "ttl_override": "reference/sites.html",
+    "sso": "recipes/sign-on.html",
+    "not cached": "troubleshooting.html",
+}
 # Code blocks and tables scroll by themselves. Anything else that is too wide makes one of these elements scroll.
 OVERFLOW = """() => Math.max(...['html', '.content', 'main'].map(selector => {
     const element = document.querySelector(selector);
