@@ -7,6 +7,7 @@
 //! the decisions; this file adds the clock and wakes the waiters.
 
 mod capacity;
+mod cold_start;
 mod flights;
 mod limit;
 mod meter;

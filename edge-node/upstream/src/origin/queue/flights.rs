@@ -129,6 +129,10 @@ impl Flights {
         now - self.last_sent_at
     }
 
+    pub(super) fn has_page(&self) -> bool {
+        self.all.values().any(|flight| flight.job.claim.is_page)
+    }
+
     /// Returns the age of the oldest request for a page, and whether a later page has come in time.
     pub(super) fn oldest_page(&self, now: Seconds) -> (Seconds, bool) {
         let mut flights = self.all.iter();

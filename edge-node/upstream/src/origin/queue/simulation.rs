@@ -416,19 +416,21 @@ const ROOMY: Scenario = Scenario {
     ..MODEL
 };
 
+/// An application whose requests share one CPU.
+const ONE_CPU: Scenario = Scenario {
+    server: Server::OneCpu(10_000),
+    times: [0.03, 0.17],
+    rate: 115.0,
+    people: 0.5,
+    shapes: 3,
+    ..MODEL
+};
+
 #[test]
 fn people_are_served_during_a_flood() {
     let flood = |surge, rate| Scenario {
         surge,
         rate,
-        ..MODEL
-    };
-    let one_cpu = Scenario {
-        server: Server::OneCpu(10_000),
-        times: [0.03, 0.17],
-        rate: 115.0,
-        people: 0.5,
-        shapes: 3,
         ..MODEL
     };
     let cold = Scenario {
@@ -439,7 +441,7 @@ fn people_are_served_during_a_flood() {
         (MODEL, 99.0),
         (Scenario { edges: 1, ..MODEL }, 99.0),
         (cold, 99.0),
-        (one_cpu, 97.0),
+        (ONE_CPU, 97.0),
         (flood(Surge::Scripts, 200.0), 99.0),
         (flood(Surge::Solving, 200.0), 88.0),
         (flood(Surge::Mimic, 72.0), 75.0),
@@ -453,6 +455,21 @@ fn people_are_served_during_a_flood() {
                 && !results.is_saturated_at_end,
             "{scenario:?}: {results:?}"
         );
+    }
+}
+
+#[test]
+fn most_people_are_served_if_the_edges_start_during_a_flood_at_an_origin_with_one_cpu() {
+    const SEEDS: u32 = 4;
+    for server in [Server::OneCpu(10_000), Server::OneCpu(4)] {
+        let scenario = Scenario {
+            server,
+            is_cold: true,
+            ..ONE_CPU
+        };
+        let runs = (1..=SEEDS).map(|seed| World::run(scenario, seed.into()));
+        let sum: f64 = runs.map(|results| results.percent(Who::Reader)).sum();
+        assert!(sum / f64::from(SEEDS) >= 75.0, "{scenario:?}: {sum}");
     }
 }
 

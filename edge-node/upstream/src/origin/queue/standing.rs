@@ -85,6 +85,11 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// Checks whether this is the first page of an unknown browser.
+    pub(super) fn is_new_browser(self) -> bool {
+        self.standing < Standing::Reader && self.is_page && self.is_first
+    }
+
     /// Checks whether the request gets a challenge instead of being refused.
     pub fn may_be_challenged(self) -> bool {
         self.standing == Standing::Newcomer && self.is_page

@@ -4,6 +4,7 @@ use std::{collections::HashMap, net::IpAddr, time::Duration};
 
 use super::{
     capacity::Capacity,
+    cold_start::ColdStart,
     flights::{Flights, Job, Phase, Sample},
     limit::HEADROOM,
     meter::Seconds,
@@ -22,9 +23,7 @@ const COST_MAX: Seconds = 5.0;
 const PAUSE_MAX: Seconds = 2.0;
 /// The longest response time that widens the window. An origin that shares one CPU among all requests would never respond.
 const SLOWNESS_MAX: Seconds = 2.0;
-/// The number of responses in calm after which a long silence is more likely a backlog than a slow origin.
-const CALM_RESPONSES_MIN: u8 = 4;
-/// How long pages of an unknown shape may then take before the window widens without evidence.
+/// After the cold start, how long pages of an unknown shape may take before the window widens without evidence.
 const UNKNOWN_WAIT: Seconds = 3.0;
 /// Requests are refused only after the queue has been in use for this long. A burst is over by then.
 const BURST_MAX: Seconds = 4.0;
@@ -97,8 +96,7 @@ pub(super) struct QueueState<W> {
     /// The time until which requests are refused.
     overloaded_until: Seconds,
     advanced_at: Seconds,
-    /// The number of responses whose time was measured in calm.
-    calm_responses: u8,
+    cold_start: ColdStart,
 }
 
 impl<W> Default for QueueState<W> {
@@ -114,7 +112,7 @@ impl<W> Default for QueueState<W> {
             backlog: None,
             overloaded_until: 0.0,
             advanced_at: 0.0,
-            calm_responses: 0,
+            cold_start: ColdStart::default(),
         }
     }
 }
@@ -166,6 +164,10 @@ impl<W> QueueState<W> {
         let cost = cost.max(COST_MIN);
         self.capacity.record_arrival(cost, now);
         self.shapes.record_demand(&shape, cost, now);
+        if claim.is_new_browser() {
+            let is_idle = || !self.flights.has_page();
+            self.cold_start.record_new_browser(is_idle, now);
+        }
         let job = Job {
             shape,
             claim,
@@ -242,7 +244,7 @@ impl<W> QueueState<W> {
         let usual = self.shapes.usual(&job.shape);
         let is_calm = flight.phase == Phase::Calm && self.capacity.is_calm(load, now);
         if is_calm {
-            self.calm_responses = self.calm_responses.saturating_add(1);
+            self.cold_start.record_calm_response();
         }
         self.shapes.learn(&job.shape, |usual| {
             if is_calm {
@@ -399,7 +401,7 @@ impl<W> QueueState<W> {
             let may_go = |job: &Job| has_room && (is_due || self.has_room(self.headroom(job, now)));
             let is_newest_first = self.backlog_age(now).is_some();
             self.waiters.next(is_newest_first, may_go, has_share, now)
-        } else if self.capacity.holds_newcomers(load, 0.0, now) {
+        } else if self.capacity.holds_newcomers(load, 0.0, now) || self.is_measuring(now) {
             let may_go = |job: &Job| !self.is_held(job, now);
             self.waiters.next(false, may_go, has_share, now)
         } else {
@@ -429,6 +431,9 @@ impl<W> QueueState<W> {
     fn is_held(&self, job: &Job, now: Seconds) -> bool {
         let load = self.flights.load();
         let claim = job.claim;
+        if claim.is_new_browser() && self.is_measuring(now) {
+            return true;
+        }
         if claim.standing >= Standing::Reader || !self.capacity.holds_newcomers(load, 0.0, now) {
             return false;
         }
@@ -439,10 +444,15 @@ impl<W> QueueState<W> {
             && (self.capacity).holds_newcomers(load, self.slowness(job, now), now)
     }
 
+    /// Checks whether a page is at the origin to measure it.
+    fn is_measuring(&self, now: Seconds) -> bool {
+        self.cold_start.is_measuring(now) && self.flights.has_page()
+    }
+
     /// Returns how long the response to `job` would take without a backlog, as far as there is evidence for that.
     fn slowness(&self, job: &Job, now: Seconds) -> Seconds {
         let (age, is_overtaken) = self.flights.oldest_page(now);
-        let is_warm = self.calm_responses >= CALM_RESPONSES_MIN;
+        let is_warm = self.cold_start.is_over(now);
         let slowness = match self.shapes.usual(&job.shape) {
             Some(usual) if usual.is_measured || !is_warm => usual.seconds,
             _ if is_overtaken || !is_warm => age,
