@@ -193,7 +193,8 @@ pub struct Site {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("default" = ORIGIN_QUEUE_TIMEOUT_DEFAULT))]
     pub origin_queue_timeout: Option<Span>,
-    /// Whether edges notice a saturated origin, and then serve people before scrapers. Absent: true.
+    /// Whether edges notice a saturated origin, and then serve people before scrapers. Absent: true, unless
+    /// `origin_concurrency` is above its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overload_protection: Option<bool>,
     /// Largest body that is stored; larger ones pass through. The node's own limit also applies.
@@ -566,9 +567,11 @@ impl Site {
         self.origin_header.iter().try_for_each(OriginHeader::check)
     }
 
-    /// Checks whether edges share the time of a saturated origin by standing.
+    /// Checks whether edges share the time of a saturated origin by standing. An owner who has raised
+    /// `origin_concurrency` wants thousands of requests to wait at the origin, which would look like saturation.
     pub fn has_overload_protection(&self) -> bool {
-        self.overload_protection != Some(false)
+        let is_raised = self.origin_concurrency > Some(ORIGIN_CONCURRENCY_DEFAULT);
+        self.overload_protection.unwrap_or(!is_raised)
     }
 
     fn check_origin_requests(&self) -> Result<(), FieldError> {

@@ -298,3 +298,23 @@ fn has_host_matches_only_the_hosts_of_the_site() {
         assert_eq!(site.has_host(host), own, "{host}");
     }
 }
+
+#[test]
+fn a_raised_origin_concurrency_turns_overload_protection_off_by_default() {
+    for (concurrency, setting, expected) in [
+        (None, None, true),
+        (Some(ORIGIN_CONCURRENCY_DEFAULT), None, true),
+        (Some(9_000), None, false),
+        (Some(9_000), Some(true), true),
+        (Some(16), Some(false), false),
+    ] {
+        let mut site = Site::new("www", &["www.example.com"], &["http://o:1"]);
+        site.origin_concurrency = concurrency;
+        site.overload_protection = setting;
+        assert_eq!(
+            site.has_overload_protection(),
+            expected,
+            "{concurrency:?}, {setting:?}"
+        );
+    }
+}
