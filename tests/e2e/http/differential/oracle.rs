@@ -394,8 +394,9 @@ impl Oracle<'_> {
         // While a chunked body arrives its length is unknown, so a range request that shares it may get all of it.
         required.ranges &= is_own || !self.application.chunked;
         let expected = self.application.response(&visit.request, &latest.full);
+        let is_chunked = self.application.chunked;
         check_source(
-            &|full| has_content_of(full, required, &visit.request, response),
+            &|full| has_content_of(full, is_chunked, required, &visit.request, response),
             Class::WrongContent.with(format!("expected {expected}")),
         )?;
         for name in END_TO_END {
@@ -436,6 +437,7 @@ impl Oracle<'_> {
 /// Checks whether `response` is `full` with `request` applied by a server that has at least the `required` support.
 fn has_content_of(
     full: &Response,
+    is_chunked: bool,
     required: Support,
     request: &Request,
     response: &Response,
@@ -446,8 +448,13 @@ fn has_content_of(
         let agrees = |name| response.headers.get(name) == expected.headers.get(name);
         let length_agrees =
             is_encoded || !response.headers.has("content-length") || agrees("content-length");
+        // RFC 9110 §14.4: the complete length is `*` while it is unknown.
+        let range = expected.headers.get("content-range");
+        let open_range = range.and_then(|range| Some(format!("{}/*", range.split_once('/')?.0)));
+        let is_open_range =
+            is_chunked && response.headers.get("content-range") == open_range.as_deref();
         expected.status == response.status
-            && agrees("content-range")
+            && (agrees("content-range") || is_open_range)
             && (matches!(response.status, 304 | 412 | 416)
                 || expected.body == response.body && length_agrees)
     };
