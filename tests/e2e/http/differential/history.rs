@@ -1,6 +1,6 @@
 //! The record of one run: what visitors sent and received, and what the origin received and sent.
 
-use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
+use std::{collections::BTreeMap, fmt, net::Ipv4Addr, time::Duration};
 
 use bytes::Bytes;
 
@@ -46,6 +46,7 @@ pub(super) struct Visit {
     pub(super) edge: Option<String>,
     pub(super) sent: Tick,
     pub(super) finished: Tick,
+    pub(super) took: Duration,
     /// The request, without the cookies that the site removes, and with the identity from an access service.
     pub(super) request: Request,
     /// The `Link` headers of 103 responses.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use cluster::{
     certificate::authority::Authority,
     tls::{Identities, Identity, accept::Acceptor, quic::QuicTls, tickets::Tickets},
@@ -438,18 +438,13 @@ async fn idle_connections_and_stalled_readers_are_closed() {
         .unwrap();
     exchange.finish().await.unwrap();
     exchange.recv_response().await.unwrap();
-    // Data already in flight is read; then the response is cut off.
+    // One piece at a time, so that the reader stalls again if a busy server has not filled the window yet.
     eventually("the response is aborted", async || {
         // Real time: the reader must stall for longer than the timeout.
         tokio::time::sleep(Duration::from_millis(700)).await;
-        let mut read = BytesMut::new();
-        while let Some(mut data) = exchange.recv_data().await.transpose() {
-            match &mut data {
-                Ok(data) => bytes::BufMut::put(&mut read, data),
-                Err(_) => return Ok(()),
-            }
-        }
-        anyhow::bail!("{} bytes received", read.len())
+        let piece = exchange.recv_data().await;
+        anyhow::ensure!(piece.is_err(), "the response goes on");
+        Ok(())
     })
     .await
     .unwrap();
