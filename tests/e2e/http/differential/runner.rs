@@ -259,7 +259,7 @@ impl Testbed {
         request.headers.set(VISIT_ID, id);
 
         let sent = run.lock().unwrap().tick();
-        let began = std::time::Instant::now();
+        let began = tokio::time::Instant::now();
         let (hints, mut response) = client.send(server, &request).await;
         if site == Site::PathRules && edge.is_some() {
             response = response.and_then(without_response_rules);
