@@ -32,6 +32,9 @@ impl ColdStart {
 
     /// Records a new browser's first page. A rush can begin only while the origin `is_idle`.
     pub(super) fn record_new_browser(&mut self, is_idle: impl FnOnce() -> bool, now: Seconds) {
+        if self.calm_responses >= CALM_RESPONSES_MIN {
+            return;
+        }
         if now < self.rush_ends_at {
             self.rush_ends_at = (self.rush_ends_at + RUSH_STEP).min(now + RUSH_AHEAD_MAX);
         } else if is_idle() {

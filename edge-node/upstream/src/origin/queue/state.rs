@@ -438,7 +438,7 @@ impl<W> QueueState<W> {
             return false;
         }
         // An unknown request may be a long poll, or one of many parallel calls of a program.
-        let is_suspect = job.is_timed && (job.is_known || claim.is_page && claim.is_first);
+        let is_suspect = job.is_timed && (job.is_known || claim.is_new_browser());
         is_suspect
             && self.flights.has_witnesses()
             && (self.capacity).holds_newcomers(load, self.slowness(job, now), now)
