@@ -36,9 +36,17 @@ struct Behaviour {
     requests: u64,
     /// The number of requests that got 404 or 405.
     misses: u64,
-    address: Option<IpAddr>,
-    has_one_address: bool,
+    addresses: Addresses,
     is_visitor: bool,
+}
+
+/// The addresses that a client's requests came from.
+#[derive(Clone, Copy, Default)]
+enum Addresses {
+    #[default]
+    None,
+    One(Option<IpAddr>),
+    Several,
 }
 
 impl<'a> Robots<'a> {
@@ -88,9 +96,11 @@ impl<'a> Robots<'a> {
 
 impl Behaviour {
     fn add(&mut self, sample: &Sample, weight: u64) {
-        let is_first = self.requests == 0;
-        self.has_one_address = is_first || self.has_one_address && self.address == sample.address;
-        self.address = sample.address;
+        self.addresses = match self.addresses {
+            Addresses::None => Addresses::One(sample.address),
+            Addresses::One(address) if address == sample.address => Addresses::One(address),
+            Addresses::One(_) | Addresses::Several => Addresses::Several,
+        };
         self.requests += weight;
         if matches!(sample.status, 404 | 405) {
             self.misses += weight;
@@ -108,7 +118,7 @@ impl Behaviour {
             Some(Kind::Scanner)
         } else if self.requests < SCRAPER_REQUESTS_MIN || self.requests * 2 <= total {
             None
-        } else if self.has_one_address {
+        } else if matches!(self.addresses, Addresses::One(_)) {
             Some(Kind::Scraper)
         } else {
             Some(Kind::Crowd)
