@@ -1,0 +1,5 @@
+import "../../shared/site.css";
+
+export default function Layout({ children }) {
+  return <html><body>{children}</body></html>;
+}
