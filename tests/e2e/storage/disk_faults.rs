@@ -279,7 +279,10 @@ async fn an_object_evicted_during_a_slow_download_arrives_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kill_at_any_instant_loses_nothing_older_than_a_second() {
-    const ROUNDS: u64 = 10;
+    /// A slow machine needs more rounds to store enough objects.
+    const ROUNDS_MIN: u64 = 10;
+    const ROUNDS_MAX: u64 = 50;
+    const KEPT_MIN: usize = 100;
     /// More than all rounds together can request.
     const OBJECTS: usize = 60_000;
     const CLIENTS: usize = 4;
@@ -295,7 +298,10 @@ async fn a_kill_at_any_instant_loses_nothing_older_than_a_second() {
     let mut cluster = objects.edge(NO_MEMORY, "4GiB").await;
     let mut next = 0;
     let mut kept: Vec<usize> = Vec::new();
-    for round in 0..ROUNDS {
+    for round in 0..ROUNDS_MAX {
+        if round >= ROUNDS_MIN && kept.len() > KEPT_MIN {
+            break;
+        }
         let begun = Instant::now();
         let dies = begun + SECOND + Duration::from_millis(random.random_range(100..900));
         let edge = &cluster.edges[0];
@@ -352,7 +358,11 @@ async fn a_kill_at_any_instant_loses_nothing_older_than_a_second() {
             objects.get(edge, n).await.unwrap();
         }
     }
-    assert!(kept.len() > 100, "too few to mean anything: {}", kept.len());
+    assert!(
+        kept.len() > KEPT_MIN,
+        "too few to mean anything: {}",
+        kept.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
