@@ -173,8 +173,9 @@ SCENARIOS = {"web": web, "quiet": quiet, "dynamic": dynamic, "large": large, "la
 LOSS = {"lossy": 0.001}
 
 
-def sent_bytes(world, hosts):
-    counter = "/sys/class/net/wan0/statistics/tx_bytes"
+def wan_bytes(world, hosts, direction):
+    """Returns the bytes that the hosts have sent ("tx") or received ("rx")."""
+    counter = f"/sys/class/net/wan0/statistics/{direction}_bytes"
     return sum(int(world.run(host, "cat", counter, capture_output=True).stdout) for host in hosts)
 
 
@@ -193,9 +194,9 @@ def measure(work, programs, fleet, systems, scenarios, congestion, report):
                 time.sleep(1)
                 for scenario in chosen:
                     os.truncate(folder / "asked", 0)
-                    before = sent_bytes(world, fleet.edges)
+                    before = wan_bytes(world, fleet.edges, "tx")
                     row = asyncio.run(SCENARIOS[scenario](fleet, {e.name: Client(world, e, 8080, SITE) for e in fleet.edges}))
                     asked = [int(n) for n in (folder / "asked").read_text().split()]
-                    traffic = {"origin requests": len(asked), "origin MB": sum(asked) / 1e6, "edges MB": (sent_bytes(world, fleet.edges) - before) / 1e6}
+                    traffic = {"origin requests": len(asked), "origin MB": sum(asked) / 1e6, "edges MB": (wan_bytes(world, fleet.edges, "tx") - before) / 1e6}
                     report(scenario, system, row | traffic)
                 world.stop(processes)
