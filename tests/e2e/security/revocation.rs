@@ -443,7 +443,11 @@ async fn an_edge_applies_each_revocation_while_its_disk_is_stalled() {
     let edge = &cluster.edges[0];
     // Stall the edge's write of `trust.new`: writing to a FIFO without a reader blocks.
     let disk = edge.data_dir.join("trust.new");
-    mkfifoat(CWD, disk.as_path(), Mode::RUSR | Mode::WUSR).unwrap();
+    eventually("the edge is not writing its first list", async || {
+        Ok(mkfifoat(CWD, disk.as_path(), Mode::RUSR | Mode::WUSR)?)
+    })
+    .await
+    .unwrap();
     let revoked = ["edge-2", "edge-3"];
     for (n, name) in revoked.into_iter().enumerate() {
         let path = format!("/v1/nodes/{name}/revoke");
