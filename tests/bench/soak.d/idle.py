@@ -8,7 +8,7 @@ from visitors import Visitors
 MONTH_S, ETHERNET_BYTES = 30 * 86400, 14
 # New nodes measure their distances more often, and open their warm links. Many nodes overload the machine while they
 # start, and correct their distances to the origin five minutes later.
-SETTLE_S, MANY_SETTLE_S, MANY = 75, 360, 64
+SETTLE_S, MANY_SETTLE_S, MANY = 75, 360, 20
 DNS_MAX_S = 5
 
 
