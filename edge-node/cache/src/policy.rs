@@ -269,6 +269,14 @@ pub fn limit_to_redirect(headers: &mut HeaderMap, rules: &Rules) {
     }
 }
 
+/// Checks whether a response is never fresh and is no file, like that to a long poll.
+pub fn is_made_for_each_request(freshness: &Freshness, headers: &impl HeaderLines) -> bool {
+    !freshness.is_shareable()
+        && freshness.stale_while_revalidate.is_zero()
+        && headers.lines(&header::LAST_MODIFIED).next().is_none()
+        && !credentials::has_file_type(headers)
+}
+
 /// The effect of an origin's error response on the stored response for the same URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Withdrawal {

@@ -11,11 +11,11 @@ use cache::{
     Cache, FillRole, FillWaiter, Filler, Lookup, LookupRequest, Outcome,
     deliver::cache_status::Fwd,
     entry::Entry,
-    policy::{Basis, CacheControl, ValidationReason, credentials},
+    policy::{self, Basis, CacheControl, ValidationReason},
     sharing::{Decision, PassReason, Permit, Recipient},
 };
 use cluster::object::manifest::PIECE_BYTES;
-use http::{HeaderMap, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use state::metrics;
 use tokio::time::timeout;
@@ -483,7 +483,10 @@ impl Fetcher {
             return in_time.unwrap_or(Outcome::Failed(error));
         }
         // A long poll is slow by design, and an old error is no better than a late page.
-        if is_made_for_each_request(stored) || stored.head.status >= StatusCode::BAD_REQUEST {
+        let head = &stored.head;
+        if policy::is_made_for_each_request(&head.freshness, &head.headers)
+            || head.status >= StatusCode::BAD_REQUEST
+        {
             return outcome.await;
         }
         let in_time = timeout(STALE_WAIT_MAX, outcome).await;
@@ -511,15 +514,6 @@ fn is_worth_waiting_for(entry: &Entry) -> bool {
     let is_large = entry
         .length()
         .is_none_or(|length| length > PIECE_BYTES as u64);
-    !is_made_for_each_request(entry)
+    !policy::is_made_for_each_request(freshness, &entry.head.headers)
         && (freshness.is_ever_reusable() || may_become_fresh || is_large)
-}
-
-/// Checks whether `entry` is never fresh, and is no file.
-fn is_made_for_each_request(entry: &Entry) -> bool {
-    let head = &entry.head;
-    !head.freshness.is_shareable()
-        && head.freshness.stale_while_revalidate.is_zero()
-        && !head.headers.contains_key(header::LAST_MODIFIED)
-        && !credentials::has_file_type(&head.headers)
 }

@@ -84,7 +84,15 @@ impl Fetcher {
         moment: Moment,
         fwd: Fwd,
     ) -> StoreResult {
-        if response.extensions().get::<FetchingShield>().is_some() {
+        let cache = &self.services.cache;
+        let is_relayed = response.extensions().get::<FetchingShield>().is_some();
+        // A relayed response leaves no entry that could tell the next long polls not to wait for each other.
+        if is_relayed && request.is_only_recipient(&response) {
+            cache.start_hit_for_pass(request.object.key);
+        } else {
+            cache.stop_hit_for_pass(request.object.key);
+        }
+        if is_relayed {
             return StoreResult::Declined(response);
         }
         let Ok(slot) = self.admission.fill_slot() else {
@@ -114,6 +122,14 @@ impl Fetcher {
 }
 
 impl SiteRequest {
+    /// Checks whether `response` may be stored, but would be of no use to a request that waits for it.
+    fn is_only_recipient(&self, response: &Response<OriginBody>) -> bool {
+        self.storable(response).is_ok_and(|freshness| {
+            !freshness.is_ever_reusable()
+                && policy::is_made_for_each_request(&freshness, response.headers())
+        })
+    }
+
     /// Checks whether the response to a POST may serve later GETs (RFC 9110 §9.3.3): it has an explicit lifetime, and
     /// its `Content-Location` is the request target.
     pub fn is_reusable(&self, response: &Response<OriginBody>) -> bool {

@@ -65,7 +65,6 @@ impl Proxy {
             self.store_and_deliver(request, response, moment, Fwd::Method, &plain)
                 .await?
         } else if let Some(Ok(_)) = storable {
-            self.services().cache.stop_hit_for_pass(request.object.key);
             self.store_and_deliver(request, response, moment, fwd, &request.head.headers)
                 .await?
         } else {

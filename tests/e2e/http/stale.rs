@@ -1,5 +1,7 @@
 //! Stale responses: served when the origin fails, but not once the origin has removed them.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use bytes::Bytes;
 use cluster::site::rules::{RangeMiss, Shield};
@@ -19,6 +21,7 @@ use tokio::{sync::watch, time::Instant, time::sleep};
 use crate::{
     SECOND, alone, alone_with_clock, expire,
     peers::{
+        routes::{SINGAPORE, VIRGINIA, world},
         shield::{one_region, path_at, settled},
         video::wait_until_cached,
     },
@@ -26,6 +29,9 @@ use crate::{
     sites::rules::edge_with_rules,
     started, stored,
 };
+
+/// A request for an expired page waits 5 s for the origin.
+const LONGER_THAN_STALE_WAIT: Duration = Duration::from_secs(6);
 
 fn page(body: &str, control: &str) -> MockResponse {
     MockResponse::bytes(body.to_owned())
@@ -161,12 +167,61 @@ async fn long_polls_neither_repeat_a_message_nor_wait_for_each_other() {
     origin.route("/poll", page("second", "max-age=0").held(released));
     let respond_late = async {
         reached(&origin, "/poll", 3).await;
-        // This is longer than a request waits for an expired page.
-        sleep(6 * SECOND).await;
+        sleep(LONGER_THAN_STALE_WAIT).await;
         release.send_replace(true);
     };
     let (one, other, ()) = tokio::join!(edge.get("/poll"), edge.get("/poll"), respond_late);
     assert_eq!([one, other].map(|poll| poll.unwrap().text()), ["second"; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_polls_at_a_distant_edge_do_not_wait_for_each_other() {
+    let (origin, cluster) = world().await;
+    let near = &cluster.edges[VIRGINIA];
+    let far = &cluster.edges[SINGAPORE];
+    let message = page("message", "no-cache");
+    origin.route("/poll", message.clone());
+    fetch_into_cache(near, "/poll").await;
+    let (release, released) = watch::channel(false);
+    let held = message.clone().held(released);
+    origin.route("/poll", held.clone());
+    // While the shield has a poll of its own, it only relays those of other edges.
+    let poll_from_afar = async {
+        reached(&origin, "/poll", 2).await;
+        origin.route("/poll", message);
+        for _ in 0..2 {
+            far.get("/poll").await.unwrap();
+        }
+        origin.route("/poll", held);
+        let respond = async {
+            reached(&origin, "/poll", 6).await;
+            release.send_replace(true);
+        };
+        tokio::join!(far.get("/poll"), far.get("/poll"), respond)
+    };
+    let (first, (second, third, ())) = tokio::join!(near.get("/poll"), poll_from_afar);
+    assert_eq!(
+        [first, second, third].map(|poll| poll.unwrap().text()),
+        ["message"; 3]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stale_404_does_not_replace_a_slow_page() {
+    let (origin, cluster) = alone_with_clock().await;
+    let edge = &cluster.edges[0];
+    origin.route("/report", page("missing", "max-age=120").with_status(404));
+    edge.get("/report").await.unwrap();
+    expire(&cluster).await;
+    let (release, released) = watch::channel(false);
+    origin.route("/report", page("ready", "max-age=120").held(released));
+    let respond_late = async {
+        reached(&origin, "/report", 2).await;
+        sleep(LONGER_THAN_STALE_WAIT).await;
+        release.send_replace(true);
+    };
+    let (response, ()) = tokio::join!(edge.get("/report"), respond_late);
+    assert_eq!(response.unwrap().text(), "ready");
 }
 
 #[tokio::test(flavor = "multi_thread")]

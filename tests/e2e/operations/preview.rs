@@ -410,6 +410,15 @@ async fn a_preview_repeats_only_cache_hits_and_marks_them_as_prefetches() {
     for trial in &origin.received("/hit")[1..] {
         assert_eq!(trial.header("sec-purpose"), Some("prefetch"));
     }
+
+    let site = site_with(
+        &origin,
+        json!({"request_headers": {"X-New": "2"}, "prefetch": false}),
+    );
+    check(control, &site).await;
+    for trial in origin.received("/hit") {
+        assert_ne!(trial.header("x-new"), Some("2"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,7 +17,7 @@ pub static MARK: HeaderName = HeaderName::from_static("cdn-checked");
 /// The value of the [`MARK`]. Releases up to 0.2.0 set none, later builds of 0.2.0 set 1, and 0.3.0 sets 2.
 pub const MARK_VALUE: &str = "3";
 
-/// What may be wrong with a response that lacks the current mark.
+/// The possible fault of a response that lacks the current mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
     /// The response may have been made for another visitor.

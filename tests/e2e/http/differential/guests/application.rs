@@ -67,7 +67,7 @@ pub(super) enum Kind {
     Segment,
 }
 
-/// What the body depends on.
+/// The input that determines the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Input {
     Nothing,
