@@ -7,7 +7,8 @@
 #
 # With --build-arg CDN_COMMIT="$(git log -1 --abbrev=10 --format='%h %cs')", the programs' --version shows the commit.
 #
-# From a directory with finished programs, LICENSE-APACHE and LICENSE-MIT:
+# From a directory with finished programs, LICENSE-APACHE, LICENSE-MIT, and the output of deploy/dependencies as
+# LICENSE-THIRD-PARTY:
 #
 #   docker build -f deploy/Dockerfile --target prebuilt-edge -t skerry-edge:0.4.0 DIR
 #   docker build -f deploy/Dockerfile --target prebuilt-control -t skerry-control:0.4.0 DIR
@@ -29,7 +30,7 @@ COPY --from=debian /usr/share/doc/libc6/copyright /usr/share/doc/libc6/
 COPY --from=debian /usr/share/doc/gcc-12-base/copyright /usr/share/doc/libgcc-s1/
 # /srv is empty. A new volume gets the owner of its mount point.
 COPY --from=debian --chown=10001:10001 /srv /var/lib/cdn
-COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/cdn/
+COPY LICENSE-* /usr/share/doc/cdn/
 ENV PATH=/usr/local/bin:/usr/bin:/bin
 USER 10001:10001
 WORKDIR /var/lib/cdn
@@ -82,15 +83,18 @@ ENV CARGO_TARGET_DIR=/target
 COPY --from=skeleton /src .
 RUN cargo build --locked --profile dist --package edge-node --package control-plane
 COPY . .
+RUN deploy/dependencies edge-node >/target/edge-node.txt && deploy/dependencies control-plane >/target/control-plane.txt
 ARG CDN_COMMIT
 # Cargo compares modification times, and the files of a checkout may be older than the skeleton's build.
 RUN find . -name '*.rs' ! -path './third_party/*' -exec touch {} + \
  && cargo build --locked --profile dist --package edge-node --package control-plane
 
 FROM edge-base AS skerry-edge
+COPY --from=build /target/edge-node.txt /usr/share/doc/cdn/LICENSE-THIRD-PARTY
 COPY --from=build /target/dist/edge-node /usr/local/bin/
 
 FROM control-base AS skerry-control
+COPY --from=build /target/control-plane.txt /usr/share/doc/cdn/LICENSE-THIRD-PARTY
 COPY --from=build /target/dist/control-plane /usr/local/bin/
 
 # --- The images of the demo in docker-compose.yml, whose control plane starts from the script control-plane.sh.

@@ -29,6 +29,19 @@ jobs:
       - name: Check that the tag is the version
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Warn if the networks of search engines have changed
+        if: github.ref_type == 'tag'
+        continue-on-error: true
+        run: cluster/data/refresh-search-engines.py --check
+      - name: Make room for the builds of a release
+        if: github.ref_type == 'tag'
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
+      - name: Restore the programs of earlier releases
+        uses: actions/cache@v4
+        with:
+          path: target/released
+          key: released-${{ hashFiles('.ci/run') }}
+          restore-keys: released-
       # The tests need Debian 12, root, namespaces and a Docker engine of their own. A job's `container` would get the
       # runner's engine.
       - name: Start Debian 12
