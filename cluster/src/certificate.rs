@@ -263,6 +263,14 @@ fn names(certificate: &X509Certificate<'_>) -> Result<Vec<String>, String> {
     Ok(names.collect())
 }
 
+/// Checks whether the first certificate of a PEM `chain` lists its uses, and client authentication is not among them.
+pub fn excludes_client_use(chain: &str) -> bool {
+    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(chain.as_bytes()) else {
+        return false;
+    };
+    pem.parse_x509().is_ok_and(|leaf| matches!(leaf.extended_key_usage(), Ok(Some(uses)) if !uses.value.client_auth && !uses.value.any))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -271,6 +279,21 @@ mod tests {
         let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
         let made = rcgen::generate_simple_self_signed(names).unwrap();
         (made.cert.pem(), made.signing_key.serialize_pem())
+    }
+
+    #[test]
+    fn a_certificate_only_for_servers_excludes_client_use() {
+        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+        for (uses, expected) in [
+            (vec![], false),
+            (vec![ServerAuth], true),
+            (vec![ServerAuth, ClientAuth], false),
+        ] {
+            let mut params = rcgen::CertificateParams::new(["a.test".to_owned()]).unwrap();
+            params.extended_key_usages = uses;
+            let made = params.self_signed(&rcgen::KeyPair::generate().unwrap());
+            assert_eq!(excludes_client_use(&made.unwrap().pem()), expected);
+        }
     }
 
     #[test]

@@ -217,12 +217,13 @@ pub(crate) fn warnings(
     snapshot: &Snapshot,
 ) -> Vec<String> {
     let mut warnings = server_certificate_warnings(site, context, snapshot);
-    let client_certificate = site.client_certificate.as_deref();
-    warnings.extend(
-        client_certificate
-            .filter(|name| snapshot.get(name).is_none())
-            .map(missing),
-    );
+    if let Some(name) = &site.client_certificate {
+        match snapshot.get(name) {
+None => warnings.push(missing(name)),
+Some(stored) if cluster::certificate::excludes_client_use(&stored.chain) => warnings.push(format!("origins may refuse the certificate {name:?}: upload one with the extended key usage clientAuth")),
+Some(_) => {}
+}
+    }
     warnings
 }
 

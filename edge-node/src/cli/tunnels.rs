@@ -4,6 +4,7 @@
 mod allowed_origins;
 
 use std::{
+    collections::BTreeMap,
     io::{self, Write as _},
     sync::Arc,
 };
@@ -93,7 +94,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
     let connector = Connector {
         token,
         origins: origins.clone(),
-        proxies: Matcher::from_env(),
+        proxies: proxies(crate::variables()),
         net: Arc::new(SystemNet),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -106,6 +107,31 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
         connector.run(shutdown).await;
         Ok(())
     })
+}
+
+/// Returns the proxy for edges that these environment `variables` select.
+fn proxies(variables: impl Iterator<Item = (String, String)>) -> Matcher {
+    let variables = BTreeMap::from_iter(variables);
+    let get = |name: &str| {
+        variables
+            .get(name)
+            .or_else(|| variables.get(&name.to_lowercase()))
+            .map_or("", String::as_str)
+    };
+    // The library's `*` matches only host names, but tokens hold IP addresses.
+    let exceptions = get("NO_PROXY").split(',').map(|entry| {
+        if entry.trim() == "*" {
+            "*,0.0.0.0/0,::/0"
+        } else {
+            entry
+        }
+    });
+    let fallback = Some(get("ALL_PROXY")).filter(|url| !url.starts_with("socks"));
+    Matcher::builder()
+        .https(get("HTTPS_PROXY"))
+        .all(fallback.unwrap_or_default())
+        .no(Vec::from_iter(exceptions).join(","))
+        .build()
 }
 
 /// Prints the token of one of this edge's tunnels.
@@ -141,4 +167,32 @@ pub(crate) fn token(TokenArgs { name, node }: TokenArgs) -> anyhow::Result<()> {
     let secret = TunnelSecret::derive(&key, &name);
     let token = TunnelToken::new(name, secret, me.connector_addresses());
     print(format!("{}\n", token.reveal()).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_usual_variables_select_a_proxy() {
+        for (variables, has_proxy) in [
+            ("https_proxy=http://proxy", true),
+            ("ALL_PROXY=http://proxy", true),
+            ("ALL_PROXY=socks5://proxy", false),
+            ("HTTPS_PROXY=http://proxy NO_PROXY=*", false),
+            ("HTTPS_PROXY=http://proxy no_proxy=a.test,*", false),
+            ("HTTPS_PROXY=http://proxy NO_PROXY=*.a.test", true),
+        ] {
+            let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
+            let proxies = proxies(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            for edge in ["192.0.2.1", "[2001:db8::1]", "edge.test"] {
+                let url = format!("https://{edge}:443").parse().unwrap();
+                assert_eq!(
+                    proxies.intercept(&url).is_some(),
+                    has_proxy,
+                    "{variables} {edge}"
+                );
+            }
+        }
+    }
 }

@@ -3,8 +3,9 @@
 use std::{fs, os::unix::fs::FileExt as _, path::Path};
 
 /// The cgroup hierarchies of version 2 and version 1: the controller's name in `/proc/self/cgroup`, the mount point, and
-/// the files with the limit and the usage.
-const HIERARCHIES: [[&str; 4]; 2] = [
+/// the files with a limit and the usage. Above `memory.high`, the kernel slows a process down almost to a halt.
+const HIERARCHIES: [[&str; 4]; 3] = [
+    ["", "sys/fs/cgroup", "memory.high", "memory.current"],
     ["", "sys/fs/cgroup", "memory.max", "memory.current"],
     [
         "memory",
@@ -111,6 +112,7 @@ mod tests {
                 &[("a/b/memory.max", "30"), ("a/memory.max", "200")],
                 "30",
             ),
+            ("0::/\n", &[("memory.max", "5"), ("memory.high", "4")], "4"),
             ("0::/a\n", &[("other/memory.max", "7")], ""),
             ("5:cpu:/x\n4:memory:/a\n0::/\n", &[(v1, "9")], "9"),
             (

@@ -128,7 +128,7 @@ impl Subject<'_> {
         let fault = match (rule.is_crowdsec(), response.status().as_u16()) {
             (true, 200) if is_page(&response) => Fault::NoDecision,
             (true, 200) => return Ok(Decision::Allow(HeaderMap::new())),
-            (true, 403) if is_captcha(&response) => return Ok(Decision::Challenge),
+            (true, 403) if asks_for_challenge(&response) => return Ok(Decision::Challenge),
             // A request that the firewall cannot read must not count as a failure, which may let it pass.
             (true, 403 | 400 | 413 | 414 | 431) => return Ok(Decision::Ban),
             (true, 401) => Fault::WrongKey,
@@ -240,9 +240,11 @@ fn parsable(target: &str) -> String {
     parsable + query
 }
 
-fn is_captcha(response: &Response<Option<Bytes>>) -> bool {
+fn asks_for_challenge(response: &Response<Option<Bytes>>) -> bool {
     let body = response.body().as_deref().unwrap_or_default();
-    serde_json::from_slice(body).is_ok_and(|body: serde_json::Value| body["action"] == "captcha")
+    serde_json::from_slice(body).is_ok_and(|body: serde_json::Value| {
+        matches!(body["action"].as_str(), Some("captcha" | "challenge"))
+    })
 }
 
 fn is_page(response: &Response<Option<Bytes>>) -> bool {

@@ -210,7 +210,7 @@ impl Fault {
                 "use a name from the certificate in `origins`, or set it as the origin's `sni`"
             }
             Self::ClientCertificate => {
-                "set the site's `client_certificate` to a certificate that the origin accepts"
+                "set the site's `client_certificate` to a certificate that the origin accepts, with the extended key usage clientAuth"
             }
             Self::Tls => "if the origin serves plain HTTP on this port, use http:// in `origins`",
             Self::Credentials => {

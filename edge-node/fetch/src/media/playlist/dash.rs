@@ -223,30 +223,32 @@ impl<'a, 'x> Representation<'a, 'x> {
     /// Returns the start, in the track's units, and the duration of each segment that is known to exist.
     fn times(&self, element: &'static str) -> Vec<(u64, Duration)> {
         let scale = self.number(element, "timescale").unwrap_or(1) as f64;
-        let count_until_end = |units: u64| {
-            let length = self.length.unwrap_or_default().as_secs_f64();
-            (length * scale / units.max(1) as f64).ceil() as usize
-        };
+        let offset = self.number(element, "presentationTimeOffset").unwrap_or(0);
+        let end = (self.length)
+            .map(|length| offset.saturating_add((length.as_secs_f64() * scale).ceil() as u64));
         let timeline =
             (self.inherited(element)).find_map(|node| children(node, "SegmentTimeline").next());
+        // The start, the duration and the repeats of each run of equal segments.
         let runs = match timeline {
             Some(timeline) => Vec::from_iter(children(timeline, "S").map(|run| {
-                let repeats = number(run, "r").unwrap_or(0) as usize;
-                (
-                    number(run, "t"),
-                    number(run, "d").unwrap_or(0),
-                    repeats.saturating_add(1),
-                )
+                let repeats = run.attribute("r").unwrap_or("0").parse::<u64>().ok();
+                (number(run, "t"), number(run, "d").unwrap_or(0), repeats)
             })),
             None => {
                 let units = self.number(element, "duration");
-                Vec::from_iter(units.map(|units| (None, units, count_until_end(units))))
+                Vec::from_iter(units.map(|units| (Some(offset), units, None)))
             }
         };
         let mut times = Vec::new();
         let mut time = 0_u64;
-        for (start, units, count) in runs {
+        for (index, &(start, units, repeats)) in runs.iter().enumerate() {
             time = start.unwrap_or(time);
+            // With `r="-1"` or without a timeline, a run lasts until the next one, or to the end.
+            let until = runs.get(index + 1).map_or(end, |next| next.0).unwrap_or(0);
+            let count = match repeats {
+                Some(repeats) => repeats.saturating_add(1),
+                None => until.saturating_sub(time).div_ceil(units.max(1)),
+            } as usize;
             for duration in iter::repeat_n(
                 duration_of(units as f64 / scale),
                 count.min(self.segments_max - times.len()),

@@ -147,6 +147,18 @@ fn dash_templates_are_expanded() {
 }
 
 #[test]
+fn a_negative_repeat_count_lasts_until_the_next_run_or_the_end() {
+    let playlist = parse(
+        r#"<MPD mediaPresentationDuration="PT11S"><Period><AdaptationSet><Representation>
+        <SegmentTemplate media="$Time$.m4s" presentationTimeOffset="100">
+        <SegmentTimeline><S t="100" d="2" r="-1"/><S t="106" d="3" r="-1"/></SegmentTimeline>
+        </SegmentTemplate></Representation></AdaptationSet></Period></MPD>"#,
+    );
+    assert_eq!(playlist.tracks[0].segments.len(), 5);
+    assert_eq!(following(&playlist, "/film/106.m4s"), "/film/109.m4s");
+}
+
+#[test]
 fn dash_lists_and_single_files_are_read() {
     let manifest = |segments: &str| {
         format!(

@@ -116,6 +116,7 @@ fn only_a_clear_permission_lets_a_request_pass() {
         (CROWDSEC, 200, &[], Some(r#"{"action":"allow"}"#), "allow with 0"),
         (CROWDSEC, 403, &[], Some(r#"{"action":"ban","http_status":403}"#), "Ban"),
         (CROWDSEC, 403, &[], Some(r#"{"action" : "captcha"}"#), "Challenge"),
+        (CROWDSEC, 403, &[], Some(r#"{"action":"challenge"}"#), "Challenge"),
         (CROWDSEC, 403, &[], Some("[]"), "Ban"),
         (CROWDSEC, 403, &[], None, "Ban"),
         (CROWDSEC, 431, &[], Some(""), "Ban"),
