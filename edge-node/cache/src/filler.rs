@@ -105,6 +105,11 @@ impl Filler {
         self.variants.is_some()
     }
 
+    /// Checks whether a page is stored for this fill's variant.
+    pub fn replaces_page(&self) -> bool {
+        self.cache.has_page(self.claimed)
+    }
+
     /// Updates the revalidated `entry` with a new `head`, whose source is `from`.
     pub async fn refresh(mut self, entry: &Entry, head: Head, from: Provenance) {
         let object = entry.object;

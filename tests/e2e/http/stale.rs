@@ -276,7 +276,11 @@ async fn assert_removed_behind_shield(status: u16, control: &str) {
     // Within `stale-while-revalidate`, the first request may still get the old page.
     eventually("the edge returns the new status", async || {
         let response = one.get(&path).await?;
-        ensure!(response.status == status, "{}", response.status);
+        ensure!(
+            response.status == status && response.text() == "gone",
+            "{}",
+            response.status
+        );
         Ok(())
     })
     .await
@@ -303,6 +307,8 @@ async fn neither_errors_nor_peers_bring_back_an_object_that_the_origin_removed()
         (410, "max-age=60"),
         (403, "private"),
         (451, "no-store"),
+        (302, "no-store"),
+        (200, "private"),
     ] {
         assert_removed_behind_shield(status, control).await;
     }

@@ -319,22 +319,27 @@ async fn a_no_cache_playlist_is_shared_only_with_the_rule_that_doctor_suggests()
         .header("cache-control", "no-cache")
         .header("etag", "\"1\"");
     let origin = Origin::start().await.unwrap();
-    origin.route("/a.m3u8", response.clone());
+    origin.route("/live/a.m3u8", response.clone());
     let cluster = started(Plan::new(1, &origin.url())).await;
     for count in 1..=25 {
-        cluster.edges[0].get("/a.m3u8").await.unwrap();
-        assert_eq!(origin.received("/a.m3u8").len(), count);
+        cluster.edges[0].get("/live/a.m3u8").await.unwrap();
+        assert_eq!(origin.received("/live/a.m3u8").len(), count);
     }
     let keys = [
-        r#"path = "*.m3u8""#,
+        r#"path = "/live/*.m3u8""#,
         r#"ttl_override = "5s""#,
         "strip_cookies = true",
     ];
     doctor_prints(cluster.control.as_ref().unwrap(), &keys, &[]).await;
 
     let (origin, cluster) = edge_with_rules(&format!("rule = [{{ {} }}]", keys.join(", "))).await;
-    origin.route("/a.m3u8", response);
-    hit(&cluster.edges[0], "/a.m3u8", &[]).await;
+    origin.route("/live/a.m3u8", response.clone());
+    hit(&cluster.edges[0], "/live/a.m3u8", &[]).await;
+    origin.route("/paid/a.m3u8", response);
+    for count in 1..=2 {
+        cluster.edges[0].get("/paid/a.m3u8").await.unwrap();
+        assert_eq!(origin.received("/paid/a.m3u8").len(), count);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

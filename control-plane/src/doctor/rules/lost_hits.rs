@@ -41,9 +41,10 @@ pub(super) fn unshared_playlists(facts: &Facts) -> Vec<Finding> {
     let finding = |site: &String| {
         let summary =
             format!("the origin of {site} gets every viewer's reloads of a live playlist");
-        let hint = "If all viewers may get the same playlist, add a [[site.rule]] with `path = \"*.m3u8\"` (or \"*.mpd\"), \
-            `ttl_override = \"5s\"` and `strip_cookies = true`. The origin can then no longer refuse or count single \
-            viewers, or choose CORS headers for each.";
+        // The finding cannot name the folder, because only admin tokens may see paths.
+        let hint = "If everybody may watch the stream, add a [[site.rule]] for its folder, such as `path = \"/live/*.m3u8\"` \
+            (or *.mpd), with `ttl_override = \"5s\"` and `strip_cookies = true`. Keep protected playlists out of that \
+            path: the origin can then no longer refuse or count single viewers, or choose CORS headers for each.";
         Finding::new(format!("playlists-{site}"), Severity::Warn, summary, hint).of_site(site)
     };
     sites.into_iter().map(finding).collect()

@@ -134,7 +134,7 @@ impl Fetcher {
     /// is fetched again.
     async fn renew(
         &self,
-        filler: Filler,
+        mut filler: Filler,
         request: &SiteRequest,
         entry: &Entry,
         fresh: Option<HeaderMap>,
@@ -167,7 +167,9 @@ impl Fetcher {
                 let response = self.last_response(request, entry, headers, withheld);
                 // Guests can still revalidate the entry.
                 if reason != UnstorableReason::Credentials {
-                    filler.forget_stored().await;
+                    (self.invalidation)
+                        .drop_outdated(request, status, reason, &mut filler)
+                        .await;
                 }
                 if let Some(response) = response {
                     let _ = leader.send(response);

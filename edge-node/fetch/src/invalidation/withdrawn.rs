@@ -4,7 +4,7 @@
 
 use cache::{
     Filler, key,
-    policy::{Withdrawal, withdrawal},
+    policy::{UnstorableReason, Withdrawal, withdrawal},
 };
 use cluster::membership::node::NodeId;
 use http::{Method, StatusCode, header};
@@ -14,6 +14,36 @@ use super::Invalidation;
 use crate::request::SiteRequest;
 
 impl Invalidation {
+    /// Removes the stored response that `filler` would have replaced, had the new one not been unstorable for `reason`. If
+    /// guests now get a private page or a redirect, as to a login, that counts like a 403.
+    pub(crate) async fn drop_outdated(
+        &self,
+        request: &SiteRequest,
+        status: StatusCode,
+        reason: UnstorableReason,
+        filler: &mut Filler,
+    ) {
+        let is_closed = status.is_redirection()
+            || matches!(
+                reason,
+                UnstorableReason::Private | UnstorableReason::NoStore
+            );
+        let had_page = filler.replaces_page();
+        filler.forget_stored().await;
+        if is_closed && had_page && request.is_anonymous() && request.spelled_url().is_normal() {
+            let moment = self.services.moment();
+            let informed_node = request.requester.node.as_ref();
+            self.withdraw(
+                request,
+                StatusCode::FORBIDDEN,
+                moment,
+                Some(filler),
+                informed_node,
+            )
+            .await;
+        }
+    }
+
     /// Invalidates the cached copies of a page if `status`, the origin's response to `request` at `moment`, says that
     /// it is removed or closed. `filler` belongs to the fill that got the response and may store it. `informed_node` is
     /// another node that already has the response.

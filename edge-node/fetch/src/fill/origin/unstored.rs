@@ -71,7 +71,7 @@ impl Fetcher {
     /// continues the fill for the others.
     pub(super) async fn leave_unstored(
         &self,
-        filler: Filler,
+        mut filler: Filler,
         request: &SiteRequest,
         response: Response<OriginBody>,
         decision: StoreDecision,
@@ -116,8 +116,10 @@ impl Fetcher {
             Err(_) => finding == Finding::Uncacheable && !status.is_client_error(),
             Ok(_) => false,
         };
-        if is_outdated {
-            filler.forget_stored().await;
+        if is_outdated && let Err(reason) = decision.storable {
+            (self.invalidation)
+                .drop_outdated(request, decision.status, reason, &mut filler)
+                .await;
         }
         if let Some(slice) = request.object.slice
             && finding == Finding::Uncacheable
