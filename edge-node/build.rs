@@ -1,5 +1,5 @@
-//! Build script that adds the source commit to `--version`: `0.4.0 (1a2b3c4d5e 2026-12-24)`. Both programs share this
-//! file. For the control plane it also embeds the files of the control room (the web UI).
+//! Build script that adds the source commit to `--version`: `0.4.0 (1a2b3c4d5e 2026-12-24)`. It also sets the
+//! allocator's options. Both programs share this file. For the control plane it embeds the files of the control room.
 //!
 //! The commit comes from the variable `CDN_COMMIT` (image builds have no repository), from git in a checkout, or from
 //! the VCS information that `cargo package` records. Without any of these, only the version number is shown.
@@ -13,13 +13,18 @@ use std::{
 /// The directory with the control room's files. Only the control plane's package has it.
 const WEB_DIR: &str = "web";
 
+/// jemalloc returns unused memory after a second instead of ten, and uses one arena for each core instead of four. This
+/// saves a busy edge about 20 MiB.
+const ALLOCATOR_OPTIONS: &str =
+    r#"const char *malloc_conf = "dirty_decay_ms:1000,narenas_ratio:1";"#;
+
 /// The warning for a build from a packaged crate.
 const UNPATCHED: &str = "a packaged crate lacks the patched http and h2 crates, so it responds with 400 to URLs with \
      unescaped characters such as < and >, and tunnels are slower. Build from the git repository instead";
 
 /// The program's sources, relative to its package. Only a change to these reruns this script, so a commit alone does
 /// not trigger a rebuild.
-const SOURCES: [&str; 18] = [
+const SOURCES: [&str; 19] = [
     "Cargo.toml",
     "build.rs",
     "src",
@@ -29,6 +34,7 @@ const SOURCES: [&str; 18] = [
     "serve",
     "sites",
     "state",
+    "tunnel",
     "upstream",
     "../cluster/data",
     "../cluster/runtime",
@@ -59,9 +65,21 @@ fn main() {
         "cargo::rustc-env=CDN_VERSION={}{commit}{lacks}",
         env!("CARGO_PKG_VERSION")
     );
+    link_allocator_options().expect("OUT_DIR is writable");
     if Path::new(WEB_DIR).exists() {
         list_web_files().unwrap_or_else(|error| panic!("{WEB_DIR}: {error}"));
     }
+}
+
+/// Defines the C variable that jemalloc reads at its start. `cargo install --git` would ignore a setting in
+/// `.cargo/config.toml`.
+fn link_allocator_options() -> io::Result<()> {
+    let source = Path::new(&env::var_os("OUT_DIR").expect("cargo sets it")).join("allocator.c");
+    fs::write(&source, ALLOCATOR_OPTIONS)?;
+    for object in cc::Build::new().file(source).compile_intermediates() {
+        println!("cargo::rustc-link-arg-bins={}", object.display());
+    }
+    Ok(())
 }
 
 /// Generates `room.rs` for `include!`, with the path and content of each file under [`WEB_DIR`].

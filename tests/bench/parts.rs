@@ -1,4 +1,4 @@
-//! Microbenchmarks of the steps of a request: `cargo bench --bench parts`. Add `-- key` to run only those with `key` in
+//! Microbenchmarks of the steps of a request: `cargo bench --bench parts --features tests/microbenchmarks`. Add `-- key` to run only those with `key` in
 //! their name.
 
 use std::{hint::black_box, sync::Arc};

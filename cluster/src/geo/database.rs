@@ -135,7 +135,7 @@ const DATABASE_BYTES_MAX: u64 = 1 << 30;
 const PROBED_RECORDS_MAX: usize = 2_000;
 
 /// The database that ships with the project: DB-IP's City Lite, reduced (see `cluster/data`).
-const BUILT_IN: &[u8] = include_bytes!("../../data/geo-city-lite.mmdb.zst");
+static BUILT_IN: &[u8] = include_bytes!("../../data/geo-city-lite.mmdb.zst");
 const BUILT_IN_BYTES_MAX: usize = 21 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -94,7 +94,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
     let connector = Connector {
         token,
         origins: origins.clone(),
-        proxies: proxies(crate::variables()),
+        proxies: proxies(variables()),
         net: Arc::new(SystemNet),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()

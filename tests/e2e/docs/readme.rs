@@ -155,6 +155,18 @@ async fn one_edge_and_a_cluster_run_as_printed() {
 }
 
 #[tokio::test]
+async fn both_programs_contain_the_allocator_options() {
+    for program in ["edge-node", "control-plane"] {
+        let line = format!("env MALLOC_CONF=confirm_conf:true {program} --version");
+        let output = shell(&line, checkout()).await.unwrap();
+        assert!(
+            output.contains("Set conf value: dirty_decay_ms:1000"),
+            "{output}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn lab_help_needs_no_build() {
     let line = format!("'{}' lab --help", cargo().display());
     let help = shell(&line, checkout()).await.unwrap();

@@ -138,7 +138,14 @@ impl Binaries {
 
     async fn build() -> Result<Self> {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
-        let profile = if cfg!(debug_assertions) {
+        let is_e2e = std::env::current_exe()?
+            .ancestors()
+            .skip(1)
+            .take(2)
+            .any(|directory| directory.ends_with("e2e"));
+        let profile = if is_e2e {
+            "e2e"
+        } else if cfg!(debug_assertions) {
             "dev"
         } else {
             "release"

@@ -215,7 +215,7 @@ async fn busy(origin: &Origin) -> (Cluster, String) {
 
 /// Writes screenshots of each view to `TESTS_PICTURES`: wide and narrow, light and dark.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "makes pictures for people: TESTS_PICTURES=DIR cargo test --test e2e -- --ignored pictures"]
+#[ignore = "makes pictures for people: TESTS_PICTURES=DIR cargo e2e -- --ignored pictures"]
 async fn pictures_of_each_view() {
     let directory = std::env::var_os("TESTS_PICTURES").map(PathBuf::from);
     let directory = directory.expect("TESTS_PICTURES names a directory");
