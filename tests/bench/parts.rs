@@ -1,5 +1,5 @@
-//! Microbenchmarks of the steps of a request: `cargo bench --bench parts --features tests/microbenchmarks`. Add `-- key` to run only those with `key` in
-//! their name.
+//! Microbenchmarks of the steps of a request: `cargo bench --bench parts --features tests/microbenchmarks`.
+//! Add `-- key` to run only those with `key` in their name.
 
 use std::{hint::black_box, sync::Arc};
 

@@ -21,7 +21,7 @@ const HELP: &str = include_str!("help.txt");
 /// The binaries that the lab runs.
 const PROGRAMS: [&str; 2] = ["edge-node", "control-plane"];
 /// CPU time of the first build.
-const FIRST_BUILD_CORE_MINUTES: usize = 7;
+const FIRST_BUILD_CORE_MINUTES: usize = 14;
 /// Package variables that `cargo run` sets. Build scripts would see them as changed and run again.
 const OF_PACKAGE: [&str; 4] = [
     "CARGO_PKG_",
