@@ -26,11 +26,11 @@ use crate::{
 };
 
 const FRANKFURT: usize = 0;
-pub(super) const VIRGINIA: usize = 1;
-pub(super) const SINGAPORE: usize = 2;
+pub(crate) const VIRGINIA: usize = 1;
+pub(crate) const SINGAPORE: usize = 2;
 
 /// Starts the cluster, and waits until Singapore sends uncacheable requests through Virginia.
-pub(super) async fn world() -> (Origin, Cluster) {
+pub(crate) async fn world() -> (Origin, Cluster) {
     world_with(|plan| plan).await
 }
 
