@@ -28,9 +28,12 @@ impl Invalidation {
                 reason,
                 UnstorableReason::Private | UnstorableReason::NoStore
             );
-        let had_page = filler.replaces_page();
-        filler.forget_stored().await;
-        if is_closed && had_page && request.is_anonymous() && request.spelled_url().is_normal() {
+
+        if is_closed
+            && filler.replaces_page()
+            && request.is_anonymous()
+            && request.spelled_url().is_normal()
+        {
             let moment = self.services.moment();
             let informed_node = request.requester.node.as_ref();
             self.withdraw(
@@ -42,6 +45,7 @@ impl Invalidation {
             )
             .await;
         }
+        filler.forget_stored().await;
     }
 
     /// Invalidates the cached copies of a page if `status`, the origin's response to `request` at `moment`, says that
