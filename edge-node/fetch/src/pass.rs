@@ -2,7 +2,12 @@
 
 use std::sync::Arc;
 
-use cache::{Outcome, deliver::cache_status::Fwd, entry::Entry, policy};
+use cache::{
+    Outcome,
+    deliver::cache_status::Fwd,
+    entry::Entry,
+    policy::{self, Freshness, UnstorableReason},
+};
 use http::{HeaderMap, Response, StatusCode, header};
 use state::Moment;
 use upstream::{
@@ -76,6 +81,38 @@ impl Fetcher {
         (invalidation.withdraw(request, status, moment, None, None)).await;
     }
 
+    /// Decides from the `response` to a passed GET whether the next requests for its URL pass too, or wait for each other.
+    /// Long polls outlast the hit-for-pass marker, so each response renews it.
+    pub fn update_hit_for_pass(
+        &self,
+        request: &SiteRequest,
+        response: &Response<OriginBody>,
+        storable: &Result<Freshness, UnstorableReason>,
+    ) {
+        let cache = &self.services.cache;
+        let key = request.object.key;
+        match storable {
+            // A relayed response leaves no entry that could tell the next long polls not to wait for each other.
+            Ok(freshness)
+                if is_relayed(response)
+                    && !freshness.is_ever_reusable()
+                    && policy::is_made_for_each_request(freshness, response.headers()) =>
+            {
+                cache.start_hit_for_pass(key);
+            }
+            Ok(_) => cache.stop_hit_for_pass(key),
+            Err(reason) => {
+                let is_for_group = request.start_group_pass(cache, *reason, response);
+                let is_private = reason.is_persistent()
+                    && response.status().is_success()
+                    && !request.is_authorized();
+                if is_private && !is_for_group {
+                    cache.start_hit_for_pass(key);
+                }
+            }
+        }
+    }
+
     /// Starts storing the response to a pass-through request that was sent at `moment`.
     pub async fn store(
         self: &Arc<Self>,
@@ -84,15 +121,7 @@ impl Fetcher {
         moment: Moment,
         fwd: Fwd,
     ) -> StoreResult {
-        let cache = &self.services.cache;
-        let is_relayed = response.extensions().get::<FetchingShield>().is_some();
-        // A relayed response leaves no entry that could tell the next long polls not to wait for each other.
-        if is_relayed && request.is_only_recipient(&response) {
-            cache.start_hit_for_pass(request.object.key);
-        } else {
-            cache.stop_hit_for_pass(request.object.key);
-        }
-        if is_relayed {
+        if is_relayed(&response) {
             return StoreResult::Declined(response);
         }
         let Ok(slot) = self.admission.fill_slot() else {
@@ -121,15 +150,11 @@ impl Fetcher {
     }
 }
 
-impl SiteRequest {
-    /// Checks whether `response` may be stored, but would be of no use to a request that waits for it.
-    fn is_only_recipient(&self, response: &Response<OriginBody>) -> bool {
-        self.storable(response).is_ok_and(|freshness| {
-            !freshness.is_ever_reusable()
-                && policy::is_made_for_each_request(&freshness, response.headers())
-        })
-    }
+fn is_relayed(response: &Response<OriginBody>) -> bool {
+    response.extensions().get::<FetchingShield>().is_some()
+}
 
+impl SiteRequest {
     /// Checks whether the response to a POST may serve later GETs (RFC 9110 §9.3.3): it has an explicit lifetime, and
     /// its `Content-Location` is the request target.
     pub fn is_reusable(&self, response: &Response<OriginBody>) -> bool {

@@ -56,6 +56,10 @@ impl Proxy {
             .invalidate(request, status, header_map, moment)
             .await;
         let storable = may_store.then(|| request.storable(&response));
+        if let Some(storable) = &storable {
+            self.fetcher()
+                .update_hit_for_pass(request, &response, storable);
+        }
         let mut response = if request.head.method == Method::POST
             && request.client.login.is_none()
             && request.is_reusable(&response)
@@ -68,15 +72,6 @@ impl Proxy {
             self.store_and_deliver(request, response, moment, fwd, &request.head.headers)
                 .await?
         } else {
-            // Renew hit-for-pass: long polls outlast the marker, and must not wait for each other.
-            let is_private = matches!(storable, Some(Err(reason)) if reason.is_persistent())
-                && response.status().is_success()
-                && !request.is_authorized();
-            let cache = &self.services().cache;
-            let is_for_group = matches!(storable, Some(Err(reason)) if request.start_group_pass(cache, reason, &response));
-            if is_private && !is_for_group {
-                self.services().cache.start_hit_for_pass(request.object.key);
-            }
             self.pass_response(request, response, fwd)
         };
         if request.firewalls().next().is_some()

@@ -36,9 +36,9 @@ impl Invalidation {
         {
             let moment = self.services.moment();
             let informed_node = request.requester.node.as_ref();
-            self.withdraw(
+            self.remove_copies(
                 request,
-                StatusCode::FORBIDDEN,
+                Withdrawal::Forbidden,
                 moment,
                 Some(filler),
                 informed_node,
@@ -59,9 +59,20 @@ impl Invalidation {
         filler: Option<&mut Filler>,
         informed_node: Option<&NodeId>,
     ) {
-        let Some(withdrawn) = withdrawal(status) else {
-            return;
-        };
+        if let Some(withdrawn) = withdrawal(status) {
+            self.remove_copies(request, withdrawn, moment, filler, informed_node)
+                .await;
+        }
+    }
+
+    async fn remove_copies(
+        &self,
+        request: &SiteRequest,
+        withdrawn: Withdrawal,
+        moment: Moment,
+        filler: Option<&mut Filler>,
+        informed_node: Option<&NodeId>,
+    ) {
         let is_read = matches!(request.head.method, Method::GET | Method::HEAD);
         // A page that is forbidden for one visitor may be allowed for others.
         let is_personal = request.decisions.bypasses || request.is_authorized();
