@@ -268,7 +268,11 @@ pub fn excludes_client_use(chain: &str) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(chain.as_bytes()) else {
         return false;
     };
-    pem.parse_x509().is_ok_and(|leaf| matches!(leaf.extended_key_usage(), Ok(Some(uses)) if !uses.value.client_auth && !uses.value.any))
+    let Ok(leaf) = pem.parse_x509() else {
+        return false;
+    };
+    let uses = leaf.extended_key_usage().ok().flatten();
+    uses.is_some_and(|uses| !uses.value.client_auth && !uses.value.any)
 }
 
 #[cfg(test)]

@@ -219,10 +219,15 @@ pub(crate) fn warnings(
     let mut warnings = server_certificate_warnings(site, context, snapshot);
     if let Some(name) = &site.client_certificate {
         match snapshot.get(name) {
-None => warnings.push(missing(name)),
-Some(stored) if cluster::certificate::excludes_client_use(&stored.chain) => warnings.push(format!("origins may refuse the certificate {name:?}: upload one with the extended key usage clientAuth")),
-Some(_) => {}
-}
+            None => warnings.push(missing(name)),
+            Some(stored) if cluster::certificate::excludes_client_use(&stored.chain) => {
+                warnings.push(format!(
+                    "origins may refuse the certificate {name:?}: \
+                     upload one with the extended key usage clientAuth"
+                ));
+            }
+            Some(_) => {}
+        }
     }
     warnings
 }

@@ -12,7 +12,7 @@ const NODES_SHOWN_MAX: usize = 4;
 pub(super) fn quarantined(facts: &Facts) -> Vec<Finding> {
     let found = facts.quarantined.iter().map(|one| {
         let node = &one.node;
-let witnesses = list(&one.by, NODES_SHOWN_MAX);
+        let witnesses = list(&one.by, NODES_SHOWN_MAX);
         let summary = format!("{node} is in quarantine: it {}", one.reason);
         let hint = format!(
             "{witnesses} have verified this against the origin. Other nodes use no content from {node}. Check who has \
@@ -29,7 +29,7 @@ let witnesses = list(&one.by, NODES_SHOWN_MAX);
 pub(super) fn unproven(facts: &Facts) -> Vec<Finding> {
     let found = facts.misbehaviour_reports.unproven.iter().map(|report| {
         let accuser = &report.accuser;
-let accused = &report.accused;
+        let accused = &report.accused;
         let summary = format!("{accuser} reports that {accused} sent content that the origin never had");
         let hint = format!(
             "{}. {accuser} avoids {accused} for an hour. If you do not trust the machine of {accused}, \

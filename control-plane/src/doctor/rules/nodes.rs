@@ -74,7 +74,7 @@ pub(super) fn clocks(facts: &Facts) -> Vec<Finding> {
 pub(super) fn same_ids(facts: &Facts) -> Vec<Finding> {
     let found = facts.same_id.iter().map(|same| {
         let node = &same.node;
-let count = same.addresses.len();
+        let count = same.addresses.len();
         let summary = format!("{count} nodes have the id {node}");
         let hint = format!(
             "Give each its own `node.id`, and restart it. They are at {}, and only the first gets requests. If one is not \
@@ -192,7 +192,7 @@ pub(super) fn unreachable(facts: &Facts) -> Vec<Finding> {
     let edges = facts.edges();
     let found = edges.filter_map(|node| {
         let id = &node.status.id;
-let at = &node.status.peer;
+        let at = &node.status.peer;
         let (summary, hint) = match &node.health {
             Health::Unreachable(why) => (
                 format!("{id} is alive, but cannot be reached at its peer address {at}"),

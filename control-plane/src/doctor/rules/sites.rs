@@ -212,7 +212,7 @@ pub(super) fn certificates(facts: &Facts) -> Vec<Finding> {
     let statuses = needed.filter_map(|status| certificate(status, facts.now_ms));
     let uncovered = facts.uncovered.iter().map(|one| {
         let site = &one.site;
-let name = &one.certificate;
+        let name = &one.certificate;
         let hosts = list(&one.hosts, SHOWN_MAX);
         let summary = format!("the certificate {name} of {site} does not cover {hosts}");
         let hint = format!(

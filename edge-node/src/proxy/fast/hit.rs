@@ -175,10 +175,11 @@ impl FastProxy {
         let validity = check.validity(&entry);
         let permit =
             sharing::decide(&recipient, &entry.head, validity, Occasion::Lookup, now_ms).fresh()?;
-        if entry.head.part.is_some() || url.is_outdated(&services.cache, &entry)
- // Only the full path removes a forged identity, which may have selected this variant.
- || site.access.has_identity(all_headers)
-|| self.proxy.fetcher().follows_player(request.key, target)
+        if entry.head.part.is_some()
+            || url.is_outdated(&services.cache, &entry)
+            // Only the full path removes a forged identity, which may have selected this variant.
+            || site.access.has_identity(all_headers)
+            || self.proxy.fetcher().follows_player(request.key, target)
             || settings.error_page(entry.head.status).is_some()
             || site.protects_substitutes && entry.head.headers.contains_key(FALLBACK)
         {
