@@ -34,6 +34,7 @@ use cluster::{
     site::compression::Coding,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use runtime::request_error::Kind;
 
 use self::{disk_backed::DiskBackedBody, growing::GrowingBody, packed::PackedHeaders};
 use super::policy::{
@@ -240,8 +241,9 @@ pub enum Provenance {
     Store,
     /// A peer that had the object cached.
     Peer(NodeId),
-    /// The key's shield, which fetched the object for this node.
-    Shield(NodeId),
+    /// The key's shield, which fetched the object for this node. With an error, the shield could not fetch it, and sent
+    /// its stale copy.
+    Shield(NodeId, Option<Kind>),
     /// The origin.
     Origin,
 }
@@ -252,7 +254,7 @@ impl Provenance {
         match self {
             Self::Store => Source::Disk,
             Self::Peer(_) => Source::Peer,
-            Self::Shield(_) => Source::Shield,
+            Self::Shield(..) => Source::Shield,
             Self::Origin => Source::Origin,
         }
     }
@@ -263,7 +265,7 @@ impl fmt::Display for Provenance {
         match self {
             Self::Store => f.write_str("store"),
             Self::Peer(id) => write!(f, "peer:{id}"),
-            Self::Shield(id) => write!(f, "home:{id}"),
+            Self::Shield(id, _) => write!(f, "home:{id}"),
             Self::Origin => f.write_str("origin"),
         }
     }
@@ -366,14 +368,6 @@ impl Entry {
             valid_at_generation: AtomicU64::new(0),
             codings: Codings::default(),
         }
-    }
-
-    /// Checks whether a shield has forwarded a stale response because the origin failed. Tolerates one second, because
-    /// ages are rounded to seconds.
-    pub fn is_stale_from_shield(&self, now_ms: u64) -> bool {
-        let freshness = &self.head.freshness;
-        let is_from_shield = matches!(self.from, Provenance::Shield(_));
-        is_from_shield && !freshness.no_cache && freshness.ttl_s(now_ms) < -1
     }
 
     /// Returns a copy of this entry with the body in another location.

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use cache::{
     Cache, FillRole, FillWaiter, Filler, Lookup, LookupRequest, Outcome,
     deliver::cache_status::Fwd,
-    entry::Entry,
+    entry::{Entry, Provenance},
     policy::{self, Basis, CacheControl, ValidationReason},
     sharing::{Decision, PassReason, Permit, Recipient},
 };
@@ -414,19 +414,17 @@ impl Fetcher {
         } else {
             request.decide_joined(&entry, cache_control, now_ms)
         };
-        // A response that left the origin stale is no sign of an error, so a waiter must validate it.
-        let has_aged = entry.head.freshness.is_fresh(entry.head.fetched_at);
         match decision {
             // The request's own response will not be shared either, so it need not wait for further fills.
             Decision::Pass(PassReason::Credentials) if !entry.head.freshness.is_shareable() => {
                 FetchResult::Private(None)
             }
             Decision::Pass(_) => FetchResult::Retry,
-            _ if (leads || has_aged)
-                && entry.is_stale_from_shield(now_ms)
+            _ if let Provenance::Shield(shield, Some(failure)) = &entry.from
                 && let Some(permit) = request.fallback(&entry, now_ms) =>
             {
-                let error = ServeError::new(Kind::Unreachable, "a shield has only a stale copy");
+                let error =
+                    ServeError::new(*failure, format!("shield {shield} has only a stale copy"));
                 FetchResult::StaleOnError(entry, permit, error)
             }
             Decision::Revalidate(_) => FetchResult::NeedsValidation(entry),

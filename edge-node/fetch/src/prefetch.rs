@@ -339,7 +339,7 @@ fn source(from: &Provenance) -> WarmSource {
     match from {
         Provenance::Store => WarmSource::Stored,
         Provenance::Peer(_) => WarmSource::Peer,
-        Provenance::Shield(_) => WarmSource::Home,
+        Provenance::Shield(..) => WarmSource::Home,
         Provenance::Origin => WarmSource::Origin,
     }
 }

@@ -107,7 +107,7 @@ impl Proxy {
     fn record_transfer(&self, entry: &Entry) {
         let (kind, node) = match &entry.from {
             Provenance::Peer(node) => ("peer", node),
-            Provenance::Shield(node) => ("shield", node),
+            Provenance::Shield(node, _) => ("shield", node),
             Provenance::Store | Provenance::Origin => return,
         };
         let bytes = entry.length().unwrap_or(0);
@@ -204,7 +204,7 @@ impl Proxy {
         let (mut parts, body) = origin_response.into_parts();
         policy::strip_hop_by_hop(&mut parts.headers);
         let from = match parts.extensions.remove() {
-            Some(FetchingShield(shield)) => Provenance::Shield(shield),
+            Some(FetchingShield(shield)) => Provenance::Shield(shield, None),
             None => Provenance::Origin,
         };
         let detail = from.to_string();

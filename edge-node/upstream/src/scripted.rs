@@ -119,6 +119,7 @@ pub(super) fn shield_head() -> ShieldHead {
         length: None,
         age_ms: 5,
         asked_for_you: true,
+        failure: None,
         from: 0,
         author: None,
         own_headers: None,

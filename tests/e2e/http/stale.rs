@@ -504,3 +504,39 @@ async fn heuristic_lifetimes_apply_only_where_the_site_allows_them() {
         assert_eq!(origin.received("/file").len(), requests);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_response_that_expires_on_its_way_from_a_shield_is_not_a_stale_copy() {
+    let (origin, cluster) = world().await;
+    let edge = &cluster.edges[SINGAPORE];
+    origin.route_by("/slow", |request| {
+        let visitor = request.header("x-visitor").unwrap();
+        page(visitor, "max-age=1").head_after(SECOND * 4).into()
+    });
+    let visit = async |visitor| {
+        let response = edge
+            .get_with("/slow", &[("x-visitor", visitor)])
+            .await
+            .unwrap();
+        assert_eq!(
+            response.text(),
+            visitor,
+            "{:?}",
+            response.header("cache-status")
+        );
+    };
+    tokio::join!(visit("first"), visit("second"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shield_says_which_failure_its_stale_copy_replaces() {
+    let (origin, cluster) = world().await;
+    origin.route("/page", page("old", "public, max-age=0"));
+    fetch_into_cache(&cluster.edges[VIRGINIA], "/page").await;
+    origin.route("/page", MockResponse::status(503));
+    let response = cluster.edges[SINGAPORE].get("/page").await.unwrap();
+    let status = response.header("cache-status").unwrap();
+    assert_eq!(response.text(), "old", "{status}");
+    assert!(status.contains("origin-bad-answer"), "{status}");
+    assert_eq!(origin.received("/page").len(), 2);
+}

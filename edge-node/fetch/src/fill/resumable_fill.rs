@@ -146,7 +146,7 @@ impl ResumableFill<'_> {
         let entry = self.writing.entry().clone();
         let head = &entry.head;
         let sender = match &entry.from {
-            Provenance::Peer(id) | Provenance::Shield(id) => Some(id),
+            Provenance::Peer(id) | Provenance::Shield(id, _) => Some(id),
             Provenance::Origin | Provenance::Store => self.resumed_by.as_ref(),
         };
         // If the entry already has an author, each piece was verified against that author's signed manifest.

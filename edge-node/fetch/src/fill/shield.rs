@@ -282,7 +282,7 @@ impl Fetcher {
             self.record_response(request, head.status);
             request.progress.set_own_headers(headers);
         }
-        let from = Provenance::Shield(shield.id.clone());
+        let from = Provenance::Shield(shield.id.clone(), None);
         filler.refresh(entry, head, from).await;
         self.audits.add(to_audit);
         Ok(())
@@ -485,7 +485,8 @@ impl Fetcher {
         let invalidation = &self.invalidation;
         let status = head.status;
         (invalidation.withdraw(request, status, moment, Some(&mut filler), Some(&shield.id))).await;
-        let from = Provenance::Shield(shield.id.clone());
+        let failure = incoming.head.failure.as_ref().map(kind_of_failure);
+        let from = Provenance::Shield(shield.id.clone(), failure);
         let audits = &self.audits;
         let to_audit = audits.sample(request, &head, &shield.id, None);
         let mut first = Bytes::new();
@@ -575,6 +576,17 @@ async fn small_body(incoming: &mut ShieldBody, length: u64) -> Option<Bytes> {
         }
     }
     (body.len() as u64 == length).then(|| body.into())
+}
+
+/// Returns the error that a shield's stale copy replaces.
+fn kind_of_failure(failure: &Refusal) -> Kind {
+    match failure {
+        Refusal::OriginFailed { fault, detail } => kind_of(*fault, detail),
+        Refusal::OriginBusy => Kind::OriginBusy,
+        Refusal::OriginOverloaded => Kind::OriginOverloaded,
+        Refusal::Busy => Kind::Overloaded,
+        _ => Kind::Unreachable,
+    }
 }
 
 pub(crate) fn kind_of(fault: OriginFault, detail: &str) -> Kind {

@@ -81,7 +81,7 @@ impl Fetcher {
         let announcer = &self.services.announcer;
         announcer.record_miss(&request.site().name);
         let was_cached = !request.progress.has_reached_origin.load(Ordering::Relaxed);
-        if let Provenance::Peer(source) | Provenance::Shield(source) = &entry.from
+        if let Provenance::Peer(source) | Provenance::Shield(source, _) = &entry.from
             && was_cached
             && request.object.slice.is_none()
         {

@@ -43,7 +43,7 @@ use upstream::{
 use super::{
     frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
     pass, private,
-    shield_result::ShieldResult,
+    shield_result::{ShieldResult, refusal_of},
     swarm::{Member, SwarmBody, Swarms},
 };
 use crate::{
@@ -342,7 +342,7 @@ impl PeerService {
         mut delivery: DeliveryInfo,
         options: SendOptions,
     ) -> Result<(), RequesterGone> {
-        let mut head = Box::new(self.shield_head(&entry, &delivery));
+        let mut head = Box::new(self.shield_head(request, &entry, &delivery));
         let signer = AuthorSigner {
             services: self.services(),
             key: request.object.key,
@@ -421,7 +421,12 @@ impl PeerService {
         })
     }
 
-    fn shield_head(&self, entry: &Entry, delivery: &DeliveryInfo) -> ShieldHead {
+    fn shield_head(
+        &self,
+        request: &SiteRequest,
+        entry: &Entry,
+        delivery: &DeliveryInfo,
+    ) -> ShieldHead {
         let age = entry.head.freshness.age(self.services().now());
         ShieldHead {
             about: entry.head.manifest(0, Vec::new()),
@@ -431,6 +436,10 @@ impl PeerService {
             from: 0,
             author: None,
             own_headers: None,
+            failure: delivery
+                .origin_error
+                .as_ref()
+                .map(|error| refusal_of(request, error)),
         }
     }
 
@@ -512,8 +521,8 @@ impl PeerService {
     ) -> Result<ShieldResult, RequesterGone> {
         if let Some(tag) = resume_etag
             && let Some(entry) = out.wait(self.find_version(request, tag)).await?
-// The requester is already delivering this version.
-&& let Some(permit) = request.confirmed(&entry)
+            // The requester is already delivering this version.
+            && let Some(permit) = request.confirmed(&entry)
         {
             let delivery = DeliveryInfo::hit(permit, metrics::Outcome::Hit);
             return Ok(ShieldResult::Entry(entry, delivery));

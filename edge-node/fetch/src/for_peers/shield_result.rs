@@ -244,7 +244,7 @@ fn may_wait_for(request: &SiteRequest, entry: &Entry) -> bool {
 }
 
 /// Maps a local error to the refusal that the requesting node gets.
-fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
+pub(super) fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
     let fault = match error.kind {
         // Older nodes know only one fault for these. The error detail tells them apart.
         Kind::Unreachable | Kind::PrivateOrigin | Kind::NoConnector => OriginFault::Unreachable,

@@ -79,6 +79,9 @@ async fn run_batch(seeds: Range<u64>, settings: &[Settings]) -> Vec<Outcome<Clas
     let testbed = Box::pin(Testbed::start(layout, &scenarios)).await;
     let runs = scenarios.iter().map(async |scenario| {
         let history = Box::pin(runner::run(&testbed, scenario)).await;
+        if scenarios.len() == 1 {
+            println!("{history}");
+        }
         Outcome {
             seed: scenario.seed,
             scenario: format!("{scenario}, {layout:?}"),

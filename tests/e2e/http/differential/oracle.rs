@@ -12,7 +12,7 @@
 //! No rule requires a cache hit or depends on timing, so a slow machine causes no violation unless its nodes take each
 //! other for failed.
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use super::{
     application::{Application, Support, VIEW, select},
@@ -358,10 +358,7 @@ impl Oracle<'_> {
     ) -> Result<(), Violation> {
         // Sites have `stale_if_error` by default. The error is the application's, or a timeout on a slow machine.
         let status = response.headers.get("cache-status").unwrap_or_default();
-        // An edge does not learn why its shield has sent a stale copy. The shield waits this long for the origin.
-        let shield_wait = Duration::from_secs(5);
         let origin_failed = status.contains("origin-timeout")
-            || status.contains("origin-unreachable") && visit.took >= shield_wait
             || (self.exchanges_before(visit)).any(|e| e.response.status >= 500);
         if latest.visit_id() == Some(visit.id) || origin_failed && self.may_be_stale(latest) {
             return Ok(());

@@ -49,6 +49,7 @@ impl Member {
             },
             age_ms: 0,
             asked_for_you: true,
+            failure: None,
             from: protocol::parse_first_piece(headers),
             author: None,
             own_headers: None,

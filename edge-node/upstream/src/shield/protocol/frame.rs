@@ -59,6 +59,24 @@ pub struct ShieldHead {
     /// The content of [`Frame::OwnHeaders`], if the shield sent that frame.
     #[serde(skip)]
     pub own_headers: Option<HeaderMap>,
+    /// The failure that the object replaces, if it is a stale copy. It is encoded after the other fields, where older
+    /// releases ignore it.
+    #[serde(skip)]
+    pub failure: Option<Refusal>,
+}
+
+impl ShieldHead {
+    fn encode(&self) -> postcard::Result<Vec<u8>> {
+        postcard::to_stdvec(&(self, &self.failure))
+    }
+
+    fn decode(payload: &[u8]) -> postcard::Result<Self> {
+        let (mut head, rest): (Self, _) = postcard::take_from_bytes(payload)?;
+        if !rest.is_empty() {
+            head.failure = postcard::from_bytes(rest)?;
+        }
+        Ok(head)
+    }
 }
 
 /// The reason why a shield returns no object. None of these counts as a failure of the shield.
@@ -216,8 +234,8 @@ impl Frame {
         let headers = |headers| encoded(postcard::to_stdvec(&WireHeaders::of(headers)));
         let (kind, payload): (u8, Vec<u8>) = match self {
             Self::Wait => (WAIT, Vec::new()),
-            Self::Head(head) => (HEAD, encoded(postcard::to_stdvec(head))?),
-            Self::Same(head) => (SAME, encoded(postcard::to_stdvec(head))?),
+            Self::Head(head) => (HEAD, encoded(head.encode())?),
+            Self::Same(head) => (SAME, encoded(head.encode())?),
             Self::Block(bytes) => {
                 let hash = *blake3::hash(bytes).as_bytes();
                 put_head(out, BLOCK, hash.len() + bytes.len())?;
@@ -259,8 +277,8 @@ impl Frame {
         };
         Ok(match kind {
             WAIT => Self::Wait,
-            HEAD => Self::Head(checked(postcard::from_bytes(&payload).map_err(invalid)?)?),
-            SAME => Self::Same(checked(postcard::from_bytes(&payload).map_err(invalid)?)?),
+            HEAD => Self::Head(checked(ShieldHead::decode(&payload).map_err(invalid)?)?),
+            SAME => Self::Same(checked(ShieldHead::decode(&payload).map_err(invalid)?)?),
             BLOCK if payload.len() > size_of::<blake3::Hash>() => {
                 let hash = payload.split_to(size_of::<blake3::Hash>());
                 if blake3::hash(&payload).as_bytes()[..] != hash[..] {
@@ -332,6 +350,19 @@ pub(super) mod tests {
 
     pub(in crate::shield) fn author() -> Author {
         Author::sign(&NodeKey::generate(), Key(7), &shield_head().about)
+    }
+
+    #[test]
+    fn a_head_with_a_failure_is_compatible_with_older_releases() {
+        let head = ShieldHead {
+            failure: Some(Refusal::OriginBusy),
+            ..shield_head()
+        };
+        let new = head.encode().unwrap();
+        let old = postcard::to_stdvec(&head).unwrap();
+        assert_eq!(ShieldHead::decode(&new), Ok(head));
+        assert_eq!(ShieldHead::decode(&old), Ok(shield_head()));
+        assert_eq!(postcard::from_bytes(&new), Ok(shield_head()));
     }
 
     #[test]

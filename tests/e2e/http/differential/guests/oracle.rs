@@ -80,8 +80,10 @@ pub(super) fn violations(scenario: &Scenario, history: &History) -> BTreeMap<Cla
         if let Err(class) = oracle.check_visit(visit) {
             found.entry(class).or_insert_with(|| {
                 let earlier = oracle.describe(&visit.request.target, visit.finished);
+                let response = visit.response.as_ref();
+                let status = response.map(|response| response.headers.get("cache-status"));
                 format!(
-                    "{earlier}violation in visit {}, which took {:?}",
+                    "{earlier}violation in visit {}, which took {:?}: {status:?}",
                     visit.id, visit.took
                 )
             });
