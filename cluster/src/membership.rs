@@ -35,7 +35,7 @@ use std::{
 };
 
 use chitchat::ChitchatId;
-use runtime::{clock::Clock, net::Net};
+use runtime::{clock::Clock, net::Net, task::SpawnBoxed as _};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -135,11 +135,11 @@ impl Membership {
             logged: HashSet::new(),
         };
         let mut tasks = JoinSet::new();
-        tasks.spawn(updater.run());
+        tasks.spawn_boxed(updater.run());
         let seeds = watch::Sender::new(config.seeds);
         let contact = seeds::contact(seeds.subscribe(), net, gossip.clone(), view.clone());
-        tasks.spawn(contact);
-        tasks.spawn(gossip.clone().log_failure());
+        tasks.spawn_boxed(contact);
+        tasks.spawn_boxed(gossip.clone().log_failure());
         Ok(Self {
             me,
             view,

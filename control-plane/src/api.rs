@@ -78,11 +78,8 @@ use cluster::{
         SUMMARIES, TOP, TRUST, USAGE, WARM,
     },
 };
-use runtime::clock::Clock;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit, watch},
-    task::spawn_blocking,
-};
+use runtime::{clock::Clock, task::spawn_blocking};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 pub(crate) use self::{certificates::ROOT as CERTIFICATE_AUTHORITY, error::ApiError};
 use self::{

@@ -22,6 +22,7 @@ use cluster::{
 use runtime::{
     clock::Clock,
     net::{Listener, Net},
+    task::SpawnBoxed as _,
 };
 use tokio::{
     sync::watch,
@@ -133,7 +134,7 @@ impl Control {
             data_dir,
         } = self;
         let membership = Arc::new(membership);
-        let issuing = tokio::spawn(issuer(&app, &edges).run(stopping.clone()));
+        let issuing = runtime::spawn(issuer(&app, &edges).run(stopping.clone()));
         let links = edges.links.clone();
         let background = start_background(&app, topology, &membership, edges, data_dir);
         info!(%http, %steer, gossip = %membership.address(), node = %app.config.id, "serving");
@@ -227,18 +228,18 @@ fn start_background(
         sites: app.sites.subscribe(),
         known: app.known_edges.clone(),
     };
-    tasks.spawn(app.purge_log.clone().run(sender));
-    tasks.spawn(fanout.run(nodes(), arrivals));
+    tasks.spawn_boxed(app.purge_log.clone().run(sender));
+    tasks.spawn_boxed(fanout.run(nodes(), arrivals));
 
-    tasks.spawn(app.sites.clone().run());
+    tasks.spawn_boxed(app.sites.clone().run());
     let store = app.store.clone();
     let sites = app.sites.clone();
-    tasks.spawn(api::sites::deleted::run(
+    tasks.spawn_boxed(api::sites::deleted::run(
         store,
         sites,
         app.purge_log.clone(),
     ));
-    tasks.spawn(api::sites::switches::run_timer(app.clone()));
+    tasks.spawn_boxed(api::sites::switches::run_timer(app.clone()));
     let versions = |sites: &Snapshot| sites.version();
     let notifying = notifier::run(
         edges.clone(),
@@ -247,20 +248,20 @@ fn start_background(
         versions,
         nodes(),
     );
-    tasks.spawn(notifying);
+    tasks.spawn_boxed(notifying);
     start_trust(app, membership, &edges, &mut tasks);
-    tasks.spawn(app.certificates.clone().run());
-    tasks.spawn(app.identities.clone().run(app.certificates.clone()));
-    tasks.spawn(app.keyring.clone().run(data_dir.clone()));
-    tasks.spawn(app.warming.clone().run(nodes(), edges.clone()));
-    tasks.spawn(app.usage.clone().run());
-    tasks.spawn(app.journal.clone().run());
+    tasks.spawn_boxed(app.certificates.clone().run());
+    tasks.spawn_boxed(app.identities.clone().run(app.certificates.clone()));
+    tasks.spawn_boxed(app.keyring.clone().run(data_dir.clone()));
+    tasks.spawn_boxed(app.warming.clone().run(nodes(), edges.clone()));
+    tasks.spawn_boxed(app.usage.clone().run());
+    tasks.spawn_boxed(app.journal.clone().run());
     let watching = app.journal.clone();
-    tasks.spawn(watching.watch_edges(nodes(), app.trust.subscribe(), app.clock.clone()));
+    tasks.spawn_boxed(watching.watch_edges(nodes(), app.trust.subscribe(), app.clock.clone()));
     start_doctor(app, &mut tasks);
-    tasks.spawn(api::clocks::follow_majority(app.clone()));
-    tasks.spawn(api::live::run(app.clone()));
-    tasks.spawn(directory::monitor(
+    tasks.spawn_boxed(api::clocks::follow_majority(app.clone()));
+    tasks.spawn_boxed(api::live::run(app.clone()));
+    tasks.spawn_boxed(directory::monitor(
         data_dir,
         app.store.clone(),
         app.warming.clone(),
@@ -271,20 +272,25 @@ fn start_background(
     if let Some(command) = app.dns.command.clone() {
         let me = app.config.id.clone();
         let net = edges.net.clone();
-        tasks.spawn(command.follow_addresses(me, membership.clone(), app.trust.subscribe(), net));
+        tasks.spawn_boxed(command.follow_addresses(
+            me,
+            membership.clone(),
+            app.trust.subscribe(),
+            net,
+        ));
     }
     let places = app.places.clone();
-    tasks.spawn(geo::reload_periodically(move || places.reload()));
-    tasks.spawn(edges.links.clone().watch_plain());
+    tasks.spawn_boxed(geo::reload_periodically(move || places.reload()));
+    tasks.spawn_boxed(edges.links.clone().watch_plain());
     let watching = topology::run(membership.clone(), app.places.clone(), edges.net, topology);
-    tasks.spawn(watching);
+    tasks.spawn_boxed(watching);
     tasks
 }
 
 /// Starts the doctor's checks, which also end withdrawn tokens, and sends their findings to the webhook.
 fn start_doctor(app: &Arc<App>, tasks: &mut JoinSet<()>) {
-    tasks.spawn(api::problems::run_checks(app.clone()));
-    tasks.spawn(api::withdrawn::record_tokens(app.clone()));
+    tasks.spawn_boxed(api::problems::run_checks(app.clone()));
+    tasks.spawn_boxed(api::withdrawn::record_tokens(app.clone()));
     if let Some(webhook) = app.config.webhook.clone() {
         let announcer = webhook::Announcer {
             webhook,
@@ -293,7 +299,7 @@ fn start_doctor(app: &Arc<App>, tasks: &mut JoinSet<()>) {
             topology: app.topology.clone(),
             net: app.edges.net.clone(),
         };
-        tasks.spawn(announcer.run(app.doctor.follow()));
+        tasks.spawn_boxed(announcer.run(app.doctor.follow()));
     }
 }
 
@@ -304,19 +310,19 @@ fn start_trust(
     edges: &EdgeClient,
     tasks: &mut JoinSet<()>,
 ) {
-    tasks.spawn(app.trust.clone().run());
+    tasks.spawn_boxed(app.trust.clone().run());
     let me = ControlPlane {
         node: app.config.id.clone(),
         key: edges.links.key().public(),
     };
-    tasks.spawn(app.trust.clone().register_self(me));
-    tasks.spawn(app.trust.clone().follow_secret(app.config.secret.clone()));
+    tasks.spawn_boxed(app.trust.clone().register_self(me));
+    tasks.spawn_boxed(app.trust.clone().follow_secret(app.config.secret.clone()));
     let enforcing = trust::enforce(
         app.trust.subscribe(),
         edges.links.clone(),
         membership.clone(),
     );
-    tasks.spawn(enforcing);
+    tasks.spawn_boxed(enforcing);
     let versions = |trust: &Trust| trust.version;
     let notifying = notifier::run(
         edges.clone(),
@@ -325,12 +331,12 @@ fn start_trust(
         versions,
         app.topology.clone(),
     );
-    tasks.spawn(notifying);
-    tasks.spawn(app.rotation.clone().run());
-    tasks.spawn(app.rotation.clone().retry_while_exposed());
+    tasks.spawn_boxed(notifying);
+    tasks.spawn_boxed(app.rotation.clone().run());
+    tasks.spawn_boxed(app.rotation.clone().retry_while_exposed());
     let known = app.known_edges.clone();
     let nodes = app.topology.clone();
-    tasks.spawn(known.run(
+    tasks.spawn_boxed(known.run(
         nodes,
         app.trust.subscribe(),
         app.receipts.clone(),
@@ -341,16 +347,16 @@ fn start_trust(
 /// Publishes versions (of the purge log, sites, certificates, etc.) through gossip, so that edges notice changes.
 fn announce_versions(app: &App, membership: &Arc<Membership>, tasks: &mut JoinSet<()>) {
     let me = || membership.clone();
-    tasks.spawn(announce(me(), app.purge_log.head(), |me, head| {
+    tasks.spawn_boxed(announce(me(), app.purge_log.head(), |me, head| {
         me.purged = *head;
     }));
-    tasks.spawn(announce(me(), app.sites.subscribe(), |me, sites| {
+    tasks.spawn_boxed(announce(me(), app.sites.subscribe(), |me, sites| {
         me.sites_version = sites.version();
     }));
-    tasks.spawn(announce(me(), app.certificates.subscribe(), |me, all| {
+    tasks.spawn_boxed(announce(me(), app.certificates.subscribe(), |me, all| {
         me.certificates_version = all.version();
     }));
-    tasks.spawn(announce(me(), app.trust.subscribe(), |me, trust| {
+    tasks.spawn_boxed(announce(me(), app.trust.subscribe(), |me, trust| {
         me.trust_version = trust.version;
     }));
 }

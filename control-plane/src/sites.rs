@@ -37,10 +37,9 @@ use cluster::{
     wire::{SiteAction, SiteChangeResponse, SiteHistory},
 };
 use futures_util::future::join_all;
-use runtime::{clock::Clock, sync::locked};
+use runtime::{clock::Clock, sync::locked, task::spawn_blocking};
 use tokio::{
     sync::{Semaphore, watch},
-    task::spawn_blocking,
     time::sleep,
 };
 use tracing::{error, info, warn};

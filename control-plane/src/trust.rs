@@ -397,7 +397,7 @@ mod tests {
         let open = || TrustStore::open(store.clone(), Clock::system());
         let both = [open().await.unwrap(), open().await.unwrap()];
         for one in &both {
-            tokio::spawn(one.clone().run());
+            runtime::spawn(one.clone().run());
         }
         (dir, both)
     }
@@ -459,8 +459,8 @@ mod tests {
     async fn control_planes_list_themselves_unless_they_are_revoked() {
         let (_dir, [one, other]) = two().await;
         let [a, b] = ["a", "b"].map(|name| control(id(name)));
-        tokio::spawn(one.clone().register_self(a.clone()));
-        tokio::spawn(other.clone().register_self(b.clone()));
+        runtime::spawn(one.clone().register_self(a.clone()));
+        runtime::spawn(other.clone().register_self(b.clone()));
         let lists = async |wanted: &ControlPlane| {
             wait_until(one.subscribe(), |now| now.lists(&wanted.node, &wanted.key)).await
         };

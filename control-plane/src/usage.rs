@@ -24,8 +24,8 @@ use cluster::{
     membership::node::NodeId,
     wire::{Machine, Summaries, SummariesAck, Summary, Traffic},
 };
-use runtime::{clock::Clock, conditions::Condition};
-use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
+use runtime::{clock::Clock, conditions::Condition, task::spawn_blocking};
+use tokio::{sync::Semaphore, time::sleep};
 use tracing::{info, warn};
 
 use self::{

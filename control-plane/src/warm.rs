@@ -264,7 +264,7 @@ impl Warming {
         work: impl FnOnce(&DataDir) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let dir = self.0.dir.clone();
-        tokio::task::spawn_blocking(move || work(&dir))
+        runtime::task::spawn_blocking(move || work(&dir))
             .await
             .map_err(io::Error::other)?
     }

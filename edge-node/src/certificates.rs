@@ -31,13 +31,16 @@ use cluster::{
     tls::Identity,
     wire::{CertificateKind, CopyVersion, StoreId, Zone},
 };
-use runtime::{clock::Clock, conditions::Condition, log_limit::LogLimit, net::Net, sync::locked};
+use runtime::{
+    clock::Clock, conditions::Condition, log_limit::LogLimit, net::Net, sync::locked,
+    task::spawn_blocking,
+};
 use serde::{Deserialize, Serialize};
 use sites::Sites;
 use state::metrics::Metrics;
 use tokio::{
     sync::{Notify, watch},
-    task::{AbortHandle, spawn_blocking},
+    task::AbortHandle,
     time::sleep,
 };
 use tracing::warn;

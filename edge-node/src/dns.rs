@@ -24,7 +24,14 @@ use cluster::{
     membership::{Membership, node::NodeId},
     wire::Zone,
 };
-use runtime::{clock::Clock, conditions::Condition, net::Net, process::json_file, sync::locked};
+use runtime::{
+    clock::Clock,
+    conditions::Condition,
+    net::Net,
+    process::json_file,
+    sync::locked,
+    task::{SpawnBoxed as _, spawn_blocking},
+};
 use serde::{Deserialize, Serialize};
 use sites::Sites;
 use state::metrics::{Metrics, as_i64, raise_all};
@@ -39,10 +46,7 @@ use steering::{
     load::meter::Meter,
     table::Table,
 };
-use tokio::{
-    task::{JoinSet, spawn_blocking},
-    time::sleep,
-};
+use tokio::{task::JoinSet, time::sleep};
 use tracing::warn;
 use upstream::Upstream;
 
@@ -151,20 +155,20 @@ impl Dns {
     ) {
         if let Some(setup) = name_server {
             self.0.locations.store(Some(Arc::new(setup.locations)));
-            tasks.spawn(name_server::run(
+            tasks.spawn_boxed(name_server::run(
                 self.clone(),
                 membership.clone(),
                 setup.sockets,
             ));
         } else {
-            tasks.spawn(self.clone().vote(membership.clone()));
+            tasks.spawn_boxed(self.clone().vote(membership.clone()));
         }
-        tasks.spawn(announce::run(self.clone(), membership.clone()));
-        tasks.spawn(shedding::run(self.clone(), membership.clone()));
-        tasks.spawn(self.clone().save_periodically());
+        tasks.spawn_boxed(announce::run(self.clone(), membership.clone()));
+        tasks.spawn_boxed(shedding::run(self.clone(), membership.clone()));
+        tasks.spawn_boxed(self.clone().save_periodically());
         let dns = self.clone();
         let membership = membership.clone();
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             while dns.zone().1.is_none() {
                 sleep(ZONE_CHECK_INTERVAL).await;
             }

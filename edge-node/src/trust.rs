@@ -36,10 +36,11 @@ use cluster::{
     wire::{QuarantinedNode, Trust},
 };
 use futures_util::future::join_all;
-use runtime::{clock::Clock, conditions::Condition, net::Net, process::json_file};
+use runtime::{
+    clock::Clock, conditions::Condition, net::Net, process::json_file, task::spawn_blocking,
+};
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
 use tracing::{info, warn};

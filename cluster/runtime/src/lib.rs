@@ -6,7 +6,7 @@
 //! - [`request_error`] lists the errors that a request can end with; the listeners, the cache and the proxy all raise them.
 //! - [`log_limit`] limits the rate of log messages, and a [`token_bucket`] any other rate.
 //! - [`conditions`] lists the failures after which a node keeps old state or drops work.
-//! - [`sync`] has helpers for mutexes and watch channels, and [`causes`] one for errors.
+//! - [`sync`] has helpers for mutexes and watch channels, [`task`] for tasks, and [`causes`] one for errors.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
@@ -23,5 +23,8 @@ pub mod process;
 pub mod receive_window;
 pub mod request_error;
 pub mod sync;
+pub mod task;
 pub mod timer;
 pub mod token_bucket;
+
+pub use task::spawn;

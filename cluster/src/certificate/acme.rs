@@ -187,7 +187,7 @@ impl Client {
 
     async fn transport_for(&self, directory: &Directory) -> Result<Transport, Failure> {
         let ca = directory.ca.clone();
-        let reading = tokio::task::spawn_blocking(move || Connector::new(ca.as_deref())).await;
+        let reading = runtime::task::spawn_blocking(move || Connector::new(ca.as_deref())).await;
         let tls = reading
             .map_err(Failure::directory)?
             .map_err(Failure::directory)?;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use runtime::conditions::Condition;
-use tokio::{task::spawn_blocking, time::sleep};
+use runtime::{conditions::Condition, task::spawn_blocking};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::GeoError;

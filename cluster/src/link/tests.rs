@@ -200,7 +200,7 @@ async fn a_replayed_handshake_is_rejected() {
     };
     let (near, client) = duplex(64 << 10);
     let (server, far) = duplex(64 << 10);
-    let intercepting = tokio::spawn(intercept(client, server, Arc::default()));
+    let intercepting = runtime::spawn(intercept(client, server, Arc::default()));
     let (near, far) = tokio::join!(a.links.secure(Box::new(near), "edge-2:7947"), accepted(far));
     let mut near = near.unwrap();
     let _far = far.unwrap();
@@ -227,7 +227,7 @@ async fn tampering_in_transit_is_reported() {
     let changes = Arc::<AtomicBool>::default();
     let (near, client) = duplex(64 << 10);
     let (server, far) = duplex(64 << 10);
-    tokio::spawn(intercept(client, server, changes.clone()));
+    runtime::spawn(intercept(client, server, changes.clone()));
     let (near, far) = tokio::join!(
         a.links.secure(Box::new(near), "edge-2:7947"),
         b.links

@@ -222,7 +222,7 @@ async fn leaving_and_crashed_nodes_are_detected() {
     sees(&a, &["a", "b", "c"]).await;
 
     let mut view = a.view();
-    let watcher = tokio::spawn(async move {
+    let watcher = runtime::spawn(async move {
         let drains =
             |view: &Arc<ClusterView>| get(view, "b").is_some_and(|b| b.phase == Phase::Draining);
         view.wait_for(drains).await.unwrap();

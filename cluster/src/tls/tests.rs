@@ -178,7 +178,7 @@ async fn echoed(sizes: Vec<u8>, sent: Vec<u8>, part: usize, is_old: bool) -> Vec
         waited: [false; 2],
     });
     let acceptor = acceptor(identities, b"0123456789abcdef");
-    let server = tokio::spawn(async move {
+    let server = runtime::spawn(async move {
         let Ok(stream) = acceptor.accept(rough, BytesMut::new(), None).await else {
             panic!("no handshake");
         };

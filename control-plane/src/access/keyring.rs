@@ -426,7 +426,7 @@ async fn on_disk<T: Send + 'static>(
     work: impl FnOnce(&DataDir) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, StoreError> {
     let dir = dir.clone();
-    let done = tokio::task::spawn_blocking(move || work(&dir)).await;
+    let done = runtime::task::spawn_blocking(move || work(&dir)).await;
     let done = done.expect("file operations neither panic nor are aborted");
     done.map_err(|error| StoreError::Failed(format!("{RESET_FILE}: {error}")))
 }
@@ -491,7 +491,7 @@ mod tests {
         let store = Store::embedded(&parent.path().join("store")).unwrap();
         let one = keyring(&store).await;
         let two = keyring(&store).await;
-        let keeping = tokio::spawn(two.clone().run(dir.clone()));
+        let keeping = runtime::spawn(two.clone().run(dir.clone()));
         let here = Caller::loopback();
         let (token, secret) = one
             .create(&request("ops", Role::Admin), &here)

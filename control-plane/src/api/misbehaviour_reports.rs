@@ -103,7 +103,7 @@ pub(super) async fn receive(
         return refused(StatusCode::TOO_MANY_REQUESTS, reason);
     };
     let (manifest, author) = signed;
-    tokio::spawn(investigate(
+    runtime::spawn(investigate(
         app, accuser, accusation, manifest, author, guard,
     ));
     Ok(StatusCode::ACCEPTED)

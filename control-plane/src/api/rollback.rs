@@ -32,7 +32,7 @@ pub(super) async fn check_copy(
             .await?
     {
         // Use a task, so that the versions are renewed even if the edge disconnects.
-        let marking = tokio::spawn(mark(app.clone(), trust, caller.name.clone()));
+        let marking = runtime::spawn(mark(app.clone(), trust, caller.name.clone()));
         marking
             .await
             .expect("marking neither panics nor is aborted")?;

@@ -12,8 +12,8 @@ use cluster::{
     tls::{ClientSchemes, Identities, Identity},
     wire::CertificateKind,
 };
-use runtime::{clock::Clock, sync::locked};
-use tokio::{sync::watch, task::spawn_blocking};
+use runtime::{clock::Clock, sync::locked, task::spawn_blocking};
+use tokio::sync::watch;
 use tracing::warn;
 
 use super::{Certificates, snapshot::Snapshot};

@@ -23,8 +23,8 @@ use cluster::{
     membership::node::NodeId,
     wire::CertificateKind,
 };
-use runtime::{clock::Clock, net::Net, sync::publish};
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use runtime::{clock::Clock, net::Net, sync::publish, task::spawn_blocking};
+use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 
 use super::{

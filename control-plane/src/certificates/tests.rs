@@ -11,7 +11,7 @@ fn secret(text: &str) -> ClusterSecret {
 async fn opened(store: &Store, text: &str) -> (Certificates, tokio::task::JoinHandle<()>) {
     let opened = Certificates::open(store.clone(), secret(text), Clock::system()).await;
     let opened = opened.unwrap();
-    (opened.clone(), tokio::spawn(opened.run()))
+    (opened.clone(), runtime::spawn(opened.run()))
 }
 
 fn certificate(name: &str) -> Certificate {

@@ -16,9 +16,10 @@ use cluster::{
 use runtime::{
     clock::Clock,
     net::{Listener, Net},
+    task::spawn_blocking,
 };
 use serde::Deserialize;
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::{Control, Environment, Listeners, StartError};

@@ -5,8 +5,8 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster::crypto::secret::ClusterSecret;
-use runtime::conditions::Condition;
-use tokio::{task::spawn_blocking, time::sleep};
+use runtime::{conditions::Condition, task::spawn_blocking};
+use tokio::time::sleep;
 use tracing::warn;
 
 use crate::{

@@ -15,10 +15,8 @@ use std::{
 
 use cluster::membership::outward_address;
 use futures_util::{StreamExt as _, stream};
-use tokio::{
-    task::{JoinSet, spawn_blocking},
-    time::timeout,
-};
+use runtime::task::spawn_blocking;
+use tokio::{task::JoinSet, time::timeout};
 
 pub(crate) use self::{
     client::{Client, Fault},

@@ -14,11 +14,10 @@ use cluster::{
     membership::node::{NodeId, Role},
     tls::client::Connector,
 };
-use runtime::{conditions::Condition, net::Net, process::json_file};
+use runtime::{conditions::Condition, net::Net, process::json_file, task::spawn_blocking};
 use serde::Serialize;
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
 use tracing::warn;

@@ -65,7 +65,7 @@ pub(super) async fn write(
     add_to_commit(&mut changes, entries);
     let store = store.clone();
     // Use a task, so that a decided change is completed even if the client disconnects.
-    let committing = tokio::spawn(async move {
+    let committing = runtime::spawn(async move {
         let is_decided = store.commit(conditions, changes).await? != CommitOutcome::Conflict;
         if is_decided && is_staged {
             complete_pending(&store).await?;

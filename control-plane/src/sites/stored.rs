@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cluster::site::{BadSite, private_origins::PrivateOrigins};
 use futures_util::future::join_all;
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 
 use super::{
     ATTEMPTS_MAX, OpenError,

@@ -2,7 +2,7 @@
 //! also work for sites from a configuration file, and no new version or rollback of the site changes them.
 
 use cluster::site::{BadSite, Site, switches::Switches};
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 use tracing::info;
 
 use super::{ATTEMPTS_MAX, ChangeError, Members, Sites, change::plan_switches};

@@ -58,7 +58,7 @@ impl Fixture {
 
 /// Spawns the task that keeps `sites` in sync with the store.
 fn spawn_sync(sites: &Sites) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(sites.clone().run())
+    runtime::spawn(sites.clone().run())
 }
 
 async fn changed(sites: &Sites, edit: SiteEdit) -> SiteChangeResponse {

@@ -141,7 +141,7 @@ impl Etcd {
             sleep(START_RETRY).await;
         }
         let maintenance = Maintenance::new(config.history, written);
-        tokio::spawn(maintenance.run(Arc::downgrade(&etcd.0)));
+        runtime::spawn(maintenance.run(Arc::downgrade(&etcd.0)));
         Ok(etcd)
     }
 
@@ -409,7 +409,7 @@ impl Etcd {
         };
         // Open the first stream here, so that an error reaches the caller.
         let stream = task.open_stream().await.map_err(failed)?;
-        tokio::spawn(task.run(stream));
+        runtime::spawn(task.run(stream));
         Ok(watch)
     }
 

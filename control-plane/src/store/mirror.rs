@@ -148,7 +148,7 @@ mod tests {
             store: store.clone(),
             calls,
         };
-        tokio::spawn(run(store.clone(), recorder));
+        runtime::spawn(run(store.clone(), recorder));
         (dir, store, received)
     }
 

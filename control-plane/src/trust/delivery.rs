@@ -17,10 +17,9 @@ use cluster::{
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::StatusCode;
-use runtime::sync::locked;
+use runtime::{sync::locked, task::spawn_blocking};
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 

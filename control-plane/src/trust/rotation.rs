@@ -732,7 +732,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let trust_store = TrustStore::open(store, Clock::system()).await.unwrap();
-        tokio::spawn(trust_store.clone().run());
+        runtime::spawn(trust_store.clone().run());
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
         let old = public_name(&secret);
         let recipients = Recipients::default();
@@ -757,7 +757,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let trust_store = TrustStore::open(store, Clock::system()).await.unwrap();
-        tokio::spawn(trust_store.clone().run());
+        runtime::spawn(trust_store.clone().run());
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
         let old = public_name(&secret);
         let mut change =

@@ -6,8 +6,7 @@ use cluster::{
     membership::node::NodeId,
     wire::{Figures, MissingEdge, NamedFigures, Part, Period, TopResponse, Traffic, UsageResponse},
 };
-use runtime::sync::locked;
-use tokio::task::spawn_blocking;
+use runtime::{sync::locked, task::spawn_blocking};
 
 use super::{
     Pulse, State, Usage,

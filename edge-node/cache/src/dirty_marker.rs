@@ -17,10 +17,10 @@ use runtime::{
         directory::if_exists,
         replace::{Readers, replace},
     },
+    task::spawn_blocking,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    task::spawn_blocking,
     time::timeout,
 };
 use tracing::warn;

@@ -15,7 +15,7 @@ use std::{
 
 use cluster::object::key::Key;
 use futures_util::future::join_all;
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 use tracing::error;
 
 use self::attendance::Attendance;
@@ -99,7 +99,7 @@ impl Disks {
                 complete: Vec::new(),
                 doubtful_ms: self.doubtful_ms,
             };
-            spawn_blocking(move || attendance.write(&dir));
+            drop(spawn_blocking(move || attendance.write(&dir)));
         });
     }
 

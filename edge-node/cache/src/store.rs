@@ -409,7 +409,7 @@ impl Store {
             segment.warm(next_offset, READ_AHEAD_BYTES);
             drop(slot);
         });
-        tokio::spawn(read);
+        runtime::spawn(read);
     }
 
     /// Returns these pieces of an object, all or none, without disk access. If the object is still being filled, only

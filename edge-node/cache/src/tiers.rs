@@ -38,9 +38,9 @@ use cluster::{
     },
     timeouts::Timeouts,
 };
+use runtime::task::spawn_blocking;
 use tokio::{
     sync::Semaphore,
-    task::spawn_blocking,
     time::{Instant, timeout},
 };
 use tracing::debug;
@@ -181,7 +181,7 @@ impl Cache {
         let Ok(slot) = self.shared.removal_slots.clone().try_acquire_owned() else {
             return writing.await;
         };
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             writing.await;
             drop(slot);
         });

@@ -8,9 +8,12 @@ mod vanished;
 use std::{net::IpAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
-use runtime::clients::{Clients, ConnectionGuard};
+use runtime::{
+    clients::{Clients, ConnectionGuard},
+    task::spawn_blocking,
+};
 use settings::network::Network;
-use tokio::{sync::Semaphore, task::spawn_blocking, time::Instant};
+use tokio::{sync::Semaphore, time::Instant};
 
 use self::vanished::has_vanished;
 use super::connection::ConnectionInfo;

@@ -23,8 +23,9 @@ use cluster::{
     wire::{EdgePreview, PREVIEW_TIMEOUT, SiteDraft},
 };
 use fetch::Fetcher;
+use runtime::task::spawn_blocking;
 use sites::Sites;
-use tokio::{sync::Semaphore, task::spawn_blocking, time::Instant};
+use tokio::{sync::Semaphore, time::Instant};
 
 use self::{change::Versions, comparison::Comparison};
 use super::Admin;

@@ -6,8 +6,8 @@ use cluster::{
     certificate::{Certificate, authority::Authority},
     tls::Identity,
 };
-use runtime::clock::Clock;
-use tokio::task::{JoinError, spawn_blocking};
+use runtime::{clock::Clock, task::spawn_blocking};
+use tokio::task::JoinError;
 
 use super::{AUTHORITY_FILE, DIR, Shared, disk};
 

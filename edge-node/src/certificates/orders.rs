@@ -12,7 +12,7 @@ use cluster::{
     site::Site,
     tls::Identity,
 };
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 use tracing::warn;
 
 use super::{ACCOUNT_FILE, AbortOnDrop, Shared, Sources, disk, orders_in};
@@ -107,7 +107,7 @@ impl Shared {
         let node = Arc::new(OrderingNode(Arc::downgrade(self)));
         let orders = Orders::new(client, node.clone(), node, clock);
         let wanted = self.wanted.subscribe();
-        let task = tokio::spawn(async move { orders.run(wanted).await });
+        let task = runtime::spawn(async move { orders.run(wanted).await });
         let mut sources = self.sources();
         sources.key = Some(key);
         sources.ordering = Some((acme, AbortOnDrop(task.abort_handle())));

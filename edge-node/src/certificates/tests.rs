@@ -145,7 +145,7 @@ async fn a_failed_order_fails_its_waiters_and_is_not_repeated_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let sites = vec![site("auto", &["*"], Some(AUTO))];
     let certificates = open_certificates(dir.path(), sites, true).await;
-    let running = tokio::spawn(certificates.clone().run());
+    let running = runtime::spawn(certificates.clone().run());
     let refused = certificates.wait("www.example.com").await.unwrap_err();
     assert!(refused.contains("127.0.0.1:1"), "{refused}");
     let refused = certificates.wait("www.example.com").await.unwrap_err();

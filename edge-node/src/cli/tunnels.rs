@@ -102,7 +102,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
         .build()?;
     runtime.block_on(async {
         let shutdown = process::shutdown_signal()?;
-        tokio::spawn(allowed_origins::follow(args.to, origins));
+        runtime::spawn(allowed_origins::follow(args.to, origins));
         notify::ready();
         connector.run(shutdown).await;
         Ok(())

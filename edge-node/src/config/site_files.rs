@@ -8,9 +8,12 @@ use cluster::{
     membership::Membership,
     site::{BadSite, Site, SiteMap, SiteSet},
 };
-use runtime::process::{json_file, write_behind::WriteBehind};
+use runtime::{
+    process::{json_file, write_behind::WriteBehind},
+    task::spawn_blocking,
+};
 use sites::{Sites, public_endpoints::PublicEndpoints, rules::access::address_file::Ranges};
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tracing::warn;
 use upstream::origin::credentials;
 

@@ -11,9 +11,10 @@ use cluster::{
     membership::{Membership, node::NodeInfo, outward_address},
     tls::Identities,
 };
+use runtime::task::spawn_blocking;
 use settings::network::is_private;
 use steering::health::{address_in, first_address};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 use super::Dns;
 use crate::config::AdvertiseSection;

@@ -11,6 +11,7 @@ use cluster::{
     wire::{self, LocatedNetwork, Zone},
 };
 use futures_util::{StreamExt, stream};
+use runtime::task::spawn_blocking;
 use sites::Sites;
 use steering::{
     dns::{records::Records, response::Authority},
@@ -18,7 +19,7 @@ use steering::{
     learning::{MEASUREMENTS_BYTES_MAX, Measurement, Measurements},
     table::{self, Inputs, Table, atlas::Atlas},
 };
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{sync::watch, time::sleep};
 use tracing::debug;
 
 use super::{Dns, NameServerSockets, locations::Locations};

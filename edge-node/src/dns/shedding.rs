@@ -3,13 +3,10 @@
 use std::{fs, sync::Arc, thread::available_parallelism, time::Duration};
 
 use cluster::membership::Membership;
-use runtime::sync::locked;
+use runtime::{sync::locked, task::spawn_blocking};
 use serde::{Deserialize, Serialize};
 use steering::load::{STEP_INTERVAL, Shedder};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::Dns;

@@ -24,6 +24,7 @@ use hyper_util::service::TowerToHyperService;
 use runtime::{
     clock::Clock,
     net::{Listener, Net},
+    task::spawn_blocking,
 };
 use serve::{
     Connection, ConnectionLimits, ListenerParts, body::RequestBody, handover::Handover, http3,
@@ -32,7 +33,7 @@ use serve::{
 use settings::network::Network;
 use tokio::{
     sync::watch,
-    task::{JoinError, JoinHandle, JoinSet, spawn_blocking},
+    task::{JoinError, JoinHandle, JoinSet},
 };
 
 use super::{Addresses, Parts, StartError};
@@ -374,7 +375,7 @@ where
         // hyper drops the response future when the client disconnects, and purge plugins often do not wait for the
         // response.
         Either::Right(if is_purge(&request) {
-            Either::Left(outcome(tokio::spawn(respond(proxy, connection, request))))
+            Either::Left(outcome(runtime::spawn(respond(proxy, connection, request))))
         } else {
             Either::Right(Box::pin(respond(proxy, connection, request)))
         })

@@ -10,7 +10,7 @@ use cluster::{
     membership::Membership,
 };
 use fetch::{Fetcher, FetcherConfig, Forgeries};
-use runtime::clock::Clock;
+use runtime::{clock::Clock, task::SpawnBoxed as _};
 use serve::{FloodProtection, floods::Floods};
 use sites::{Sites, public_endpoints::PublicEndpoints};
 use state::{
@@ -176,24 +176,24 @@ impl Parts {
         let sites = &self.sites;
         let certificates = &self.certificates;
         let mut tasks = JoinSet::new();
-        tasks.spawn(workers::checks::run(upstream.clone(), sites.clone()));
+        tasks.spawn_boxed(workers::checks::run(upstream.clone(), sites.clone()));
         let data_dir = self.config.load().data_dir.clone();
-        tasks.spawn(self.tunnels_worker());
-        tasks.spawn(workers::address_files::follow(sites.clone(), data_dir));
-        tasks.spawn(workers::geo::follow(sites.clone()));
-        tasks.spawn(workers::cleanup::run(
+        tasks.spawn_boxed(self.tunnels_worker());
+        tasks.spawn_boxed(workers::address_files::follow(sites.clone(), data_dir));
+        tasks.spawn_boxed(workers::geo::follow(sites.clone()));
+        tasks.spawn_boxed(workers::cleanup::run(
             sites.clone(),
             upstream.clone(),
             self.metrics.clone(),
             self.records.clone(),
             self.reports.is_some(),
         ));
-        tasks.spawn(self.floods.clone().run_logger());
+        tasks.spawn_boxed(self.floods.clone().run_logger());
         if let Some(membership) = membership {
             self.spawn_cluster_workers(membership, &mut tasks);
         }
-        tasks.spawn(certificates.clone().run());
-        tasks.spawn(workers::publish::run(
+        tasks.spawn_boxed(certificates.clone().run());
+        tasks.spawn_boxed(workers::publish::run(
             self.cache.clone(),
             upstream.clone(),
             self.metrics.clone(),
@@ -202,7 +202,7 @@ impl Parts {
         ));
         let (settled, is_settled) = watch::channel(checks.is_none());
         if let (Some(checks), Some(membership)) = (checks, membership) {
-            tasks.spawn(workers::purges::follow(
+            tasks.spawn_boxed(workers::purges::follow(
                 self.purges.clone(),
                 upstream.clone(),
                 membership.clone(),
@@ -219,7 +219,7 @@ impl Parts {
             certificates: certificates.clone(),
             trust: self.trust.clone(),
         };
-        tasks.spawn(copies.run());
+        tasks.spawn_boxed(copies.run());
         let following = workers::sites::SitesWorker {
             config: self.config.clone(),
             sites: sites.clone(),
@@ -227,7 +227,7 @@ impl Parts {
             membership: membership.clone(),
             copy: site_files::copy_writer(self.config.clone(), sites.clone()),
         };
-        tasks.spawn(following.run(upstream.clone(), is_settled, readiness.clone()));
+        tasks.spawn_boxed(following.run(upstream.clone(), is_settled, readiness.clone()));
         tasks
     }
 
@@ -245,7 +245,7 @@ impl Parts {
         let config = self.config.load();
         let upstream = &self.upstream;
         if config.has_control_plane() {
-            tasks.spawn(workers::certificates::follow(
+            tasks.spawn_boxed(workers::certificates::follow(
                 upstream.clone(),
                 self.certificates.clone(),
                 membership.clone(),
@@ -253,25 +253,25 @@ impl Parts {
             if let Some(trust) = &self.trust {
                 let upstream = upstream.clone();
                 let trust = trust.clone();
-                tasks.spawn(workers::trust::follow(upstream, trust, membership.clone()));
+                tasks.spawn_boxed(workers::trust::follow(upstream, trust, membership.clone()));
             }
         }
         if let Some(trust) = &self.trust {
-            tasks.spawn(trust.clone().watch_secret_file());
+            tasks.spawn_boxed(trust.clone().watch_secret_file());
         }
         if let Some(links) = &self.links {
-            tasks.spawn(links.clone().watch_plain());
+            tasks.spawn_boxed(links.clone().watch_plain());
         }
         if let Some(reports) = &self.reports {
-            tasks.spawn(reports.clone().run());
+            tasks.spawn_boxed(reports.clone().run());
         }
-        tasks.spawn(workers::crashes::run(
+        tasks.spawn_boxed(workers::crashes::run(
             config.data_dir.clone(),
             self.clock.clone(),
             membership.clone(),
         ));
-        tasks.spawn(workers::routes::run(upstream.clone(), self.sites.clone()));
-        tasks.spawn(workers::seeds::remember(
+        tasks.spawn_boxed(workers::routes::run(upstream.clone(), self.sites.clone()));
+        tasks.spawn_boxed(workers::seeds::remember(
             config.id.clone(),
             membership.clone(),
             config.data_dir.clone(),

@@ -7,10 +7,9 @@ use std::{
 
 use arc_swap::ArcSwap;
 use cluster::{crypto::secret::ClusterSecret, membership::Membership};
-use runtime::{conditions::Condition, process::reload::Changes};
+use runtime::{conditions::Condition, process::reload::Changes, task::spawn_blocking};
 use serve::{FloodProtection, visitor::TrustedProxies};
 use sites::{Sites, public_endpoints::PublicEndpoints};
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use crate::{

@@ -23,7 +23,7 @@ use cluster::{
     object::digest::Holdings,
     timeouts::Timeouts,
 };
-use runtime::{clock::Clock, process::directory::LockedDir};
+use runtime::{clock::Clock, process::directory::LockedDir, task::spawn_blocking};
 use settings::quantity::Bytes;
 use sites::{
     Sites,
@@ -33,7 +33,7 @@ use state::{
     metrics::Metrics,
     purges::{Checks, Purges},
 };
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 use upstream::{Upstream, UpstreamConfig};
 
 use super::{Addresses, Environment, StartError, advertise::advertise};

@@ -74,7 +74,7 @@ async fn serve_until_done(
     let mut steps = lifecycle::successors(&config.data_dir, &sockets, has_retired)?;
     let in_dir = || format!("node.data_dir: {}", config.data_dir.display());
     let live = watch::Sender::new(edge.live());
-    tokio::spawn(reload(reloads, loaded, load, live.subscribe()));
+    runtime::spawn(reload(reloads, loaded, load, live.subscribe()));
     let mut retired = JoinSet::new();
     loop {
         edge.serve_handed_over(

@@ -1,7 +1,7 @@
 //! Requests about steering by DNS: name servers fetch this edge's measurements, and control planes query a name server.
 
 use http::{Response, StatusCode};
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with};
 use crate::dns::Dns;

@@ -3,7 +3,7 @@
 
 use cluster::wire::ALL_ORIGINS;
 use http::{Response, StatusCode, Uri};
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with};
 

@@ -93,7 +93,7 @@ impl Warmer {
         };
         let warmer = self.clone();
         let site = site.to_owned();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let Ok(_fetching) = warmer.slots.acquire().await else {
                 return;
             };

@@ -4,9 +4,10 @@
 use cluster::wire::{DRAFT_BYTES_MAX, SAMPLE_QUERY_BYTES_MAX};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
+use runtime::task::spawn_blocking;
 use serde::de::DeserializeOwned;
 use serve::Connection;
-use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
     PeerApi, PeerBody,

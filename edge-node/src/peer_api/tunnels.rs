@@ -22,7 +22,7 @@ impl PeerApi {
         };
         connection.set_tunnel();
         let tunnels = self.tunnels.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             if let Ok(upgraded) = hyper::upgrade::on(request).await {
                 tunnels.lend(name, Box::new(TokioIo::new(upgraded))).await;
             }

@@ -24,11 +24,11 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use cache::Source;
 use cluster::membership::node::NodeId;
-use runtime::{clock::Clock, forwarded::HeaderSource};
+use runtime::{clock::Clock, forwarded::HeaderSource, task::spawn_blocking};
 use serve::{connection::protocol::Protocol, visitor::Scheme};
 use sites::Sites;
 use state::metrics::{Metrics, Outcome};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 pub(crate) use self::draft::{Draft, Head};
 use self::{
@@ -226,7 +226,7 @@ impl Records {
         let before = self.0.log.swap(log.map(Arc::new));
         self.0.wanted.store(wanted, Ordering::Relaxed);
         if let Some(before) = before {
-            spawn_blocking(move || before.close());
+            drop(spawn_blocking(move || before.close()));
         }
     }
 

@@ -3,8 +3,7 @@
 
 use anyhow::ensure;
 use cluster::{link::LinkPeer, wire::Adoption};
-use runtime::process::json_file;
-use tokio::task::spawn_blocking;
+use runtime::{process::json_file, task::spawn_blocking};
 use tracing::warn;
 
 use super::TrustState;

@@ -3,8 +3,9 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use runtime::task::spawn_blocking;
 use sites::Sites;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 /// Time between two checks of the files.
 const INTERVAL: Duration = Duration::from_secs(1);

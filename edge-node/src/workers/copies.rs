@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cache::Cache;
-use runtime::{conditions::Condition, process::error_chain};
+use runtime::{conditions::Condition, process::error_chain, task::spawn_blocking};
 use sites::Sites;
 use state::purges::Purges;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 use tracing::warn;
 
 use crate::{

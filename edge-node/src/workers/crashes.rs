@@ -7,12 +7,9 @@ use std::{
 };
 
 use cluster::membership::Membership;
-use runtime::{clock::Clock, conditions::Condition, process::json_file};
+use runtime::{clock::Clock, conditions::Condition, process::json_file, task::spawn_blocking};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 /// The file in the data directory.

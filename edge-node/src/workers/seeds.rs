@@ -9,11 +9,8 @@ use std::{
 };
 
 use cluster::membership::{Membership, node::NodeId};
-use runtime::{conditions::Condition, process::json_file};
-use tokio::{
-    task::spawn_blocking,
-    time::{Duration, sleep},
-};
+use runtime::{conditions::Condition, process::json_file, task::spawn_blocking};
+use tokio::time::{Duration, sleep};
 use tracing::warn;
 
 /// The file in the data directory that stores the remembered gossip addresses.

@@ -9,9 +9,9 @@ use cluster::{
     site::{Site, SiteMap, SiteSet},
     wire::StoredSiteSet,
 };
-use runtime::{conditions::Condition, process::write_behind::WriteBehind};
+use runtime::{conditions::Condition, process::write_behind::WriteBehind, task::spawn_blocking};
 use sites::{Sites, public_endpoints::PublicEndpoints};
-use tokio::{sync::watch, task::spawn_blocking, time::timeout};
+use tokio::{sync::watch, time::timeout};
 use tracing::{info, warn};
 use upstream::Upstream;
 

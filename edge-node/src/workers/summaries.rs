@@ -19,11 +19,11 @@ use cluster::{
     membership::{node::NodeId, view::ClusterView},
     wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary},
 };
-use runtime::{clock::Clock, conditions::Condition, sync::locked};
+use runtime::{clock::Clock, conditions::Condition, sync::locked, task::spawn_blocking};
 use state::metrics::Metrics;
 use tokio::{
     sync::watch,
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 use tracing::{debug, warn};

@@ -10,11 +10,9 @@ use cluster::{
     site::Site,
 };
 use futures_util::future::join_all;
+use runtime::task::spawn_blocking;
 use sites::Sites;
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 use tunnel::Edge;
 use upstream::Upstream;

@@ -56,7 +56,7 @@ async fn connect(tunnels: &Tunnels, token: &TunnelToken) -> mpsc::Receiver<Duple
         async move { sent.map(|()| (Box::new(near) as BoxStream).into()) }.boxed()
     });
     let stream = introduce(tunnels, token, BINDING).await.unwrap();
-    tokio::spawn(service::serve(
+    runtime::spawn(service::serve(
         stream,
         dial,
         WindowBudget::default(),
@@ -142,7 +142,7 @@ async fn a_session_lives_while_bytes_arrive_however_late_its_pings_are() {
     let (tunnels, token) = edge();
     let line = introduce(&tunnels, &token, BINDING).await.unwrap();
     let (modem, connector) = duplex(64 << 10);
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         let (mut from_edge, mut to_edge) = tokio::io::split(line);
         let (mut from_home, mut to_home) = tokio::io::split(modem);
         let uplink = async {

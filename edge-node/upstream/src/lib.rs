@@ -211,7 +211,7 @@ impl Upstream {
                 .sites
                 .clone()
                 .follow(planes.clone(), self.peers.watch());
-            tasks.push(("sites", tokio::spawn(follow)));
+            tasks.push(("sites", runtime::spawn(follow)));
         }
         tasks
     }

@@ -171,10 +171,10 @@ impl Peers {
                 bytes_max: digests::memory_share(),
                 events: inner.events.clone(),
             };
-            tasks.push(("digests", tokio::spawn(puller.run())));
+            tasks.push(("digests", runtime::spawn(puller.run())));
             let probing = probe::probe(self.clone(), client.clone());
-            tasks.push(("probe", tokio::spawn(probing)));
-            tasks.push(("authors", tokio::spawn(inner.authors.clone().follow())));
+            tasks.push(("probe", runtime::spawn(probing)));
+            tasks.push(("authors", runtime::spawn(inner.authors.clone().follow())));
         }
         if planes.is_configured() {
             let follow = ranking::follow_ranking(
@@ -183,7 +183,7 @@ impl Peers {
                 inner.data_dir.clone(),
                 inner.ranking.clone(),
             );
-            tasks.push(("ranking", tokio::spawn(follow)));
+            tasks.push(("ranking", runtime::spawn(follow)));
         }
         tasks
     }

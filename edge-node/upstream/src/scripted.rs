@@ -144,7 +144,7 @@ impl ScriptedServer {
         let address = listener.local_addr().unwrap();
         let connections = Arc::new(AtomicUsize::new(0));
         let counter = connections.clone();
-        let accepting = tokio::spawn(async move {
+        let accepting = runtime::spawn(async move {
             let mut running = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();

@@ -246,10 +246,10 @@ async fn start_peer_listener(secret: &ClusterSecret) -> Result<Peers> {
         view,
         reach: HashMap::new(),
     });
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         while let Ok((stream, from)) = listener.accept().await {
             let links = links.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 let accepted = links
                     .accept(Box::new(stream), from.ip(), SAMPLE_PERIOD)
                     .await?;

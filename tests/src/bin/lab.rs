@@ -381,7 +381,7 @@ fn check_ports(cluster: &Cluster, base_port: u16) -> Result<()> {
 fn report_problems(name: &str, log: &Log) {
     let name = name.to_owned();
     let mut lines = log.follow();
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         use tokio::sync::broadcast::error::RecvError;
         loop {
             match lines.recv().await {

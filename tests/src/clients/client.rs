@@ -302,7 +302,7 @@ impl Connection {
         let stream = connecting.await.context("connection took too long")??;
         stream.set_nodelay(true)?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
+        runtime::spawn(connection);
         Ok(Self { sender })
     }
 
@@ -374,7 +374,7 @@ pub async fn get_h2c(edge: SocketAddr, host: &str, path: &str) -> Result<HashedR
     let stream = TcpStream::connect(edge).await?;
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    let driver = tokio::spawn(connection);
+    let driver = runtime::spawn(connection);
     let uri: Uri = format!("http://{host}{path}").parse()?;
     let request = Request::get(uri).body(empty())?;
     let response = timeout(READ_TIMEOUT, sender.send_request(request)).await;
@@ -399,7 +399,7 @@ pub async fn post_h2c(
     let stream = TcpStream::connect(edge).await?;
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    let driver = tokio::spawn(connection);
+    let driver = runtime::spawn(connection);
     let mut request = Request::post(format!("http://{host}{path}"));
     for (name, value) in headers {
         request = request.header(*name, *value);

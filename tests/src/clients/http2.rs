@@ -27,7 +27,7 @@ impl Http2 {
         let stream = socket.connect(to).await?;
         stream.set_nodelay(true)?;
         let (sender, driver) = handshake(stream).await?;
-        tokio::spawn(driver);
+        runtime::spawn(driver);
         Ok(Self(sender))
     }
 

@@ -59,7 +59,7 @@ impl Http3 {
         let connection = endpoint.connect_with(config, to, name)?.await?;
         let transport = h3_quinn::Connection::new(connection.clone());
         let (mut driver, requests) = h3::client::new(transport).await?;
-        let driver = tokio::spawn(async move { driver.wait_idle().await });
+        let driver = runtime::spawn(async move { driver.wait_idle().await });
         Ok(Self {
             endpoint,
             connection,

@@ -38,7 +38,7 @@ impl Gateway {
         let mut accepting = JoinSet::new();
         accepting.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, origin));
+                runtime::spawn(serve(stream, origin));
             }
         });
         Ok(Self {
@@ -53,7 +53,7 @@ async fn serve(stream: TcpStream, origin: SocketAddr) -> Result<()> {
     let mut connection = h2::server::handshake(stream).await?;
     while let Some((request, respond)) = connection.accept().await.transpose()? {
         // After an error, dropping the stream resets it.
-        tokio::spawn(pass(request, respond, origin));
+        runtime::spawn(pass(request, respond, origin));
     }
     Ok(())
 }
@@ -65,7 +65,7 @@ async fn pass(
 ) -> Result<()> {
     let stream = TokioIo::new(TcpStream::connect(origin).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    tokio::spawn(connection);
+    runtime::spawn(connection);
     let (mut head, mut body) = request.into_parts();
     let host = head.uri.authority().context("no authority")?.as_str();
     head.headers.insert(header::HOST, host.try_into()?);

@@ -174,7 +174,7 @@ impl Origin {
         let listener = TcpListener::bind(at).await?;
         let address = listener.local_addr()?;
         let shared = Arc::new(shared);
-        let accepting = tokio::spawn(accept(listener, shared.clone()));
+        let accepting = runtime::spawn(accept(listener, shared.clone()));
         Ok(Self {
             address,
             shared,

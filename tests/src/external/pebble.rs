@@ -198,7 +198,7 @@ pub async fn connect_over_tls(at: SocketAddr, host: &str, ca: &[u8]) -> Result<T
     let stream = SystemNet.connect(&at.to_string()).await?;
     let stream = tls.connect(stream, host).await.context("handshake")?;
     let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
+    runtime::spawn(connection);
     Ok(sender)
 }
 

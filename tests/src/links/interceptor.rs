@@ -99,7 +99,7 @@ impl Interceptor {
             received: Mutex::default(),
         });
         let serving = shared.clone();
-        let accepting = tokio::spawn(async move {
+        let accepting = runtime::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}

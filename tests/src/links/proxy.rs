@@ -113,7 +113,7 @@ impl Proxy {
         let address = listener.local_addr()?;
         let (conditions, watched) = watch::channel(conditions);
         let link = Arc::<LinkState>::default();
-        let accepting = tokio::spawn(accept(listener, to.to_owned(), watched, by, link.clone()));
+        let accepting = runtime::spawn(accept(listener, to.to_owned(), watched, by, link.clone()));
         Ok(Self {
             address,
             conditions,
@@ -397,7 +397,7 @@ mod tests {
             stalled: true,
             ..Conditions::default()
         });
-        let waiting = tokio::spawn({
+        let waiting = runtime::spawn({
             let client = client.clone();
             let small = small.clone();
             async move { client.get(&small).await }

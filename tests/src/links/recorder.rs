@@ -58,7 +58,7 @@ impl Recorder {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let tracks = self.tracks.clone();
-        self.proxies.push(tokio::spawn(async move {
+        self.proxies.push(runtime::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
@@ -79,7 +79,7 @@ impl Recorder {
         let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?);
         let address = socket.local_addr()?;
         let tracks = self.tracks.clone();
-        self.proxies.push(tokio::spawn(async move {
+        self.proxies.push(runtime::spawn(async move {
             // Dropped with this task, which stops all return paths.
             let mut back = JoinSet::new();
             let mut senders: HashMap<SocketAddr, (Arc<UdpSocket>, usize)> = HashMap::new();

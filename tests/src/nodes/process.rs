@@ -382,8 +382,8 @@ impl Process {
         let out = child.stdout.take().expect("stdout is piped");
         let err = child.stderr.take().expect("stderr is piped");
         let readers = vec![
-            tokio::spawn(log.clone().read(out)),
-            tokio::spawn(log.clone().read(err)),
+            runtime::spawn(log.clone().read(out)),
+            runtime::spawn(log.clone().read(err)),
         ];
         Ok(Self {
             name: name.to_owned(),

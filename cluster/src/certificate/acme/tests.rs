@@ -36,7 +36,7 @@ async fn serve(responses: fn(&str, &str) -> Option<(&'static str, String)>) -> (
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let origin = format!("https://{}", listener.local_addr().unwrap());
     let base_url = origin.clone();
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(mut stream) = acceptor.accept(stream).await else {
                 continue;

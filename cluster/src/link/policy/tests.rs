@@ -24,7 +24,7 @@ impl Net for OlderNet {
 
     async fn connect(&self, _: &str) -> io::Result<BoxStream> {
         let (near, mut far) = duplex(64 << 10);
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let mut first = [0];
             far.read_exact(&mut first).await?;
             far.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await

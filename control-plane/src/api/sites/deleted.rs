@@ -106,7 +106,7 @@ mod tests {
             clock: Clock::system(),
         };
         let sites = Sites::open(parts).await.unwrap();
-        tokio::spawn(sites.clone().run());
+        runtime::spawn(sites.clone().run());
         let purges = PurgeLog::new(store.clone(), Clock::system());
         let change = async |edit| {
             let changing = sites.change(edit, Precondition::Anything, Members::default());

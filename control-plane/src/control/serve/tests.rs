@@ -43,12 +43,12 @@ async fn a_node_sends_many_requests_at_once_over_one_link() {
         drain_time: Duration::from_secs(5),
     };
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(server.run(stopped));
+    let serving = runtime::spawn(server.run(stopped));
     let stream = SystemNet.connect(&address).await.unwrap();
     let stream = links("edge").secure(stream, &address).await.unwrap();
     let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
     let (sender, connection) = handshake.unwrap();
-    tokio::spawn(connection);
+    runtime::spawn(connection);
     let requests = (0..20).map(|_| {
         let mut sender = sender.clone();
         async move {
@@ -74,7 +74,7 @@ async fn a_busy_connection_is_not_closed_without_notice() {
     let (_stop, stopped) = watch::channel(false);
     let from = ([127, 0, 0, 1], 1).into();
     let drain_time = Duration::from_secs(5);
-    tokio::spawn(connection(
+    runtime::spawn(connection(
         Box::new(server),
         from,
         router,
@@ -85,7 +85,7 @@ async fn a_busy_connection_is_not_closed_without_notice() {
     ));
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(client)).await;
     let (mut sender, connection) = handshake.unwrap();
-    tokio::spawn(connection);
+    runtime::spawn(connection);
     loop {
         let request = Request::get("/").body(Empty::<Bytes>::new()).unwrap();
         let response = sender.send_request(request).await.unwrap();

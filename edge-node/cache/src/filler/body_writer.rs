@@ -11,9 +11,9 @@ use cluster::{
     },
 };
 use http::HeaderMap;
+use runtime::task::spawn_blocking;
 use tokio::{
     sync::Semaphore,
-    task::spawn_blocking,
     time::{Instant, sleep_until},
 };
 
@@ -275,7 +275,7 @@ impl BodyWriter {
         let unwritten = self.unwritten.clone();
         let memory = &cache.shared.memory;
         memory.insert_piece(object, index, bytes.clone());
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let _slot = slot;
             match store.append_piece(object, index, bytes).await {
                 // The write finished too late: the body is no longer being stored.

@@ -182,7 +182,7 @@ mod tests {
         let pool = Pool::new("test", 1).unwrap();
         let (release, held) = mpsc::channel::<()>();
         let (began, started) = oneshot::channel();
-        let blocker = tokio::spawn(pool.run(move || {
+        let blocker = runtime::spawn(pool.run(move || {
             began.send(()).unwrap();
             held.recv().unwrap();
         }));
@@ -191,7 +191,7 @@ mod tests {
         let mut waiting: Vec<_> = (0..QUEUED_PER_THREAD + 10)
             .map(|_| {
                 let ran = Arc::clone(&ran);
-                tokio::spawn(pool.run(move || ran.fetch_add(1, Ordering::SeqCst)))
+                runtime::spawn(pool.run(move || ran.fetch_add(1, Ordering::SeqCst)))
             })
             .collect();
         // Wait until the jobs have filled the pool's queue; ten more are still waiting for a slot.

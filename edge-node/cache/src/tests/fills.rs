@@ -59,7 +59,7 @@ async fn a_body_over_the_limit_reaches_its_waiters_and_is_not_kept() {
     let entry = writing.entry().clone();
     let cached = cache.clone();
     let follower = entry.open(0..u64::MAX, &cached).unwrap();
-    let follower = tokio::spawn(async move {
+    let follower = runtime::spawn(async move {
         let mut all = Vec::new();
         let mut stream = follower.into_stream();
         while let Some(bytes) = stream.next().await {

@@ -14,13 +14,13 @@ async fn large_body_is_the_same_for_readers_during_and_after_the_fill() {
     let entry = writing.entry().clone();
     let early = entry.clone();
     let cached = cache.clone();
-    let early = tokio::spawn(async move { read(&early, &cached).await });
+    let early = runtime::spawn(async move { read(&early, &cached).await });
     for chunk in body.chunks(100_000) {
         writing.write(Bytes::copy_from_slice(chunk)).await.unwrap();
     }
     let late = entry.clone();
     let cached = cache.clone();
-    let late = tokio::spawn(async move { read(&late, &cached).await });
+    let late = runtime::spawn(async move { read(&late, &cached).await });
     writing.commit().await;
     assert!(early.await.unwrap().unwrap() == body);
     assert!(late.await.unwrap().unwrap() == body);
@@ -40,7 +40,7 @@ async fn large_body_reaches_its_readers_while_the_disk_is_stalled() {
         let mut writing = filler(&cache).await.share(plain(), Provenance::Origin);
         let entry = writing.entry().clone();
         let cached = cache.clone();
-        let reading = tokio::spawn(async move { read(&entry, &cached).await });
+        let reading = runtime::spawn(async move { read(&entry, &cached).await });
         for chunk in body.chunks(100_000) {
             writing.write(Bytes::copy_from_slice(chunk)).await.unwrap();
         }
@@ -101,7 +101,7 @@ async fn pieces_can_arrive_in_any_order_and_are_readable_immediately() {
     let mut writing = filler(&cache).await.share(plain(), Provenance::Origin);
     let entry = writing.entry().clone();
     let cached = cache.clone();
-    let reading = tokio::spawn(async move { read(&entry, &cached).await });
+    let reading = runtime::spawn(async move { read(&entry, &cached).await });
     let (entry, growing) = cache.growing_entry(KEY).unwrap();
     assert_eq!(entry.object, writing.entry().object);
     // Write the first piece as a stream, and the others as whole pieces.

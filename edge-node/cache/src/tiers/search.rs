@@ -250,7 +250,7 @@ impl Cache {
         }
         let cache = self.clone();
         let entry = entry.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             let _slot = slot;
             let Body::Whole(bytes) = &entry.body else {
                 return;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use cache::{Cache, entry::Entry};
 use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
 use http::{HeaderMap, Uri, header};
+use runtime::task::spawn_blocking;
 use state::pages::is_plain;
-use tokio::task::spawn_blocking;
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
 use crate::{

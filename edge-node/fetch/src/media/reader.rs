@@ -8,8 +8,8 @@ use std::{
 use cache::{Cache, entry::Entry, policy::Basis};
 use http::Uri;
 use quick_cache::{Weighter, unsync};
-use runtime::sync::locked;
-use tokio::{sync::Semaphore, task::spawn_blocking};
+use runtime::{sync::locked, task::spawn_blocking};
+use tokio::sync::Semaphore;
 
 use super::playlist::{LONG_PLAYLIST_BYTES_MAX, Location, PLAYLIST_BYTES_MAX, Playlist};
 use crate::{

@@ -115,7 +115,7 @@ async fn an_interim_response_waits_for_the_response_before_it() {
         let second = &second;
         async move {
             if request.method() == Method::PUT {
-                tokio::spawn(request.into_body().collect());
+                runtime::spawn(request.into_body().collect());
                 first.notify_one();
                 return Ok::<_, Infallible>(Response::new(Full::new(vec![b'1'; 1 << 20].into())));
             }
@@ -200,7 +200,7 @@ async fn http2_responses_are_written_in_batches() {
     });
     let serve = http2::Builder::new(StreamExecutor).serve_connection(TokioIo::new(stream), service);
     let mut serve = Box::pin(serve);
-    tokio::spawn(poll_fn(move |context| {
+    runtime::spawn(poll_fn(move |context| {
         connection.begin_turn();
         serve.as_mut().poll(context)
     }));
@@ -208,7 +208,7 @@ async fn http2_responses_are_written_in_batches() {
         hyper::client::conn::http2::handshake(StreamExecutor, TokioIo::new(client))
             .await
             .unwrap();
-    tokio::spawn(driver);
+    runtime::spawn(driver);
     let requests = (0..RESPONSES).map(|_| {
         let mut sender = sender.clone();
         async move {

@@ -3,7 +3,8 @@
 use std::{path::Path, time::Duration};
 
 use cluster::site::origin::Origin;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use runtime::task::spawn_blocking;
+use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 
 /// Interval at which the files are read again.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cache::coding::encoder::decoded_start;
 use http::{HeaderMap, header};
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 use upstream::http_client::grpc;
 
 /// Returns up to `bytes_max` bytes of the text in `body`, as far as it is compressed as its `headers` say.

@@ -11,11 +11,8 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use cluster::site::htpasswd;
 use http::HeaderValue;
-use runtime::sync::locked;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::spawn_blocking,
-};
+use runtime::{sync::locked, task::spawn_blocking};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::limiter::Counter;
 

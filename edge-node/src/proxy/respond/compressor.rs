@@ -21,10 +21,10 @@ use fetch::SiteRequest;
 use futures_util::StreamExt as _;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
+use runtime::task::spawn_blocking;
 use state::Services;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    task::spawn_blocking,
     time::{Instant, timeout},
 };
 use tracing::debug;

@@ -102,7 +102,7 @@ impl Announcer {
         let announcer = self.clone();
         let region = region.clone();
         let url_headers = protocol::url_headers(headers);
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             announcer
                 .offer(key, &region, &requesters, &url_headers)
                 .await;
@@ -194,7 +194,7 @@ impl Announcer {
         };
         url_headers.insert(IF_ACTIVE_HEADER, HeaderValue::from_static("1"));
         let announcer = self.clone();
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             announcer
                 .send(key, bytes, targets.into_iter(), &url_headers)
                 .await;

@@ -7,8 +7,9 @@ use std::{
 };
 
 use cluster::purge::Position;
+use runtime::task::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::Purges;

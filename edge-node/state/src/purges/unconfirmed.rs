@@ -8,7 +8,7 @@ use std::sync::{PoisonError, atomic::Ordering};
 
 use cluster::purge::{Canonicalizer, Position, PurgeTable, Record, Step, Verdict};
 use http::HeaderMap;
-use tokio::task::spawn_blocking;
+use runtime::task::spawn_blocking;
 
 use super::{PurgeSubject, Purges, Shared, validity::query_table};
 

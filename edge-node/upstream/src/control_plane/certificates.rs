@@ -88,7 +88,7 @@ impl ControlPlanes {
                 reason: "fetching certificates requires a cluster secret".into(),
             });
         };
-        let opening = tokio::task::spawn_blocking(move || decrypt_page(page, &secret)).await;
+        let opening = runtime::task::spawn_blocking(move || decrypt_page(page, &secret)).await;
         opening.map_err(|error| ControlError {
             url: SEALED_CERTIFICATES.to_owned(),
             reason: error.to_string(),

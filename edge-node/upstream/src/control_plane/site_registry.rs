@@ -235,7 +235,7 @@ mod tests {
         let view = watch::Sender::new(Arc::<ClusterView>::default());
         let registry = SiteRegistry::new(CopyVersion::default());
         let following = registry.clone();
-        let running = tokio::spawn(following.follow(planes(&[&server], None), view.subscribe()));
+        let running = runtime::spawn(following.follow(planes(&[&server], None), view.subscribe()));
         let version = || registry.newest.borrow().as_ref().map(|set| set.version);
         eventually(|| version() == Some(1)).await;
         shelf.lock().unwrap().version = 2;

@@ -23,9 +23,9 @@ use cluster::{
     },
 };
 use http::{HeaderName, HeaderValue, Method, request::Parts};
-use runtime::clock::Clock;
+use runtime::{clock::Clock, task::spawn_blocking};
 use settings::text;
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::time::Instant;
 
 use crate::{http_client::TlsSettings, locked};
 

@@ -653,7 +653,7 @@ async fn a_slow_client_does_not_use_up_the_origins_time() {
 /// Returns a chunked body with a pause of `gap` before each part.
 fn trickle(parts: Vec<&'static str>, gap: Duration) -> Body {
     let (tx, mut rx) = mpsc::channel(1);
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         for part in parts {
             tokio::time::sleep(gap).await;
             tx.send(Ok(Frame::data(Bytes::from(part)))).await.ok();

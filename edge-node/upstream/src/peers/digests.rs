@@ -402,7 +402,7 @@ async fn pull_once(
     let body = response.body;
     // A large digest takes milliseconds, so do not read it on a runtime thread.
     let digest =
-        tokio::task::spawn_blocking(move || digest.apply(&body).map(|()| Arc::new(digest)))
+        runtime::task::spawn_blocking(move || digest.apply(&body).map(|()| Arc::new(digest)))
             .await??;
     let round_trip = response.round_trip.filter(|_| kind == "delta");
     Ok(PulledDigest {
@@ -558,7 +558,7 @@ mod tests {
         let mut all = vec![node(id("peer"), &fixture.addr), stranger];
         all.extend((0..199).map(|i| node(crowd(i), "")));
         fixture.view.send_replace(Arc::new(ClusterView::new(all)));
-        let running = tokio::spawn(puller.run());
+        let running = runtime::spawn(puller.run());
         eventually(|| fixture.claims(key(1))).await;
         eventually(|| !fixture.digests.load().contains_key(&crowd(199))).await;
         assert_eq!(fixture.events.all(), ["peer digest snapshot"]);
@@ -573,7 +573,7 @@ mod tests {
         }
         let server = peer(holdings.clone(), false).await;
         let (fixture, puller) = Fixture::puller(server.address());
-        let running = tokio::spawn(puller.run());
+        let running = runtime::spawn(puller.run());
         fixture.gossip(holdings.lock().unwrap().version());
         eventually(|| fixture.claims(key(999))).await;
         assert!(!fixture.claims(key(1000)) && !fixture.digests.load().contains_key(&id("me")));
@@ -607,7 +607,7 @@ mod tests {
         let server = peer(holdings.clone(), false).await;
         let (fixture, mut puller) = Fixture::puller(server.address());
         puller.bytes_max = 100_000;
-        let running = tokio::spawn(puller.run());
+        let running = runtime::spawn(puller.run());
         fixture.gossip(holdings.lock().unwrap().version());
         eventually(|| fixture.claims(key(0))).await;
 
@@ -626,7 +626,7 @@ mod tests {
         holdings.lock().unwrap().add(key(1));
         let server = peer(holdings.clone(), true).await;
         let (fixture, puller) = Fixture::puller(server.address());
-        let running = tokio::spawn(puller.run());
+        let running = runtime::spawn(puller.run());
         fixture.gossip(holdings.lock().unwrap().version());
         eventually(|| fixture.claims(key(1))).await;
         holdings.lock().unwrap().add(key(2));
@@ -649,7 +649,7 @@ mod tests {
         })
         .await;
         let (fixture, puller) = Fixture::puller(server.address());
-        let running = tokio::spawn(puller.run());
+        let running = runtime::spawn(puller.run());
         fixture.gossip(DigestVersion { epoch: 7, seq: 1 });
         eventually(|| fixture.events.of("peer distrusted impossible") == 1).await;
         assert!(!fixture.claims(key(1)) && !fixture.health.trusts_digest(&id("peer")));
@@ -667,7 +667,7 @@ mod tests {
         holdings.lock().unwrap().add(key(1));
         let empty = ScriptedServer::refusing().await;
         let (mut fixture, puller) = Fixture::puller(empty.trim_start_matches("http://").into());
-        let running = tokio::spawn(puller.run());
+        let running = runtime::spawn(puller.run());
         fixture.gossip(holdings.lock().unwrap().version());
         eventually(|| fixture.events.of("peer digest failed") > 0).await;
         assert_eq!(

@@ -71,7 +71,7 @@ impl Peers {
         if self.0.health.with(peer, begins) {
             let probing =
                 probe_until_responsive(self.clone(), client.clone(), peer.clone(), address);
-            tokio::spawn(probing);
+            runtime::spawn(probing);
         }
     }
 

@@ -398,7 +398,7 @@ mod tests {
             let planes = ControlPlanes::new(pool, &[base], None);
             let me = me.parse().unwrap();
             let dir = dir.path().to_owned();
-            let running = tokio::spawn(follow_ranking(planes, me, dir, current.clone()));
+            let running = runtime::spawn(follow_ranking(planes, me, dir, current.clone()));
             (current, running)
         };
         let (current, running) = follow(server.url(), "me");

@@ -16,7 +16,7 @@ async fn churn(store: &Store, dir: &Path, first: u64, bytes: u64, sizes: &'stati
             let store = store.clone();
             let next = Arc::clone(&next);
             let written = Arc::clone(&written);
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 while written.load(Relaxed) < bytes {
                     let n = next.fetch_add(1, Relaxed);
                     let len = sizes[usize::try_from(n).unwrap() % sizes.len()];
@@ -29,7 +29,7 @@ async fn churn(store: &Store, dir: &Path, first: u64, bytes: u64, sizes: &'stati
     let mut largest = 0;
     while !tasks.iter().all(tokio::task::JoinHandle::is_finished) {
         let dir = dir.to_owned();
-        let du = tokio::task::spawn_blocking(move || index::bytes_on_disk(&dir));
+        let du = runtime::task::spawn_blocking(move || index::bytes_on_disk(&dir));
         largest = largest.max(du.await.unwrap());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
@@ -145,7 +145,7 @@ async fn objects_with_hits_survive_eviction_and_others_are_reported() {
 async fn a_large_object_is_whole_or_absent() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), 16 * MIB);
-    let writer = tokio::spawn({
+    let writer = runtime::spawn({
         let store = store.clone();
         async move {
             for n in 0..150 {

@@ -66,7 +66,7 @@ fn child_process_that_writes_until_killed() {
         let tasks: Vec<_> = (0..TASKS)
             .map(|task| {
                 let store = store.clone();
-                tokio::spawn(async move {
+                runtime::spawn(async move {
                     for step in 0.. {
                         match step_of(round, task, step) {
                             (n, Step::Put(seed, len)) => put(&store, n, seed, len).await.unwrap(),

@@ -81,7 +81,7 @@ impl Net for FakeOrigin {
         let name = format!("{to} #{}", self.connections.fetch_add(1, Relaxed));
         sleep(self.round_trip).await;
         let (client, server) = tokio::io::duplex(4096);
-        tokio::spawn(serve(server, name, self.idle_timeout, self.is_racing));
+        runtime::spawn(serve(server, name, self.idle_timeout, self.is_racing));
         Ok(Box::new(client))
     }
 

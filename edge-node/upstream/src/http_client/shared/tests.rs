@@ -177,7 +177,7 @@ impl BusyNode {
             reached,
         };
         for _ in 0..DEDICATED_MAX {
-            tokio::spawn(busy.fetch("/busy", LONG_TIMEOUT));
+            runtime::spawn(busy.fetch("/busy", LONG_TIMEOUT));
         }
         busy.wait_for_requests(DEDICATED_MAX).await;
         busy
@@ -216,7 +216,7 @@ async fn requests_are_retried_once_if_a_reused_connection_dies() {
             reached += 1;
         }
         let requests: Vec<_> = (0..REQUESTS)
-            .map(|_| tokio::spawn(busy.fetch("/held", LONG_TIMEOUT)))
+            .map(|_| runtime::spawn(busy.fetch("/held", LONG_TIMEOUT)))
             .collect();
         reached += REQUESTS;
         busy.wait_for_requests(reached).await;

@@ -28,12 +28,12 @@ async fn start(streams_max: u32) -> (Server, mpsc::Receiver<Exchange>) {
     let count = connections.clone();
     let notify = go_away.clone();
     let (sender, requests) = mpsc::channel(100);
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             count.fetch_add(1, SeqCst);
             let sender = sender.clone();
             let notify = notify.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 let handshake = h2::server::Builder::new()
                     .max_concurrent_streams(streams_max)
                     .handshake(stream);
@@ -87,11 +87,11 @@ async fn body_length(request: Request<RecvStream>) -> usize {
 async fn requests_beyond_the_origins_stream_limit_get_further_connections() {
     let (server, mut requests) = start(2).await;
     let all_arrived = Arc::new(Barrier::new(6));
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         while let Some((request, mut respond)) = requests.recv().await {
             assert_eq!(request.uri(), "http://www.example.com/");
             let all_arrived = all_arrived.clone();
-            tokio::spawn(async move {
+            runtime::spawn(async move {
                 all_arrived.wait().await;
                 respond.send_response(Response::new(()), true).unwrap();
             });
@@ -107,7 +107,7 @@ async fn requests_beyond_the_origins_stream_limit_get_further_connections() {
 #[tokio::test]
 async fn a_connection_with_an_unread_response_gets_no_further_requests() {
     let (server, mut requests) = start(100).await;
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         while let Some((_, mut respond)) = requests.recv().await {
             let mut stream = respond.send_response(Response::new(()), false).unwrap();
             stream.send_data(vec![0; 1 << 20].into(), true).unwrap();
@@ -130,7 +130,7 @@ async fn only_unprocessed_requests_are_sent_again() {
         (Reason::INTERNAL_ERROR, 0, false),
     ] {
         let (server, mut requests) = start(100).await;
-        let origin = tokio::spawn(async move {
+        let origin = runtime::spawn(async move {
             let (request, mut respond) = requests.recv().await.unwrap();
             assert_eq!(body_length(request).await, length);
             respond.send_reset(reason);
@@ -155,7 +155,7 @@ async fn no_request_is_lost_or_repeated_while_the_origin_sends_goaway() {
     let received = Arc::<AtomicUsize>::default();
     let go_away = server.go_away.clone();
     let count = received.clone();
-    tokio::spawn(async move {
+    runtime::spawn(async move {
         while let Some((request, mut respond)) = requests.recv().await {
             if count.fetch_add(1, SeqCst) % 10 == 9 {
                 go_away.notify_waiters();
@@ -261,7 +261,7 @@ async fn the_calls_of_one_method_go_to_all_origins() {
     let (other, second) = start(100).await;
     (server.fixture.site.origins).extend(other.fixture.site.origins.clone());
     for (mut requests, status) in [(first, 200), (second, 201)] {
-        tokio::spawn(async move {
+        runtime::spawn(async move {
             while let Some((_, mut respond)) = requests.recv().await {
                 let head = Response::builder().status(status).body(());
                 respond.send_response(head.unwrap(), true).unwrap();
