@@ -166,8 +166,13 @@ impl LogCapture {
         // Requests have a description only if access messages are enabled.
         let is_captured = move |event: &Metadata<'_>| [target, "access"].contains(&event.target());
         let layer = capture.clone().with_filter(filter_fn(is_captured));
-        let guard = Registry::default().with(layer).with(printing());
-        (capture, guard.set_default())
+        let registry = Registry::default().with(layer);
+        // An absent layer would enable the span of every simulated step.
+        let guard = match printing() {
+            Some(printing) => registry.with(printing).set_default(),
+            None => registry.set_default(),
+        };
+        (capture, guard)
     }
 
     /// The messages since `then`, as fields with their values.

@@ -24,16 +24,22 @@ pub struct Allowance {
 impl Allowance {
     /// Returns the billing month that contains `now_ms`, in Unix milliseconds.
     pub fn month(self, now_ms: u64) -> Range<u64> {
-        let is_reset = |day: &u64| {
-            let date = civil_date(*day).2;
-            let is_last = civil_date(day + 1).2 == 1;
-            date == u64::from(self.reset_day) || (is_last && date < u64::from(self.reset_day))
+        let first_of_month = |day: u64| day + 1 - civil_date(day).2;
+        // A month that is too short resets on its last day.
+        let reset_in_month = |day: u64| {
+            let first = first_of_month(day);
+            (first + u64::from(self.reset_day))
+                .min(first_of_month(first + 31))
+                .saturating_sub(1)
         };
         let today = now_ms / DAY_MS;
-        let start = (today.saturating_sub(31)..=today)
-            .rfind(is_reset)
-            .unwrap_or(0);
-        let end = (today + 1..=today + 31).find(is_reset).unwrap_or(today + 1);
+        let first = first_of_month(today);
+        let reset = reset_in_month(today);
+        let (start, end) = if reset <= today {
+            (reset, reset_in_month(first + 31))
+        } else {
+            (first.checked_sub(1).map_or(0, reset_in_month), reset)
+        };
         start * DAY_MS..end * DAY_MS
     }
 

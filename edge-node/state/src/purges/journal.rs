@@ -269,7 +269,8 @@ mod tests {
             prev: seq - 1,
             site: "a".into(),
             soft: false,
-            marks: vec![Mark::Exact(seq.into())],
+            // Like a hash, it differs in its high bits too. Otherwise the table is slow.
+            marks: vec![Mark::Exact(seq.wrapping_mul(0x9e37_79b9_7f4a_7c15).into())],
         })
     }
 
