@@ -319,7 +319,7 @@ async fn a_hundred_concurrent_misses_cause_one_origin_request() {
         tokio::spawn(async move { Client::new().digest(&url, &[("host", HOST)]).await })
     });
     let mut first_bytes = Vec::new();
-    for client in clients.collect::<Vec<_>>() {
+    for client in Vec::from_iter(clients) {
         let response = client.await.unwrap().unwrap();
         assert_eq!((response.status, response.hash), (200, body.hash()));
         first_bytes.push(response.first_byte);

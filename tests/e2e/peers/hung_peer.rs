@@ -121,7 +121,7 @@ async fn misses_bypass_a_hung_edge() {
 
     let paths = mixed_paths(NEW, HELD);
     let visits = cluster.edges[1..].iter().map(|edge| visit(edge, &paths));
-    for visit in join_all(visits.collect::<Vec<_>>()).await {
+    for visit in join_all(visits).await {
         let took = visit.unwrap().took;
         println!(
             "the longest misses beside an edge that hangs: {:.0?}, at most {usual:.0?} before",

@@ -136,7 +136,7 @@ impl Fixture {
                 }
             })
         });
-        for visitor in join_all(visitors.collect::<Vec<_>>()).await {
+        for visitor in join_all(visitors).await {
             visitor.unwrap();
         }
     }

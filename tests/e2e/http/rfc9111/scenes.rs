@@ -235,7 +235,7 @@ async fn waiters_stop_waiting_when_the_fill_fails(setup: Setup) {
             let url = edge.url(path);
             tokio::spawn(async move { Client::new().get_with(&url, &[("host", HOST)]).await })
         });
-        for visit in visits.collect::<Vec<_>>() {
+        for visit in Vec::from_iter(visits) {
             let response = visit.await.unwrap();
             // Truncation must be detectable, by a short body or by the status.
             let failed = response

@@ -49,7 +49,7 @@ async fn concurrent_requests_each_get_their_own_variant(setup: Setup) {
                 assert_eq!(response.text(), value);
             })
         });
-        for visit in visits.collect::<Vec<_>>() {
+        for visit in Vec::from_iter(visits) {
             visit.await.unwrap();
         }
         // Each variant was fetched once, however many waited for it.
