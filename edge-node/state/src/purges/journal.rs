@@ -269,8 +269,10 @@ mod tests {
             prev: seq - 1,
             site: "a".into(),
             soft: false,
-            // Like a hash, it differs in its high bits too. Otherwise the table is slow.
-            marks: vec![Mark::Exact(seq.wrapping_mul(0x9e37_79b9_7f4a_7c15).into())],
+            // The table is slow unless keys differ in their high bits. The top bit gives all frames the same size.
+            marks: vec![Mark::Exact(
+                (1 << 127) | (u128::from(seq) * 0x9e37_79b9_7f4a_7c15),
+            )],
         })
     }
 
