@@ -48,7 +48,8 @@ pub(super) fn advertise(
     }
     if let Some(at) = listening.peer {
         let nodes = Clients::Nodes { gossip };
-        me.peer = address(configured.peer.as_deref(), at, nodes).map_err(unknown("peer"))?;
+        me.peer = address(configured.peer.as_deref(), at, nodes, outward_address)
+            .map_err(unknown("peer"))?;
     }
     me.admin = Some(listening.admin);
     me.steering.addresses = public_addresses(me, configured, listening.http.ip(), outward_address);
@@ -79,6 +80,7 @@ fn address(
     configured: Option<&str>,
     listening: SocketAddr,
     clients: Clients,
+    outward_address: impl Fn(IpAddr) -> io::Result<IpAddr>,
 ) -> io::Result<String> {
     if let Some(configured) = configured {
         return Ok(configured.to_owned());
@@ -118,7 +120,7 @@ fn outward(
 
 /// Returns the base URL of a listener for clients.
 fn url(scheme: Scheme, configured: Option<&str>, listening: SocketAddr) -> io::Result<String> {
-    let address = address(configured, listening, Clients::Visitors)?;
+    let address = address(configured, listening, Clients::Visitors, outward_address)?;
     Ok(if address.contains("://") {
         address
     } else {
@@ -160,11 +162,9 @@ mod tests {
         assert_eq!(advertised(None), "http://192.0.2.1:80");
         assert_eq!(advertised(Some("a.test:81")), "http://a.test:81");
         assert_eq!(advertised(Some("https://a.test")), "https://a.test");
-        let anywhere = url(Scheme::Http, None, "[::]:80".parse().unwrap()).unwrap();
-        assert!(
-            anywhere.ends_with(":80") && !anywhere.starts_with("[::]"),
-            "{anywhere}"
-        );
+        let route = |_| Ok(IpAddr::from([192, 0, 2, 7]));
+        let anywhere = address(None, "[::]:80".parse().unwrap(), Clients::Visitors, route);
+        assert_eq!(anywhere.unwrap(), "192.0.2.7:80");
     }
 
     #[test]
