@@ -13,12 +13,15 @@ use edge_node::{
     config::{Config, ConfigFile},
     edge::{Edge, Environment, reload::ReloadHandle},
 };
+use runtime::clock::Clock;
 use tokio::runtime::Runtime;
 
 /// Requests per batch: enough to reveal one allocation per thousand requests.
 pub(super) const REQUESTS: usize = 1_000;
-/// Maximum number of batches after the warm-up. A batch takes milliseconds, and periodic work runs about once a second.
+/// Maximum number of batches after the warm-up. Work that began earlier may end in the first ones.
 const BATCHES_MAX: usize = 50;
+/// The number of parts of a batch. Each takes far less than a second, even on a busy machine.
+const PARTS: usize = 40;
 /// Maximum size of a response, headers included.
 const RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// Read timeout. It is generous because the machine may be busy, and timing is not under test.
@@ -57,13 +60,13 @@ pub(super) fn fewest_allocations(
     thread::scope(|scope| {
         scope.spawn(move || {
             let mut client = Client::open(edge);
-            for () in begun {
-                (0..REQUESTS).for_each(|_| send_one(&mut client));
+            for requests in begun {
+                (0..requests).for_each(|_| send_one(&mut client));
                 done.blocking_send(()).unwrap();
             }
         });
-        let mut batch = || {
-            begin.send(()).unwrap();
+        let mut count = |requests| {
+            begin.send(requests).unwrap();
             let counted = allocation_counter::measure(|| {
                 let ended = runtime.block_on(ended.recv());
                 ended.expect("the client got its responses");
@@ -71,20 +74,46 @@ pub(super) fn fewest_allocations(
             counted.count_total
         };
         assert_ne!(
-            batch(),
+            count(REQUESTS),
             0,
             "no allocations counted, although accepting a connection allocates"
         );
         let mut fewest = u64::MAX;
-        for _ in 0..BATCHES_MAX {
-            fewest = fewest.min(batch());
-            if fewest <= budget {
-                break;
+        without_timers(runtime, || {
+            for _ in 0..BATCHES_MAX {
+                let parts = (0..PARTS).map(|_| within_one_second(&mut count));
+                fewest = fewest.min(parts.sum());
+                if fewest <= budget {
+                    break;
+                }
             }
-        }
+        });
         drop(begin);
         fewest
     })
+}
+
+/// Counts the allocations of one part of a batch. The first request in each second of the system clock formats the date, so
+/// the part must not include one.
+fn within_one_second(count: &mut impl FnMut(usize) -> u64) -> u64 {
+    let second = || Clock::system().unix_ms() / 1_000;
+    let counted = (0..BATCHES_MAX).find_map(|_| {
+        let began = second();
+        count(1);
+        let allocations = count(REQUESTS / PARTS);
+        (second() == began).then_some(allocations)
+    });
+    counted.expect("a part takes less than a second")
+}
+
+/// Stops the runtime's clock during `work`. Otherwise periodic tasks would fall into every batch on a busy machine.
+fn without_timers(runtime: &Runtime, work: impl FnOnce()) {
+    // A paused clock jumps to the next timer whenever the runtime is idle, unless a blocking task is running.
+    let (_running, stopped) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || stopped.recv());
+    runtime.block_on(async { tokio::time::pause() });
+    work();
+    runtime.block_on(async { tokio::time::resume() });
 }
 
 /// A client on one connection.
