@@ -193,10 +193,12 @@ pub struct Site {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("default" = ORIGIN_QUEUE_TIMEOUT_DEFAULT))]
     pub origin_queue_timeout: Option<Span>,
-    /// Whether edges notice a saturated origin, and then serve people before scrapers. Absent: true, unless
-    /// `origin_concurrency` is above its default.
+    /// Whether edges notice a saturated origin, and then serve people before scrapers. Absent: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overload_protection: Option<bool>,
+    /// The number of requests that each of the site's own origins works on at once, from all edges together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_workers: Option<u32>,
     /// Largest body that is stored; larger ones pass through. The node's own limit also applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object_max: Option<Bytes>,
@@ -576,11 +578,22 @@ impl Site {
         self.origin_header.iter().try_for_each(OriginHeader::check)
     }
 
-    /// Checks whether edges share the time of a saturated origin by standing. An owner who has raised
-    /// `origin_concurrency` wants thousands of requests to wait at the origin, which would look like saturation.
+    /// Checks whether edges share the time of a saturated origin by standing.
     pub fn has_overload_protection(&self) -> bool {
-        let is_raised = self.origin_concurrency > Some(ORIGIN_CONCURRENCY_DEFAULT);
-        self.overload_protection.unwrap_or(!is_raised)
+        self.overload_protection != Some(false)
+    }
+
+    /// Returns the origins of the site and of its rules for which `origin_workers` is set.
+    pub fn origins_with_workers(&self) -> impl Iterator<Item = &Origin> {
+        let rules = self
+            .rule
+            .iter()
+            .filter(|rule| rule.origin_workers.is_some());
+        let own = self
+            .origins
+            .iter()
+            .filter(|_| self.origin_workers.is_some());
+        own.chain(rules.flat_map(|rule| &rule.origins))
     }
 
     fn check_origin_requests(&self) -> Result<(), FieldError> {
@@ -604,10 +617,19 @@ impl Site {
                 return Err((field, reason));
             }
         }
-        for (field, least, count) in [
+        if !self.has_overload_protection() && self.origins_with_workers().next().is_some() {
+            let reason = "has no effect with overload_protection = false: delete one of the two";
+            return Err(("origin_workers", reason.to_owned()));
+        }
+        let of_rules = self
+            .rule
+            .iter()
+            .map(|rule| ("rule.origin_workers", 1, rule.origin_workers));
+        for (field, least, count) in of_rules.chain([
+            ("origin_workers", 1, self.origin_workers),
             ("origin_concurrency", 1, self.origin_concurrency),
             ("origin_queue", 0, self.origin_queue),
-        ] {
+        ]) {
             if let Some(count) = count
                 && !(least..=ORIGIN_REQUESTS_MAX).contains(&count)
             {

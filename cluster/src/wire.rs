@@ -120,6 +120,10 @@ pub const PADDING_BYTES_MAX: usize = 2 << 20;
 /// Peer listener: `POST {PASS}/{key}` carries a visitor's request, which the node sends to the origin without caching
 /// the response.
 pub const PASS: &str = "/v1/pass";
+/// Peer listener: `GET` upgrades the connection to a link to the origin queues that the edge owns.
+pub const QUEUES: &str = "/v1/queues";
+/// The `Upgrade` header of such a link.
+pub const QUEUES_PROTOCOL: &str = "skerry-queues";
 /// Control plane: the site registry; `GET {SITES}?keys=N` omits keys that the requesting node does not know
 /// ([`crate::site::keys`]). Peer listener: `GET {SITES}?version=V` announces a new version, which the node pulls
 /// immediately; returns 204.

@@ -122,6 +122,7 @@ impl Admin {
     pub(crate) fn health(&self) -> EdgeHealth {
         let disk = self.cache.disk_stats();
         Condition::Write.set("a cache volume", self.cache.store().problem());
+        let overloads = self.upstream.origins.overloads();
         EdgeHealth {
             version: env!("CDN_VERSION").to_owned(),
             not_ready: match &*self.ready.borrow() {
@@ -134,7 +135,8 @@ impl Admin {
             outage: self.purges.outage(),
             disk_limit_bytes: disk.limit_bytes,
             origins: self.upstream.origins.failing(),
-            overloads: self.upstream.origins.overloads(),
+            overloads: overloads.current,
+            past_overloads: overloads.past,
             regressions: self.samples.regressions(self.clock.unix_ms()),
             unshared_playlists: self.sites.load().unshared_playlists(self.clock.unix_ms()),
             lost_hits: self.sites.load().lost_hits(self.clock.unix_ms()),

@@ -6,7 +6,8 @@
 //!   ([`PeerService::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
 //!   requests between nodes cannot loop.
 //! - `page-files` is served from storage, or like a `fill` for each file.
-//! - `pass` goes straight to the origin, [`tunnels`] to this edge's own connectors, and [padding] contacts no other node.
+//! - `pass` goes straight to the origin, [upgrades] to this edge's own connectors or queues, and [padding] contacts no
+//!   other node.
 //! - A control plane sends [purges]. Purges from other nodes are applied only if a control plane confirms them.
 //! - A control plane orders [prefetches](crate::peer_api::prefetch), and peers offer
 //!   [popular](state::popularity::announce) objects, each at most once a minute. This node fetches them as
@@ -31,7 +32,7 @@ mod prefetch;
 mod purges;
 mod recent;
 mod trust;
-mod tunnels;
+mod upgrades;
 pub(crate) mod upload_limits;
 
 use std::{
@@ -215,6 +216,7 @@ impl PeerApi {
             (&Method::GET, path) if path.starts_with(wire::TUNNEL) => {
                 self.lend(request, connection)
             }
+            (&Method::GET, wire::QUEUES) => self.share_queues(request, connection),
             (&Method::GET, _) => self.get(from, request, connection.arrival.from.ip()).await,
             _ => response_with(StatusCode::METHOD_NOT_ALLOWED, PeerBody::Empty),
         })

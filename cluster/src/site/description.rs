@@ -53,6 +53,7 @@ impl Site {
         sentences.extend(warnings.map(|text| format!("warning: {text}")));
         sentences.extend(self.describe_cookies());
         sentences.extend(self.describe_origin_limits());
+        sentences.extend(self.origin_workers.map(rule::workers));
         if !self.has_overload_protection() {
             sentences.push(
                 "an overloaded origin gets requests in the order of their arrival".to_owned(),

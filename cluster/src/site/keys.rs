@@ -21,7 +21,7 @@ use super::{
     redirects::Redirects,
     rules::{PathRule, Shield},
 };
-use crate::membership::node::{SITE_KEYS, TUNNELS_SINCE};
+use crate::membership::node::{SHARED_QUEUES_SINCE, SITE_KEYS, TUNNELS_SINCE};
 
 /// The newest generation of site config keys that this version knows. Nodes of the first preview release send no
 /// generation; that counts as 1.
@@ -69,6 +69,8 @@ const LATER: &[(&str, u32)] = &[
     ("harmless", 12),
     ("overload_protection", QUERIES_SINCE),
     ("prefetch", PREFETCH_SINCE),
+    ("origin_workers", SHARED_QUEUES_SINCE),
+    ("rule.origin_workers", SHARED_QUEUES_SINCE),
 ];
 
 /// Required keys of one table, each with a test of whether it is set.

@@ -122,6 +122,9 @@ pub struct PathRule {
     /// Overrides the site's `origins`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<Origin>,
+    /// Like the site's `origin_workers`, for the rule's `origins`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_workers: Option<u32>,
     /// Upper limit for the TTL and for `stale-while-revalidate`, from the origin or from a rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_max: Option<Span>,
@@ -223,6 +226,10 @@ impl PathRule {
         if self.status.len() > STATUSES_MAX {
             let reason = format!("{} entries, at most {STATUSES_MAX}", self.status.len());
             return Err(("rule.status", here(&reason)));
+        }
+        if self.origin_workers.is_some() && self.origins.is_empty() {
+            let reason = here("needs origins in the same rule; otherwise set it for the site");
+            return Err(("rule.origin_workers", reason));
         }
         match (self.ttl, self.ttl_override) {
             (Some(_), Some(_)) => {

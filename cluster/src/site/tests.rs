@@ -180,6 +180,15 @@ fn invalid_sites_are_rejected_and_the_field_is_named() {
             "[[takedown]]\nurl = 'http://b.test/'\nreason = 'r'\nby = 'b'",
             "takedown.url",
         ),
+        ("origin_workers = 0", "origin_workers"),
+        (
+            "origin_workers = 4\noverload_protection = false",
+            "origin_workers",
+        ),
+        (
+            "rule = [{ path = '/a/', origin_workers = 4 }]",
+            "rule.origin_workers",
+        ),
         ("origin_concurrency = 0", "origin_concurrency"),
         ("origin_concurrency = 65537", "origin_concurrency"),
         ("origin_queue = 65537", "origin_queue"),
@@ -296,25 +305,5 @@ fn has_host_matches_only_the_hosts_of_the_site() {
         ("x.a.test", false),
     ] {
         assert_eq!(site.has_host(host), own, "{host}");
-    }
-}
-
-#[test]
-fn a_raised_origin_concurrency_turns_overload_protection_off_by_default() {
-    for (concurrency, setting, expected) in [
-        (None, None, true),
-        (Some(ORIGIN_CONCURRENCY_DEFAULT), None, true),
-        (Some(9_000), None, false),
-        (Some(9_000), Some(true), true),
-        (Some(16), Some(false), false),
-    ] {
-        let mut site = Site::new("www", &["www.example.com"], &["http://o:1"]);
-        site.origin_concurrency = concurrency;
-        site.overload_protection = setting;
-        assert_eq!(
-            site.has_overload_protection(),
-            expected,
-            "{concurrency:?}, {setting:?}"
-        );
     }
 }

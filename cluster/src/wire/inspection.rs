@@ -46,6 +46,9 @@ pub struct EdgeHealth {
     /// The sites whose origins are overloaded; at most [`HEALTH_PROBLEMS_MAX`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub overloads: Vec<Overload>,
+    /// The same for the past hour, for origins without declared workers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub past_overloads: Vec<Overload>,
     /// The hosts whose visitors have begun to fail; at most [`HEALTH_PROBLEMS_MAX`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regressions: Vec<Regression>,
@@ -132,6 +135,8 @@ pub struct Overload {
     pub for_s: u64,
     /// The kinds of URL that ask for most of the origin's time.
     pub shapes: Vec<ShapeShare>,
+    /// The number of requests that the origin seems to work on at once, if the site does not declare it.
+    pub estimated_workers: Option<u32>,
 }
 
 /// A kind of URL, and its share of the origin time that requests ask for.

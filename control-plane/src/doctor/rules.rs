@@ -117,6 +117,7 @@ const RULES: &[Rule] = &[
     outcomes::errors,
     outcomes::regressions,
     overload::overloads,
+    overload::undeclared_workers,
     lost_hits::lost_hits,
     lost_hits::unshared_playlists,
     sites::earlier_root,

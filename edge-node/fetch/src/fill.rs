@@ -124,12 +124,8 @@ impl Fetcher {
     }
 
     /// Acquires a slot at the site's origins, queueing if necessary.
-    pub async fn origin_slot(
-        &self,
-        request: &SiteRequest,
-        has_body: bool,
-    ) -> Result<OriginSlot, ServeError> {
-        self.admission.origin_slot(request, has_body).await
+    pub async fn origin_slot(&self, request: &SiteRequest) -> Result<OriginSlot, ServeError> {
+        self.admission.origin_slot(request).await
     }
 
     /// Waits briefly for running fills to finish, then refuses new ones.

@@ -47,7 +47,9 @@ impl Fetcher {
         self.prepare_page(request);
         request.open_interim();
         let to_origin = request.to_origin(request.head.method.clone(), headers, body);
-        let mut response = self.send_by_fastest_route(request, to_origin, slot).await?;
+        let result = self.send_by_fastest_route(request, to_origin, slot).await;
+        let mut response =
+            result.inspect_err(|error| self.admission.record_refusal(request, error))?;
         self.mark(request, &mut response).await;
         Ok(response)
     }

@@ -53,7 +53,7 @@ use sites::{
 use state::{Services, metrics::SiteMetrics, purges::Purges};
 use upstream::{
     http_client::{OnInterim, login::Login},
-    origin::{OriginBody, queue::standing::Claim},
+    origin::{OriginBody, overload::standing::Claim},
     shield::{protocol::Slice, route::Level},
 };
 

@@ -195,10 +195,7 @@ impl Proxy {
             }
             None => (http_client::empty(), None),
         };
-        let slot = self
-            .fetcher()
-            .origin_slot(site_request, upload.is_some())
-            .await?;
+        let slot = self.fetcher().origin_slot(site_request).await?;
         let moment = self.services().moment();
         let sending = self.fetcher().pass(site_request, headers, body, slot, fwd);
         let result = sending.await;

@@ -51,6 +51,7 @@ use self::{
     origin::{
         Origins,
         credentials::{Certificates, Credentials},
+        overload::Protection,
     },
     peers::{PeerClient, Peers, health::Health},
     shield::Shields,
@@ -179,6 +180,7 @@ impl Upstream {
                 events,
                 credentials,
                 distances,
+                Protection::new(Arc::new(peers.clone())),
             )),
             shields: Shields::new(peers.clone(), !two_witnesses, shares_headers),
             transfers: Transfers::new(peers.clone()),

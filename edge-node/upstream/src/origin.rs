@@ -1,6 +1,7 @@
 //! Requests to the origins of sites. Origins are tried in the order from [`selection`], and responses are checked for
 //! valid headers, framing, timing and body digests ([`digest_mismatch`]). [`queue`] limits concurrent requests to a
-//! site's origins. [`health_check`] and [`latency`] measure the origins, and [`probe`] probes their reachability for
+//! site's origins, and [`overload`] shares the time of a saturated one.
+//! [`health_check`] and [`latency`] measure the origins, and [`probe`] probes their reachability for
 //! operators. [`misconfiguration`] reports setup mistakes, and [`refusals`] finds origins that refuse this edge.
 //! [`bucket`] and [`redirect`] fetch from object [`storage`], and
 //! [`overrides`] protects ordinary origins that turn out to be buckets. [`pools`] has the connections.
@@ -15,6 +16,7 @@ mod health_check;
 mod isolated;
 mod latency;
 mod misconfiguration;
+pub mod overload;
 mod overrides;
 mod own_urls;
 mod pools;
@@ -59,11 +61,9 @@ use self::{
     failures::{Failures, Role},
     latency::Latencies,
     misconfiguration::Misconfigurations,
+    overload::{Applicant, Overloads, Protection, Turn, TurnRequest, standing::Claim},
     pools::PoolKey,
-    queue::{
-        Demand, Limits, OriginQueue, OriginSlot, QueueError, SHAPES_MAX, Saturation, Traffic,
-        standing::Claim,
-    },
+    queue::{Limits, OriginQueue, OriginSlot, QueueError, Traffic},
     refusals::Refusals,
     selection::{OriginReport, OriginState, OriginStates},
 };
@@ -88,22 +88,6 @@ use crate::{
 const ORIGINS_TRIED_MAX: usize = 4;
 /// The round trips that a connection through a tunnel may take beyond its timeout. On a full uplink, each takes seconds.
 const CONNECT_ROUND_TRIPS: u32 = 4;
-/// Maximum number of URL shapes of all sites, about 2 MiB, and the number that each site may have anyway.
-const ALL_SHAPES_MAX: usize = 8_192;
-const SHAPES_MIN: usize = 4;
-
-/// A request that needs a slot at the origin.
-#[derive(Clone, Copy, Debug)]
-pub struct SlotRequest<'a> {
-    /// The client's address, unless many visitors may share it.
-    pub client: Option<IpAddr>,
-    /// The client's claim to the time of a saturated origin.
-    pub claim: Claim,
-    /// The path and query.
-    pub target: &'a str,
-    /// Whether the request has a body.
-    pub has_body: bool,
-}
 
 /// The reason why an origin sent no complete response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -134,6 +118,10 @@ pub struct Origins {
     latencies: Latencies,
     /// Queues by site name. [`Self::traffic`] drops those of removed sites.
     queues: Mutex<HashMap<String, OriginQueue>>,
+    /// The queues that all edges share.
+    pub protection: Protection,
+    /// The round trips to origins with declared workers, by URL.
+    round_trips: Latencies,
     service_failures: Failures,
     /// Queues by site name and access service.
     service_queues: Mutex<HashMap<(String, String), OriginQueue>>,
@@ -151,6 +139,7 @@ impl Origins {
         events: Arc<dyn Events>,
         credentials: Credentials,
         distances: Distances,
+        protection: Protection,
     ) -> Self {
         let dialer = Dialer::new(net);
         Self {
@@ -166,6 +155,8 @@ impl Origins {
             misconfigurations: Arc::default(),
             refusals: Arc::default(),
             digest_mismatches: Arc::default(),
+            protection,
+            round_trips: Latencies::new(distances.clone()),
             latencies: Latencies::new(distances),
             queues: Mutex::default(),
             service_failures: Failures::of(Role::Service),
@@ -182,56 +173,53 @@ impl Origins {
     pub async fn acquire_slot(
         &self,
         site: &Site,
-        request: SlotRequest<'_>,
+        client: Option<IpAddr>,
+        claim: Option<Claim>,
     ) -> Result<OriginSlot, QueueError> {
-        let (queue, sites) = self.queue(&site.name);
-        let demand = site.has_overload_protection().then(|| Demand {
-            target: request.target,
-            claim: request.claim,
-            has_body: request.has_body,
-            shapes_max: (ALL_SHAPES_MAX / sites).clamp(SHAPES_MIN, SHAPES_MAX),
-        });
-        let client = request.client.map(clients::client);
-        queue.acquire(Limits::of(site), client, demand).await
+        let client = client.map(clients::client);
+        let queue = self.queue(&site.name);
+        queue.acquire(Limits::of(site), client, claim).await
     }
 
     /// Takes a slot at the site's origins if at least half of them are free, and the origin is not saturated. For
     /// optional requests.
     pub fn acquire_spare_slot(&self, site: &Site) -> Option<OriginSlot> {
-        let (queue, _) = self.queue(&site.name);
+        let queue = self.queue(&site.name);
         let limits = Limits::of(site);
         let is_idle =
-            queue.traffic().active * 2 <= limits.slots && queue.saturation() == Saturation::None;
+            queue.traffic().active * 2 <= limits.slots && !self.protection.is_saturated(site);
         is_idle.then(|| queue.try_acquire(limits))?
     }
 
-    /// Returns who finds the site's origin saturated.
-    pub fn saturation(&self, site: &Site) -> Saturation {
-        self.queue(&site.name).0.saturation()
+    /// Returns the sites whose origins are or were overloaded; at most [`HEALTH_PROBLEMS_MAX`] of each kind.
+    pub fn overloads(&self) -> Overloads {
+        let mut overloads = self.protection.overloads();
+        overloads
+            .current
+            .extend(locked(&self.queues).iter().filter_map(|(site, queue)| {
+                Some(Overload {
+                    for_s: queue.overloaded_for_s()?,
+                    site: site.clone(),
+                    ..Overload::default()
+                })
+            }));
+        overloads.current.truncate(HEALTH_PROBLEMS_MAX);
+        overloads.past.truncate(HEALTH_PROBLEMS_MAX);
+        overloads
     }
 
-    /// Records that another edge finds the site's origin saturated.
-    pub fn record_remote_saturation(&self, site: &Site) {
-        self.queue(&site.name).0.record_report();
-    }
-
-    /// Returns the sites whose origins are overloaded; at most [`HEALTH_PROBLEMS_MAX`].
-    pub fn overloads(&self) -> Vec<Overload> {
-        let queues = locked(&self.queues);
-        let all = (queues.iter()).filter_map(|(site, queue)| queue.overload(site));
-        all.take(HEALTH_PROBLEMS_MAX).collect()
-    }
-
-    /// Forgets the queues of sites that are no longer `served`, and the idle ones of access services.
+    /// Forgets the queues of sites that are no longer `served`, and the idle ones of origins and access services.
     pub fn retain_sites(&self, served: impl Fn(&str) -> bool) {
         locked(&self.queues).retain(|site, _| served(site));
+        self.protection.expire();
         locked(&self.service_queues).retain(|_, queue| queue.traffic().active > 0);
     }
 
     /// Returns the active and waiting requests of each site.
     pub fn traffic(&self) -> Vec<(String, Traffic)> {
         let queues = locked(&self.queues);
-        let traffic = |(site, queue): (&String, &OriginQueue)| (site.clone(), queue.traffic());
+        let traffic =
+            |(site, queue): (&String, &OriginQueue)| (site.clone(), queue.traffic_with_turns());
         queues.iter().map(traffic).collect()
     }
 
@@ -242,14 +230,12 @@ impl Origins {
         queue.is_some_and(|queue| queue.traffic().waiting > 0)
     }
 
-    /// Returns the queue of `site`, and the number of sites that have one.
-    fn queue(&self, site: &str) -> (OriginQueue, usize) {
+    fn queue(&self, site: &str) -> OriginQueue {
         let mut queues = locked(&self.queues);
-        let queue = match queues.get(site) {
+        match queues.get(site) {
             Some(queue) => queue.clone(),
             None => queues.entry(site.to_owned()).or_default().clone(),
-        };
-        (queue, queues.len())
+        }
     }
 
     /// Returns the site's origins in the order in which they are tried for `key`, each with its state.
@@ -334,7 +320,8 @@ impl Origins {
     /// the next origin if this one fails to respond, or responds with a status in the site's `failover`. No other
     /// request reaches two origins.
     ///
-    /// `slot` is freed when the response body ends or is dropped. A tunnel does not keep it.
+    /// `slot` is freed when the response body ends or is dropped. A tunnel does not keep it. A request with an
+    /// [`Applicant`] extension also waits for its turn at each origin.
     ///
     /// # Errors
     ///
@@ -353,6 +340,7 @@ impl Origins {
         let is_safe = has_no_body && parts.method.is_safe() && !parts.headers.contains_key(UPGRADE);
         let mut last_error = None;
         let mut newest = None;
+        let applicant = parts.extensions.remove::<Applicant>();
         // The URL of a call names a method, whose load all origins must share.
         let is_spread = parts.method == Method::POST && grpc::calls_method(&parts.headers);
         let random = is_spread.then(|| Key::of(&[&rand::random::<[u8; 8]>()]));
@@ -365,9 +353,14 @@ impl Origins {
             }
             let host = site.origin_host_header(origin, host);
             let is_call = is_call(origin, &parts.headers);
+            let waiting = self.turn(site, origin, applicant.as_ref(), &parts.uri, !has_no_body);
+            let turn = waiting.await?;
             let fetching = self.fetch_from(site, origin, host, &mut parts, body, repeatable);
             let result =
                 response::wait_for_head(pin!(fetching), is_call.then_some(&mut slot)).await;
+            if let Some(turn) = turn {
+                turn.end(result.as_ref().ok().map(|(response, _)| response.status()));
+            }
             let (response, withheld) = match result {
                 Ok(received) => received,
                 Err(error) => {
@@ -396,7 +389,6 @@ impl Origins {
             }
             body = empty();
         }
-        slot.record_response(newest.as_ref().map(|(response, ..)| response.status()));
         if let Some((response, withheld, origin)) = newest {
             let url = &origin.url;
             let response =
@@ -408,6 +400,37 @@ impl Origins {
             origin: String::new(),
             detail: "the site has no origin".into(),
         }))
+    }
+
+    /// Waits for a turn at `origin`, if there is an `applicant`.
+    async fn turn(
+        &self,
+        site: &Site,
+        origin: &Origin,
+        applicant: Option<&Applicant>,
+        uri: &Uri,
+        has_body: bool,
+    ) -> Result<Option<Turn>, OriginError> {
+        let Some(applicant) = applicant else {
+            return Ok(None);
+        };
+        let workers = site.origin_workers;
+        let round_trip = workers.and_then(|_| self.round_trips.of(&latency::own_label(origin)));
+        let request = TurnRequest {
+            applicant,
+            origin,
+            workers,
+            round_trip: round_trip.unwrap_or_default(),
+            target: uri.path_and_query().map_or("/", PathAndQuery::as_str),
+            has_body,
+        };
+        let _counted = self.queue(&site.name).count_awaited_turn();
+        let turn = self.protection.turn(request).await;
+        turn.map(Some).ok_or_else(|| OriginError {
+            kind: Fault::Overloaded,
+            origin: origin.url.clone(),
+            detail: "other requests came first".to_owned(),
+        })
     }
 
     /// Returns the site's origins in the order to try for `key`, starting with the one that `login` is connected to.

@@ -3,7 +3,7 @@
 //!
 //! - [`fetch`] requests an object from the peers that [`selection`] picks, unless [`order`] prefers the origin;
 //!   [`authors`] verifies the object's author;
-//! - [`warm_links`] keeps connections ready;
+//! - [`warm_links`] keeps connections ready, and [`queue_owners`] finds the queues of origins;
 //! - [`digests`], [`probe`] and [`ranking`] gather data about each peer;
 //! - [`hold`] is the wire protocol, and [`pieces`] reads and verifies its response bodies;
 //! - [`request`] records the result of each request, and [`hang_detection`] ends the wait for a hung peer;
@@ -28,6 +28,7 @@ pub mod order;
 mod pieces;
 mod probe;
 mod purges;
+mod queue_owners;
 pub mod ranking;
 mod report;
 mod request;

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from client import SITE, Endpoint
 from nginx import start_nginx
-from origin import ENDPOINT, WORKERS, Origin
+from origin import ENDPOINT, Origin
+from places import Place
 from processes import Processes
 
 ORIGIN = f"{ENDPOINT[0]}:{ENDPOINT[1]}"
@@ -17,8 +18,8 @@ CONTROL_PLANE = """
 id = "control"
 data_dir = "{work}/control"
 [listen]
-http = "127.0.0.10:7900"
-gossip = "127.0.0.10:7946"
+http = "{control}:7900"
+gossip = "{control}:7946"
 [cluster]
 name = "overload"
 secret_file = "{work}/secret"
@@ -30,20 +31,20 @@ origins = ["http://{origin}"]
 EDGE = """
 [node]
 id = "{name}"
-region = "eu"
-latitude = 50.1
-longitude = 8.7
+region = "{place.city}"
+latitude = {place.position[0]}
+longitude = {place.position[1]}
 data_dir = "{work}/{name}"
 [listen]
-http = "{address}:{port}"
-admin = "{address}:9090"
-peer = "{address}:7947"
-gossip = "{address}:7946"
+http = "{place.public}:{port}"
+admin = "{place.private}:9090"
+peer = "{place.private}:7947"
+gossip = "{place.private}:7946"
 [cluster]
 name = "overload"
 secret_file = "{work}/secret"
-seeds = ["127.0.0.10:7946"]
-control_plane = ["http://127.0.0.10:7900"]
+seeds = ["{control}:7946"]
+control_plane = ["http://{control}:7900"]
 """
 NGINX = """
     limit_req_zone $binary_remote_addr zone=clients:20m rate=2r/s;
@@ -102,10 +103,11 @@ backend static
 class Front(ABC):
     endpoints: list[Endpoint] = [("127.0.0.1", PORT)]
 
-    def __init__(self, processes: Processes, origin: Origin, programs: Path) -> None:
+    def __init__(self, processes: Processes, origin: Origin, programs: Path, places: list[Place]) -> None:
         self.processes = processes
         self.origin = origin
         self.programs = programs
+        self.places = places
 
     def start(self) -> None:
         """Returns as soon as all endpoints accept connections."""
@@ -121,8 +123,14 @@ class Front(ABC):
 
 
 class Skerry(Front):
-    """A control plane and three edges, with default site settings."""
-    endpoints = [(f"127.0.0.{number}", PORT) for number in (11, 12, 13)]
+    """A control plane beside the origin, and the edges, with default site settings."""
+
+    @property
+    def endpoints(self) -> list[Endpoint]:
+        return [(place.public, PORT) for place in self.places]
+
+    def site_settings(self) -> str:
+        return ""
 
     def launch(self) -> None:
         work = self.processes.work
@@ -130,14 +138,21 @@ class Skerry(Front):
         secret.touch(mode=0o600)
         secret.write_text(secrets.token_hex(16))
         config = work / "control.toml"
-        config.write_text(CONTROL_PLANE.format(work=work, site=SITE, origin=ORIGIN))
+        config.write_text(CONTROL_PLANE.format(work=work, control=ENDPOINT[0], site=SITE, origin=ORIGIN) + self.site_settings())
         self.processes.start("control", self.programs / "control-plane", "serve", "--config", config)
-        self.processes.wait_for_port(("127.0.0.10", 7900))
-        for number, (address, port) in enumerate(self.endpoints, start=1):
+        self.processes.wait_for_port((ENDPOINT[0], 7900))
+        for number, place in enumerate(self.places, start=1):
             name = f"edge{number}"
             config = work / f"{name}.toml"
-            config.write_text(EDGE.format(work=work, name=name, address=address, port=port))
-            self.processes.start(name, self.programs / "edge-node", "--config", config)
+            config.write_text(EDGE.format(work=work, name=name, control=ENDPOINT[0], place=place, port=PORT))
+            self.processes.start(name, *place.prefix, self.programs / "edge-node", "--config", config)
+
+
+class Declared(Skerry):
+    """The same with the origin's number of workers."""
+
+    def site_settings(self) -> str:
+        return f"origin_workers = {self.origin.workers}\n"
 
 
 class Nginx(Front):
@@ -155,7 +170,7 @@ class Haproxy(Front):
         config.write_text(HAPROXY.format(
             port=PORT,
             origin=ORIGIN,
-            workers=WORKERS,
+            workers=self.origin.workers,
             session_cookie=self.origin.session_cookie,
             expensive_urls=self.origin.expensive_urls,
             static_urls=self.origin.static_urls,
@@ -170,4 +185,4 @@ class Direct(Front):
         """Starts nothing, because clients connect to the origin."""
 
 
-FRONTS: dict[str, type[Front]] = {"skerry": Skerry, "nginx": Nginx, "haproxy": Haproxy, "direct": Direct}
+FRONTS: dict[str, type[Front]] = {"skerry": Skerry, "declared": Declared, "nginx": Nginx, "haproxy": Haproxy, "direct": Direct}

@@ -1,13 +1,14 @@
 """The model origin, as the benchmark sees it. The server is model_server.py."""
 import asyncio
 import sys
+from pathlib import Path
 from random import Random
 
 import model_server
 from client import exchange
 from cpu_share import CpuShare
-from model_server import ARTICLE_S, COMMIT_S
-from origin import ENDPOINT, PASSWORD, WORKERS, Capacity, Login, Origin, Repository
+from model_server import CHEAP_SHARE, Size
+from origin import ENDPOINT, PASSWORD, Capacity, Login, Origin, Repository
 from processes import Processes
 
 
@@ -15,11 +16,17 @@ class Model(Origin):
     session_cookie = "session"
     expensive_urls = "^/commit/"
     static_urls = "^/site.css"
-    # A fetch is three requests and a feed is one, so a tool averages two.
-    known_capacity = Capacity(cheap=WORKERS / ARTICLE_S, expensive=WORKERS / COMMIT_S, tools=WORKERS / ARTICLE_S / 2)
+
+    def __init__(self, installed: Path, size: Size) -> None:
+        super().__init__(installed)
+        self.size = size
+        self.workers = size.workers
+        cheap = size.pages_per_s / CHEAP_SHARE
+        # A fetch is three requests and a feed is one, so a tool averages two.
+        self.known_capacity = Capacity(cheap=cheap, expensive=size.pages_per_s, tools=cheap / 2)
 
     def start(self, processes: Processes) -> None:
-        processes.start("model", sys.executable, "-B", model_server.__file__)
+        processes.start("model", sys.executable, "-B", model_server.__file__, *map(str, self.size))
         processes.wait_for_port(ENDPOINT)
 
     def cheap_page(self, rng: Random) -> str:

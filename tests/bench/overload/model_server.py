@@ -2,24 +2,30 @@
 import asyncio
 import random
 import secrets
+import sys
 import time
 from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import parse_qs
 
 from client import FAILURES, Headers
-from origin import ENDPOINT, PASSWORD, WORKERS
+from origin import ENDPOINT, PASSWORD
 
-BACKLOG = 511
-# Mean times. The distribution is log-normal.
-ARTICLE_S = 0.04
-COMMIT_S = 0.4
+# The mean time of other requests, as a share of that of a commit page. The distribution is log-normal.
+CHEAP_SHARE = 0.1
 SIGMA = 0.5
 
 HEAD = '<!DOCTYPE html><html><head><title>Model</title><link rel="stylesheet" href="/site.css"></head>'
 PAGE = HEAD + "<body>" + "<p>A paragraph of the page.</p>" * 100 + "</body></html>"
 LOGIN_FORM = HEAD + '<body><form method="post"><input name="user"><input name="password" type="password"></form></body></html>'
 PRIVATE = {"Content-Type": "text/html; charset=utf-8", "Cache-Control": "private, max-age=0"}
+
+
+class Size(NamedTuple):
+    workers: int = 4
+    pages_per_s: int = 10
+    # Further waiting requests get 502.
+    backlog: int = 511
 
 
 class Request(NamedTuple):
@@ -43,14 +49,15 @@ class Reply(NamedTuple):
 class Pool:
     """The workers. A request is assigned to the one that becomes free first."""
 
-    def __init__(self) -> None:
-        self.free_at = [0.0] * WORKERS
+    def __init__(self, size: Size) -> None:
+        self.size = size
+        self.free_at = [0.0] * size.workers
         self.requests = 0
         self.assigned_s = 0.0
         self.rng = random.Random(1)
 
     def is_full(self) -> bool:
-        return self.requests >= WORKERS + BACKLOG
+        return self.requests >= self.size.workers + self.size.backlog
 
     async def work(self, mean_s: float) -> None:
         cost_s = mean_s * self.rng.lognormvariate(-SIGMA**2 / 2, SIGMA)
@@ -66,11 +73,11 @@ class Pool:
         """Returns how long the average worker has worked."""
         now = time.monotonic()
         remaining_s = sum(max(0, free_at - now) for free_at in self.free_at)
-        return (self.assigned_s - remaining_s) / WORKERS
+        return (self.assigned_s - remaining_s) / self.size.workers
 
 
 async def main() -> None:
-    pool = Pool()
+    pool = Pool(Size(*map(int, sys.argv[1:])))
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -91,7 +98,7 @@ async def respond(pool: Pool, request: Request) -> Reply:
         return Reply(200, PRIVATE, str(pool.busy_s()))
     if pool.is_full():
         return Reply(502, PRIVATE)
-    await pool.work(COMMIT_S if request.path.startswith("/commit/") else ARTICLE_S)
+    await pool.work(pool.size.workers / pool.size.pages_per_s * (1 if request.path.startswith("/commit/") else CHEAP_SHARE))
     if request.path == "/login":
         return log_in(request)
     if request.path == "/feed/":

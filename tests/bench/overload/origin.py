@@ -7,7 +7,8 @@ from typing import NamedTuple
 from cpu_share import CpuShare
 from processes import Processes
 
-ENDPOINT = ("127.0.0.1", 3000)
+# The address of the first host of a world.
+ENDPOINT = ("10.77.0.1", 3000)
 WORKERS = 4
 USERS = [f"user{number}" for number in range(10)]
 PASSWORD = "a-long-benchmark-password"
@@ -46,6 +47,7 @@ class Origin(ABC):
     session_cookie: str
     expensive_urls: str
     static_urls: str
+    workers = WORKERS
     # None if the capacity has to be measured.
     known_capacity: Capacity | None = None
 

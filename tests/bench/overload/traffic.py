@@ -100,7 +100,7 @@ class Traffic:
         path = self.origin.cheap_page(self.rng("probe"))
         async with asyncio.timeout(START_TIMEOUT_S):
             for endpoint in self.front.endpoints:
-                probe = Browser("probe", "127.0.0.1", endpoint, log=[], solver=self.solver)
+                probe = Browser("probe", str(addresses.PEOPLE[1]), endpoint, log=[], solver=self.solver)
                 while (await probe.navigate(path)).status != 200:
                     await asyncio.sleep(0.2)
 

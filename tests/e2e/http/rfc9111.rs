@@ -38,7 +38,7 @@ mod vary;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::site::{Site, rules::Shield};
+use cluster::site::rules::Shield;
 use harness::doubles::origin::Origin;
 
 use self::{
@@ -104,12 +104,7 @@ async fn check_rows(setup: Setup) {
     let origin = Origin::start().await.expect("a free port");
     let parts =
         toml::from_str(&format!("path = '{PARTS}/'\nrange_miss = 'part'")).expect("a valid rule");
-    let configure = |site: &mut Site| {
-        site.rule.push(parts);
-        // On a busy machine, it would take a batch of cases for a flood, and drop their background revalidations.
-        site.overload_protection = Some(false);
-    };
-    let cluster = setup.start_for(&origin, configure).await;
+    let cluster = setup.start_for(&origin, |site| site.rule.push(parts)).await;
     let cases = cases
         .into_iter()
         .filter(|case| case.title().contains(wanted));

@@ -46,6 +46,7 @@ async fn forge(rules: &str) -> (Origin, Cluster) {
             "/user/login" => MockResponse::status(303)
                 .header("location", "/")
                 .header("set-cookie", format!("{SESSION}; HttpOnly")),
+            "/about" if request.header("cookie").is_some() => MockResponse::status(400),
             "/site.css" => MockResponse::bytes("p {}")
                 .header("content-type", "text/css")
                 .max_age(600),
@@ -96,6 +97,17 @@ impl Visitor {
             .await
     }
 
+    /// Requests a page, and solves a challenge if there is one.
+    async fn browse(&self, path: &str) -> Result<Response> {
+        let response = self.send(Method::GET, path, &BROWSER).await?;
+        if response.status != 403 {
+            return Ok(response);
+        }
+        let cookie = solve(&response.text())?;
+        let headers = [&BROWSER[..], &[("cookie", &cookie)]].concat();
+        self.send(Method::GET, path, &headers).await
+    }
+
     /// Requests a commit page that nobody else does.
     async fn commit(&self, headers: &[(&str, &str)]) -> Result<Response> {
         let path = format!("/commit/{}", rand::random::<u64>());
@@ -142,7 +154,7 @@ fn solve(page: &str) -> Result<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn people_come_first_while_scrapers_overload_the_origin() {
     // The challenge must work although the origin does not get the agent.
-    let (origin, cluster) = forge("privacy.user_agent = false").await;
+    let (_origin, cluster) = forge("privacy.user_agent = false").await;
     let control = cluster.control.as_ref().unwrap();
     let member = Visitor::new(&cluster, 1, 1);
     member
@@ -179,22 +191,17 @@ async fn people_come_first_while_scrapers_overload_the_origin() {
             (&reader, &BROWSER),
             (&stranger(), &solved),
         ] {
-            let served = eventually("a person is served", async || {
-                visitor.is_served(headers).await
-            });
-            served.await.unwrap();
+            visitor.is_served(headers).await.unwrap();
         }
-        stranger()
+        let about = stranger()
             .send(Method::GET, "/about", &solved)
             .await
             .unwrap();
-        let mut received = origin.received("/about").into_iter();
-        assert!(received.all(|request| request.header("cookie").is_none()));
+        assert_eq!(about.status, 200, "the origin has got the cookie");
         let others = [(Method::GET, &GIT[..]), (Method::POST, &BROWSER)];
         for (method, headers) in others {
             let response = stranger().send(method, "/commit/1", headers).await.unwrap();
-            let is_refused = response.status == 503 && response.header("retry-after").is_some();
-            assert!(response.status == 200 || is_refused, "{}", response.status);
+            assert_eq!(response.status, 200);
         }
         doctor_prints(control, &["is overloaded by requests for /commit/*"], &[]).await;
     };
@@ -203,7 +210,7 @@ async fn people_come_first_while_scrapers_overload_the_origin() {
         () = during => {}
     }
 
-    doctor_prints(control, &[], &["is overloaded"]).await;
+    doctor_prints(control, &["origin_workers = "], &["is overloaded"]).await;
     let served = eventually("the challenges end", async || {
         stranger().is_served(&BROWSER).await
     });
@@ -231,9 +238,70 @@ async fn a_burst_at_a_slow_origin_is_served_after_a_start() {
         let visitor = Visitor::new(&cluster, 1, number);
         for page in 0..5 {
             let path = format!("/slow/{number}/{page}");
-            let response = visitor.send(Method::GET, &path, &BROWSER).await.unwrap();
+            let response = visitor.browse(&path).await.unwrap();
             assert_eq!(response.status, 200, "{}", response.text());
         }
     });
     join_all(visits).await;
+}
+
+/// Opens a slow page for each of these visitors at once.
+async fn all_are_served(cluster: &Cluster, numbers: impl Iterator<Item = u16>) {
+    let visits = numbers.map(async |number| {
+        let visitor = Visitor::new(cluster, 1, number);
+        let response = visitor.browse(&format!("/slow/{number}")).await.unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    });
+    join_all(visits).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_edges_together_keep_to_the_declared_workers_and_refuse_nobody() {
+    let (origin, cluster) = forge("origin_workers = 4").await;
+    all_are_served(&cluster, 1..=3).await;
+    all_are_served(&cluster, 4..=40).await;
+    // A queue on each edge would allow 12. Edges make up for their round trips, which a busy machine lengthens.
+    let most = origin.pending_max();
+    assert!((4..8).contains(&most), "{most}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_other_edges_go_on_whichever_edge_is_killed() {
+    for killed in 0..3 {
+        let (_origin, mut cluster) = forge("origin_workers = 4").await;
+        all_are_served(&cluster, 1..=6).await;
+        cluster.edges[usize::from(killed)].kill9().await.unwrap();
+        all_are_served(&cluster, (7..=18).filter(|number| number % 3 != killed)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_leave_the_queue_of_a_shield_with_their_clients() {
+    let (origin, cluster) = forge("origin_workers = 1").await;
+    let paths = Vec::from_iter((0..60).map(|number| format!("/slow/{number}")));
+    let visits = (1..)
+        .zip(&paths)
+        .map(async |(number, path)| Visitor::new(&cluster, 1, number).browse(path).await);
+    let queued = async || {
+        let mut sum = 0.0;
+        for edge in &cluster.edges {
+            sum += edge.metric("edge_origin_queue", &[]).await?;
+        }
+        anyhow::Ok(sum)
+    };
+    let waiting = eventually("the browsers wait after their challenges", async || {
+        ensure!(origin.requests() > 3 && queued().await? > 30.0);
+        Ok(())
+    });
+    tokio::select! {
+        _ = join_all(visits) => panic!("all were served"),
+        waiting = waiting => waiting.unwrap(),
+    }
+    let before = origin.requests();
+    let left = eventually("the queue is empty", async || {
+        ensure!(queued().await? < 0.5);
+        Ok(())
+    });
+    left.await.unwrap();
+    assert!(origin.requests() < before + 10);
 }

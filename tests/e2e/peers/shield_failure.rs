@@ -95,8 +95,6 @@ async fn an_overloaded_shield_is_not_bypassed() {
         .site(|site| {
             site.origin_concurrency = Some(AT_ONCE);
             site.origin_queue = Some(IN_LINE);
-            // It would take the held responses for a backlog, and refuse requests before the queue is full.
-            site.overload_protection = Some(false);
             site.origin_queue_timeout = Some(Span(SECOND * 300));
             site.first_byte_timeout = Span(SECOND * 300);
         });

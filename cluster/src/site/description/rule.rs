@@ -51,6 +51,10 @@ impl Site {
     }
 }
 
+pub(super) fn workers(count: u32) -> String {
+    format!("requests beyond {count} at an origin wait in one queue for all edges")
+}
+
 impl PathRule {
     /// Describes the rule's settings, one sentence each.
     fn describe(&self) -> Vec<String> {
@@ -108,6 +112,7 @@ impl PathRule {
         if !self.origins.is_empty() {
             sentences.push(format!("requests go to {}", or(&self.origins)));
         }
+        sentences.extend(self.origin_workers.map(workers));
         sentences.extend(self.describe_shared_keys());
         sentences
     }

@@ -9,6 +9,8 @@ use crate::doctor::{Facts, Severity, format::list};
 
 /// Maximum number of URL shapes named.
 const SHOWN_MAX: usize = 3;
+/// With a single worker, one slow page would hold up all others.
+const SUGGESTED_WORKERS_MIN: u32 = 2;
 
 /// Finds sites whose origin is overloaded.
 pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
@@ -26,8 +28,8 @@ pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
         };
         let summary = format!("the origin of {site} is overloaded{}", causes(&reports));
         let hint = format!(
-            "{errors}Signed-in users and known readers go first; new browsers get a challenge, and other clients may \
-             get 503. To relieve the origin, cache these URLs, or add an access rule for them."
+            "{errors}Signed-in users and known readers go first; new browsers get a challenge, and other clients \
+             wait. To relieve the origin, cache these URLs, or add an access rule for them."
         );
         let for_s = reports.iter().map(|report| report.for_s).max();
         let since = for_s.map(|for_s| facts.now_ms.saturating_sub(for_s.saturating_mul(1_000)));
@@ -35,6 +37,31 @@ pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
         finding.of_site(site).since(since)
     };
     by_site.into_iter().map(finding).collect()
+}
+
+/// Finds sites without `origin_workers` whose origin has been overloaded.
+pub(super) fn undeclared_workers(facts: &Facts) -> Vec<Finding> {
+    let past = facts
+        .health_reports()
+        .flat_map(|(_, health)| &health.past_overloads);
+    let estimates = past
+        .chain(facts.overloads())
+        .filter_map(|report| Some((&*report.site, report.estimated_workers?)));
+    let finding = |(site, workers): (&str, u32)| {
+        let summary =
+            format!("the origin of {site} has been overloaded, and its capacity is not declared");
+        let hint = format!(
+            "Set `origin_workers` beside its `origins` to the number of requests that it works on at once, such as \
+             PHP-FPM's `pm.max_children`. Edges then protect it from the first moment of a flood. Its response times \
+             suggest at least `origin_workers = {}`.",
+            workers.max(SUGGESTED_WORKERS_MIN)
+        );
+        Finding::new(format!("workers-{site}"), Severity::Warn, summary, hint).of_site(site)
+    };
+    BTreeMap::from_iter(estimates)
+        .into_iter()
+        .map(finding)
+        .collect()
 }
 
 /// Names the URL shapes with the greatest mean share in the edges' `reports`.
@@ -45,7 +72,11 @@ fn causes(reports: &[&Overload]) -> String {
     }
     let mut sums = Vec::from_iter(sums);
     sums.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
-    let named = |(shape, sum): &(&str, usize)| format!("{shape} ({}%)", sum / reports.len());
+    let edges = reports
+        .iter()
+        .filter(|report| !report.shapes.is_empty())
+        .count();
+    let named = |(shape, sum): &(&str, usize)| format!("{shape} ({}%)", sum / edges);
     let shapes = Vec::from_iter(sums.iter().take(SHOWN_MAX).map(named));
     if shapes.is_empty() {
         String::new()

@@ -17,9 +17,12 @@ use tokio::{
     time::timeout,
 };
 use tracing::warn;
-use upstream::origin::{
-    SlotRequest,
-    queue::{OriginSlot, QueueError},
+use upstream::{
+    http_client::Fault,
+    origin::{
+        OriginError,
+        queue::{OriginSlot, QueueError},
+    },
 };
 
 use crate::request::SiteRequest;
@@ -83,22 +86,13 @@ impl Admission {
     pub(crate) async fn origin_slot(
         &self,
         request: &SiteRequest,
-        has_body: bool,
     ) -> Result<OriginSlot, ServeError> {
-        let wanted = SlotRequest {
-            client: self.client(request),
-            claim: request.client.claim.unwrap_or_default(),
-            target: request.target(),
-            has_body,
-        };
         let origins = &self.services.upstream.origins;
-        let slot = origins.acquire_slot(request.site(), wanted).await;
-        let site = &*request.site().name;
-        if matches!(slot, Err(QueueError::Overloaded)) && self.overload_log.is_due(site) {
-            warn!(
-                site,
-                "origin is overloaded; refusing or challenging some requests. `control-plane doctor` names the URLs that take its time"
-            );
+        let slot = origins
+            .acquire_slot(request.site(), self.client(request), request.client.claim)
+            .await;
+        if matches!(slot, Err(QueueError::Overloaded)) {
+            self.log_overload(request);
         }
         slot.map_err(|rejection| {
             let (kind, reason) = match rejection {
@@ -110,6 +104,24 @@ impl Admission {
         })
     }
 
+    /// Counts `error` if it says that the request got no turn at the origin.
+    pub(crate) fn record_refusal(&self, request: &SiteRequest, error: &OriginError) {
+        if error.kind == Fault::Overloaded {
+            self.services.metrics.shed(Shed::OriginOverloaded);
+            self.log_overload(request);
+        }
+    }
+
+    fn log_overload(&self, request: &SiteRequest) {
+        let site = &*request.site().name;
+        if self.overload_log.is_due(site) {
+            warn!(
+                site,
+                "origin is overloaded; refusing or challenging some requests. `control-plane doctor` names the URLs that take its time"
+            );
+        }
+    }
+
     /// Acquires an origin slot for a fill. A fill without waiters does not queue: for example a background
     /// revalidation, or a fill whose clients have disconnected.
     pub(super) async fn fill_origin_slot(
@@ -119,7 +131,7 @@ impl Admission {
     ) -> Result<OriginSlot, ServeError> {
         tokio::select! {
             biased;
-            slot = self.origin_slot(request, false) => slot,
+            slot = self.origin_slot(request) => slot,
             () = filler.no_waiters() => Err(self.shed(Shed::Unwanted, "no client is waiting for the fill")),
         }
     }

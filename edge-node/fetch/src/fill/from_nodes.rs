@@ -60,7 +60,6 @@ impl SiteRequest {
                 version: self.head.version,
                 on_interim,
                 claim: self.client.claim,
-                is_origin_saturated: false,
             }),
             ..self.anonymous_request(headers)
         }
@@ -77,9 +76,11 @@ impl SiteRequest {
     pub(crate) fn shield_timeout(&self) -> Duration {
         let queue = self.site().origin_queue_timeout;
         let queue = queue.unwrap_or(cluster::site::ORIGIN_QUEUE_TIMEOUT_DEFAULT);
+        // A request may wait for its turn as long as for the origin.
+        let waits = 1 + u32::from(self.site().has_overload_protection());
         queue.0
             + self.site().connect_timeout.0
-            + self.site().first_byte_timeout.0
+            + waits * self.site().first_byte_timeout.0
             + SHIELD_ALLOWANCE
     }
 }

@@ -1,9 +1,10 @@
 //! Builds and sends the origin request for a client's request. Hop-by-hop headers are not forwarded, the request waits
 //! for an origin slot, and interim responses are passed back to the client.
 
-use std::sync::atomic::Ordering;
+use std::{convert::Infallible, future::pending, sync::atomic::Ordering};
 
 use cache::{Filler, entry::Entry, policy};
+use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use runtime::request_error::{Kind, ServeError};
 use sites::{
@@ -11,10 +12,10 @@ use sites::{
     rules::{own_names::VisitedUrl, webdav},
 };
 use state::Moment;
-use tokio::time::timeout_at;
+use tokio::{sync::watch, time::timeout_at};
 use upstream::{
     http_client::{self, Fault, OnInterim},
-    origin::{OriginBody, OriginError, queue::OriginSlot},
+    origin::{OriginBody, OriginError, overload::Applicant, queue::OriginSlot},
     shield::pass::{PassOutcome, SiteObject},
 };
 
@@ -57,6 +58,9 @@ impl SiteRequest {
         }
         if let Some(on_interim) = self.on_interim() {
             request.extensions_mut().insert(on_interim);
+        }
+        if let Some(applicant) = Applicant::new(&self.site.config, self.client.claim) {
+            request.extensions_mut().insert(applicant);
         }
         request
     }
@@ -283,19 +287,28 @@ impl Fetcher {
                     .fill_origin_slot(site_request, filler)
                     .await?
             }
-            None => self.admission.origin_slot(site_request, false).await?,
+            None => self.admission.origin_slot(site_request).await?,
         };
         let mut moment = self.services.moment();
-        let request = site_request.to_origin(method, headers, http_client::empty());
+        let mut request = site_request.to_origin(method, headers, http_client::empty());
+        let watching = watch_waiters(filler, &mut request);
         let is_likely_private = &site_request.progress.is_likely_private;
-        let result = if is_likely_private.swap(false, Ordering::Relaxed) {
-            Box::pin(self.send_by_fastest_route(site_request, request, slot)).await
-        } else {
-            let host = site_request.host_for_origin();
-            self.send_to_origin(site_request, &host, request, slot)
-                .await
+        let sending = async {
+            if is_likely_private.swap(false, Ordering::Relaxed) {
+                Box::pin(self.send_by_fastest_route(site_request, request, slot)).await
+            } else {
+                let host = site_request.host_for_origin();
+                self.send_to_origin(site_request, &host, request, slot)
+                    .await
+            }
         };
-        let result = result.map_err(origin_error);
+        let result = tokio::select! {
+            result = sending => result,
+            never = watching => match never {},
+        };
+        let result = result
+            .inspect_err(|error| self.admission.record_refusal(site_request, error))
+            .map_err(origin_error);
         // Record whether the origin responds.
         let outages = &self.outages;
         let site = &site_request.site().name;
@@ -323,6 +336,28 @@ impl Fetcher {
         };
         Box::pin(marks::mark(&self.playlists, request, kind, response)).await;
         true
+    }
+}
+
+/// Returns a future that takes `request` out of its origin's queue once the waiters of `filler` have left. A background
+/// revalidation, which never has waiters, stays.
+fn watch_waiters<'a>(
+    filler: Option<&'a Filler>,
+    request: &mut Request<http_client::Body>,
+) -> impl Future<Output = Infallible> + use<'a> {
+    let awaited = filler.filter(|filler| filler.no_waiters().now_or_never().is_none());
+    let applicant = request.extensions_mut().get_mut::<Applicant>();
+    let watched = awaited.zip(applicant).map(|(filler, applicant)| {
+        let (sender, wanted) = watch::channel(());
+        applicant.wanted = Some(wanted);
+        (filler, sender)
+    });
+    async move {
+        if let Some((filler, sender)) = watched {
+            filler.no_waiters().await;
+            drop(sender);
+        }
+        pending().await
     }
 }
 
@@ -355,7 +390,8 @@ pub fn origin_error(error: OriginError) -> ServeError {
         Fault::TooLarge => Kind::ResponseTooLarge,
         Fault::Framing => Kind::ResponseLength,
         Fault::RequestBody => Kind::RequestBody,
-        Fault::TooManyStreams | Fault::Overloaded => Kind::OriginBusy,
+        Fault::TooManyStreams => Kind::OriginBusy,
+        Fault::Overloaded => Kind::OriginOverloaded,
     };
     ServeError::new(kind, error)
 }

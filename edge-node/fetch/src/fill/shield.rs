@@ -19,14 +19,18 @@ use cluster::{
     purge::Position,
     site::rules::Shield,
 };
+use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use state::Moment;
-use tokio::{sync::oneshot, time::timeout_at};
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout_at},
+};
 use tracing::debug;
 use upstream::{
     http_client::Fault,
-    origin::{OriginBody, queue::Saturation},
+    origin::OriginBody,
     peers::PeerError,
     shield::{
         protocol::{
@@ -44,6 +48,9 @@ use super::{
     resumable_fill::{BodySource, ResumableFill},
 };
 use crate::request::{SiteRequest, progress::LeaderSender};
+
+/// How long a request to a shield outlives its clients, who may only be reloading.
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(500);
 
 /// The next step after a shield's response. `Continue` tries the next shield. `Break` with a filler means that this
 /// node must fetch from the origin; without one, the fill has its outcome.
@@ -108,22 +115,35 @@ impl Fetcher {
         let deadline = request.deadline();
         let headers = self.shield_headers(request);
         let on_interim = request.on_interim();
-        let mut wanted = ShieldRequest {
+        let wanted = ShieldRequest {
             etag: stored.and_then(|entry| entry.head.headers.get(header::ETAG)),
             allows_swarm: true,
             // A URL that is cacheable for guests may be private for a visitor with credentials.
             may_hedge: self.is_known_cacheable(request) && !request.has_credentials(),
             ..request.forwarded_request(&headers, on_interim.as_ref())
         };
-        if let Some(forwarded) = &mut wanted.forwarded {
-            let saturation = self.services.upstream.origins.saturation(request.site());
-            forwarded.is_origin_saturated = saturation == Saturation::Here;
-        }
         let purge_position = self.services.purges.as_of();
         let mut shields = self.services.upstream.shields.request(route, wanted);
         let mut busy = None;
+        // The shield takes a withdrawn request out of the origin's queue. If it has sent it, it still stores the response.
+        let may_withdraw = stored.is_none()
+            && request.site().has_overload_protection()
+            && filler.no_waiters().now_or_never().is_none();
         let error = loop {
-            let (shield, reply) = match timeout_at(deadline, shields.next()).await {
+            let unwanted = filler
+                .no_waiters()
+                .then(|()| sleep(WITHDRAWAL_DELAY))
+                .then(|()| filler.no_waiters());
+            let next = tokio::select! {
+                biased;
+                next = timeout_at(deadline, shields.next()) => Some(next),
+                () = unwanted, if may_withdraw => None,
+            };
+            let Some(next) = next else {
+                filler.retry_lookups();
+                return None;
+            };
+            let (shield, reply) = match next {
                 // One edge may be the last hop for the whole cluster, and must not limit its capacity.
                 Ok(None) => match busy.filter(|_| request.site().shield() != Shield::Auto) {
                     Some(shield) => break self.admission.shed_by_shield(shield, Kind::Overloaded),
@@ -356,8 +376,6 @@ impl Fetcher {
                 admission.shed_by_shield(&shield.id, Kind::OriginBusy)
             }
             Refusal::OriginOverloaded => {
-                let origins = &self.services.upstream.origins;
-                origins.record_remote_saturation(request.site());
                 (self.admission).shed_by_shield(&shield.id, Kind::OriginOverloaded)
             }
             // The shield cannot share the slice. Do not fetch it from the origin either: each waiting request fetches

@@ -8,7 +8,7 @@ use serve::visitor::Visitor;
 use sites::{Sites, public_endpoints::SchemeDecision};
 use upstream::{
     http_client,
-    origin::{OriginBody, OriginError, Origins, SlotRequest},
+    origin::{OriginBody, OriginError, Origins},
     shield::pass::SiteObject,
 };
 
@@ -42,13 +42,10 @@ impl Fetcher {
         };
         let head = RequestHead::prefetch(target.parse().ok()?, headers);
         let request = SiteRequest::new(services, sites, selected, head, caller);
-        let wanted = SlotRequest {
-            client: None,
-            claim: Default::default(),
-            target,
-            has_body: false,
-        };
-        let slot = origins.acquire_slot(request.site(), wanted).await.ok()?;
+        let slot = origins
+            .acquire_slot(request.site(), None, None)
+            .await
+            .ok()?;
         let object = SiteObject {
             site: &*request.site,
             key: request.object_key(),

@@ -16,7 +16,7 @@ use state::Services;
 use tokio::sync::{mpsc, oneshot};
 use upstream::{
     http_client::{self, Body, OnInterim, header_case},
-    origin::{OriginBody, queue::OriginSlot},
+    origin::{OriginBody, overload::Applicant, queue::OriginSlot},
     shield::{
         pass::{PassedRequest, SiteObject, tunnel},
         protocol::{Frame, Refusal, ResponseHead},
@@ -62,6 +62,7 @@ async fn fetch(
         site,
         key,
         host,
+        claim,
         request,
     }: PassedRequest,
 ) -> Result<Option<ResponseStream>, RequesterGone> {
@@ -86,6 +87,9 @@ async fn fetch(
         request = request.map(|body| continued(body, out.on_interim()));
     }
     request.extensions_mut().insert(out.on_interim());
+    if let Some(applicant) = Applicant::new(&site.config, claim) {
+        request.extensions_mut().insert(applicant);
+    }
     let fetching = last_hop::fetch(
         &services.upstream.origins,
         SiteObject {

@@ -495,10 +495,6 @@ impl PeerService {
         };
         let mut request = SiteRequest::new(self.services(), &sites, selected, head, caller);
         request.client.claim = protocol::parse_claim(&fill_request.fields);
-        if fill_request.fields.contains_key(protocol::SATURATED_HEADER) {
-            let origins = &self.services().upstream.origins;
-            origins.record_remote_saturation(request.site());
-        }
         request.requester = Requester {
             level: fill_request.level,
             node: Some(fill_request.requester),

@@ -205,6 +205,7 @@ impl CompiledRule {
         pages.sort_by_key(|(statuses, _)| statuses.last - statuses.first);
         let with_origins = || Site {
             origins: written.origins.clone(),
+            origin_workers: written.origin_workers,
             // Origin requests need none of these lists, which may be long.
             rule: Vec::new(),
             takedown: Vec::new(),

@@ -62,6 +62,7 @@ pub(super) fn is_plain(site: &Site) -> bool {
         origin_queue: _,
         origin_queue_timeout: _,
         overload_protection: _,
+        origin_workers: _,
         failover: _,
         health: _,
         between_bytes_timeout: _,

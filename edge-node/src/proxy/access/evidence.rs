@@ -56,6 +56,9 @@ pub(in crate::proxy) fn is_browser_page(method: &Method, path: &str, headers: &H
     method == Method::GET
         && text(headers, header::ACCEPT).starts_with("text/html")
         && headers.get("sec-fetch-dest").is_none_or(|value| value == "document")
+        // Plain HTTP has no `Sec-Fetch-Dest`. Script libraries send one of these.
+        && headers.get("x-requested-with").is_none_or(|value| value != "XMLHttpRequest")
+        && !text(headers, header::ACCEPT).ends_with("q=0.01")
         // Honest robots start like a browser, and then name themselves.
         && agent().starts_with("Mozilla/")
         && !["compatible", "http", "bot"].iter().any(|word| agent().contains(word))
@@ -162,6 +165,8 @@ mod tests {
             ("GET", "/a", "", true),
             ("GET", "/a", "sec-fetch-dest: document", true),
             ("GET", "/a", "sec-fetch-dest: iframe", false),
+            ("GET", "/a", "x-requested-with: XMLHttpRequest", false),
+            ("GET", "/a", "accept: text/html, */*; q=0.01", false),
             ("POST", "/a", "", false),
             ("HEAD", "/a", "", false),
             ("GET", "/a", "content-length: 3", false),

@@ -16,7 +16,7 @@ use quick_cache::unsync::Cache;
 use runtime::{clients::client, sync::locked};
 use settings::network::masked;
 use sites::rules::access::address_file::is_search_engine;
-use upstream::origin::queue::standing::{Claim, Rank, Standing};
+use upstream::origin::overload::standing::{Claim, Rank, Standing};
 
 use super::evidence::{Content, may_be_session};
 

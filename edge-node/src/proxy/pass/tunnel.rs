@@ -81,7 +81,7 @@ impl Proxy {
     ) -> Result<Response<Payload>, ServeError> {
         let mut headers = site_request.head.headers.clone();
         self.fetcher().add_hop(site_request, &mut headers);
-        let slot = self.fetcher().origin_slot(site_request, false).await?;
+        let slot = self.fetcher().origin_slot(site_request).await?;
         let body = http_client::empty();
         let sending = self
             .fetcher()

@@ -4,7 +4,7 @@ use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header, request::Parts};
 use runtime::request_error::{Kind, ServeError};
 use sites::rules::access::Refusal;
-use upstream::origin::queue::standing::{Claim, Standing};
+use upstream::origin::overload::standing::{Claim, Standing};
 
 use crate::proxy::{
     Proxy,

@@ -108,7 +108,7 @@ pub enum Fault {
     /// The response of an access service neither allows nor refuses the request.
     #[error("does not respond with a decision")]
     NoDecision,
-    /// Too many requests wait for an access service.
+    /// Too many requests wait for the origin or the access service.
     #[error("cannot keep up with the requests")]
     Overloaded,
 }

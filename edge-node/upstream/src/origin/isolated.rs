@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use super::{
     Origins,
     failures::{Failures, Role},
+    overload::Protection,
     selection::OriginStates,
 };
 
@@ -25,6 +26,8 @@ impl Origins {
             digest_mismatches: Arc::default(),
             latencies: self.latencies.isolated(),
             queues: Mutex::default(),
+            protection: Protection::default(),
+            round_trips: self.round_trips.isolated(),
             service_failures: Failures::of(Role::Service),
             service_queues: Mutex::default(),
         }

@@ -104,13 +104,23 @@ impl Latency {
 }
 
 impl Origins {
-    /// Measures the latency to the origins of those `sites` whose shields depend on it, unless it was measured
-    /// recently. `sites` must be all sites. An edge that `is_alone` has no routes to compare.
+    /// Measures the latency to the origins of those `sites` whose shields or queues depend on it, unless it was
+    /// measured recently. `sites` must be all sites. An edge that `is_alone` has no routes to compare.
     pub async fn measure(&self, sites: impl Iterator<Item = &Site>, is_alone: bool) {
-        let sites = sites.filter(|site| !is_alone || site.shield() != Shield::Auto);
-        self.latencies
-            .measure(|site, origin| self.net(site, origin), sites)
-            .await;
+        let sites = Vec::from_iter(sites);
+        let net = |site: &Site, origin: &Origin| self.net(site, origin);
+        let routed = sites
+            .iter()
+            .copied()
+            .filter(|site| !is_alone || site.shield() != Shield::Auto);
+        self.latencies.measure(net, routed).await;
+        let mut declared = Targets::new();
+        for site in sites {
+            for origin in site.origins_with_workers() {
+                declared.insert(own_label(origin), (site, std::slice::from_ref(origin)));
+            }
+        }
+        self.round_trips.measure_targets(net, declared).await;
     }
 
     /// Returns the origin latencies in milliseconds, by label, to publish through gossip.
@@ -122,6 +132,14 @@ impl Origins {
         times
     }
 }
+
+/// Returns the label of a single origin. The same URL is another server in each tunnel.
+pub(super) fn own_label(origin: &Origin) -> String {
+    format!("{origin} {}", origin.tunnel.as_deref().unwrap_or_default())
+}
+
+/// The origins to measure, with their site, by label.
+type Targets<'a> = BTreeMap<String, (&'a Site, &'a [Origin])>;
 
 /// Latency to the origins of all sites whose shields depend on it, by [label](origin_label).
 #[derive(Debug)]
@@ -169,9 +187,23 @@ impl Latencies {
         net: impl Fn(&Site, &Origin) -> Arc<dyn Net>,
         sites: impl Iterator<Item = &Site>,
     ) {
+        let labelled = sites
+            .filter_map(|site| Some((origin_label(site)?.into_owned(), (site, &*site.origins))));
+        self.measure_targets(net, labelled.collect()).await;
+    }
+
+    /// Returns the latency with this label, if the origin is reachable.
+    pub(super) fn of(&self, label: &str) -> Option<Duration> {
+        let ms = locked(&self.by_label).get(label)?.advertised_ms;
+        (ms < UNREACHABLE_MS).then(|| Duration::from_secs_f64(ms / 1_000.0))
+    }
+
+    async fn measure_targets(
+        &self,
+        net: impl Fn(&Site, &Origin) -> Arc<dyn Net>,
+        labelled: Targets<'_>,
+    ) {
         let now = Instant::now();
-        let labelled = sites.filter_map(|site| Some((origin_label(site)?.into_owned(), site)));
-        let labelled: BTreeMap<String, &Site> = labelled.collect();
         let mut sites: Vec<_> = labelled.into_iter().take(ORIGINS_MAX).collect();
         {
             let mut existing = locked(&self.by_label);
@@ -184,11 +216,11 @@ impl Latencies {
         }
         let net = &net;
         stream::iter(sites)
-            .for_each_concurrent(CONCURRENCY_MAX, |(label, site)| async move {
-                let mut took = connect_time(net, site).await;
+            .for_each_concurrent(CONCURRENCY_MAX, |(label, (site, origins))| async move {
+                let mut took = connect_time(net, site, origins).await;
                 if !locked(&self.by_label).contains_key(&label) {
                     // The first result moves shields at once, so it must not rest on one sample.
-                    let again = connect_time(net, site).await;
+                    let again = connect_time(net, site, origins).await;
                     took = took.into_iter().chain(again).min();
                 }
                 let ms = took.map(|took| self.distances.origin_ms(took));
@@ -201,13 +233,14 @@ impl Latencies {
     }
 }
 
-/// Measures the time to connect to the site's nearest origin.
+/// Measures the time to connect to the nearest of `origins`.
 async fn connect_time(
     net: impl Fn(&Site, &Origin) -> Arc<dyn Net>,
     site: &Site,
+    origins: &[Origin],
 ) -> Option<Duration> {
     let mut times = Vec::new();
-    for origin in site.origins.iter().take(ORIGINS_MEASURED_MAX) {
+    for origin in origins.iter().take(ORIGINS_MEASURED_MAX) {
         let (host, port) = origin.address()?;
         times.extend(round_trip(&*net(site, origin), &format!("{host}:{port}")).await);
     }

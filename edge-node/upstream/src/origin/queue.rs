@@ -1,54 +1,36 @@
-//! Limits concurrent requests to a site's origins. Further requests wait in a queue with a length limit and a timeout.
+//! Limits this edge's concurrent requests to a site's origins (`origin_concurrency`). Further requests wait in a queue
+//! with a length limit and a timeout. Unknown browsers go last. The others keep their order of arrival until some are
+//! refused, and then go by standing.
 //!
 //! No client gets all slots: one that sends its requests slowly, or requests slow resources, would lock all others out.
-//!
-//! The queue is served in the order of arrival until the origin is saturated ([`capacity`]). Then it has a lower
-//! [`limit`], and its [`waiters`] are served by their [`standing`] and by the [`shapes`] of their URLs. [`state`] makes
-//! the decisions; this file adds the clock and wakes the waiters.
 
-mod capacity;
-mod cold_start;
-mod flights;
-mod limit;
-mod meter;
-mod shapes;
-#[cfg(test)]
-mod simulation;
-pub mod standing;
-mod state;
 #[cfg(test)]
 mod tests;
-mod waiters;
 
 use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, HashMap},
     net::IpAddr,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use cluster::{
-    site::{ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT, Site},
-    wire::{Overload, ShapeShare},
+use cluster::site::{
+    ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT, Site,
 };
-use http::StatusCode;
 use runtime::sync::locked;
 use tokio::{
     sync::oneshot,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
-use self::{
-    meter::Seconds,
-    state::{Arrival, Grant, QueueState, TICK},
-    waiters::Waiter,
+use super::overload::{
+    episode::Episode,
+    standing::{CHALLENGE_AFTER, Claim, Standing},
 };
-pub(super) use self::{
-    shapes::SHAPES_MAX,
-    state::{Demand, Limits},
-};
+
+/// One in this many slots is reserved for other clients. If a site has fewer slots, one client may use them all.
+const RESERVED_ONE_IN: usize = 4;
 
 /// The limits for a site's long-lived responses, such as event streams. They are mostly idle, and cannot wait.
 const LONG_LIVED: Limits = Limits {
@@ -56,11 +38,17 @@ const LONG_LIVED: Limits = Limits {
     queue: 0,
     wait: Duration::ZERO,
 };
-/// How long a request waits, beyond the queue's timeout, if it would otherwise wait at the origin.
-const HOLD_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of URL shapes in a report, and the least percentage of the demand that each must have.
-const REPORTED_SHAPES_MAX: usize = 3;
-const REPORTED_PERCENT_MIN: u8 = 5;
+
+/// The limits that protect a site's origins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Limits {
+    /// Maximum concurrent requests to the origins.
+    pub slots: usize,
+    /// Maximum number of queued requests.
+    pub queue: usize,
+    /// Longest wait in the queue.
+    pub wait: Duration,
+}
 
 impl Limits {
     /// Returns the limits that `site` sets, or else the defaults.
@@ -89,7 +77,7 @@ pub enum QueueError {
     /// No slot became free in time.
     #[error("timed out in the origin request queue")]
     Timeout,
-    /// Requests arrive faster than the origin completes them, and others came first.
+    /// Others come first, and the client can be challenged.
     #[error("the origin is overloaded")]
     Overloaded,
 }
@@ -103,106 +91,86 @@ pub struct Traffic {
     pub waiting: usize,
 }
 
-/// The edge that finds an origin saturated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Saturation {
-    /// No edge does, as far as this one knows.
-    None,
-    /// Only another edge does.
-    Elsewhere,
-    /// This edge does.
-    Here,
-}
-
-/// The channel that gives a waiter its slot.
-type Waker = oneshot::Sender<Result<OriginSlot, QueueError>>;
-
 /// The slots and the queue for one site's origins. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OriginQueue(Arc<Shared>);
-
-#[derive(Debug)]
-struct Shared {
-    state: Mutex<QueueState<Waker>>,
-    /// The time from which those of the state count.
-    created: Instant,
-    /// Whether a task advances the state for its waiters.
-    is_ticking: AtomicBool,
-    /// The separate slots of long-lived responses, once there has been one.
-    long_lived: Mutex<Option<OriginQueue>>,
-}
-
-impl Default for Shared {
-    fn default() -> Self {
-        Self {
-            state: Mutex::default(),
-            created: Instant::now(),
-            is_ticking: AtomicBool::new(false),
-            long_lived: Mutex::default(),
-        }
-    }
-}
+pub(super) struct OriginQueue(Arc<Mutex<QueueState<oneshot::Sender<OriginSlot>>>>);
 
 /// A slot for one request at the site's origins. Dropping it gives it to the next waiter.
 #[derive(Debug)]
 pub struct OriginSlot {
     queue: OriginQueue,
-    grant: Grant,
+    /// The client whose per-client limit this slot counts towards.
+    client: Option<IpAddr>,
 }
 
 impl OriginQueue {
-    /// Waits for a slot, which counts towards the share of `client` if there is one. Without a `demand`, a saturated
-    /// origin makes no difference. Dropping the future leaves the queue, or frees a slot that was just assigned.
+    /// Waits for a slot, which counts towards the share of `client` if there is one. A site with overload protection
+    /// passes a `claim`. Dropping the future leaves the queue, or frees a slot that was just assigned.
     ///
-    /// The `limits` apply to all requests from now on, because the site's configuration may have changed.
+    /// The `slots` of `limits` apply to all requests from now on, because the site's configuration may have changed.
     ///
     /// # Errors
     ///
-    /// No slot is free, and the queue is full, the wait timed out, or the origin is overloaded.
+    /// No slot is free, and the queue is full or the wait timed out.
     pub(super) async fn acquire(
         &self,
         limits: Limits,
         client: Option<IpAddr>,
-        demand: Option<Demand<'_>>,
+        claim: Option<Claim>,
     ) -> Result<OriginSlot, QueueError> {
-        let job = {
-            let (mut state, now) = self.state();
-            state.limits = limits;
-            let job = demand.and_then(|demand| state.job(demand, now));
-            if !state.is_due(now)
-                && let Some(grant) = state.try_admit(client, job.as_ref(), now)
-            {
-                return Ok(self.slot(grant));
-            }
-            job
+        if let Some(slot) = self.take(limits, client) {
+            return Ok(slot);
+        }
+        let in_order = Priority::Of(Standing::Newcomer);
+        let Some(claim) = claim else {
+            return self.wait(limits, client, in_order).await;
         };
-        self.advance();
-        let needs_ticks = job.is_some();
-        let (waker, granted) = oneshot::channel();
-        let arrival = {
-            let (mut state, now) = self.state();
-            state.arrive(Waiter {
-                client,
-                job,
-                arrived_at: now,
-                waker,
-            })
+        let result = if claim.may_be_challenged() {
+            let wait = limits.wait.min(Duration::from_secs_f64(CHALLENGE_AFTER));
+            let waiting = self.wait(Limits { wait, ..limits }, client, Priority::UnknownBrowser);
+            waiting.await.map_err(|_| QueueError::Overloaded)
+        } else {
+            let is_refusing = self.state().refusals.is_current(Instant::now());
+            let priority = if is_refusing {
+                Priority::Of(claim.standing)
+            } else {
+                in_order
+            };
+            let result = self.wait(limits, client, priority).await;
+            result.inspect_err(|_| self.state().refusals.record(Instant::now()))
         };
+        result.inspect_err(|_| self.state().overload.record(Instant::now()))
+    }
+
+    /// Returns for how many seconds requests have been refused or challenged, if that is worth a report.
+    pub(super) fn overloaded_for_s(&self) -> Option<u64> {
+        self.state().overload.lasted_s(Instant::now())
+    }
+
+    async fn wait(
+        &self,
+        limits: Limits,
+        client: Option<IpAddr>,
+        priority: Priority,
+    ) -> Result<OriginSlot, QueueError> {
+        self.wake_waiters();
+        let (sender, granted) = oneshot::channel();
+        let arrival = self.state().arrive(limits.queue, client, priority, sender);
         let ticket = match arrival {
-            Arrival::Admitted(grant) => return Ok(self.slot(grant)),
+            Arrival::Admitted => return Ok(self.new_slot(client)),
             Arrival::Queued(ticket) => ticket,
             Arrival::Rejected => return Err(QueueError::Full),
         };
-        let position = QueuePosition {
+        let mut position = QueuePosition {
             queue: self,
             ticket,
             granted,
         };
-        self.wake_waiters();
-        if needs_ticks {
-            self.start_ticking();
+        match timeout(limits.wait, &mut position.granted).await {
+            // The request was evicted from the queue in favour of another client's.
+            Ok(slot) => slot.map_err(|_| QueueError::Full),
+            Err(_) => Err(QueueError::Timeout),
         }
-        position.wait(limits.wait).await
     }
 
     /// Takes a slot if one is free and no request waits for it. The slot counts towards no client's share.
@@ -211,104 +179,52 @@ impl OriginQueue {
     }
 
     fn take(&self, limits: Limits, client: Option<IpAddr>) -> Option<OriginSlot> {
-        let (mut state, now) = self.state();
-        state.limits = limits;
-        Some(self.slot(state.try_admit(client, None, now)?))
+        let mut state = self.state();
+        state.slots = limits.slots;
+        state.try_admit(client).then(|| self.new_slot(client))
     }
 
-    fn slot(&self, grant: Grant) -> OriginSlot {
+    fn new_slot(&self, client: Option<IpAddr>) -> OriginSlot {
         let queue = self.clone();
-        OriginSlot { queue, grant }
+        OriginSlot { queue, client }
     }
 
     /// Returns the current load.
     pub(super) fn traffic(&self) -> Traffic {
-        let (active, waiting) = self.state().0.counts();
-        Traffic { active, waiting }
-    }
-
-    /// Returns who finds the origin saturated.
-    pub(super) fn saturation(&self) -> Saturation {
-        let (state, now) = self.state();
-        if state.is_saturated(now) {
-            Saturation::Here
-        } else if state.capacity.is_reported(now) {
-            Saturation::Elsewhere
-        } else {
-            Saturation::None
+        let state = self.state();
+        Traffic {
+            active: state.active,
+            waiting: state.waiting.len(),
         }
     }
 
-    /// Records that another edge finds the origin saturated.
-    pub(super) fn record_report(&self) {
-        let (mut state, now) = self.state();
-        state.capacity.record_report(now);
-    }
-
-    /// Describes the overload of the origin of `site`, if it has lasted for longer than a burst.
-    pub(super) fn overload(&self, site: &str) -> Option<Overload> {
-        let (state, now) = self.state();
-        let age = state.backlog_age(now)?;
-        let demands = state.shapes.by_demand(now);
-        let all: Seconds = demands.iter().map(|(_, demand)| demand).sum();
-        let shares = demands.iter().map(|(shape, demand)| ShapeShare {
-            shape: (*shape).to_owned(),
-            percent: (100.0 * demand / all).round() as u8,
-        });
-        let shares = shares.take_while(|share| share.percent >= REPORTED_PERCENT_MIN);
-        Some(Overload {
-            site: site.to_owned(),
-            for_s: age as u64,
-            shapes: shares.take(REPORTED_SHAPES_MAX).collect(),
-        })
-    }
-
-    /// Advances the state in a task for as long as requests wait, because no other event may come.
-    fn start_ticking(&self) {
-        if self.0.is_ticking.swap(true, Ordering::Relaxed) {
-            return;
+    /// Like [`Self::traffic`], but requests that have a slot and wait for their turn count as waiting.
+    pub(super) fn traffic_with_turns(&self) -> Traffic {
+        let Traffic { active, waiting } = self.traffic();
+        let turns = Arc::strong_count(&self.state().awaited_turns) - 1;
+        Traffic {
+            active: active.saturating_sub(turns),
+            waiting: waiting + turns,
         }
-        let queue = self.clone();
-        tokio::spawn(async move {
-            loop {
-                sleep(Duration::from_secs_f64(TICK)).await;
-                queue.advance();
-                let (state, _) = queue.state();
-                if !state.has_waiters() {
-                    return queue.0.is_ticking.store(false, Ordering::Relaxed);
-                }
-            }
-        });
     }
 
-    /// Refuses and admits the waiters whose time has come.
-    fn advance(&self) {
-        let (mut state, now) = self.state();
-        let refused = state.advance(now);
-        drop(state);
-        for waker in refused {
-            let _ = waker.send(Err(QueueError::Overloaded));
-        }
-        self.wake_waiters();
+    /// Counts a request as waiting for its turn, until the result is dropped.
+    pub(super) fn count_awaited_turn(&self) -> Arc<()> {
+        self.state().awaited_turns.clone()
     }
 
     /// Gives free slots to the next waiters.
     fn wake_waiters(&self) {
         loop {
-            let (mut state, now) = self.state();
-            let Some((grant, waker)) = state.next(now) else {
-                return;
-            };
-            drop(state);
+            let next = self.state().next();
+            let Some((client, sender)) = next else { return };
             // If the waiter has just given up, the send fails and frees the slot again.
-            let _ = waker.send(Ok(self.slot(grant)));
+            let _ = sender.send(self.new_slot(client));
         }
     }
 
-    /// Locks the state, and returns it with the time. That is read under the lock, so it never goes back.
-    fn state(&self) -> (MutexGuard<'_, QueueState<Waker>>, Seconds) {
-        let state = locked(&self.0.state);
-        (state, self.0.created.elapsed().as_secs_f64())
+    fn state(&self) -> MutexGuard<'_, QueueState<oneshot::Sender<OriginSlot>>> {
+        locked(&self.0)
     }
 }
 
@@ -318,41 +234,18 @@ impl OriginSlot {
         OriginQueue::default().try_acquire(Limits::of(site))
     }
 
-    /// Records that the origin has sent response headers with this `status`, or that the request has failed.
-    pub(crate) fn record_response(&mut self, status: Option<StatusCode>) {
-        let Some(number) = self.grant.flight.take() else {
-            return;
-        };
-        let is_error = status.is_none_or(|status| {
-            status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
-        });
-        let (mut state, now) = self.queue.state();
-        state.record_response(number, is_error, now);
-        let has_waiters = state.has_waiters();
-        drop(state);
-        if has_waiters {
-            self.queue.wake_waiters();
-        }
-    }
-
     /// Exchanges the slot for one of the site's long-lived responses. Returns `false` if none is free.
     pub(super) fn make_long_lived(&mut self) -> bool {
-        self.record_response(None);
-        let queue = (locked(&self.queue.0.long_lived).get_or_insert_default()).clone();
-        let slot = queue.take(LONG_LIVED, self.grant.client);
+        let queue = (self.queue.state().long_lived.get_or_insert_default()).clone();
+        let slot = queue.take(LONG_LIVED, self.client);
         slot.map(|slot| *self = slot).is_some()
     }
 }
 
 impl Drop for OriginSlot {
     fn drop(&mut self) {
-        let mut state = locked(&self.queue.0.state);
-        state.release(self.grant);
-        let has_waiters = state.has_waiters();
-        drop(state);
-        if has_waiters {
-            self.queue.wake_waiters();
-        }
+        self.queue.state().release(self.client);
+        self.queue.wake_waiters();
     }
 }
 
@@ -360,32 +253,163 @@ impl Drop for OriginSlot {
 /// the queue can receive a slot.
 struct QueuePosition<'a> {
     queue: &'a OriginQueue,
-    ticket: u64,
-    granted: oneshot::Receiver<Result<OriginSlot, QueueError>>,
-}
-
-impl QueuePosition<'_> {
-    async fn wait(mut self, wait_max: Duration) -> Result<OriginSlot, QueueError> {
-        let result = match timeout(wait_max, &mut self.granted).await {
-            Ok(result) => result,
-            Err(_) => {
-                let may_stay = self.queue.state().0.waits_in_place_of_origin(self.ticket);
-                if !may_stay {
-                    return Err(QueueError::Timeout);
-                }
-                let held = timeout(HOLD_MAX, &mut self.granted).await;
-                held.map_err(|_| QueueError::Timeout)?
-            }
-        };
-        // A closed channel means that the request was evicted in favour of another client's.
-        result.unwrap_or(Err(QueueError::Full))
-    }
+    ticket: Ticket,
+    granted: oneshot::Receiver<OriginSlot>,
 }
 
 impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
-        let waker = self.queue.state().0.leave(self.ticket);
+        let sender = self.queue.state().waiting.remove(&self.ticket);
         // Drop the sender outside the lock: the channel may hold an `OriginSlot`, and dropping that takes the lock.
-        drop(waker);
+        drop(sender);
+    }
+}
+
+/// The place of a waiter: by its priority, and then by a number that rises in the order of arrival.
+type Ticket = (Reverse<Priority>, u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    /// It loses little by going last, because it soon gets a challenge.
+    UnknownBrowser,
+    Of(Standing),
+}
+
+/// The number of requests at the origins, and the waiters, each with its client.
+#[derive(Debug)]
+struct QueueState<W> {
+    slots: usize,
+    active: usize,
+    /// The number of slots per client, for clients that hold any.
+    shares: HashMap<IpAddr, usize>,
+    waiting: BTreeMap<Ticket, (Option<IpAddr>, W)>,
+    tickets: u64,
+    /// The refusals, and the same together with challenges.
+    refusals: Episode,
+    overload: Episode,
+    /// Each request that waits for its turn holds a clone.
+    awaited_turns: Arc<()>,
+    /// The separate slots of long-lived responses, once there has been one.
+    long_lived: Option<OriginQueue>,
+}
+
+enum Arrival {
+    Admitted,
+    Queued(Ticket),
+    Rejected,
+}
+
+impl<W> Default for QueueState<W> {
+    fn default() -> Self {
+        Self {
+            slots: 0,
+            active: 0,
+            shares: HashMap::new(),
+            waiting: BTreeMap::new(),
+            tickets: 0,
+            refusals: Episode::default(),
+            overload: Episode::default(),
+            awaited_turns: Arc::default(),
+            long_lived: None,
+        }
+    }
+}
+
+impl<W> QueueState<W> {
+    /// Takes a slot if one is free for this client and no waiter is entitled to it.
+    fn try_admit(&mut self, client: Option<IpAddr>) -> bool {
+        let share = client.and_then(|client| self.shares.get(&client));
+        let has_all = share.is_some_and(|share| *share >= self.share_max());
+        let is_admitted = self.active < self.slots && !has_all && self.first().is_none();
+        if is_admitted {
+            self.begin(client);
+        }
+        is_admitted
+    }
+
+    fn arrive(
+        &mut self,
+        queue: usize,
+        client: Option<IpAddr>,
+        priority: Priority,
+        waiter: W,
+    ) -> Arrival {
+        if self.try_admit(client) {
+            return Arrival::Admitted;
+        }
+        if self.waiting.len() >= queue && !self.evict_for(client) {
+            match self.waiting.last_entry() {
+                Some(last) if last.key().0 > Reverse(priority) => drop(last.remove()),
+                _ => return Arrival::Rejected,
+            }
+        }
+        self.tickets += 1;
+        let ticket = (Reverse(priority), self.tickets);
+        self.waiting.insert(ticket, (client, waiter));
+        Arrival::Queued(ticket)
+    }
+
+    /// Takes a slot for the next waiter, if one is free for it, and returns the waiter.
+    fn next(&mut self) -> Option<(Option<IpAddr>, W)> {
+        let ticket = self.first()?;
+        let (client, waiter) = self.waiting.remove(&ticket)?;
+        self.begin(client);
+        Some((client, waiter))
+    }
+
+    fn begin(&mut self, client: Option<IpAddr>) {
+        self.active += 1;
+        if let Some(client) = client {
+            *self.shares.entry(client).or_default() += 1;
+        }
+    }
+
+    fn release(&mut self, client: Option<IpAddr>) {
+        self.active -= 1;
+        if let Some(client) = client
+            && let Some(share) = self.shares.get_mut(&client)
+        {
+            *share -= 1;
+            if *share == 0 {
+                self.shares.remove(&client);
+            }
+        }
+    }
+
+    /// Returns the maximum number of slots per client.
+    fn share_max(&self) -> usize {
+        self.slots - self.slots / RESERVED_ONE_IN
+    }
+
+    /// Returns the client that has reached its slot limit. While a slot is free, there is at most one.
+    fn client_at_limit(&self) -> Option<IpAddr> {
+        let most = self.share_max();
+        let mut shares = self.shares.iter();
+        let largest = shares.find(|(_, share)| **share >= most);
+        largest.map(|(client, _)| *client)
+    }
+
+    /// Returns the ticket of the first waiter that may take a free slot.
+    fn first(&self) -> Option<Ticket> {
+        if self.active >= self.slots || self.waiting.is_empty() {
+            return None;
+        }
+        let largest = self.client_at_limit();
+        let mut waiting = self.waiting.iter();
+        let first = waiting.find(|(_, (client, _))| client.is_none() || *client != largest);
+        first.map(|(ticket, _)| *ticket)
+    }
+
+    /// Makes room for `client` in a full queue by evicting the newest waiter of another client that is at its slot
+    /// limit.
+    fn evict_for(&mut self, client: Option<IpAddr>) -> bool {
+        let largest = self.client_at_limit();
+        if largest.is_none() || largest == client {
+            return false;
+        }
+        let mut waiting = self.waiting.iter().rev();
+        let newest = waiting.find(|(_, (client, _))| *client == largest);
+        let newest = newest.map(|(ticket, _)| *ticket);
+        newest.is_some_and(|ticket| self.waiting.remove(&ticket).is_some())
     }
 }

@@ -50,6 +50,7 @@ impl Fixture {
                 events.clone(),
                 credentials,
                 Distances::Measured,
+                Protection::default(),
             ),
             events,
             site,
@@ -59,7 +60,7 @@ impl Fixture {
     async fn send(&self, request: Request<Body>) -> Result<Response<OriginBody>, OriginError> {
         let slot = self
             .origins
-            .acquire_slot(&self.site, slot_request(None))
+            .acquire_slot(&self.site, None, None)
             .await
             .unwrap();
         self.origins
@@ -842,28 +843,15 @@ async fn requests_queued_by_their_client_limit_count_as_congestion() {
         slots.push(
             fixture
                 .origins
-                .acquire_slot(&fixture.site, slot_request(client))
+                .acquire_slot(&fixture.site, client, None)
                 .await
                 .unwrap(),
         );
     }
     assert!(!fixture.origins.has_queued_requests("www"));
-    let mut next = Box::pin(
-        fixture
-            .origins
-            .acquire_slot(&fixture.site, slot_request(client)),
-    );
+    let mut next = Box::pin(fixture.origins.acquire_slot(&fixture.site, client, None));
     assert!((&mut next).now_or_never().is_none());
     assert!(fixture.origins.has_queued_requests("www"));
 }
 
 mod http2;
-
-fn slot_request(client: Option<IpAddr>) -> SlotRequest<'static> {
-    SlotRequest {
-        client,
-        claim: Claim::default(),
-        target: "/",
-        has_body: false,
-    }
-}

@@ -134,13 +134,21 @@ impl Peers {
     ///
     /// The peer is unreachable, or has no connector.
     pub async fn open_tunnel(&self, node: &NodeInfo, name: &str) -> Result<BoxStream, PeerError> {
-        let client = self.client()?;
         let path = format!("{}/{name}", wire::TUNNEL);
-        let mut request = client.request(&node.id, self.address(node), &path, HeaderMap::new())?;
-        let upgrade = [
-            (header::CONNECTION, "upgrade"),
-            (header::UPGRADE, cluster::tls::tunnel::PROTOCOL),
-        ];
+        self.upgrade(node, &path, cluster::tls::tunnel::PROTOCOL)
+            .await
+    }
+
+    /// Opens a connection to `node`, and upgrades it to `protocol`.
+    pub(super) async fn upgrade(
+        &self,
+        node: &NodeInfo,
+        path: &str,
+        protocol: &'static str,
+    ) -> Result<BoxStream, PeerError> {
+        let client = self.client()?;
+        let mut request = client.request(&node.id, self.address(node), path, HeaderMap::new())?;
+        let upgrade = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
         (request.headers_mut())
             .extend(upgrade.map(|(name, value)| (name, HeaderValue::from_static(value))));
         let sending = client

@@ -2,7 +2,8 @@
 //! the *relay*. The relay neither caches nor changes them.
 //!
 //! `POST /v1/pass/{key}` carries the request as the origin is to get it: `cdn-request: METHOD TARGET`, `cdn-site`,
-//! `cdn-host`, a `cdn-header` for each header, and the body. The response starts with [frames](Frame): `Wait` and
+//! `cdn-host`, `cdn-claim`, a `cdn-header` for each header, and the body.
+//! The response starts with [frames](Frame): `Wait` and
 //! `Interim`, then `Private` with the origin's headers, or `OriginError`, or `Refused`. After `Private`, the body
 //! follows without frames. An interim 100 says that the origin is reading the request body.
 //! After a 101, the two bodies are the two directions of the tunnel.
@@ -37,7 +38,9 @@ use crate::{
         login::{self, Login},
     },
     origin::{
-        OriginBody, OriginError, OwnUrls, hold_slot, is_event_stream, queue::OriginSlot,
+        OriginBody, OriginError, OwnUrls, hold_slot, is_event_stream,
+        overload::{Applicant, standing::Claim},
+        queue::OriginSlot,
         wants_event_stream,
     },
     peers::{BodyReader, PeerError},
@@ -137,7 +140,7 @@ impl Shields {
         relay: Relay,
         object: SiteObject<'_>,
         request: Request<Body>,
-        mut slot: OriginSlot,
+        slot: OriginSlot,
     ) -> PassOutcome {
         let id = relay.id.clone();
         let (parts, body) = request.into_parts();
@@ -164,7 +167,6 @@ impl Shields {
         let (may_repeat, kind, detail) = match result {
             Ok((head, frames)) => match response(head, frames, tunnel, replay).await {
                 Ok(mut response) => {
-                    slot.record_response(Some(response.status()));
                     if response.body().is_end_stream() {
                         return self.relayed(Ok(response), id);
                     }
@@ -174,10 +176,7 @@ impl Shields {
                     return self.relayed(Err(relay_error(&id, Fault::InvalidHttp, error)), id);
                 }
             },
-            Err(Failure::Origin(error)) => {
-                slot.record_response(None);
-                return self.relayed(Err(error), id);
-            }
+            Err(Failure::Origin(error)) => return self.relayed(Err(error), id),
             Err(_) if replay.has_failed() => (false, Fault::RequestBody, String::new()),
             Err(Failure::Unsent(detail)) => (true, Fault::Connect, detail),
             Err(Failure::Relay(error)) => (is_safe, Fault::ClosedEarly, error.to_string()),
@@ -305,6 +304,13 @@ async fn packed(site: &str, host: &str, parts: &Parts) -> Result<HeaderMap, Peer
         value.set_sensitive(name == REQUEST_HEADER);
         headers.insert(name, value);
     }
+    let claim = parts
+        .extensions
+        .get::<Applicant>()
+        .map(|applicant| applicant.claim.to_string());
+    if let Some(Ok(claim)) = claim.map(HeaderValue::try_from) {
+        headers.insert(protocol::CLAIM_HEADER, claim);
+    }
     let mut visitors = parts.headers.clone();
     header_case::pack(&mut visitors, &parts.extensions).await;
     protocol::pack_headers(&visitors, &mut headers)?;
@@ -319,6 +325,8 @@ pub struct PassedRequest {
     pub key: Key,
     /// The site's name at the origin.
     pub host: String,
+    /// The visitor's claim to the time of a saturated origin.
+    pub claim: Option<Claim>,
     /// The request for the origin. With `Upgrade`, its body is the visitor's side of the tunnel.
     pub request: Request<Body>,
 }
@@ -350,6 +358,7 @@ impl PassedRequest {
             site: text(SITE_HEADER)?,
             key: key.parse().ok()?,
             host: text(HOST_HEADER)?,
+            claim: protocol::parse_claim(&parts.headers),
             request,
         })
     }

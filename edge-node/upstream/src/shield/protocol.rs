@@ -52,7 +52,7 @@ pub use self::{
     },
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{
-        Forwarded, HAVE_HEADER, SATURATED_HEADER, SLICE_HEADER, SWARM_HEADER, ShieldRequest, Slice,
+        CLAIM_HEADER, Forwarded, HAVE_HEADER, SLICE_HEADER, SWARM_HEADER, ShieldRequest, Slice,
         VisitorRequest, anonymous_headers, is_for_second_shield, may_be_redirected, parse_claim,
         parse_first_piece, parse_purge_position, parse_scheme_and_port, parse_slice, parse_visitor,
         request_headers,

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, pin::Pin};
 use futures_util::FutureExt as _;
 use proptest::prelude::*;
 
-use super::{state::RESERVED_ONE_IN, *};
+use super::*;
 
 const LIMITS: Limits = Limits {
     slots: 1,
@@ -149,7 +149,7 @@ async fn one_client_cannot_take_all_slots_or_the_whole_queue() {
     assert!((&mut waits).now_or_never().unwrap().is_ok());
     drop((has, second));
     assert_eq!(queue.traffic(), traffic(0, 0));
-    assert!(queue.state().0.shares.is_empty());
+    assert!(queue.state().shares.is_empty());
 }
 
 #[tokio::test]
@@ -162,6 +162,59 @@ async fn one_client_may_take_all_slots_if_there_are_few() {
         let entered: Vec<_> = entered.collect();
         assert!(entered.iter().all(|one| matches!(one, Some(Ok(_)))));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn people_go_first_once_requests_are_refused() {
+    let queue = OriginQueue::default();
+    let page = |standing| {
+        let claim = Claim {
+            standing,
+            is_page: true,
+            ..Claim::default()
+        };
+        Box::pin(queue.acquire(LIMITS, None, Some(claim)))
+    };
+    let active = queue.try_acquire(LIMITS).unwrap();
+    let [_first, last] = [0, 1].map(|_| waiting(&queue));
+    assert_eq!(page(Standing::Reader).await.unwrap_err(), QueueError::Full);
+    assert_eq!(
+        page(Standing::Newcomer).await.unwrap_err(),
+        QueueError::Overloaded
+    );
+    let mut member = page(Standing::Member);
+    assert!((&mut member).now_or_never().is_none());
+    assert_eq!(last.await.unwrap_err(), QueueError::Full);
+    drop(active);
+    assert!(member.now_or_never().unwrap().is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_browser_goes_last_and_is_challenged_after_a_second() {
+    let queue = OriginQueue::default();
+    let claim = Claim {
+        is_page: true,
+        ..Claim::default()
+    };
+    let began = Instant::now();
+    let active = queue.try_acquire(LIMITS).unwrap();
+    let mut browser = Box::pin(queue.acquire(LIMITS, None, Some(claim)));
+    assert!((&mut browser).now_or_never().is_none());
+    let tool = waiting(&queue);
+    drop(active);
+    let _active = tool.now_or_never().unwrap().unwrap();
+    assert_eq!(browser.await.unwrap_err(), QueueError::Overloaded);
+    assert_eq!(began.elapsed().as_secs(), 1);
+}
+
+#[test]
+fn a_request_that_waits_for_its_turn_counts_as_queued() {
+    let queue = OriginQueue::default();
+    let _slot = queue.try_acquire(LIMITS).unwrap();
+    let counted = queue.count_awaited_turn();
+    assert_eq!(queue.traffic_with_turns(), traffic(0, 1));
+    drop(counted);
+    assert_eq!(queue.traffic_with_turns(), traffic(1, 0));
 }
 
 #[derive(Clone, Debug)]

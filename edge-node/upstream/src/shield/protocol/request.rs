@@ -12,7 +12,7 @@ use runtime::forwarded::Scheme;
 use super::invalid_response;
 use crate::{
     http_client::OnInterim,
-    origin::queue::standing::Claim,
+    origin::overload::standing::Claim,
     peers::{
         HOST_HEADER, PORT_HEADER, PeerError, SCHEME_HEADER, SITE_HEADER, TARGET_HEADER,
         may_reach_peers, parse_header,
@@ -40,9 +40,7 @@ const PURGED_HEADER: &str = "cdn-purged";
 /// Request: the visitor's address as far as the origin may know it, or `unknown`. A node of the first preview omits it.
 const VISITOR_HEADER: &str = "cdn-visitor";
 /// Request: the visitor's [`Claim`]. Only a requester that sends it understands the refusal `OriginOverloaded`.
-const CLAIM_HEADER: &str = "cdn-claim";
-/// Request: the requester finds the origin saturated.
-pub const SATURATED_HEADER: &str = "cdn-saturated";
+pub const CLAIM_HEADER: &str = "cdn-claim";
 /// Request: the nodes that the request has been through (RFC 8586).
 const LOOP_HEADER: HeaderName = HeaderName::from_static("cdn-loop");
 /// Request: the HTTP version and the target of a forwarded request, `VERSION TARGET`.
@@ -107,8 +105,6 @@ pub struct Forwarded<'a> {
     pub on_interim: Option<&'a OnInterim>,
     /// The visitor's claim to the time of a saturated origin, if its edge has determined one.
     pub claim: Option<Claim>,
-    /// Whether this edge finds the origin saturated.
-    pub is_origin_saturated: bool,
 }
 
 /// A forwarded request as the shield receives it.
@@ -245,9 +241,6 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
         let (_, version) = version.unwrap_or(VERSIONS[0]);
         headers.insert(REQUEST_HEADER, joined(&[version.as_bytes(), b" ", target])?);
         pack_headers(wanted.headers, &mut headers)?;
-        if forwarded.is_origin_saturated {
-            headers.insert(SATURATED_HEADER, HeaderValue::from_static("1"));
-        }
         if let Some(claim) = forwarded.claim {
             headers.insert(CLAIM_HEADER, joined(&[claim.to_string().as_bytes()])?);
         }
@@ -362,7 +355,6 @@ mod tests {
                     version,
                     on_interim: None,
                     claim: None,
-                    is_origin_saturated: false,
                 }),
                 ..shield_request(&headers)
             };

@@ -131,6 +131,8 @@ fn site(random: &mut Random, seed: u64, environment: &Environment) -> Site {
         origin_queue: random.maybe(10, &["1", "64"]),
         origin_queue_timeout: random.maybe(10, &["'1s'"]),
         overload_protection: random.maybe(10, &["false"]),
+        // It only delays requests, like `origin_concurrency`.
+        origin_workers: None,
         object_max: random.maybe(10, &["'512B'", "'1MiB'"]),
         stale_while_revalidate: random.maybe(25, &["'0s'", "'1h'", "'1h'"]),
         stale_if_error: random.maybe(25, &["'0s'", "'1h'", "'1h'"]),
@@ -263,6 +265,7 @@ fn rule(random: &mut Random, path: &str, environment: &Environment) -> PathRule 
         static_files: random.switch(25),
         purge_on_write: random.switch(15),
         origins,
+        origin_workers: None,
         ttl_max: random.maybe(10, &["'0s'", "'1h'"]),
         rewrite: (path == "/docs/*").then(|| "/private/:splat".to_owned()),
         index: random.maybe(10, &["'index.html'", "''"]),

@@ -1,7 +1,7 @@
-//! The shapes of a site's URLs, such as `/*/*/commit/*`, and the usual response time of each. Pure.
+//! The shapes of an origin's URLs, such as `/*/*/commit/*`, and the usual response time of each. Pure.
 //!
-//! A shape consists of path segments, and the names and values of query parameters. A part becomes `*` if it is not a
-//! plain word, or if many different words occur in its position.
+//! A shape consists of the site's name, path segments, and the names and values of query parameters. A part becomes `*`
+//! if it is not a plain word, or if many different words occur in its position.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,8 +10,8 @@ use std::{
 
 use super::meter::{Meter, Seconds};
 
-/// Maximum number of shapes of a site.
-pub(in crate::origin) const SHAPES_MAX: usize = 256;
+/// Maximum number of shapes of an origin.
+pub(super) const SHAPES_MAX: usize = 256;
 /// Maximum number of different words in one position. The pages of a repository on a forge have about twenty.
 const WORDS_MAX: usize = 32;
 /// Maximum numbers of path segments and query parameters in a shape.
@@ -24,20 +24,30 @@ const WORD_BYTES_MAX: usize = 24;
 const SHAPE_BYTES_MAX: usize = 96;
 /// The characters that start a part of a shape. No word contains them.
 const SEPARATORS: [char; 5] = ['/', '?', '&', '=', ' '];
-/// The number of responses after which a usual time is established.
-const SAMPLES_MIN: u8 = 4;
-/// The number of responses from which on it changes only slowly.
-const SAMPLES_MAX: u8 = 24;
-/// The time in which an established usual time follows a change. It is long, so that a growing backlog does not become
-/// the usual time.
-const ADAPTATION: Seconds = 200.0;
+/// The number of responses whose mean is the first usual time.
+const SAMPLES_MIN: u8 = 8;
+/// The time in which a usual time then follows a change. It is long, so that a growing backlog does not become usual.
+const ADAPTATION: Seconds = 60.0;
+/// The credit that cannot be spent, because a few responses are prompt even in a short backlog.
+const CREDIT_BY_CHANCE: usize = 4;
 
 /// A shape's name.
 pub(super) type Shape = Arc<str>;
 
-/// The shapes of one site.
-#[derive(Debug, Default)]
+/// How far a response time can be trusted not to overstate the usual one.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Timing {
+    Exact,
+    Ordinary,
+    /// The request may well have waited in a backlog.
+    Doubtful,
+}
+
+/// The shapes of one origin.
+#[derive(Debug)]
 pub(super) struct Shapes {
+    /// The number of shapes to keep.
+    pub capacity: usize,
     all: BTreeMap<Shape, Statistics>,
     /// The beginnings of shapes whose next word is always `*`. Each ends with a separator.
     variable: BTreeSet<Box<str>>,
@@ -45,50 +55,37 @@ pub(super) struct Shapes {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Statistics {
-    usual: UsualTime,
+    /// The time to the response headers without a backlog, and the number of responses behind it, up to [`SAMPLES_MIN`].
+    usual: Seconds,
+    samples: u8,
+    learned_at: Seconds,
+    /// The number of requests that prompt responses have earned.
+    credit: usize,
     /// The origin time that recent requests have asked for.
     demand: Meter<10>,
 }
 
-/// The time to the response headers while the origin is not saturated.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Usual {
-    pub seconds: Seconds,
-    /// Whether it rests on enough responses in calm. Otherwise it is the shortest time under load, or a mean of few.
-    pub is_established: bool,
-    /// Whether it rests on any.
-    pub is_measured: bool,
-}
-
-/// The measurements behind a [`Usual`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct UsualTime {
-    seconds: Option<Seconds>,
-    /// The number of responses that were measured in calm, up to [`SAMPLES_MIN`].
-    samples: u8,
-    learned_at: Seconds,
-}
-
-impl Usual {
-    /// Returns the time after which a response is late. A guess gets more tolerance.
-    pub(super) fn late_after(self) -> Seconds {
-        let factor = if self.is_established { 1.5 } else { 3.0 };
-        factor * self.seconds + 0.3
+impl Default for Shapes {
+    fn default() -> Self {
+        Self {
+            capacity: SHAPES_MAX,
+            all: BTreeMap::new(),
+            variable: BTreeSet::new(),
+        }
     }
 }
 
 impl Shapes {
-    /// Returns the shape of a request's path and query. The table keeps at most `shapes_max`. A request that `has_body`
-    /// has a shape of its own, so that slow uploads do not change the usual time of a page.
-    pub(super) fn classify(&mut self, target: &str, has_body: bool, shapes_max: usize) -> Shape {
-        let parts = || parts(target).chain(has_body.then_some((' ', "POST")));
-        let mut name = self.name(parts());
+    /// Returns the shape of a request to `site` with this [`outline`].
+    pub(super) fn classify(&mut self, site: &str, outline: &str) -> Shape {
+        let shapes_max = self.capacity;
+        let mut name = self.name(site, outline);
         if let Some((shape, _)) = self.all.get_key_value(&*name) {
             return shape.clone();
         }
         if let Some(prefix) = self.crowded_prefix(&name, self.all.len() >= shapes_max) {
             self.generalize(prefix, shapes_max);
-            name = self.name(parts());
+            name = self.name(site, outline);
         }
         while self.all.len() >= shapes_max && self.forget_one() {}
         let shape = Shape::from(name);
@@ -97,22 +94,50 @@ impl Shapes {
     }
 
     /// Returns the usual time of `shape`, if it is known.
-    pub(super) fn usual(&self, shape: &str) -> Option<Usual> {
-        self.all.get(shape)?.usual.current()
+    pub(super) fn usual(&self, shape: &str) -> Option<Seconds> {
+        let own = self.all.get(shape)?;
+        (own.samples > 0).then_some(own.usual)
     }
 
-    /// Applies `change` to the usual time of `shape`, unless the shape has been forgotten.
-    pub(super) fn learn(&mut self, shape: &str, change: impl FnOnce(&mut UsualTime)) {
-        if let Some(statistics) = self.all.get_mut(shape) {
-            change(&mut statistics.usual);
+    /// Moves the usual time of `shape` towards the time that a response has `taken`.
+    pub(super) fn record_time(
+        &mut self,
+        shape: &str,
+        taken: Seconds,
+        timing: Timing,
+        now: Seconds,
+    ) {
+        let Some(own) = self.all.get_mut(shape) else {
+            return;
+        };
+        let is_settled = match timing {
+            Timing::Exact => false,
+            Timing::Ordinary => own.samples == SAMPLES_MIN,
+            Timing::Doubtful => own.samples > 1,
+        };
+        own.samples = SAMPLES_MIN.min(own.samples + 1);
+        let mut weight = 1.0 / f64::from(own.samples);
+        if is_settled {
+            weight = weight.min((now - own.learned_at) / ADAPTATION);
+        }
+        own.usual += weight * (taken - own.usual);
+        own.learned_at = now;
+    }
+
+    /// Gives `shape` credit for two more requests, up to the number that a response has `proven` to be harmless.
+    pub(super) fn update_credit(&mut self, shape: &str, proven: usize) {
+        if let Some(own) = self.all.get_mut(shape) {
+            own.credit = proven.min(own.credit + 2);
         }
     }
 
-    /// Multiplies all usual times by `factor`, because the origin's speed has changed.
-    pub(super) fn scale(&mut self, factor: f64) {
-        for statistics in self.all.values_mut() {
-            statistics.usual.seconds = statistics.usual.seconds.map(|seconds| seconds * factor);
-        }
+    /// Uses the credit of `shape` for one request. Returns `false` if it has too little.
+    pub(super) fn spend_credit(&mut self, shape: &str) -> bool {
+        let own = self
+            .all
+            .get_mut(shape)
+            .filter(|own| own.credit > CREDIT_BY_CHANCE);
+        own.map(|own| own.credit -= 1).is_some()
     }
 
     pub(super) fn record_demand(&mut self, shape: &str, cost: Seconds, now: Seconds) {
@@ -129,13 +154,15 @@ impl Shapes {
         all
     }
 
-    fn name<'a>(&self, parts: impl Iterator<Item = (char, &'a str)>) -> String {
-        let mut name = String::new();
-        for (separator, word) in parts {
-            name.push(separator);
-            let is_kept = is_word(word)
-                && name.len() + word.len() <= SHAPE_BYTES_MAX
-                && !self.variable.contains(&*name);
+    fn name(&self, site: &str, outline: &str) -> String {
+        let mut name = String::with_capacity(site.len() + outline.len());
+        name.push_str(site);
+        for (separator, word) in outline
+            .matches(SEPARATORS)
+            .zip(outline.split(SEPARATORS).skip(1))
+        {
+            name.push_str(separator);
+            let is_kept = !self.variable.contains(&*name);
             name.push_str(if is_kept { word } else { "*" });
         }
         name
@@ -164,10 +191,10 @@ impl Shapes {
         }
         self.variable.insert(prefix);
         for (name, statistics) in std::mem::take(&mut self.all) {
-            let separators = name.matches(SEPARATORS).flat_map(str::chars);
-            let merged = self.name(separators.zip(name.split(SEPARATORS).skip(1)));
+            let (site, outline) = split_site(&name);
+            let merged = self.name(site, outline);
             let kept = self.all.entry(merged.into()).or_insert(statistics);
-            if statistics.usual.samples > kept.usual.samples || kept.usual.seconds.is_none() {
+            if statistics.samples > kept.samples {
                 *kept = statistics;
             }
         }
@@ -175,7 +202,7 @@ impl Shapes {
 
     /// Forgets the shape that is least in demand. Returns `false` if there is none.
     fn forget_one(&mut self) -> bool {
-        let times = self.all.values().map(|own| own.usual.learned_at);
+        let times = self.all.values().map(|own| own.learned_at);
         let latest = times.fold(0.0, f64::max);
         let least = self.by_demand(latest).pop();
         let least = least.map(|(shape, _)| Shape::from(shape));
@@ -183,37 +210,21 @@ impl Shapes {
     }
 }
 
-impl UsualTime {
-    fn current(self) -> Option<Usual> {
-        Some(Usual {
-            seconds: self.seconds?,
-            is_established: self.samples >= SAMPLES_MIN,
-            is_measured: self.samples > 0,
-        })
+/// Returns a path and query without numbers and tokens. A request that `has_body` has an outline of its own, so that slow
+/// uploads do not change the usual time of a page.
+pub(super) fn outline(target: &str, has_body: bool) -> String {
+    let mut outline = String::with_capacity(SHAPE_BYTES_MAX);
+    for (separator, word) in parts(target).chain(has_body.then_some((' ', "POST"))) {
+        outline.push(separator);
+        let is_kept = is_word(word) && outline.len() + word.len() <= SHAPE_BYTES_MAX;
+        outline.push_str(if is_kept { word } else { "*" });
     }
+    outline
+}
 
-    /// Learns from a response of an origin that is not under pressure.
-    pub(super) fn record_calm(&mut self, taken: Seconds, now: Seconds) {
-        let established = self.current().filter(|usual| usual.is_established);
-        let is_late = established.is_some_and(|usual| taken > usual.late_after());
-        let usual = self.seconds.get_or_insert(taken);
-        if self.samples < SAMPLES_MAX && !is_late {
-            self.samples += 1;
-            *usual += (taken - *usual) / f64::from(self.samples);
-        } else {
-            let weight = ((now - self.learned_at) / ADAPTATION).min(1.0 / f64::from(SAMPLES_MIN));
-            *usual += (taken.min(3.0 * *usual) - *usual) * weight;
-        }
-        self.learned_at = now;
-    }
-
-    /// Learns from a response that may have waited at the origin, and so is only an upper bound.
-    pub(super) fn record_loaded(&mut self, taken: Seconds) {
-        let usual = self.seconds.get_or_insert(taken);
-        if self.samples == 0 && taken < *usual || taken < *usual / 4.0 {
-            *usual += (taken - *usual) / 3.0;
-        }
-    }
+/// Splits a shape into the name of its site and the rest.
+pub(super) fn split_site(shape: &str) -> (&str, &str) {
+    shape.split_at(shape.find(SEPARATORS).unwrap_or(shape.len()))
 }
 
 /// Splits a path and query into the parts of its shape, each with the separator before it.
@@ -262,8 +273,7 @@ mod tests {
             ("/?oldid=7&&diff", "/?diff=&oldid=*"),
             ("/?e=1&d=1&c=1&b=1&a=1", "/?a=*&b=*&c=*&d=*"),
         ] {
-            let shape = Shapes::default().classify(target, false, SHAPES_MAX);
-            assert_eq!(&*shape, expected);
+            assert_eq!(outline(target, false), expected);
         }
     }
 
@@ -273,27 +283,30 @@ mod tests {
         for number in 0..100 {
             for kind in ["commit", "issues"] {
                 let target = format!("/{}/{}/{kind}/17", word(number), word(number + 1));
-                let shape = shapes.classify(&target, false, SHAPES_MAX);
+                let shape = shapes.classify("www", &outline(&target, false));
                 if number == 0 && kind == "commit" {
-                    shapes.learn(&shape, |usual| usual.record_calm(0.4, 0.0));
+                    shapes.record_time(&shape, 0.4, Timing::Ordinary, 0.0);
                 }
             }
         }
         let names = Vec::from_iter(shapes.all.keys().map(|name| &**name));
-        assert_eq!(names, ["/*/*/commit/*", "/*/*/issues/*"]);
-        let usual = shapes.usual("/*/*/commit/*");
-        assert_eq!(usual.map(|usual| usual.seconds), Some(0.4));
+        assert_eq!(names, ["www/*/*/commit/*", "www/*/*/issues/*"]);
+        let usual = shapes.usual("www/*/*/commit/*");
+        assert_eq!(usual, Some(0.4));
     }
 
     #[test]
     fn the_table_stays_within_its_limits_for_any_urls() {
         for shapes_max in [4, SHAPES_MAX] {
-            let mut shapes = Shapes::default();
+            let mut shapes = Shapes {
+                capacity: shapes_max,
+                ..Shapes::default()
+            };
             for number in 0..3_000 {
                 let part = |place: u32| word(number / 3_usize.pow(place) % 3).repeat(20);
                 let path = (0..5).map(part).collect::<Vec<_>>().join("/");
                 let target = format!("/{path}?{}={}", part(5), part(6));
-                let shape = shapes.classify(&target, false, shapes_max);
+                let shape = shapes.classify("", &outline(&target, false));
                 assert!(shape.len() <= SHAPE_BYTES_MAX + 2 * (SEGMENTS_MAX + 2 * PARAMETERS_MAX));
                 assert!(shapes.all.len() <= shapes_max && shapes.variable.len() <= shapes_max / 4);
             }

@@ -2,11 +2,13 @@
 
 use std::{fmt, str::FromStr};
 
-/// The longest pause within a series of clicks or calls, in seconds.
-const CONTINUATION_IDLE_MAX_S: u8 = 5;
+use serde::{Deserialize, Serialize};
+
+/// The seconds of waiting from which on unknown browsers are challenged.
+pub(in crate::origin) const CHALLENGE_AFTER: f64 = 1.0;
 
 /// The kind of client, in ascending order of trust.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Standing {
     /// Nothing is known about the client.
     #[default]
@@ -44,7 +46,7 @@ impl Standing {
 }
 
 /// The order of requests with the same standing and URL shape. The lowest goes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Rank {
     /// How much the address or session has requested recently, on a logarithmic scale. A person has 0.
     pub usage: u8,
@@ -52,13 +54,6 @@ pub struct Rank {
     pub idle_s: u8,
     /// Like `usage`, for the client's network.
     pub network_usage: u8,
-}
-
-impl Rank {
-    /// Checks whether the client has just had a response.
-    pub(super) fn is_active(self) -> bool {
-        self.idle_s < CONTINUATION_IDLE_MAX_S
-    }
 }
 
 impl Default for Rank {
@@ -72,7 +67,7 @@ impl Default for Rank {
 }
 
 /// A request's claim to the origin's time. It travels to a shield as text: `reader 1 0 0 2 1`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// The kind of client.
     pub standing: Standing,
@@ -85,21 +80,9 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Checks whether this is the first page of an unknown browser.
-    pub(super) fn is_new_browser(self) -> bool {
-        self.standing < Standing::Reader && self.is_page && self.is_first
-    }
-
     /// Checks whether the request gets a challenge instead of being refused.
     pub fn may_be_challenged(self) -> bool {
         self.standing == Standing::Newcomer && self.is_page
-    }
-
-    /// Checks whether the request continues a visit, or an exchange such as a fetch by git.
-    pub(super) fn is_continuation(self) -> bool {
-        (self.standing >= Standing::Reader || !self.is_page)
-            && self.rank.usage == 0
-            && self.rank.is_active()
     }
 }
 

@@ -1,0 +1,57 @@
+//! Connections of other edges that change to another protocol: to this edge's connectors, or to its origin queues.
+
+use cluster::wire;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use runtime::net::BoxStream;
+use serve::Connection;
+
+use super::{PeerApi, body::PeerBody, response_with};
+
+impl PeerApi {
+    /// Upgrades the connection to a session of the tunnel in the request's path.
+    pub(super) fn lend(
+        &self,
+        request: Request<Incoming>,
+        connection: &Connection,
+    ) -> Response<PeerBody> {
+        let path = request.uri().path();
+        let is_requested = |name: &String| path == format!("{}/{name}", wire::TUNNEL);
+        let Some(name) = self.tunnels.connected().into_iter().find(is_requested) else {
+            return response_with(StatusCode::NOT_FOUND, PeerBody::Empty);
+        };
+        let tunnels = self.tunnels.clone();
+        let session = async move |stream| tunnels.lend(name, stream).await;
+        upgrade(request, connection, cluster::tls::tunnel::PROTOCOL, session)
+    }
+
+    /// Upgrades the connection to a link to the queues that this edge owns.
+    pub(super) fn share_queues(
+        &self,
+        request: Request<Incoming>,
+        connection: &Connection,
+    ) -> Response<PeerBody> {
+        let origins = self.fetcher.services().upstream.origins.clone();
+        let session = async move |stream| origins.protection.serve(stream).await;
+        upgrade(request, connection, wire::QUEUES_PROTOCOL, session)
+    }
+}
+
+/// Accepts the upgrade to `protocol`, and runs `session` in a task.
+fn upgrade<F: Future<Output = ()> + Send>(
+    request: Request<Incoming>,
+    connection: &Connection,
+    protocol: &'static str,
+    session: impl FnOnce(BoxStream) -> F + Send + 'static,
+) -> Response<PeerBody> {
+    connection.set_tunnel();
+    runtime::spawn(async move {
+        if let Ok(upgraded) = hyper::upgrade::on(request).await {
+            session(Box::new(TokioIo::new(upgraded))).await;
+        }
+    });
+    let mut response = response_with(StatusCode::SWITCHING_PROTOCOLS, PeerBody::Empty);
+    (response.headers_mut()).insert(header::UPGRADE, HeaderValue::from_static(protocol));
+    response
+}

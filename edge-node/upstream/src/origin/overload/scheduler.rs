@@ -1,0 +1,361 @@
+//! Decides which request goes to an origin, which waits, and which is refused. Pure.
+//!
+//! **Invariant:** only an unknown browser, which then gets a challenge, is refused before its timeout or the queue's bound.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    backlog::{Backlog, RECOVERY},
+    flights::{Flights, Job, Ticket},
+    meter::{Meter, Seconds},
+    shapes::{Shapes, Timing},
+    standing::{CHALLENGE_AFTER, Claim, Standing},
+    waiters::{Waiter, Waiters},
+};
+
+/// The interval of the checks that depend on time.
+pub(super) const TICK: Seconds = 0.05;
+/// Maximum number of waiters: the default `origin_concurrency` of 16 edges.
+const WAITERS_MAX: usize = 16_384;
+/// The number of recent challenges without a solution that shows a flood.
+const UNSOLVED_MIN: f64 = 3.0;
+/// More requests than declared workers are sent only if the distance would leave less than this share of them busy.
+const BUSY_SHARE_MIN: f64 = 0.85;
+/// For how long such further requests are not sent after the origin has rejected one.
+const REJECTION_MEMORY: Seconds = 120.0;
+
+/// A request, as far as the scheduler needs to know it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Demand {
+    pub site: String,
+    /// The [outline](super::shapes::outline) of its URL.
+    pub outline: String,
+    pub claim: Claim,
+    pub has_body: bool,
+    /// The part of its turn that it spends in the network.
+    pub transit: Seconds,
+    /// How long the origin would be given to respond.
+    pub timeout: Seconds,
+}
+
+/// The decision about a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Verdict {
+    Send,
+    Refuse,
+}
+
+/// The way in which a request has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Ending {
+    Response,
+    /// The origin has responded as it does when it is full.
+    Rejected,
+    /// It has failed or was never sent, so its time says nothing about the origin.
+    Failure,
+    /// The client has left. Many origins finish their work all the same.
+    Abandoned,
+}
+
+/// The requests of all edges at one origin, and those that wait for it.
+#[derive(Debug, Default)]
+pub(super) struct Scheduler {
+    /// The number of workers that the site declares.
+    workers: Option<usize>,
+    pub shapes: Shapes,
+    waiters: Waiters,
+    flights: Flights,
+    backlog: Backlog,
+    /// The recent challenges, and the recent pages of browsers that have solved one.
+    challenged: Meter<10>,
+    solved: Meter<10>,
+    /// Whether pages of unknown browsers are piling up at the origin.
+    is_late: bool,
+    /// Whether the pages of any browsers are late.
+    has_late_pages: bool,
+    /// The load at which the origin has recently rejected a request beyond its declared workers, and when.
+    rejected: Option<(usize, Seconds)>,
+    tickets: Ticket,
+    checked_at: Seconds,
+}
+
+impl Scheduler {
+    pub(super) fn new(workers: Option<usize>) -> Self {
+        Self {
+            workers,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a request. If it gets no verdict at once, [`Self::decide`] returns one later.
+    pub(super) fn arrive(&mut self, demand: &Demand, now: Seconds) -> (Ticket, Option<Verdict>) {
+        let job = self.job(demand, now);
+        let ticket = job.ticket;
+        let is_free = self.waiters.len() == 0 && self.has_room(now);
+        if job.claim.may_be_challenged()
+            && self.is_overloaded(now)
+            && !(is_free && (self.has_spare_room(now) || self.shapes.spend_credit(&job.shape)))
+        {
+            self.challenged.add(1.0, now);
+            return (ticket, Some(Verdict::Refuse));
+        }
+        // Static files, or another application behind the same web server, do not wait in the backlog.
+        let is_exempt =
+            self.flights.is_long_poll(&job) || !is_free && self.shapes.spend_credit(&job.shape);
+        if is_free || is_exempt {
+            self.start(job, now);
+            return (ticket, Some(Verdict::Send));
+        }
+        self.waiters.push(Waiter {
+            job,
+            arrived_at: now,
+            timeout: demand.timeout,
+            sent_before: self.flights.sent(),
+        });
+        (ticket, None)
+    }
+
+    /// Adds a request that an edge has sent without waiting, because no limit was in force.
+    pub(super) fn record_sent(&mut self, demand: &Demand, now: Seconds) -> Ticket {
+        let job = self.job(demand, now);
+        let ticket = job.ticket;
+        self.start(job, now);
+        ticket
+    }
+
+    /// Removes a request, whether it waits or is at the origin.
+    pub(super) fn end(&mut self, ticket: Ticket, ending: Ending, now: Seconds) {
+        self.waiters.give_up(ticket, now);
+        match ending {
+            Ending::Response => self.record_response(ticket, now),
+            Ending::Rejected => self.record_rejection(ticket, now),
+            Ending::Failure => _ = self.flights.forget(ticket),
+            Ending::Abandoned => self.flights.abandon(ticket),
+        }
+    }
+
+    /// Returns the verdicts that are due. Call it after each change, and at every [`TICK`] while requests wait.
+    pub(super) fn decide(&mut self, now: Seconds) -> Vec<(Ticket, Verdict)> {
+        let mut verdicts = Vec::new();
+        if now - self.checked_at >= TICK {
+            self.check_origin(now);
+            let all = self.waiters.by_age();
+            verdicts.extend(
+                all.filter_map(|waiter| Some((waiter.job.ticket, self.out_of_turn(waiter, now)?))),
+            );
+            for (ticket, verdict) in &verdicts {
+                self.apply(*ticket, *verdict, now);
+            }
+            for ticket in self.inner_calls(now) {
+                self.apply(ticket, Verdict::Send, now);
+                verdicts.push((ticket, Verdict::Send));
+            }
+        }
+        while let Some((ticket, verdict)) = self.next(now) {
+            self.apply(ticket, verdict, now);
+            verdicts.push((ticket, verdict));
+        }
+        verdicts
+    }
+
+    /// Checks whether edges must wait for a verdict before they send a request.
+    pub(super) fn is_limiting(&self, now: Seconds) -> bool {
+        self.workers.is_some() || self.is_saturated(now)
+    }
+
+    /// Checks whether the origin is short of time.
+    pub(super) fn is_saturated(&self, now: Seconds) -> bool {
+        self.backlog.limit(now).is_some() || self.is_overloaded(now)
+    }
+
+    /// Checks whether the site's owner should hear of an overload, even if the scheduler can do nothing about it.
+    pub(super) fn needs_report(&self, now: Seconds) -> bool {
+        self.has_late_pages || self.is_overloaded(now)
+    }
+
+    /// Checks whether unknown browsers get only the origin's spare time.
+    fn is_overloaded(&self, now: Seconds) -> bool {
+        let oldest = self.waiters.by_age().next();
+        self.is_late
+            || self.is_flooded(now)
+            || oldest.is_some_and(|waiter| now - waiter.arrived_at > CHALLENGE_AFTER)
+    }
+
+    /// Returns the number of requests that the origin seems to work on at once, unless that is declared.
+    pub(super) fn estimated_workers(&self, now: Seconds) -> Option<u32> {
+        let estimate = self.backlog.busy_workers(now).ceil() as u32;
+        self.workers.is_none().then_some(estimate.max(1))
+    }
+
+    fn is_flooded(&self, now: Seconds) -> bool {
+        let solved = self.solved.sum(now);
+        self.challenged.age(now) < RECOVERY
+            && self.challenged.sum(now) - solved > UNSOLVED_MIN + solved
+    }
+
+    fn job(&mut self, demand: &Demand, now: Seconds) -> Job {
+        let shape = self.shapes.classify(&demand.site, &demand.outline);
+        self.tickets += 1;
+        let job = Job {
+            ticket: self.tickets,
+            usual: self.shapes.usual(&shape),
+            shape,
+            claim: demand.claim,
+            has_body: demand.has_body,
+            transit: demand.transit,
+        };
+        self.shapes.record_demand(&job.shape, job.cost(), now);
+        if self.is_limiting(now) {
+            self.waiters.record_demand(&job, now);
+        }
+        if job.claim.standing == Standing::Solved && job.claim.is_page {
+            self.solved.add(1.0, now);
+        }
+        job
+    }
+
+    fn start(&mut self, job: Job, now: Seconds) {
+        if self.is_limiting(now) {
+            self.waiters.charge(&job, now);
+        }
+        self.flights.start(job, self.workers.is_some(), now);
+    }
+
+    fn record_response(&mut self, ticket: Ticket, now: Seconds) {
+        let Some(sample) = self.flights.finish(ticket, now) else {
+            return;
+        };
+        let Job { shape, usual, .. } = &sample.job;
+        let is_declared = self.workers.is_some();
+        if !is_declared {
+            self.backlog.record(&sample, now);
+            let proven = if sample.is_prompt() && usual.is_some() {
+                sample.load + 1
+            } else {
+                0
+            };
+            self.shapes.update_credit(shape, proven);
+        }
+        let is_saturated =
+            !is_declared && (self.backlog.limit(now).is_some() || self.is_flooded(now));
+        let has_waited = is_saturated && sample.load > 0 || sample.has_lapsed && usual.is_some();
+        if has_waited && sample.taken > sample.job.cost() {
+            return;
+        }
+        let timing = if is_declared || has_waited {
+            Timing::Exact
+        } else if sample.is_in_order() {
+            Timing::Doubtful
+        } else {
+            Timing::Ordinary
+        };
+        self.shapes.record_time(shape, sample.taken, timing, now);
+    }
+
+    fn record_rejection(&mut self, ticket: Ticket, now: Seconds) {
+        if let Some((load, workers)) = self.flights.forget(ticket).zip(self.workers)
+            && load >= workers
+        {
+            let lowest = self.rejected.map_or(load, |(earlier, _)| load.min(earlier));
+            self.rejected = Some((lowest, now));
+        }
+    }
+
+    fn check_origin(&mut self, now: Seconds) {
+        self.checked_at = now;
+        let workers = self
+            .workers
+            .map_or_else(|| self.backlog.room(now), |workers| workers as f64);
+        self.flights.check(&self.shapes, workers, now);
+        self.waiters.expire(now);
+        self.rejected
+            .take_if(|(_, at)| now - *at > REJECTION_MEMORY);
+        self.is_late = self.workers.is_none()
+            && (self.flights.is_late(Claim::may_be_challenged, now)
+                || self.flights.has_surge(workers));
+        let is_needed = !self.has_room(now);
+        self.backlog.check(is_needed, now);
+        self.flights
+            .check_suspects(is_needed || self.waiters.len() > 0, now);
+        self.has_late_pages = self.flights.is_late(|claim| claim.is_page, now);
+    }
+
+    /// Returns the waiters for which stalled pages may be waiting, because the application calls its own site.
+    fn inner_calls(&mut self, now: Seconds) -> Vec<Ticket> {
+        let jobs = self.waiters.by_age().map(|waiter| &waiter.job);
+        let mut calls = jobs.filter(|job| !job.claim.is_page).peekable();
+        if calls.peek().is_none() || self.rejected.is_some() {
+            return Vec::new();
+        }
+        let pages = self.flights.mark_stalled_pages(now);
+        calls.take(pages).map(|job| job.ticket).collect()
+    }
+
+    /// Returns the verdict for a waiter that should not wait for its turn any longer.
+    fn out_of_turn(&self, waiter: &Waiter, now: Seconds) -> Option<Verdict> {
+        if self.flights.is_long_poll(&waiter.job) {
+            return Some(Verdict::Send);
+        }
+        if waiter.job.claim.may_be_challenged() && self.is_overloaded(now) {
+            return Some(Verdict::Refuse);
+        }
+        if now - waiter.arrived_at < waiter.timeout {
+            return None;
+        }
+        // Unless the queue is far longer than what the origin has taken meanwhile, it might have served this request.
+        let had_chance =
+            2 * (self.flights.sent() - waiter.sent_before) >= self.waiters.len() as u64;
+        Some(if had_chance {
+            Verdict::Send
+        } else {
+            Verdict::Refuse
+        })
+    }
+
+    fn next(&self, now: Seconds) -> Option<(Ticket, Verdict)> {
+        if self.waiters.len() > 0 && self.has_room(now) {
+            Some((self.waiters.next(now)?, Verdict::Send))
+        } else if self.waiters.len() > WAITERS_MAX {
+            Some((self.waiters.last()?, Verdict::Refuse))
+        } else {
+            None
+        }
+    }
+
+    fn apply(&mut self, ticket: Ticket, verdict: Verdict, now: Seconds) {
+        let Some(Waiter { mut job, .. }) = self.waiters.remove(ticket) else {
+            return;
+        };
+        if verdict == Verdict::Send {
+            job.usual = self.shapes.usual(&job.shape);
+            self.start(job, now);
+        } else if job.claim.may_be_challenged() {
+            self.challenged.add(1.0, now);
+        }
+    }
+
+    /// Checks whether the origin can take another request.
+    fn has_room(&self, now: Seconds) -> bool {
+        let load = self.flights.load();
+        match self.workers {
+            Some(workers) => {
+                let may_exceed = self.rejected.is_none_or(|(full, _)| load < full);
+                load < workers
+                    || may_exceed && self.flights.busy_workers() < BUSY_SHARE_MIN * workers as f64
+            }
+            None => self
+                .backlog
+                .limit(now)
+                .is_none_or(|limit| (load as f64) < limit),
+        }
+    }
+
+    /// Checks whether the origin can take another request, and the one after it would still not have to wait.
+    fn has_spare_room(&self, now: Seconds) -> bool {
+        let load = self.flights.load();
+        match self.workers {
+            Some(workers) => load + 1 < workers,
+            None => (load + 1) as f64 <= self.backlog.room(now),
+        }
+    }
+}
