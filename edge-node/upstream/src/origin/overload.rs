@@ -1,4 +1,4 @@
-//! Overload protection: each origin has one queue for the whole cluster, which stands in for the origin's own backlog.
+//! Overload protection: each origin has one queue for the whole cluster, which replaces the origin's own backlog.
 //!
 //! One edge *owns* the queue ([`queues`]). The others tell it about their requests over a [`link`], and wait for their
 //! turn while a limit is in force. The [`scheduler`] makes all decisions.

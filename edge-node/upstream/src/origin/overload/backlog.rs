@@ -19,7 +19,7 @@ const THROUGHPUT_SHARE_MIN: f64 = 0.5;
 /// A restriction ends if it has not been needed for this long.
 pub(super) const RECOVERY: Seconds = 5.0;
 
-/// What the responses say about the origin's capacity.
+/// An estimate of the origin's capacity, from its responses.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// The usual times of the recent responses, and the same with their times in the network. By Little's law, their

@@ -43,7 +43,7 @@ enum Crowd {
     Chat,
 }
 
-/// What happens to the origin during the burst.
+/// A change of the origin during the burst.
 #[derive(Clone, Copy, Debug)]
 enum Change {
     None,
