@@ -139,6 +139,11 @@ impl Certificate {
         self.not_after_s
     }
 
+    /// Checks whether a time in Unix seconds is within the validity period.
+    pub fn is_valid_at(&self, now_s: u64) -> bool {
+        (self.not_before_s()..self.not_after_s()).contains(&now_s)
+    }
+
     /// Returns the issuer's distinguished name.
     pub fn issuer(&self) -> &str {
         &self.issuer
@@ -229,6 +234,12 @@ impl From<Certificate> for Pem {
             chain: certificate.chain().to_owned(),
             key: certificate.key().to_owned(),
         }
+    }
+}
+
+impl PartialEq for Certificate {
+    fn eq(&self, other: &Self) -> bool {
+        self.chain() == other.chain()
     }
 }
 

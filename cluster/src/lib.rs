@@ -5,6 +5,7 @@
 //!
 //! - [`link`]: encrypted, authenticated connections between nodes;
 //! - [`purge_dialects`]: the purge requests that CMS plugins send;
+//! - [`replica`]: the merge of the copies that stores, backups and edges have;
 //! - [`certificate`]: certificates, and ordering them from a CA;
 //! - [`http_client`]: the HTTP client for CAs, etcd and the control plane's requests;
 //! - [`wire`]: the paths, headers and bodies of all requests between nodes;
@@ -30,6 +31,7 @@ pub mod object;
 pub mod placement;
 pub mod purge;
 pub mod purge_dialects;
+pub mod replica;
 pub mod site;
 pub mod timeouts;
 pub mod tls;

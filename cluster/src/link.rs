@@ -371,6 +371,11 @@ impl Links {
         }
     }
 
+    /// Forgets the refusals of nodes with another secret, after this node's secret was replaced.
+    pub fn forget_refusals(&self) {
+        self.0.refusals.forget(&TrustError::OtherSecret.to_string());
+    }
+
     /// Counts a refusal, and logs it once for each address and reason.
     fn refuse(&self, other: impl ToString, untrusted: TrustError) -> io::Error {
         self.0.stats.refused.fetch_add(1, Relaxed);

@@ -4,6 +4,7 @@ mod certificates;
 mod dns;
 mod inspection;
 mod join;
+mod last_change;
 mod misbehaviour_reports;
 mod preview;
 mod recovery;
@@ -35,6 +36,7 @@ pub use self::{
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
     },
+    last_change::{LastChange, LastChanges},
     misbehaviour_reports::{
         AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
         MISBEHAVIOUR_REPORTS, MisbehaviourReport,

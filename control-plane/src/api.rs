@@ -125,7 +125,11 @@ const SITE_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the time within which a control plane responds to a request. `path` may have a proxy's prefix.
 pub(crate) fn response_timeout(method: &Method, path: &str) -> Duration {
-    if !method.is_safe() && path.contains(SITES) {
+    if !method.is_safe()
+        && (path.contains(SITES)
+            || path.ends_with(recovery::RECOVERY)
+            || path.ends_with("/recover"))
+    {
         SITE_CHANGE_TIMEOUT
     } else {
         RESPONSE_TIMEOUT

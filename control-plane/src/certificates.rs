@@ -15,6 +15,7 @@
 //! - [`lease`]: elects the control plane that orders; [`issuer`]: orders certificates;
 //! - [`challenges`]: the DNS zone, and the challenges in it;
 //! - [`sealing`]: re-encrypts keys after the cluster secret has changed;
+//! - [`recovery`]: merges the certificates of a backup and of the edges into the store;
 //! - [`identities`]: the certificates that this control plane uses for its own TLS listener.
 //!
 //! **Invariant:** private keys leave the store only encrypted, and the API has no way to read one.
@@ -24,6 +25,7 @@ pub(crate) mod identities;
 pub(crate) mod issuer;
 mod lease;
 pub(crate) mod needs;
+mod recovery;
 mod sealing;
 mod snapshot;
 pub(crate) mod status;
@@ -38,7 +40,8 @@ use cluster::{
         sealed::{self, UnsealError},
         secret::ClusterSecret,
     },
-    wire::{CERTIFICATES_MAX, CertificateKind},
+    replica::prune_deletions,
+    wire::{CERTIFICATES_MAX, CertificateKind, LastChange, LastChanges},
 };
 use runtime::clock::Clock;
 use serde::de::DeserializeOwned;
@@ -154,13 +157,34 @@ impl Certificates {
         extra_changes: Vec<Change>,
         term: Option<&Condition>,
     ) -> Result<u64, CertificatesError> {
+        self.change_at(
+            replacements,
+            &LastChanges::new(),
+            by,
+            expected,
+            extra_changes,
+            term,
+        )
+        .await
+    }
+
+    /// Like [`Certificates::change`], with the original `times` of recovered certificates and deletions.
+    async fn change_at(
+        &self,
+        replacements: Vec<Replacement>,
+        times: &LastChanges,
+        by: &str,
+        expected: Option<&Precondition>,
+        extra_changes: Vec<Change>,
+        term: Option<&Condition>,
+    ) -> Result<u64, CertificatesError> {
         for _ in 0..ATTEMPTS_MAX {
             let before = self.snapshot();
             if let Some(expected) = expected {
                 let mut ids = replacements.iter().map(|(id, _)| id);
                 ids.try_for_each(|id| check(&before, id, expected))?;
             }
-            let (stored, version) = self.store_changes(&before, &replacements, by)?;
+            let (stored, version) = self.store_changes(&before, &replacements, times, by)?;
             let mut changes: Vec<_> = extra_changes.iter().cloned().chain(stored).collect();
             add_to_commit(
                 &mut changes,
@@ -174,7 +198,8 @@ impl Certificates {
                     // The certificates of one commit have consecutive versions.
                     let first = version - replacements.len().saturating_sub(1) as u64;
                     self.store
-                        .record_version(Document::Certificates, before.version(), first);
+                        .record_version(Document::Certificates, before.version(), first)
+                        .await;
                     for (id, certificate) in &replacements {
                         let until_s = certificate.as_ref().map(Certificate::not_after_s);
                         info!(
@@ -232,6 +257,7 @@ impl Certificates {
         &self,
         before: &Snapshot,
         replacements: &[Replacement],
+        times: &LastChanges,
         by: &str,
     ) -> Result<(Vec<Change>, u64), CertificatesError> {
         let is_added = |(id, new): &&Replacement| new.is_some() && before.get(id).is_none();
@@ -241,11 +267,26 @@ impl Certificates {
         let at_ms = self.clock.unix_ms();
         let mut version = before.version();
         let mut changes = Vec::new();
+        let mut deleted = before.deleted.clone();
+        deleted.extend(
+            times
+                .iter()
+                .filter(|(_, time)| time.is_deletion)
+                .map(|(id, time)| (id.clone(), time.clone())),
+        );
         for (id, certificate) in replacements {
             version = next_version(version, at_ms);
+            // A deletion concerns only the certificate that this store knows.
+            let earliest_ms = certificate.as_ref().map_or(0, |_| at_ms);
+            let next_ms = LastChange::time_after(before.last_change(id).as_ref(), earliest_ms);
+            let at_ms = times.get(id).map_or(next_ms, |time| time.at_ms);
             changes.push(match certificate {
-                None => Change::delete(certificate_key(id)),
+                None => {
+                    deleted.insert(id.clone(), LastChange::deletion(at_ms));
+                    Change::delete(certificate_key(id))
+                }
                 Some(certificate) => {
+                    deleted.remove(id);
                     let key = sealed::seal(&self.secret, id, certificate.key().as_bytes());
                     let stored = StoredCertificate::new(certificate, key, version, at_ms, by);
                     Change::put(certificate_key(id), json(&stored))
@@ -259,7 +300,8 @@ impl Certificates {
             // Only the account key or the zone changed. Edges need a new version to fetch those.
             version = next_version(version, at_ms);
         }
-        changes.push(Change::put(SET_KEY, json(&SetVersion { version })));
+        prune_deletions(&mut deleted);
+        changes.push(Change::put(SET_KEY, json(&SetVersion { version, deleted })));
         Ok((changes, version))
     }
 

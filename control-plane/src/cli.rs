@@ -175,7 +175,7 @@ enum Command {
     },
     /// Write a backup of a running control plane's store to a file.
     Backup(backup::BackupArgs),
-    /// Restore the store from a backup, or from the copies on an edge.
+    /// Recover the store from the edges and from a backup.
     Restore(backup::RestoreArgs),
     /// Exit with 0 if the control plane is ready, for health checks.
     Healthy(Api),

@@ -22,7 +22,7 @@ mod draft;
 pub(crate) mod journal_entries;
 mod packed;
 mod recent;
-mod recovery;
+pub(crate) mod recovery;
 mod seed;
 pub(crate) mod snapshot;
 pub(crate) mod stored;
@@ -179,6 +179,7 @@ impl Sites {
         let orphans = snapshot.records().filter(|record| record.is_orphan);
         orphans
             .filter_map(|record| record.name().map(str::to_owned))
+            .filter(|name| !snapshot.superseded.in_file.contains_key(name))
             .collect()
     }
 
@@ -285,7 +286,8 @@ impl Sites {
         if commit::write(&self.store, before.revision, planned, entries).await? {
             let version = planned.after.version();
             self.store
-                .record_version(Document::Sites, before.version(), version);
+                .record_version(Document::Sites, before.version(), version)
+                .await;
             // Wait until the snapshot shows the change. It is committed even if the wait times out.
             wait_until(self.subscribe(), |now| now.version() >= version).await;
             return Ok(true);

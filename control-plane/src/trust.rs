@@ -20,9 +20,13 @@ mod tunnels;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use cluster::{
+    crypto::secret::ClusterSecret,
     link::Links,
     membership::{Membership, node::NodeId},
-    wire::{ControlPlane, LISTED_MAX, QuarantinedNode, RevokedNode, StoreId, Trust, UNTRUSTED_MAX},
+    wire::{
+        ControlPlane, LISTED_MAX, QuarantinedNode, RevokedNode, StoreId, Trust, UNTRUSTED_MAX,
+        WITHDRAWN_MAX,
+    },
 };
 use runtime::{clock::Clock, sync::publish};
 use serde::de::DeserializeOwned;
@@ -116,14 +120,22 @@ impl TrustStore {
         Ok(is_first)
     }
 
-    /// Adds the untrusted nodes and tunnels of `kept`, and removes the store's identity: from now on, edges drop what it
-    /// lacks, if their copies are from `at_ms` or earlier.
-    pub(crate) async fn finish_recovery(&self, kept: &Trust, at_ms: u64) -> Result<(), StoreError> {
+    /// Takes what is newer in the `others`. The list gets a new version in any case.
+    pub(crate) async fn recover(
+        &self,
+        others: &[Trust],
+        secret: &ClusterSecret,
+    ) -> Result<(), StoreError> {
         let changed = self.put_list(&[], |list| {
-            list.keep_untrusted(kept);
-            for id in &kept.withdrawn {
-                list.withdraw(id);
-            }
+            *list = merged(list, others, secret);
+            Ok(true)
+        });
+        changed.await.map(drop)
+    }
+
+    /// Removes the store's identity: from now on, edges drop what it lacks, if their copies are from `at_ms` or earlier.
+    pub(crate) async fn discard_copies(&self, at_ms: u64) -> Result<(), StoreError> {
+        let changed = self.put_list(&[], |list| {
             list.store = StoreId::default();
             list.recovered_at = at_ms;
             Ok(true)
@@ -290,7 +302,8 @@ impl TrustStore {
             let unchanged = vec![Condition::at(LIST_KEY, revision)];
             if let CommitOutcome::At(_) = self.store.commit(unchanged, changes).await? {
                 self.store
-                    .record_version(Document::Trust, before, list.version);
+                    .record_version(Document::Trust, before, list.version)
+                    .await;
                 // Wait until the snapshot shows the new trust list. It is committed even if the wait times out.
                 wait_until(self.subscribe(), |now| now.version >= list.version).await;
                 return Ok(true);
@@ -350,6 +363,19 @@ pub(crate) async fn enforce(
 pub(crate) fn apply(list: &Trust, links: &Links, membership: &Membership) {
     links.revoke(list.revoked.iter().map(|one| one.node.clone()).collect());
     membership.exclude(list.untrusted().cloned().collect());
+}
+
+/// Returns `list` with what is newer in the `others`. Pure.
+pub(crate) fn merged(list: &Trust, others: &[Trust], secret: &ClusterSecret) -> Trust {
+    let mut list = list.clone();
+    for other in others {
+        list.merge(other, secret);
+        list.keep_withdrawn(other);
+    }
+    list.withdrawn
+        .drain(..list.withdrawn.len().saturating_sub(WITHDRAWN_MAX));
+    list.reseal(secret);
+    list
 }
 
 fn is_revoked(list: &Trust, id: &NodeId) -> bool {

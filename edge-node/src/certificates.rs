@@ -27,9 +27,10 @@ use cluster::{
         names::{AUTO, INTERNAL, orderable},
         orders::Record,
     },
+    replica::Replica,
     site::Site,
     tls::Identity,
-    wire::{CertificateKind, CopyVersion, StoreId, Zone},
+    wire::{CertificateKind, CopyVersion, LastChanges, StoreId, Zone},
 };
 use runtime::{
     clock::Clock, conditions::Condition, log_limit::LogLimit, net::Net, sync::locked,
@@ -114,6 +115,18 @@ struct DistributionState {
     tokens: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     zone: Option<Arc<Zone>>,
+    #[serde(default)]
+    changes: LastChanges,
+}
+
+impl Sources {
+    fn replica(&self) -> Replica<Certificate> {
+        Replica::new(
+            self.distributed.clone(),
+            self.distribution.changes.clone(),
+            self.distribution.version,
+        )
+    }
 }
 
 /// Arguments of [`Certificates::open`].
@@ -242,51 +255,54 @@ impl Certificates {
         Ok(())
     }
 
-    /// Applies certificates from a control plane. Another store than the one that this node's came from removes none, and
-    /// replaces none with a worse one.
+    /// Applies certificates from a control plane. Those of another store than the one that this node's came from are
+    /// merged with them.
     pub(crate) fn apply_distributed(&self, mut new: CertificateUpdate) {
+        let now_s = self.0.now_s();
         let mut sources = self.0.sources();
-        // The first pull after a start fetches all certificates, and most of them are already on disk.
-        new.changed.retain(|(id, certificate)| {
-            sources.distributed.get(id).map(Certificate::chain) != Some(certificate.chain())
-        });
         let own = &sources.distribution;
-        if !new.store.may_remove_from(own.store) {
-            let is_worse = |(id, certificate): &mut (String, Certificate)| {
-                // Clients trust the root of the earlier internal CA, and not yet that of the new store.
-                let loses_trust = |own: &Certificate| {
-                    matches!(CertificateKind::id(id), CertificateKind::Internal(_))
-                        && own.issuer() != certificate.issuer()
-                        && own.not_after_s() > self.0.now_s()
-                };
-                new.outdated.contains(id) || sources.distributed.get(id).is_some_and(loses_trust)
-            };
-            let is_missing = |id: &String| new.all.as_ref().is_none_or(|all| !all.contains(id));
-            let is_rollback = new.store.is_rollback_of(own.store);
-            let zones = new
+        let before = sources.replica();
+        // A control plane with a wrong clock issues certificates that are not valid now.
+        new.changed.retain(|(id, certificate)| {
+            let is_internal = matches!(CertificateKind::id(id), CertificateKind::Internal(_));
+            let has_valid = before
+                .items
+                .get(id)
+                .is_some_and(|own| own.is_valid_at(now_s));
+            !is_internal || !has_valid || certificate.is_valid_at(now_s)
+        });
+        let mut next = Replica::new(new.changed.into_iter().collect(), new.changes, new.version);
+        if new.store.may_remove_from(own.store) {
+            for (id, certificate) in &before.items {
+                if !next.items.contains_key(id)
+                    && new.all.as_ref().is_none_or(|all| all.contains(id))
+                {
+                    next.items.insert(id.clone(), certificate.clone());
+                    next.changes.insert(id.clone(), before.changes[id].clone());
+                }
+            }
+        } else {
+            let offered = next.items.clone();
+            next.merge(&before, now_s);
+            let keeps_zone = own
                 .zone
-                .as_mut()
-                .zip(own.zone.as_deref())
-                .filter(|_| is_rollback);
-            let keeps_records = zones.is_some_and(|(new, own)| new.keep_records_of(own));
-            let keeps_any = new.changed.extract_if(.., is_worse).count() > 0
-                || keeps_records
-                || own.zone.is_some() && new.zone.is_none()
-                || sources.distributed.keys().any(is_missing);
-            if keeps_any {
+                .as_deref()
+                .is_some_and(|own| new.zone.as_mut().is_none_or(|new| new.keep_records_of(own)));
+            if keeps_zone || next.items != offered {
                 new.store = own.store;
-                new.all = None;
                 new.zone = new.zone.or_else(|| own.zone.as_deref().cloned());
             }
         }
-        for (id, certificate) in new.changed {
-            sources.unwritten.insert(id.clone());
-            sources.distributed.insert(id, certificate);
-        }
-        if let Some(all) = &new.all {
-            sources.distributed.retain(|id, _| all.contains(id));
-        }
+        next.record_deletions(&before);
+        // The first pull after a start fetches all certificates, and most of them are already on disk.
+        let changed = next
+            .items
+            .iter()
+            .filter(|(id, new)| before.items.get(*id) != Some(new));
+        sources.unwritten.extend(changed.map(|(id, _)| id.clone()));
+        sources.distributed = next.items;
         sources.distribution = DistributionState {
+            changes: next.changes,
             store: new.store,
             version: new.version,
             thumbprint: new.thumbprint,
@@ -372,8 +388,8 @@ impl Certificates {
     }
 
     /// Returns the certificates from control planes, by ID.
-    pub(crate) fn distributed(&self) -> BTreeMap<String, Certificate> {
-        self.0.sources().distributed.clone()
+    pub(crate) fn distributed(&self) -> Replica<Certificate> {
+        self.0.sources().replica()
     }
 
     /// Returns the store that the certificates and the zone come from, unless this node has neither.

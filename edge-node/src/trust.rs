@@ -143,7 +143,7 @@ impl TrustState {
     /// Applies a list from a control plane.
     pub(crate) fn apply(&self, mut list: Trust) {
         let before = self.current();
-        if !list.store.may_remove_from(before.store) && list.keep_untrusted(&before) {
+        if !list.store.may_remove_from(before.store) && list.merge(&before, self.secret()) {
             list.store = before.store;
         }
         list.keep_withdrawn(&before);

@@ -45,7 +45,8 @@ impl Authority {
         root.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         root.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         root.distinguished_name.push(DnType::CommonName, name);
-        root.not_before = (now - DAY).into();
+        // A root cannot be replaced later, so it must be valid even if the clock is ahead now.
+        root.not_before = SystemTime::UNIX_EPOCH.into();
         root.not_after = (now + ROOT_LIFETIME).into();
         let key = new_key();
         let signed = root
@@ -102,6 +103,18 @@ impl Authority {
         let signed = leaf.signed_by(&key, &self.0.issuer).map_err(unusable)?;
         Certificate::read(&signed.pem(), &key.serialize_pem())
     }
+}
+
+/// Returns the name for a cluster's CA. It tells the certificates of this CA from those of a lost one.
+pub fn cluster_name(created_ms: u64) -> String {
+    format!("CDN: the cluster's own authority of {created_ms}")
+}
+
+/// Returns the time in a [`cluster_name`]; 0 for the CAs of release 0.3.0 and before.
+pub fn created_ms(name: &str) -> u64 {
+    name.rsplit_once(" of ")
+        .and_then(|(_, time)| time.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Returns the distinguished name of a root certificate in PEM, as [`Certificate::issuer`] gives it.

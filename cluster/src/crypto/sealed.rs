@@ -83,8 +83,29 @@ pub fn open(secret: &ClusterSecret, context: &str, sealed: &str) -> Result<Vec<u
         .ok_or(UnsealError::Malformed)?;
     let opening = secret.decryption_keys();
     let keys = opening.iter().find(|keys| keys.sealed_id == *id);
-    let key = &keys.ok_or(UnsealError::OtherSecret)?.sealed;
+    let key = keys
+        .map(|keys| keys.sealed)
+        .or_else(|| secret.former_key(*id));
+    let key = &key.ok_or(UnsealError::OtherSecret)?;
     aead::decrypt(key, nonce, context.as_bytes(), sealed).ok_or(UnsealError::NotAuthentic)
+}
+
+/// Like [`open`], for messages and credentials that must end with the secret that sealed them.
+///
+/// # Errors
+///
+/// As [`open`]; a former secret counts as unknown.
+pub fn open_accepted(
+    secret: &ClusterSecret,
+    context: &str,
+    sealed: &str,
+) -> Result<Vec<u8>, UnsealError> {
+    let bytes = STANDARD.decode(sealed).unwrap_or_default();
+    let (id, _) = parts(&bytes).ok_or(UnsealError::Malformed)?;
+    if secret.accepted().iter().all(|keys| keys.sealed_id != *id) {
+        return Err(UnsealError::OtherSecret);
+    }
+    open(secret, context, sealed)
 }
 
 /// Checks whether a value is sealed under the first secret, so that the second may be removed.

@@ -9,6 +9,7 @@
 //! so data for one purpose reveals nothing about the key for another.
 
 mod file;
+mod former;
 pub mod local;
 mod stored;
 
@@ -25,7 +26,8 @@ use runtime::debug_by_name;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-pub use self::stored::{ApplySecretError, SecretFiles, load_or_generate};
+use self::former::FormerKeys;
+pub use self::stored::{ApplySecretError, SecretFiles, load_or_generate, read_for_import};
 
 /// Minimum length of a secret in bytes: 128 bits, if they are random.
 const SECRET_BYTES_MIN: usize = 16;
@@ -33,6 +35,8 @@ const SECRET_BYTES_MIN: usize = 16;
 const SECRET_FILE_BYTES_MAX: u64 = 4096;
 /// Maximum number of secrets in use at once: the current one, and the previous or next one.
 const SECRETS_MAX: usize = 2;
+/// The lowest step of a rotation, which is a time in Unix milliseconds. Lower steps count replacements by an operator.
+const ROTATION_STEP_MIN: u64 = 1_000_000_000_000;
 
 /// The keys derived from the cluster secret. Clones share them, so [`ClusterSecret::replace`] affects all clones. Never
 /// printed.
@@ -46,12 +50,14 @@ struct Shared {
 }
 
 /// The keys derived from all secrets in the cluster's secret file.
+#[derive(Clone)]
 struct KeySets {
     /// The keys accepted in messages between nodes, starting with those for sending.
     accepted: Arc<Vec<Arc<Keys>>>,
     /// The keys for stored values: the accepted ones, plus those derived from comments, which the first preview release
     /// treated as secrets. Anyone can guess a comment, so those keys are never accepted for messages.
     decryption: Arc<Vec<Arc<Keys>>>,
+    former: FormerKeys,
     /// The secrets themselves, if this node distributes them or may have to rewrite them; otherwise empty.
     lines: Vec<String>,
     /// The rotation step that delivered the secrets, or 0 if they come from the operator's file.
@@ -102,6 +108,11 @@ impl ClusterSecret {
         Ok(Self::of(KeySets::read(text)?, None))
     }
 
+    /// Returns a secret that no other node has.
+    pub fn random() -> Self {
+        Self::of(KeySets::from_delivered(&[generate().into_bytes()], 0), None)
+    }
+
     fn of(keys: KeySets, files: Option<stored::Files>) -> Self {
         Self(Arc::new(Shared {
             keys: ArcSwap::from_pointee(keys),
@@ -124,6 +135,11 @@ impl ClusterSecret {
     /// or 0 if they come from the operator's file.
     pub fn step(&self) -> u64 {
         self.0.keys.load().step
+    }
+
+    /// Returns when a rotation made the secret, in Unix milliseconds; 0 if none did, or that is unknown.
+    pub fn rotated_at(&self) -> u64 {
+        rotation_time(self.step())
     }
 
     /// Returns the public identifiers of the secrets, for comparisons.
@@ -160,6 +176,21 @@ impl ClusterSecret {
         self.0.keys.load().accepted.clone()
     }
 
+    /// Returns a secret that decrypts what this one does, but encrypts with a fixed, public key. Its output must only be
+    /// hashed.
+    pub(crate) fn for_fingerprints(&self) -> Self {
+        let keys = KeySets {
+            accepted: Arc::new(vec![Arc::new(Keys::derive(b""))]),
+            ..KeySets::clone(&self.0.keys.load())
+        };
+        Self::of(keys, None)
+    }
+
+    /// Returns the key for sealed values of a former secret.
+    pub(crate) fn former_key(&self, id: [u8; 8]) -> Option<[u8; 32]> {
+        self.0.keys.load().former.get(id)
+    }
+
     /// Returns the keys that can decrypt stored values.
     pub(crate) fn decryption_keys(&self) -> Arc<Vec<Arc<Keys>>> {
         self.0.keys.load().decryption.clone()
@@ -191,6 +222,7 @@ impl KeySets {
         Ok(Self {
             accepted: Arc::new(accepted),
             decryption: Arc::new(opening),
+            former: FormerKeys::default(),
             lines: Vec::new(),
             step: 0,
         })
@@ -203,6 +235,7 @@ impl KeySets {
         Self {
             accepted: keys.clone(),
             decryption: keys,
+            former: FormerKeys::default(),
             lines: secrets.iter().map(|secret| file::line(secret)).collect(),
             step,
         }
@@ -229,6 +262,10 @@ impl Keys {
             membership: key("geo cdn 2026 node certificates v1"),
         }
     }
+}
+
+fn rotation_time(step: u64) -> u64 {
+    if step < ROTATION_STEP_MIN { 0 } else { step }
 }
 
 /// Reads a secret file. Warns if it is world-readable.
@@ -336,7 +373,7 @@ pub enum BadSecret {
 }
 
 /// The new lines of the cluster's secret file, starting with the secret for sending.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NewSecret {
     /// One or two secrets.
     pub lines: Vec<String>,

@@ -57,7 +57,7 @@ pub fn seal_request(
 /// Decrypts an envelope, and returns the sender's exchange key and the request. Returns `None` if the sender does not
 /// know the secret, or the content is not a request.
 pub fn open_request(secret: &ClusterSecret, envelope: &str) -> Option<(String, Request<Vec<u8>>)> {
-    let inner: EnvelopeRequest = read(&sealed::open(secret, ENVELOPES, envelope).ok()?)?;
+    let inner: EnvelopeRequest = read(&sealed::open_accepted(secret, ENVELOPES, envelope).ok()?)?;
     let mut request = Request::builder().method(&*inner.method).uri(inner.target);
     for (name, value) in inner.headers {
         request = request.header(name, value);

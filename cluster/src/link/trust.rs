@@ -27,8 +27,8 @@ pub enum TrustError {
     /// The node does not know the cluster secret.
     #[error(
         "it does not know the cluster secret: an intercepting proxy, a node of another cluster, or one of the two \
-         nodes was offline during a secret rotation (fix that with `edge-node join TOKEN`, using a token from \
-         `control-plane nodes invite`)"
+         nodes has lost the secret or missed its rotation (for an edge, fix that with `edge-node join TOKEN`, using a \
+         token from `control-plane nodes invite`; for a control plane, with `control-plane secret import FILE`)"
     )]
     OtherSecret,
     /// Gossip has a different key for the node.

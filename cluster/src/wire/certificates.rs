@@ -25,6 +25,9 @@ pub struct CertificatePage {
     /// From a store that was rolled back: certificates up to this version are older than the edge's copy.
     #[serde(default)]
     pub outdated_through: u64,
+    /// The last changes of this page's certificates, and the deletions. Release 0.3.0 uses `outdated_through` instead.
+    #[serde(default)]
+    pub changes: super::LastChanges,
     /// The version of the whole certificate set, which is also published in gossip.
     pub version: u64,
     /// The version to pass as `since` for the next page. Equal to `version` on the last page.

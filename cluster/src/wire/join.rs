@@ -50,6 +50,9 @@ pub struct JoinSettings {
     pub cluster: String,
     /// The content of the cluster's secret file.
     pub secret: String,
+    /// When the secret was last rotated, in Unix milliseconds; 0 for never. Release 0.3.0 does not say.
+    #[serde(default)]
+    pub rotated_at: Option<u64>,
     /// The gossip addresses (`host:port`) of live nodes, control planes first.
     pub seeds: Vec<String>,
     /// Base URLs of the control planes.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{SealedCertificate, StoreId, Trust, Zone};
+use super::{LastChanges, SealedCertificate, StoreId, Trust, Zone};
 use crate::{
     crypto::identity::{PublicKey, Signature},
     site::Site,
@@ -34,14 +34,27 @@ pub struct StoredSiteSet {
     /// From a store that was rolled back: the names of the sites that are newer than the edge's copy.
     #[serde(default)]
     pub newer: Option<BTreeSet<String>>,
+    /// The last changes of the sites in the response, and the deletions. Release 0.3.0 sends none.
+    #[serde(default)]
+    pub changes: Option<LastChanges>,
 }
 
 impl StoredSiteSet {
     /// Adds the unchanged sites from the set `before`, if the response left them out.
     #[must_use]
-    pub fn completed(mut self, before: &[Site]) -> Self {
+    pub fn completed(mut self, before: &Self) -> Self {
         if let Some(changed) = self.changed.take() {
-            let unchanged = before.iter().filter(|site| !changed.contains(&site.name));
+            if let Some(changes) = &mut self.changes {
+                let mut known = before.changes.clone().unwrap_or_default();
+                known.retain(|name, change| {
+                    !change.is_deletion && !changed.contains(name) && !changes.contains_key(name)
+                });
+                changes.extend(known);
+            }
+            let unchanged = before
+                .sites
+                .iter()
+                .filter(|site| !changed.contains(&site.name));
             self.sites.extend(unchanged.cloned());
             self.sites.sort_by(|a, b| a.name.cmp(&b.name));
         }
@@ -59,6 +72,12 @@ pub struct Copies {
     /// The version of the sites; 0 from earlier versions.
     #[serde(default)]
     pub sites_version: u64,
+    /// The last changes of the sites. Release 0.3.0 sends none.
+    #[serde(default)]
+    pub site_changes: Option<LastChanges>,
+    /// The last changes of the certificates.
+    #[serde(default)]
+    pub certificate_changes: LastChanges,
     /// The certificates, each with the version of the whole set.
     pub certificates: Vec<SealedCertificate>,
     /// The zone that is delegated to the edges.

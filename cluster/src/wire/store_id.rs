@@ -9,7 +9,8 @@ const TIME_BITS: u32 = 44;
 const COPY_HEADER: HeaderName = HeaderName::from_static("cdn-copy");
 
 /// The identity of a store, which is sent with the sites, the certificates and the trust list. An edge remembers it for
-/// each of the three. The default means none: the store is older than identities, or an operator has recovered it.
+/// each of the three. The default means none: the store is older than identities, or an operator has discarded the
+/// edges' copies.
 ///
 /// An identity is the store's creation time. The bits above that change whenever the store is found to be rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,8 +22,8 @@ impl StoreId {
         self.0 == 0
     }
 
-    /// Checks whether this store may remove items from a copy that came from the store `source`. Any store may add and
-    /// replace items, and becomes the source of a copy once it has all of the copy's items.
+    /// Checks whether this store may remove items from a copy that came from the store `source`. Another store's items are
+    /// [merged](crate::replica) with the copy, and it becomes the source once the copy has nothing newer.
     pub fn may_remove_from(self, source: Self) -> bool {
         self.is_none() || self == source
     }
@@ -44,7 +45,7 @@ impl StoreId {
         Self(mark << TIME_BITS | created_ms)
     }
 
-    /// Checks whether the store has returned to an earlier state, and no operator has recovered it since.
+    /// Checks whether the store has ever returned to an earlier state.
     pub fn is_rolled_back(self) -> bool {
         self.0 != self.created_ms()
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{StoreId, usage::is_zero};
 use crate::{
-    crypto::identity::PublicKey,
+    crypto::{identity::PublicKey, secret::ClusterSecret, tunnel::TunnelSecret},
     membership::{
         node::{NodeId, NodeInfo},
         tunnels::TUNNELS_MAX,
@@ -57,7 +57,7 @@ pub struct Trust {
     /// so that an older state of the store cannot make them valid again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub withdrawn: Vec<String>,
-    /// When an operator last recovered the store, in Unix milliseconds; 0 for never. Edges drop older copies.
+    /// When an operator last discarded the edges' copies, in Unix milliseconds; 0 for never. Edges drop older copies.
     #[serde(skip_serializing_if = "is_zero")]
     pub recovered_at: u64,
 }
@@ -87,16 +87,26 @@ impl Trust {
         self.withdrawn.splice(..0, missing);
     }
 
-    /// Adds the revocations and quarantines of `other` that this list neither has nor has lifted, and the readmissions
-    /// and tunnels that it does not know. Removes the tunnels that either list has withdrawn. Returns whether anything
-    /// changed.
-    pub fn keep_untrusted(&mut self, other: &Self) -> bool {
+    /// Takes the revocations, quarantines, readmissions and tunnels of `other` that are newer than this list's. Returns
+    /// whether anything changed.
+    pub fn merge(&mut self, other: &Self, secret: &ClusterSecret) -> bool {
+        let before = self.clone();
+        for one in &other.readmitted {
+            let is_known =
+                |own: &ReadmittedNode| own.node == one.node && own.untrusted_at >= one.untrusted_at;
+            if self.readmitted.iter().any(is_known) {
+                continue;
+            }
+            self.revoked
+                .retain(|own| own.node != one.node || own.at > one.untrusted_at);
+            self.quarantined
+                .retain(|own| own.node != one.node || own.at > one.untrusted_at);
+            self.readmitted.retain(|own| own.node != one.node);
+            if self.readmitted.len() < READMITTED_MAX {
+                self.readmitted.push(one.clone());
+            }
+        }
         let own = self.clone();
-        let is_valid = |tunnel: &Tunnel| {
-            let id = tunnel.withdrawal_id();
-            !own.withdrawn.contains(&id) && !other.withdrawn.contains(&id)
-        };
-        self.tunnels.retain(is_valid);
         let is_lifted = |node: &NodeId, at: u64| {
             let mut readmitted = own.readmitted.iter();
             readmitted.any(|one| one.node == *node && one.untrusted_at >= at)
@@ -114,17 +124,40 @@ impl Trust {
                 self.quarantined.push(one.clone());
             }
         }
-        for one in &other.readmitted {
-            if !is_lifted(&one.node, 0) && self.readmitted.len() < READMITTED_MAX {
-                self.readmitted.push(one.clone());
-            }
-        }
+        self.merge_tunnels(other, secret);
+        *self != before
+    }
+
+    fn merge_tunnels(&mut self, other: &Self, secret: &ClusterSecret) {
+        let is_valid = |tunnel: &Tunnel| {
+            let id = tunnel.withdrawal_id();
+            !self.withdrawn.contains(&id) && !other.withdrawn.contains(&id)
+        };
+        let rank = |one: &Tunnel| {
+            (
+                one.created_at,
+                TunnelSecret::open(secret, &one.name, &one.sealed_secret).is_ok(),
+            )
+        };
+        self.tunnels.retain(is_valid);
         for one in other.tunnels.iter().filter(|one| is_valid(one)) {
+            self.tunnels
+                .retain(|own| own.name != one.name || rank(own) >= rank(one));
             if self.tunnel(&one.name).is_none() && self.tunnels.len() < TUNNELS_MAX {
                 self.tunnels.push(one.clone());
             }
         }
-        *self != own
+    }
+
+    /// Encrypts the tunnels' secrets with the current cluster secret. Returns whether anything changed.
+    pub fn reseal(&mut self, secret: &ClusterSecret) -> bool {
+        let before = self.tunnels.clone();
+        for one in &mut self.tunnels {
+            if let Ok(opened) = TunnelSecret::open(secret, &one.name, &one.sealed_secret) {
+                one.sealed_secret = opened.seal(secret, &one.name);
+            }
+        }
+        self.tunnels != before
     }
 
     /// Lifts the revocation or the quarantine of a node. Returns whether there was one.
@@ -270,9 +303,14 @@ mod tests {
             assert!(list.readmit(&node.parse().unwrap()));
         }
         let other = revoked(&[("both", 1), ("lifted", 5), ("again", 9), ("lost", 2)]);
-        assert!(list.keep_untrusted(&other));
+        let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
+        assert!(list.merge(&other, &secret));
         let nodes: Vec<_> = list.untrusted().map(NodeId::as_str).collect();
         assert_eq!(nodes, ["both", "again", "lost"]);
-        assert!(!list.keep_untrusted(&other));
+        assert!(!list.merge(&other, &secret));
+        let mut later = list.clone();
+        assert!(later.readmit(&list.revoked[0].node));
+        assert!(list.merge(&later, &secret));
+        assert_eq!(list.revoked, later.revoked);
     }
 }

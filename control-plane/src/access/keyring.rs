@@ -10,7 +10,7 @@
 //! writes a [`TokenReset`] there. A running control plane applies it within a second, a stopped one at startup. The
 //! file contains only a hash, and it adds a token, so the API is never unprotected.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use runtime::clock::Clock;
@@ -29,6 +29,7 @@ use crate::{
     journal::{Entry, add_to_commit},
     store::{
         Change, CommitOutcome, Condition, Store, StoreError,
+        backup::Backup,
         data_dir::DataDir,
         mirror::{self, Mirror},
     },
@@ -178,6 +179,42 @@ impl Keyring {
             Ok((tokens, token, ()))
         };
         self.change(by, "ended", now_ms, expired).await.map(drop)
+    }
+
+    /// Returns the tokens of a backup that the store lacks, without the `withdrawn` ones.
+    pub(crate) fn lost_tokens(
+        &self,
+        backup: &Backup,
+        withdrawn: &BTreeSet<String>,
+    ) -> serde_json::Result<Vec<Token>> {
+        let own = self.tokens().unwrap_or_default();
+        let mut tokens = Vec::<Token>::new();
+        for list in KEYS.iter().filter_map(|key| backup.items.get(*key)) {
+            tokens.append(&mut serde_json::from_str(list)?);
+        }
+        tokens.retain(|token| {
+            own.get(&token.id).is_none() && !withdrawn.contains(&token.withdrawal_id())
+        });
+        Ok(tokens)
+    }
+
+    /// Adds a token of a backup.
+    pub(crate) async fn restore(&self, token: &Token) -> Result<(), KeyringError> {
+        let add = |tokens: &Tokens| {
+            Ok((
+                tokens.with_reset_token(token.clone(), false),
+                token.clone(),
+                (),
+            ))
+        };
+        self.change(
+            &Caller::internal("a backup"),
+            "restored",
+            self.now_ms(),
+            add,
+        )
+        .await
+        .map(drop)
     }
 
     /// Watches for changes by other control planes, and polls for a [`TokenReset`], until the future is dropped.

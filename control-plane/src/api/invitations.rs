@@ -438,7 +438,10 @@ fn join_settings(
     address: Option<IpAddr>,
 ) -> JoinSettings {
     let by_address = || address.map(|address| app.places.region(address));
+    let rotation = app.trust.rotation_state();
+    let last_step = rotation.last.as_ref().map_or(0, |(last, _)| last.number());
     JoinSettings {
+        rotated_at: Some(app.config.secret.rotated_at().max(last_step)),
         cluster: app.config.cluster_name.clone(),
         secret: app.config.secret.lines().join("\n") + "\n",
         seeds: seeds(topology, &app.config.id),

@@ -180,6 +180,15 @@ async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds
         lacks_names: app.metrics.lacked_names(),
         sites: sites.to_vec(),
         orphans: app.sites.orphans(),
+        has_unreadable_keys: app.certificates.has_unreadable_keys(),
+        outdated_in_file: app
+            .sites
+            .snapshot()
+            .superseded
+            .in_file
+            .keys()
+            .cloned()
+            .collect(),
         is_private_kept: app.sites.is_private_kept(),
     }
 }

@@ -1,43 +1,51 @@
 //! Backup and recovery of the store.
 //!
 //! - `GET /v1/backup`: the store's content.
-//! - `POST /v1/nodes/{id}/recover` takes what an edge has kept of a lost or [rolled-back](super::rollback) store.
-//!   `DELETE /v1/copies` gives that up. After either, edges drop everything that the store lacks. Neither is automatic,
+//! - `POST /v1/secret/import` gives this control plane the cluster secret of an edge or of a backup.
+//! - `POST /v1/recovery` [merges](merge) a backup and the copies of all edges into a lost or
+//!   [rolled-back](super::rollback) store, and `POST /v1/nodes/{id}/recover` those of one edge. This is not automatic,
 //!   because any member could pose as an edge with copies.
+//! - `DELETE /v1/copies` makes the edges drop everything that the store lacks.
 //! - `POST /v1/adoption` points the known edges to this control plane, after a restore at another address.
+
+mod merge;
+mod sources;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
-    extract::State,
+    extract::{DefaultBodyLimit, State},
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
     routing::{delete, get, post},
 };
 use cluster::{
-    certificate::Certificate,
-    crypto::{identity::NodeKey, sealed},
-    wire::{
-        ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, CertificateKind, Copies, NODES,
-        SealedCertificate,
-    },
+    crypto::{identity::NodeKey, sealed, secret::NewSecret},
+    wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, NODES},
 };
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 
-use super::{ApiError, App, blocking, error::truncated, extract::PathName};
+pub(crate) use self::merge::Recovery;
+use super::{
+    ApiError, App, blocking,
+    error::truncated,
+    extract::{FullBody, JsonBody, PathName},
+};
 use crate::{
     access::rights::{BACKUP, Caller},
-    nodes::edge_client::query::EdgeQuery,
-    store::{json, versions::Document},
+    store::{backup::Backup, json, versions::Document},
 };
 
-/// Timeout for an edge to send its copies.
-const COPIES_TIMEOUT: Duration = Duration::from_secs(60);
+/// The API path that recovers the store.
+pub(crate) const RECOVERY: &str = "/v1/recovery";
+/// The API path that imports a cluster secret.
+pub(crate) const SECRET_IMPORT: &str = "/v1/secret/import";
+
 /// Timeout for an edge to move to this control plane.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// The item of a backup with the private key of the control plane that made it. Edges know that key, and unlike the
@@ -45,23 +53,34 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(8);
 const PREDECESSOR_KEY: &str = "recovery/key";
 /// How far ahead of the clock the version that an edge announces is believed to be.
 const AHEAD_MS_MAX: u64 = 3_600_000;
-/// Number of certificates stored per commit. It is small because certificates may be large.
-const CERTIFICATES_PER_COMMIT: usize = 3;
 
-/// The numbers of items that were changed in the store.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Recovery {
-    pub sites: usize,
-    pub certificates: usize,
-    /// Revoked and quarantined nodes.
-    pub untrusted: usize,
+/// The body of `POST /v1/recovery`.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct RecoveryRequest {
+    /// A backup to merge too.
+    pub backup: Option<Backup>,
+    /// Whether to report the changes without making them.
+    pub dry_run: bool,
+}
+
+/// The response to `POST /v1/secret/import`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct ImportedSecret {
+    /// Whether the control plane now uses the secret. An older one serves only for decryption.
+    pub in_use: bool,
 }
 
 /// Returns the routes for backup and recovery.
 pub(super) fn routes() -> Router<Arc<App>> {
     Router::new()
         .route(BACKUP, get(backup))
-        .route(&format!("{NODES}/{{id}}/recover"), post(recover))
+        .route(&format!("{NODES}/{{id}}/recover"), post(recover_from_edge))
+        .route(
+            RECOVERY,
+            post(recover).layer(DefaultBodyLimit::max(COPIES_BYTES_MAX)),
+        )
+        .route(SECRET_IMPORT, post(import_secret))
         .route(COPIES, delete(discard))
         .route(ADOPTION, post(adopt))
 }
@@ -109,118 +128,85 @@ async fn adopt(State(app): State<Arc<App>>) -> Result<Json<Refusals>, ApiError> 
     Ok(Json(join_all(requests).await.into_iter().collect()))
 }
 
+async fn import_secret(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    JsonBody(other): JsonBody<NewSecret>,
+) -> Result<Json<ImportedSecret>, ApiError> {
+    if !app.rotation.wait_until_finished().await {
+        return Err(conflict(
+            "the secret is being rotated; try again afterwards",
+        ));
+    }
+    let secret = app.config.secret.clone();
+    let in_use = blocking(move || secret.import(&other))
+        .await?
+        .map_err(conflict)?;
+    info!(by = caller.name, in_use, "cluster secret imported");
+    app.sites.reseal().await.map_err(conflict)?;
+    app.trust.reseal_tunnels(&app.config.secret).await;
+    if let Err(error) = app.certificates.reseal(None).await {
+        warn!(%error, "some keys are still encrypted with another cluster secret");
+    }
+    if in_use {
+        app.edges.links.forget_refusals();
+    }
+    Ok(Json(ImportedSecret { in_use }))
+}
+
 async fn recover(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    FullBody(body): FullBody,
+) -> Result<Json<Recovery>, ApiError> {
+    let request = blocking(move || serde_json::from_slice::<RecoveryRequest>(&body)).await?;
+    let request = request.map_err(|error| {
+        ApiError::new(StatusCode::BAD_REQUEST, format!("invalid JSON: {error}"))
+    })?;
+    if let Some(backup) = &request.backup {
+        sources::check_backup(&app, backup)?;
+    }
+    let backup = request.backup.unwrap_or_default();
+    let edges = sources::all_edges(&app, &backup).await;
+    let by = format!("{}, in a recovery", caller.name);
+    let (sources, skipped) = sources::collect(&app, backup, edges, by).await?;
+    Box::pin(merge::run(&app, sources, skipped, request.dry_run))
+        .await
+        .map(Json)
+}
+
+async fn recover_from_edge(
     State(app): State<Arc<App>>,
     caller: Caller,
     PathName(id): PathName,
 ) -> Result<Json<Recovery>, ApiError> {
-    let copies = copies_of(&app, &id).await?;
-    let store = app.trust.snapshot().store;
-    // An edge that has kept nothing must not end the protection of those that have.
-    if copies
-        .stores
-        .iter()
-        .all(|source| store.may_remove_from(*source))
-    {
-        return Err(conflict(format!(
-            "{id} has nothing that the store lacks; `control-plane doctor` names the edges that do"
+    let mut edges = sources::all_edges(&app, &Backup::default()).await;
+    edges.retain(|(edge, _)| edge.as_str() == id);
+    if edges.is_empty() {
+        return Err(ApiError::not_found(format!(
+            "no live edge {:?}",
+            truncated(&id)
         )));
     }
-    // The zone cannot be imported: the next start would replace it with the configured one.
-    if let (Some(zone), None) = (&copies.zone, app.certificates.snapshot().zone()) {
-        return Err(conflict(format!(
-            "{id} serves a zone that this control plane lacks: set dns.zone = {:?} and dns.name_servers = {:?}, \
-             reload, and try again",
-            zone.name, zone.name_servers
-        )));
-    }
-    check_file_is_current(&app, &copies, &id)?;
-    import(&app, copies, &format!("{}, from {id}", caller.name)).await
+    let by = format!("{}, from {id}", caller.name);
+    let (sources, skipped) = sources::collect(&app, Backup::default(), edges, by).await?;
+    Box::pin(merge::run(&app, sources, skipped, false))
+        .await
+        .map(Json)
 }
 
 async fn discard(State(app): State<Arc<App>>, caller: Caller) -> Result<Json<Recovery>, ApiError> {
-    import(&app, Copies::default(), &caller.name).await
+    discard_copies(&app).await?;
+    info!(by = caller.name, "edges drop what the store lacks");
+    Ok(Json(Recovery::default()))
 }
 
-/// Fetches the copies of the live edge `id`.
-async fn copies_of(app: &App, id: &str) -> Result<Copies, ApiError> {
-    let topology = app.topology();
-    let edge = topology.live_edges().filter(|edge| edge.id.as_str() == id);
-    let edge = edge
-        .map(|edge| (edge.id.clone(), edge.peer.clone()))
-        .collect();
-    let query = EdgeQuery {
-        target: COPIES,
-        timeout: COPIES_TIMEOUT,
-        bytes_max: COPIES_BYTES_MAX,
-    };
-    let reason = match app.edges.query_all(edge, query).await.pop() {
-        None => {
-            return Err(ApiError::not_found(format!(
-                "no live edge {:?}",
-                truncated(id)
-            )));
-        }
-        Some((_, Ok((StatusCode::OK, body)))) => {
-            match blocking(move || serde_json::from_slice(&body)).await? {
-                Ok(copies) => return Ok(copies),
-                Err(error) => error.to_string(),
-            }
-        }
-        Some((_, Ok((status, _)))) => {
-            format!("it responded with {status}; is it an older version?")
-        }
-        Some((_, Err(error))) => error.to_string(),
-    };
-    let reason = format!("cannot fetch the copies of {id}: {reason}");
-    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason))
-}
-
-/// Takes the items of `copies` that the store has lost, and then lets the store remove items from edges.
-async fn import(app: &Arc<App>, mut copies: Copies, by: &str) -> Result<Json<Recovery>, ApiError> {
-    let own = app.certificates.snapshot();
-    let secret = app.config.secret.clone();
-    let open = move |one: SealedCertificate| {
-        let key = sealed::open(&secret, &one.id, &one.key).map_err(conflict)?;
-        let certificate = Certificate::read(&one.chain, &String::from_utf8_lossy(&key));
-        Ok((one.id, Some(certificate.map_err(conflict)?)))
-    };
-    // The edge has seen the store's certificates up to its own version, and kept others only for a reason. Clients
-    // know the root of its internal certificates.
-    let is_lost = move |one: &SealedCertificate| {
-        let stored = own.get(&one.id);
-        let is_internal = matches!(CertificateKind::id(&one.id), CertificateKind::Internal(_));
-        stored.is_none_or(|stored| {
-            stored.chain != one.chain && (stored.version <= one.version || is_internal)
-        })
-    };
-    let lost = std::mem::take(&mut copies.certificates)
-        .into_iter()
-        .filter(is_lost);
-    let lost = blocking(move || lost.map(open).collect::<Result<Vec<_>, ApiError>>()).await??;
-    for batch in lost.chunks(CERTIFICATES_PER_COMMIT) {
-        app.certificates
-            .change(batch.to_vec(), by, None, Vec::new(), None)
-            .await?;
-    }
-    // The sites come after their certificates, or new ones would be issued.
-    let is_rolled_back = app.trust.snapshot().store.is_rolled_back();
-    let sites = app.sites.import(&copies, is_rolled_back, by).await;
-    let sites = sites.map_err(conflict)?;
-    let untrusted = || app.trust.snapshot().untrusted().count();
-    let before = untrusted();
-    app.trust
-        .finish_recovery(&copies.trust, newest_copy_ms(app))
-        .await?;
+/// Lets the store remove items from all edges.
+async fn discard_copies(app: &App) -> Result<(), ApiError> {
+    app.trust.discard_copies(newest_copy_ms(app)).await?;
     renew_versions(app).await?;
     app.store.set_behind_edges(false);
-    let recovery = Recovery {
-        sites,
-        certificates: lost.len(),
-        untrusted: untrusted().saturating_sub(before),
-    };
-    info!(by, ?recovery, "store recovered; edges drop what it lacks");
-    Ok(Json(recovery))
+    Ok(())
 }
 
 /// Returns the time of the newest copy that an edge may have. After a burst of changes, the version of the sites is
@@ -235,12 +221,8 @@ fn newest_copy_ms(app: &App) -> u64 {
 
 /// Gives the sites and the certificates new versions, so that edges pull them and learn the store's identity.
 pub(super) async fn renew_versions(app: &App) -> Result<(), ApiError> {
-    let nothing = Copies::default();
     let by = app.config.id.as_str();
-    app.sites
-        .import(&nothing, false, by)
-        .await
-        .map_err(conflict)?;
+    app.sites.recover(&Arc::default()).await.map_err(conflict)?;
     let renewing = app
         .certificates
         .change(Vec::new(), by, None, Vec::new(), None);
@@ -256,33 +238,6 @@ pub(super) fn check_recovered(app: &App, effect: &str) -> Result<(), ApiError> {
         )));
     }
     Ok(())
-}
-
-/// Fails if the configuration file has gone back together with the store. A recovery would make its old sites and records
-/// replace those in the `copies` of the edge `id`.
-fn check_file_is_current(app: &App, copies: &Copies, id: &str) -> Result<(), ApiError> {
-    if !app.trust.snapshot().store.is_rolled_back() {
-        return Ok(());
-    }
-    let zone = app.certificates.snapshot().zone().cloned();
-    let kept = copies.zone.iter().flat_map(|zone| &zone.records);
-    let mut lost = kept.filter(|record| {
-        zone.as_ref()
-            .is_some_and(|own| !own.records.contains(record))
-    });
-    let outdated = if let Some(record) = lost.next() {
-        format!("a DNS record of {} that the zone file lacks", record.name)
-    } else if let Some(site) = app.sites.outdated_in_file(copies) {
-        format!(
-            "a newer definition of the site {site} than the configuration file; it is in sites.json in its data directory"
-        )
-    } else {
-        return Ok(());
-    };
-    Err(conflict(format!(
-        "{id} has {outdated}. Update the file, reload, and try again, or keep the older state with `control-plane restore \
-         --discard`"
-    )))
 }
 
 fn conflict(reason: impl ToString) -> ApiError {

@@ -28,7 +28,7 @@ use cluster::{
     purge::{Purge, Scope},
     site::{Site, keys::KEYS},
     wire::{
-        NODE_HEADER, PREVIEW, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory,
+        CopyVersion, NODE_HEADER, PREVIEW, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory,
         SiteRollback, SitesPut, SitesPutResponse,
     },
 };
@@ -128,12 +128,22 @@ async fn list(
                 let newer = now.records().filter(|record| record.version > version);
                 members.insert("newer".into(), newer.filter_map(|one| one.name()).collect());
             }
+            let mut sent = None;
             if let Some(since) = since {
                 members.insert("hash".into(), now.head().hash.into());
                 if let Some((names, changed)) = now.changes(&since, generation.unwrap_or(KEYS)) {
-                    members.insert("changed".into(), Value::from_iter(names));
+                    members.insert("changed".into(), Value::from_iter(names.iter().copied()));
                     sites = changed;
+                    sent = Some(names);
                 }
+            }
+            if let Some(copy) = CopyVersion::read(&headers) {
+                // An edge with a copy from another store compares all sites.
+                let sent = sent.filter(|_| copy.store == store);
+                members.insert(
+                    "changes".into(),
+                    serde_json::json!(now.last_changes(sent.as_ref())),
+                );
             }
             with_members(&members, sites)
         };

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use cluster::{
     certificate::{
         acme::{AccountKey, Acme, Client, LETS_ENCRYPT},
-        authority::Authority,
+        authority::{Authority, cluster_name, created_ms, root_name},
         orders::{Orders, Record, Storage},
         renewal::Validity,
     },
@@ -52,6 +52,8 @@ const INTERNAL_BATCH_SIZE: usize = 50;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Maximum interval between checks for due work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between checks of the internal certificates. It is short because the clock may be corrected at any time.
+const INTERNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks for unused certificates.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The author (`by`) recorded for certificates that were ordered over ACME.
@@ -106,6 +108,7 @@ impl Issuer {
             tokio::select! {
                 () = lease.renew() => {}
                 () = Box::pin(self.issue(&term)) => {}
+                () = self.until_account_is_replaced() => lease.release().await,
                 () = &mut stopped => return lease.release().await,
             }
         }
@@ -145,6 +148,20 @@ impl Issuer {
                 () = sleep(CHECK_INTERVAL) => {}
             }
         }
+    }
+
+    /// Waits until a recovery replaces the ACME account, so that orders must start again with the other key.
+    async fn until_account_is_replaced(&self) {
+        let mut snapshots = self.certificates.subscribe();
+        let thumbprint =
+            |snapshot: &Snapshot| snapshot.account().map(|account| account.thumbprint.clone());
+        let first = snapshots
+            .wait_for(|now| now.account().is_some())
+            .await
+            .ok()
+            .and_then(|now| thumbprint(&now));
+        // This issuer holds the sender, so the wait cannot fail.
+        let _ = snapshots.wait_for(|now| thumbprint(now) != first).await;
     }
 
     async fn issue(&self, term: &Condition) {
@@ -330,22 +347,23 @@ impl Issuer {
             let hosts = wanted.borrow_and_update().internal();
             let snapshot = snapshots.borrow_and_update().clone();
             let now_s = self.clock.unix_ms() / 1000;
-            let (due, next_s) = internal_due(&snapshot, &hosts, now_s);
-            let mut pause = Duration::from_secs(next_s.saturating_sub(now_s)).min(CHECK_INTERVAL);
-            if !due.is_empty() {
+            let is_recovering = self.certificates.store.is_behind_edges();
+            let due = internal_due(&snapshot, &hosts, is_recovering, now_s);
+            if due.is_empty() {
+                runtime::conditions::Condition::Run.end("the internal CA");
+            } else {
                 match self.issue_internal(term, &due).await {
                     Ok(()) => continue,
                     Err(error) => {
                         runtime::conditions::Condition::Run.occur("the internal CA", &error);
                         warn!(%error, "cannot issue certificates from the internal CA");
-                        pause = RETRY_DELAY;
                     }
                 }
             }
             tokio::select! {
                 Ok(()) = wanted.changed() => {}
-                Ok(()) = snapshots.changed(), if due.is_empty() => {}
-                () = sleep(pause) => {}
+                Ok(()) = snapshots.changed() => {}
+                () = sleep(INTERNAL_CHECK_INTERVAL) => {}
             }
         }
     }
@@ -393,11 +411,7 @@ impl Issuer {
             let key = key.map_err(unreadable(CA_KEY))?;
             return Authority::read(&own.root, &key).map_err(unreadable(CA_KEY));
         }
-        // The name tells the certificates of this CA from those of a lost one.
-        let name = format!(
-            "CDN: the cluster's own authority {:08x}",
-            rand::random::<u32>()
-        );
+        let name = cluster_name(self.clock.unix_ms());
         let new = Authority::generate(&name, self.clock.now());
         let own = InternalCa {
             root: new.root().to_owned(),
@@ -447,9 +461,14 @@ impl Issuer {
     }
 }
 
-/// Returns the hosts that need a new internal CA certificate now, and when the next one is due. Pure.
-fn internal_due(snapshot: &Snapshot, hosts: &BTreeSet<String>, now_s: u64) -> (Vec<String>, u64) {
-    let mut next_s = u64::MAX;
+/// Returns the hosts that need a new internal CA certificate now. Pure.
+fn internal_due(
+    snapshot: &Snapshot,
+    hosts: &BTreeSet<String>,
+    is_recovering: bool,
+    now_s: u64,
+) -> Vec<String> {
+    let ca = snapshot.internal_ca().and_then(|ca| root_name(&ca.root));
     let due = hosts.iter().filter(|host| {
         let id = CertificateKind::Internal(host).to_string();
         let Some(stored) = snapshot.get(&id) else {
@@ -459,16 +478,17 @@ fn internal_due(snapshot: &Snapshot, hosts: &BTreeSet<String>, now_s: u64) -> (V
             from_s: stored.not_before_s,
             until_s: stored.not_after_s,
         };
-        let at_s = match snapshot.renewal(&id) {
-            Some(_) => 0,
-            None => validity.renews_at(None, host),
-        };
-        if at_s > now_s {
-            next_s = next_s.min(at_s);
-        }
-        at_s <= now_s
+        let is_valid = (validity.from_s..validity.until_s).contains(&now_s);
+        // An empty store made another CA before this one was recovered.
+        let is_from_newer_ca = ca
+            .as_ref()
+            .is_some_and(|ca| created_ms(&stored.issuer) > created_ms(ca));
+        // Edges accept a newer CA only once they follow this store.
+        let must_wait = is_recovering && ca.as_ref() != Some(&stored.issuer);
+        let is_old = validity.renews_at(None, host) <= now_s;
+        !is_valid || is_from_newer_ca || snapshot.renewal(&id).is_some() || is_old && !must_wait
     });
-    (due.cloned().collect(), next_s)
+    due.cloned().collect()
 }
 
 /// Storage for ACME orders: keeps each host's certificate and order record in the store.

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use cluster::{
     certificate::{Certificate, orders::Record},
-    wire::{CERTIFICATE_PAGE_BYTES_MAX, CertificatePage, SealedCertificate, Zone},
+    wire::{
+        CERTIFICATE_PAGE_BYTES_MAX, CertificatePage, LastChange, LastChanges, SealedCertificate,
+        Zone,
+    },
 };
 use runtime::debug_by_name;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -44,9 +47,12 @@ pub(super) fn renewal_key(id: &str) -> String {
 }
 
 /// The value of `certificates/set`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SetVersion {
     pub(super) version: u64,
+    /// The recent deletions.
+    #[serde(default)]
+    pub(super) deleted: LastChanges,
 }
 
 /// A certificate in the store.
@@ -54,7 +60,7 @@ pub(super) struct SetVersion {
 pub(crate) struct StoredCertificate {
     /// The version of the certificate set in which this certificate was stored.
     pub version: u64,
-    /// The time at which the certificate was stored, in Unix milliseconds.
+    /// The time at which the certificate was first stored, in Unix milliseconds.
     pub at_ms: u64,
     /// The certificate's source: the uploader's name, `ACME`, or the internal CA.
     pub by: String,
@@ -131,6 +137,7 @@ pub(crate) struct Snapshot {
     /// The store revision at which [`SET_KEY`] was last written.
     revision: u64,
     certificates: BTreeMap<String, Arc<StoredCertificate>>,
+    pub(super) deleted: LastChanges,
     /// The order records by host, without the certificates.
     orders: BTreeMap<String, Arc<Record>>,
     /// The renewal requests by certificate ID. Some may already be fulfilled.
@@ -165,6 +172,13 @@ impl Snapshot {
     /// Returns all certificates, sorted by ID.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&String, &Arc<StoredCertificate>)> {
         self.certificates.iter()
+    }
+
+    /// Returns the last change of the certificate with this ID, which may be its deletion.
+    pub(super) fn last_change(&self, id: &str) -> Option<LastChange> {
+        self.get(id)
+            .map(|stored| LastChange::at(stored.at_ms))
+            .or_else(|| self.deleted.get(id).cloned())
     }
 
     /// Returns the order record for `host`.
@@ -230,7 +244,7 @@ impl Snapshot {
                 break;
             }
             // Allow for the PEM line breaks, each of which takes two characters in JSON.
-            bytes += id.len() + stored.chain.len() * 33 / 32 + stored.key.len() + 128;
+            bytes += 2 * id.len() + stored.chain.len() * 33 / 32 + stored.key.len() + 128;
             count += 1;
         }
         let is_last = count == newer.len();
@@ -247,7 +261,16 @@ impl Snapshot {
                 chain: stored.chain.clone(),
                 key: stored.key.clone(),
             });
+        let mut changes = self.deleted.clone();
+        changes.retain(|_, deletion| deletion.at_ms > since);
+        changes.extend(
+            newer
+                .iter()
+                .take(count)
+                .map(|(id, stored)| ((*id).clone(), LastChange::at(stored.at_ms))),
+        );
         CertificatePage {
+            changes,
             store: cluster::wire::StoreId::default(),
             outdated_through: 0,
             version: self.version,
@@ -280,6 +303,7 @@ impl Snapshot {
         if key == SET_KEY {
             let head: SetVersion = read(key, value)?;
             self.version = head.version;
+            self.deleted = head.deleted;
             self.revision = revision;
         } else if key == ACCOUNT_KEY {
             self.account = Some(Arc::new(read(key, value)?));
@@ -327,8 +351,11 @@ impl Snapshot {
     }
 
     fn delete(&mut self, key: &str) -> bool {
-        if key == ZONE_KEY {
-            return self.zone.take().is_some();
+        match key {
+            ZONE_KEY => return self.zone.take().is_some(),
+            CA_KEY => return self.internal_ca.take().is_some(),
+            ACCOUNT_KEY => return self.account.take().is_some(),
+            _ => {}
         }
         if let Some(id) = key.strip_prefix(CERTIFICATE_PREFIX) {
             return self.certificates.remove(id).is_some();
@@ -365,7 +392,11 @@ mod tests {
             let value = serde_json::to_vec(&held(*version, *bytes)).unwrap();
             snapshot.put(&certificate_key(id), &value, 1).unwrap();
         }
-        let head = serde_json::to_vec(&SetVersion { version }).unwrap();
+        let head = serde_json::to_vec(&SetVersion {
+            version,
+            ..SetVersion::default()
+        })
+        .unwrap();
         snapshot.put(SET_KEY, &head, 1).unwrap();
         snapshot
     }

@@ -1,8 +1,13 @@
 //! `control-plane backup`, `control-plane restore` and `control-plane nodes adopt`.
 
-use std::{ffi::OsString, fs, path::PathBuf, sync::Arc};
+use std::{
+    ffi::OsString,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{ArgGroup, Args};
@@ -20,13 +25,21 @@ use super::{
     Api, ServeArguments,
     client::{RESPONSE_BYTES_MAX, parsed},
     print,
+    sites::diff_text,
+    tables::plain,
 };
 use crate::{
     access::rights::BACKUP,
-    api::recovery::{Recovery, Refusals},
+    api::recovery::{RECOVERY, Recovery, RecoveryRequest, Refusals},
     control::open_store,
-    store::{backup::Backup, data_dir::DataDir},
+    sites::recovery::claim_file,
+    store::{backup::Backup, data_dir::DataDir, json},
 };
+
+const DISCARDED: &str =
+    "the edges now drop the sites, certificates, tunnels and revocations that the store lacks\n";
+const NOT_EMPTY: &str = "the store is not empty: add --replace to overwrite it, or start the control plane and merge \
+    the backup with `control-plane restore --from-edges --backup FILE`";
 
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
@@ -50,9 +63,19 @@ impl BackupArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("source").required(true).args(["file", "from_edge", "discard"])))]
+#[command(group(ArgGroup::new("source").required(true).args(["file", "from_edges", "from_edge", "discard"])))]
 pub(super) struct RestoreArgs {
-    /// A file from `control-plane backup`. Stop all control planes first, and run this command as their user.
+    /// Take the newest of each site, certificate, tunnel and revocation from the store and all edges. The control plane
+    /// must be running. The command can be repeated.
+    #[arg(long)]
+    from_edges: bool,
+    /// With --from-edges: also use this file from `control-plane backup`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "from_edge", "discard"])]
+    backup: Option<PathBuf>,
+    /// With --from-edges: only show what would change.
+    #[arg(long, conflicts_with_all = ["file", "from_edge", "discard"])]
+    dry_run: bool,
+    /// Set the store back to this backup. Stop all control planes first, and run this command as their user.
     file: Option<PathBuf>,
     /// With FILE: the control plane's configuration file.
     #[arg(long, requires = "file")]
@@ -60,14 +83,13 @@ pub(super) struct RestoreArgs {
     /// With FILE: the control plane's data directory, if the configuration does not name it.
     #[arg(long, requires = "file")]
     data_dir: Option<String>,
-    /// With FILE: overwrite a store that has already been used.
+    /// With FILE: overwrite a store that has already been used. Its content is saved in the data directory.
     #[arg(long, requires = "file")]
     replace: bool,
-    /// Add the sites, certificates and revocations that this edge has kept of a lost store. The control plane must be
-    /// running.
+    /// Like --from-edges, but only from this edge.
     #[arg(long, value_name = "EDGE")]
     from_edge: Option<NodeId>,
-    /// Make all edges drop what they have kept of a lost store.
+    /// Make all edges drop what is newer than the store.
     #[arg(long)]
     discard: bool,
     #[command(flatten)]
@@ -76,47 +98,101 @@ pub(super) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) fn run(self, env: impl Iterator<Item = (OsString, OsString)>) -> anyhow::Result<()> {
-        let Some(file) = self.file else {
-            let (method, path) = match &self.from_edge {
-                Some(id) => (Method::POST, format!("{NODES}/{id}/recover")),
-                None => (Method::DELETE, COPIES.to_owned()),
-            };
-            let response = self.api.send(method, &path, Bytes::new())?;
-            return self.api.print(&response, |Recovery { sites, certificates, untrusted }| {
-                match self.from_edge {
-                    Some(_) => format!("recovered sites: {sites}, certificates: {certificates}, untrusted nodes: {untrusted}\n"),
-                    None => "the edges now drop the sites, certificates, tunnels and revocations that the store lacks\n".to_owned(),
-                }
-            });
+        if self.discard {
+            let response = self.api.send(Method::DELETE, COPIES, Bytes::new())?;
+            return self
+                .api
+                .print(&response, |_: Recovery| DISCARDED.to_owned());
+        }
+        let Some(file) = &self.file else {
+            return self.recover();
         };
-        let read = || {
-            ensure!(
-                fs::metadata(&file)?.len() <= RESPONSE_BYTES_MAX as u64,
-                "too large for a backup"
-            );
-            serde_json::from_slice::<Backup>(&fs::read(&file)?).context("not a backup")
-        };
-        let backup = read().with_context(|| file.display().to_string())?;
+        let mut backup = read_backup(file)?;
         let arguments = ServeArguments {
             config: self.config,
             data_dir: self.data_dir,
             ..ServeArguments::default()
         };
         let (_, config) = arguments.read(env)?;
+        claim_file(&mut backup, config.id.as_str())?;
+        let now_ms = Clock::system().unix_ms();
         let dir = DataDir::open(&config.data_dir)?;
         tokio::runtime::Runtime::new()?.block_on(async {
             let store = open_store(&config.store, &dir, Arc::new(SystemNet)).await?;
-            ensure!(
-                self.replace || store.is_new().await?,
-                "the store is not empty: add --replace to overwrite it"
-            );
-            Ok(store.restore(backup, Clock::system().unix_ms()).await?)
+            if !store.is_new().await? {
+                ensure!(self.replace, NOT_EMPTY);
+                let copy = config
+                    .data_dir
+                    .join(format!("replaced-store-{now_ms}.json"));
+                replace_concurrently(&copy, Readers::ThisUser, &json(&store.backup().await?))
+                    .with_context(|| copy.display().to_string())?;
+            }
+            anyhow::Ok(store.restore(backup, now_ms).await?)
         })?;
         let dir = config.data_dir.display();
         print(&format!(
             "restored the store of {dir}; start the control plane, then run `control-plane doctor`\n"
         ))
     }
+
+    fn recover(&self) -> anyhow::Result<()> {
+        let response = if let Some(id) = &self.from_edge {
+            self.api
+                .send(Method::POST, &format!("{NODES}/{id}/recover"), Bytes::new())?
+        } else {
+            let request = RecoveryRequest {
+                backup: self.backup.as_deref().map(read_backup).transpose()?,
+                dry_run: self.dry_run,
+            };
+            self.api.send(Method::POST, RECOVERY, json(&request))?
+        };
+        self.api
+            .print(&response, |recovery| recovery_text(&recovery, self.dry_run))?;
+        match parsed::<Recovery>(&response)?.zone_conflict {
+            Some(conflict) => bail!(conflict),
+            None => Ok(()),
+        }
+    }
+}
+
+fn read_backup(file: &Path) -> anyhow::Result<Backup> {
+    let read = || {
+        ensure!(
+            fs::metadata(file)?.len() <= RESPONSE_BYTES_MAX as u64,
+            "too large for a backup"
+        );
+        serde_json::from_slice(&fs::read(file)?).context("not a backup")
+    };
+    read().with_context(|| file.display().to_string())
+}
+
+fn recovery_text(recovery: &Recovery, is_dry_run: bool) -> String {
+    let Recovery {
+        sites,
+        certificates,
+        untrusted,
+        ..
+    } = recovery;
+    let mut text = String::from_iter(
+        recovery
+            .site_changes
+            .iter()
+            .map(|(site, diff)| diff_text(&plain(site), diff)),
+    );
+    for change in &recovery.other_changes {
+        text += &format!("{}\n", plain(change));
+    }
+    for (edge, reason) in &recovery.skipped {
+        text += &format!("skipped {edge}: {}\n", plain(reason));
+    }
+    let verb = if is_dry_run {
+        "would recover"
+    } else {
+        "recovered"
+    };
+    text + &format!(
+        "{verb} sites: {sites}, certificates: {certificates}, untrusted nodes: {untrusted}\n"
+    )
 }
 
 /// Points the edges to the control plane. Fails unless all have moved.

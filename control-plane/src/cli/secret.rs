@@ -1,16 +1,23 @@
 //! `control-plane secret`: rotates the cluster secret on running nodes, and reports the progress.
 
-use std::time::Duration;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use axum::http::Method;
 use bytes::Bytes;
 use clap::Subcommand;
-use cluster::membership::node::NodeId;
+use cluster::{crypto::secret::read_for_import, membership::node::NodeId};
 use tokio::time::Instant;
 
 use super::{Api, client::parsed, pause, progress::ProgressLine};
 use crate::{
-    api::trust::ROTATE,
+    api::{
+        recovery::{ImportedSecret, SECRET_IMPORT},
+        trust::ROTATE,
+    },
+    store::json,
     trust::change::{RotationStatus, State, Step},
 };
 
@@ -27,6 +34,14 @@ pub(super) enum Secret {
     Rotate(Api),
     /// Show the progress of the last rotation, and which nodes do not have the new secret.
     Status(Api),
+    /// Give a control plane that has lost its data the secret of an edge or of a backup. It uses the newest secret, and
+    /// keeps the others for decryption.
+    Import {
+        /// A copy of the file `secret` in a data directory.
+        file: PathBuf,
+        #[command(flatten)]
+        api: Api,
+    },
 }
 
 impl Secret {
@@ -36,9 +51,24 @@ impl Secret {
                 api.send(Method::POST, ROTATE, Bytes::new())?;
                 finish(&api)
             }
+            Self::Import { file, api } => import(&file, &api),
             Self::Status(api) => api.show(ROTATE, |status: RotationStatus| text(&status)),
         }
     }
+}
+
+fn import(file: &Path, api: &Api) -> anyhow::Result<()> {
+    let response = api.send(Method::POST, SECRET_IMPORT, json(&read_for_import(file)?))?;
+    api.print(&response, |ImportedSecret { in_use }| {
+        let text = if in_use {
+            "the control plane uses this secret\n"
+        } else {
+            "this secret is outdated, and is kept only to decrypt older data\n\
+             if an edge still uses it, run `edge-node join TOKEN --no-start` there, with a\n\
+             token from `control-plane nodes invite`, and restart the edge\n"
+        };
+        text.to_owned()
+    })
 }
 
 /// Waits for a rotation to finish, and prints its result. Fails if the secret was not changed.

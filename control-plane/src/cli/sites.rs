@@ -447,7 +447,7 @@ fn warnings_text(changed: &SiteChangeResponse) -> String {
     warnings.collect()
 }
 
-fn diff_text(site: &str, diff: &[SiteDifference]) -> String {
+pub(super) fn diff_text(site: &str, diff: &[SiteDifference]) -> String {
     let mut text = format!("site {site}\n");
     for difference in diff {
         let field = &difference.field;

@@ -65,6 +65,10 @@ pub(crate) struct Facts {
     pub memory: super::memory::Memory,
     /// The edges that have shut down cleanly, each with the time in Unix milliseconds.
     pub stopped: BTreeMap<NodeId, u64>,
+    /// Whether the internal CA or the ACME account is encrypted with an unknown secret.
+    pub has_unreadable_keys: bool,
+    /// The sites whose definition in the configuration file is outdated.
+    pub outdated_in_file: Vec<String>,
     /// The name of the internal CA.
     pub internal_ca: Option<String>,
     /// The sites of a configuration file that no longer has any.

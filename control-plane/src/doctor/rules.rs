@@ -99,6 +99,7 @@ const RULES: &[Rule] = &[
     links::refused,
     links::left_behind,
     links::older_secret,
+    links::unreadable_keys,
     links::exposed_secret,
     links::exposed_tunnels,
     misbehaviour_reports::quarantined,

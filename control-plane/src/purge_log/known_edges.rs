@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-const KEY_PREFIX: &str = "edges/";
+pub(crate) const KEY_PREFIX: &str = "edges/";
 /// How long an edge that has shut down is remembered, in case it was meant to restart.
 const STOPPED_MS_MAX: u64 = 24 * 3_600_000;
 /// Interval between comparisons of the known edges with the live ones.

@@ -9,7 +9,7 @@ use cluster::{
         BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins,
         switches::Switches,
     },
-    wire::{SITES_BYTES_MAX, SiteAction},
+    wire::{LastChange, SITES_BYTES_MAX, SiteAction},
 };
 
 use super::{
@@ -189,9 +189,14 @@ pub(crate) fn plan(
             continue;
         }
         check_site(before, edit, context)?;
+        let previous = before.last_change(&edit.name);
         let record = Record {
             version,
             at_ms: now_ms,
+            changed: Some(LastChange::at(LastChange::time_after(
+                previous.as_ref(),
+                now_ms,
+            ))),
             by: edit.by.clone(),
             action: edit.action,
             in_file_of: None,
@@ -224,9 +229,11 @@ pub(super) fn plan_switches(
     now_ms: u64,
 ) -> Result<PlannedChange, SiteRejection> {
     let unknown = || SiteRejection::Unknown(name.to_owned());
+    let existing = before.record(name).ok_or_else(unknown)?;
     let record = Record {
         switches,
-        ..before.record(name).ok_or_else(unknown)?.clone()
+        changed: Some(existing.minor_change()),
+        ..existing.clone()
     };
     let version = next_version(before.version(), now_ms / 1000);
     let changed = [(name.to_owned(), Arc::new(record))].into();

@@ -1,4 +1,4 @@
-//! Writes the sites that an edge has kept of a lost or rolled-back store into the registry.
+//! Merges the sites of a backup and of the edges into the registry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,133 +6,211 @@ use std::{
 };
 
 use cluster::{
+    replica::{Replica, fingerprint},
     site::{Site, switches::Switches},
-    wire::{Copies, SiteAction},
+    wire::{Copies, LastChange, LastChanges, SiteAction, SiteDifference},
 };
+use runtime::task::spawn_blocking;
 
 use super::{
     ATTEMPTS_MAX, OpenError, Sites,
     change::{check_private_origins, next_version},
     commit::complete_pending,
-    defaults,
+    defaults, diff,
     seed::commit_records,
     snapshot::{Record, Records},
-    stored::{StoredSites, has_history},
+    stored::{CURRENT_PREFIX, StoredSites},
 };
-use crate::store::mirror::wait_until;
+use crate::store::{
+    backup::{Backup, Sources},
+    mirror::wait_until,
+};
+
+/// The differences that a recovery makes, by site.
+pub(crate) type SiteChanges = BTreeMap<String, Vec<SiteDifference>>;
+
+/// The changes of a recovery.
+struct Plan {
+    /// The registry before them, but with the merged deletions.
+    stored: StoredSites,
+    version: u64,
+    updates: Records,
+    changes: SiteChanges,
+}
 
 impl Sites {
-    /// Takes the sites from an edge's `copies`, and returns the number of changes. The set gets a new version in any
-    /// case.
-    ///
-    /// A new store gets the sites that it has never had. One that `is_rolled_back` also gets the edge's changes and
-    /// deletions, except for the sites in a configuration file and those that are newer than the copy.
-    pub(crate) async fn import(
+    /// Returns what [`Sites::recover`] would change.
+    pub(crate) async fn preview_recovery(
         &self,
-        copies: &Copies,
-        is_rolled_back: bool,
-        by: &str,
-    ) -> Result<usize, OpenError> {
+        sources: &Arc<Sources>,
+    ) -> Result<SiteChanges, OpenError> {
+        Ok(self.plan_recovery(sources).await?.changes)
+    }
+
+    /// Takes the newest of each site from `sources`. The set gets a new version in any case.
+    pub(crate) async fn recover(&self, sources: &Arc<Sources>) -> Result<(), OpenError> {
         let _lock = self.change_lock.acquire().await;
         for _ in 0..ATTEMPTS_MAX {
             complete_pending(&self.store).await?;
-            let (stored, _) = StoredSites::load(&self.store).await?;
-            let at_ms = self.clock.unix_ms();
-            let deletion = Record {
-                version: next_version(stored.head.version, at_ms / 1000),
-                at_ms,
-                by: by.to_owned(),
-                action: SiteAction::Delete,
-                in_file_of: None,
-                is_orphan: false,
-                defaults: defaults::NEWEST,
-                site: None,
-                switches: Switches::default(),
-            };
-            let version = deletion.version;
-            let updates = self.updates(&stored.records, copies, is_rolled_back, deletion);
-            let updates = updates.await?;
-            let count = updates.len();
+            let Plan {
+                stored,
+                version,
+                updates,
+                ..
+            } = self.plan_recovery(sources).await?;
             let committed = commit_records(&self.store, &stored, updates, version, &self.private);
             if committed.await?.is_some()
                 && wait_until(self.subscribe(), |now| now.version() >= version).await
             {
-                return Ok(count);
+                return Ok(());
             }
         }
         Err(OpenError::Busy)
     }
 
-    /// Returns a site of a configuration file that differs from the edge's copy, and has not changed since that was made.
-    pub(crate) fn outdated_in_file(&self, copies: &Copies) -> Option<String> {
-        let snapshot = self.snapshot();
-        let in_file = snapshot
-            .records()
-            .filter(|one| one.file().is_some() && one.version <= copies.sites_version);
-        let by_name = BTreeMap::from_iter(copies.sites.iter().map(|site| (&site.name, site)));
-        let differs = |own: &&Arc<Site>| {
-            by_name
-                .get(&own.name)
-                .is_some_and(|copy| as_stored(copy) != as_stored(own))
-        };
-        in_file
-            .filter_map(|one| one.site.as_ref())
-            .find(differs)
-            .map(|site| site.name.clone())
+    async fn plan_recovery(&self, sources: &Arc<Sources>) -> Result<Plan, OpenError> {
+        let (stored, _) = StoredSites::load(&self.store).await?;
+        let sites = self.clone();
+        let sources = sources.clone();
+        let planning = spawn_blocking(move || sites.merge(stored, &sources));
+        planning.await.map_err(|_| OpenError::Busy)?
     }
 
-    /// Returns the records to write. Each has the version, time and author of `deletion`.
-    async fn updates(
-        &self,
-        existing: &Records,
-        copies: &Copies,
-        is_rolled_back: bool,
-        deletion: Record,
-    ) -> Result<Records, OpenError> {
-        let deletion = Arc::new(deletion);
+    fn merge(&self, mut stored: StoredSites, sources: &Sources) -> Result<Plan, OpenError> {
+        let own = replica(&stored).resealed(&self.secret);
+        let backup = replica(&StoredSites::of_backup(&sources.backup)?);
+        let edges = sources.edges.values().map(|copies| {
+            let changes = copies.site_changes.clone();
+            let changes = changes.unwrap_or_else(|| assumed_changes(copies, &stored, sources));
+            let sites = copies.sites.iter().map(|site| Site {
+                private_origins: None,
+                ..site.normalized()
+            });
+            Replica::of_sites(sites, changes, 0)
+        });
+        let others = Vec::from_iter(
+            edges
+                .chain([backup])
+                .map(|other| other.resealed(&self.secret)),
+        );
+        let merged = own.merged(&others, &self.secret);
+
+        let at_ms = self.clock.unix_ms();
+        let version = next_version(stored.head.version, at_ms / 1000);
         let mut updates = Records::new();
-        let mut claimed = BTreeSet::new();
-        for (name, record) in existing {
-            if is_rolled_back && record.file().is_none() && record.version <= copies.sites_version {
-                updates.insert(name.clone(), deletion.clone());
-            } else {
-                claimed.extend(record.site.iter().flat_map(|site| &site.hosts));
+        let mut changes = SiteChanges::new();
+        stored.head.superseded.deleted = merged.deletions();
+        for (name, change) in merged.changes {
+            let old = own.items.get(&name);
+            let new = merged.items.get(&name);
+            if old != new {
+                changes.insert(name.clone(), diff::between(old, new));
+            } else if new.is_none() || own.changes.get(&name) == Some(&change) {
+                continue;
             }
-        }
-        for site in &copies.sites {
-            let name = &site.name;
-            let switches = site.switches();
-            let mut site = as_stored(site);
-            site.hosts.retain(|host| !claimed.contains(host));
-            let is_wanted = match existing.get(name) {
-                Some(record) => {
-                    let is_same =
-                        record.site.as_deref() == Some(&site) && record.switches == switches;
-                    updates.remove(name).is_some() && !is_same
-                }
-                None => is_rolled_back || !has_history(&self.store, name).await?,
+            let existing = stored.records.get(&name);
+            let mut record = Record {
+                version,
+                at_ms,
+                changed: Some(LastChange {
+                    earlier: Vec::new(),
+                    ..change
+                }),
+                by: sources.by.clone(),
+                action: new.map_or(SiteAction::Delete, |_| SiteAction::Put),
+                in_file_of: existing.and_then(|record| record.in_file_of.clone()),
+                is_orphan: existing.is_some_and(|record| record.is_orphan),
+                defaults: defaults::NEWEST,
+                site: new.map(settings),
+                switches: new.map(Site::switches).unwrap_or_default(),
             };
-            if is_wanted && !site.hosts.is_empty() {
-                check_private_origins(&site, &self.private)?;
-                let record = Record {
-                    action: SiteAction::Put,
-                    site: Some(Arc::new(site)),
-                    switches,
-                    ..Record::clone(&deletion)
-                };
-                updates.insert(name.clone(), Arc::new(record));
+            if let Some(old) = old
+                .map(settings)
+                .filter(|old| record.site.as_ref() != Some(old))
+                && record.file().is_some()
+            {
+                record.is_orphan = true;
+                stored
+                    .head
+                    .superseded
+                    .in_file
+                    .insert(name.clone(), fingerprint(&old, &self.secret));
             }
+            if let Some(site) = new.filter(|_| record.in_file_of.is_none() && old != new) {
+                check_private_origins(site, &self.private)?;
+            }
+            updates.insert(name, Arc::new(record));
         }
-        Ok(updates)
+        Ok(Plan {
+            stored,
+            version,
+            updates,
+            changes,
+        })
     }
 }
 
-/// Returns a site without what the control plane adds when it distributes it.
-fn as_stored(site: &Site) -> Site {
-    let mut site = Site {
-        private_origins: None,
-        ..site.normalized()
-    };
+/// Returns the sites of a registry with their switches, as edges have them.
+fn replica(stored: &StoredSites) -> Replica<Site> {
+    let mut changes = stored.head.superseded.deleted.clone();
+    changes.extend(
+        stored
+            .records
+            .iter()
+            .map(|(name, record)| (name.clone(), record.last_change())),
+    );
+    let sites = stored.records.values().filter_map(|record| {
+        let mut site =
+            Arc::unwrap_or_clone(record.migrated_site().or_else(|| record.site.clone())?);
+        site.set_switches(record.switches.clone());
+        Some(site)
+    });
+    Replica::of_sites(sites, changes, 0)
+}
+
+/// Returns a site without its switches.
+fn settings(site: &Site) -> Arc<Site> {
+    let mut site = site.clone();
     site.set_switches(Switches::default());
-    site
+    Arc::new(site)
+}
+
+/// Returns times for the sites on an edge of release 0.3.0, which records none. Such an edge differs from a record that
+/// it has seen only if it has kept something newer. Between such edges, the majority wins.
+fn assumed_changes(copies: &Copies, stored: &StoredSites, sources: &Sources) -> LastChanges {
+    let votes = sources
+        .edges
+        .values()
+        .filter(|other| other.sites == copies.sites)
+        .count() as u64;
+    let names = copies.sites.iter().map(|site| site.name.clone());
+    let mut changes = LastChanges::from_iter(names.map(|name| (name, LastChange::at(votes))));
+    if copies.sites_version == stored.head.version {
+        for (name, record) in stored.records.iter() {
+            let change = changes
+                .entry(name.clone())
+                .or_insert_with(|| LastChange::deletion(0));
+            change.at_ms = record.last_change().at_ms.saturating_add(votes);
+        }
+    }
+    changes
+}
+
+/// Gives the sites of the configuration file in a backup to the control plane `me`, unless several files have sites.
+pub(crate) fn claim_file(backup: &mut Backup, me: &str) -> Result<(), OpenError> {
+    let stored = StoredSites::of_backup(backup)?;
+    let files = BTreeSet::from_iter(stored.records.values().filter_map(|record| record.file()));
+    for (name, record) in stored.records.iter() {
+        if record.file().is_some() && files.len() == 1 {
+            let record = Record {
+                in_file_of: Some(me.to_owned()),
+                ..Record::clone(record)
+            };
+            let value = String::from_utf8_lossy(&record.to_value()).into_owned();
+            backup
+                .items
+                .insert(format!("{CURRENT_PREFIX}{name}"), value);
+        }
+    }
+    Ok(())
 }

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use cluster::{
     crypto::secret::ClusterSecret,
-    membership::node::NodeId,
+    replica::fingerprint,
     site::{Site, private_origins::PrivateOrigins, switches::Switches},
-    wire::SiteAction,
+    wire::{LastChange, SiteAction},
 };
 use runtime::clock::Clock;
 use tracing::info;
@@ -54,14 +54,28 @@ pub(super) async fn initialize(
         let floor = stored.head.version.max(parts.version_before);
         let now_ms = parts.clock.unix_ms();
         let version = next_version(floor, now_ms / 1000);
-        let mut updates = startup_changes(&stored.records, &configured, &parts.me, version, now_ms);
+        let outdated = stored.head.superseded.in_file.len();
+        // A control plane without sites knows nothing about the files of the others.
+        if !configured.is_empty() || !store.is_shared() {
+            stored.head.superseded.in_file.retain(|name, outdated| {
+                let current = stored
+                    .records
+                    .get(name)
+                    .and_then(|record| record.site.as_ref());
+                configured.get(name).is_some_and(|site| {
+                    Some(site) != current && fingerprint(site, secret) == *outdated
+                })
+            });
+        }
+        let mut updates = startup_changes(&stored, &configured, parts, version, now_ms);
         reseal_records(&stored.records, secret, version, &mut updates);
         let before = stored.compile(private, Arc::default()).await;
         // A process killed during startup can leave site records without the matching set version.
         let is_consistent = before
             .as_ref()
             .is_ok_and(|before| before.head() == stored.head || is_empty(before, &stored.head))
-            && floor == stored.head.version;
+            && floor == stored.head.version
+            && outdated == stored.head.superseded.in_file.len();
         match before {
             Ok(before) if updates.is_empty() && is_consistent => return Ok(before),
             _ => {}
@@ -134,13 +148,23 @@ fn reseal_records(existing: &Records, secret: &ClusterSecret, version: u64, upda
 
 /// Returns the changes that the configuration file and new defaults make to the registry, by site name.
 fn startup_changes(
-    existing: &Records,
+    stored: &StoredSites,
     configured: &BTreeMap<String, Arc<Site>>,
-    me: &NodeId,
+    parts: &SitesParts,
     version: u64,
     now_ms: u64,
 ) -> Records {
-    let record = |site: Option<Arc<Site>>, action| Record {
+    let me = &parts.me;
+    let existing = &*stored.records;
+    let superseded = &stored.head.superseded;
+    let record = |name: &str, site: Option<Arc<Site>>, action| Record {
+        changed: Some(change_in_file(
+            stored,
+            name,
+            site.as_deref(),
+            &parts.secret,
+            now_ms,
+        )),
         version,
         at_ms: now_ms,
         by: format!("the configuration file of {me}"),
@@ -153,27 +177,36 @@ fn startup_changes(
             .map_or_else(Switches::default, |existing| existing.switches.clone()),
         site,
     };
+    // An embedded store has one control plane, whatever its name is now.
+    let is_own = |existing: &Record| {
+        existing
+            .file()
+            .is_some_and(|file| file == me.as_str() || !parts.store.is_shared())
+    };
     let mut updates = Records::new();
     for (name, site) in configured {
         let is_unchanged = existing.get(name).is_some_and(|existing| {
-            existing.site.as_ref() == Some(site) && existing.file().is_some()
+            existing.site.as_ref() == Some(site)
+                && existing
+                    .file()
+                    .is_some_and(|file| file == me.as_str() || parts.store.is_shared())
         });
-        if !is_unchanged {
-            let record = record(Some(site.clone()), SiteAction::File);
+        if !is_unchanged && !superseded.in_file.contains_key(name) {
+            let record = record(name, Some(site.clone()), SiteAction::File);
             updates.insert(name.clone(), Arc::new(record));
         }
     }
-    let is_own = |existing: &Record| existing.file().is_some_and(|file| file == me.as_str());
+
     for (name, existing) in existing {
         if is_own(existing) && !configured.contains_key(name) {
             // A file without any site is more likely the wrong file than a decision to serve nothing.
             let record = if configured.is_empty() {
                 Record {
                     is_orphan: true,
-                    ..record(existing.site.clone(), SiteAction::File)
+                    ..record(name, existing.site.clone(), SiteAction::File)
                 }
             } else {
-                record(None, SiteAction::Delete)
+                record(name, None, SiteAction::Delete)
             };
             updates.insert(name.clone(), Arc::new(record));
         } else if existing.in_file_of.is_none()
@@ -182,13 +215,37 @@ fn startup_changes(
             let renewed = Record {
                 by: "migration (new default timeouts)".to_owned(),
                 in_file_of: None,
-                ..record(Some(site), SiteAction::Put)
+                changed: Some(existing.minor_change()),
+                ..record(name, Some(site), SiteAction::Put)
             };
             let renewed = Arc::new(renewed);
             updates.entry(name.clone()).or_insert(renewed);
         }
     }
     updates
+}
+
+/// Returns the last change of the site `name` once the configuration file defines it as `site`.
+fn change_in_file(
+    stored: &StoredSites,
+    name: &str,
+    site: Option<&Site>,
+    secret: &ClusterSecret,
+    now_ms: u64,
+) -> LastChange {
+    let existing = stored.records.get(name);
+    let of = |site| fingerprint(site, secret);
+    // A new cluster secret or host name does not make the definition newer.
+    if let Some(same) = existing.filter(|record| record.site.as_deref().map(of) == site.map(of)) {
+        return same.last_change();
+    }
+    let previous = existing
+        .map(|record| record.last_change())
+        .or_else(|| stored.head.superseded.deleted.get(name).cloned());
+    LastChange {
+        is_undated: previous.is_none(),
+        ..LastChange::at(LastChange::time_after(previous.as_ref(), now_ms))
+    }
 }
 
 /// Writes the changed sites in batches, and the new set version last. Returns `None` on a conflict with another change.
@@ -207,10 +264,13 @@ pub(super) async fn commit_records(
             None => drop(records.remove(name)),
         }
     }
+    let mut superseded = stored.head.superseded.clone();
+    superseded.apply(&updates);
     let after = StoredSites {
         head: SetRecord {
             version,
             hash: String::new(),
+            superseded,
         },
         revision: 0,
         records: Arc::new(records),
@@ -223,7 +283,9 @@ pub(super) async fn commit_records(
     match write_in_batches(store, &unchanged_since(stored.revision), changes).await? {
         CommitOutcome::Conflict => Ok(None),
         CommitOutcome::At(revision) => {
-            store.record_version(Document::Sites, stored.head.version, version);
+            store
+                .record_version(Document::Sites, stored.head.version, version)
+                .await;
             after.revision = revision;
             Ok(Some(after))
         }

@@ -8,10 +8,11 @@ use std::{
 use bytes::Bytes;
 use cluster::{
     object::manifest::{content_hash_of, hash_in_hex},
+    replica::prune_deletions,
     site::{
         BadSite, Site, SiteMap, keys::KEYS, private_origins::PrivateOrigins, switches::Switches,
     },
-    wire::{SiteAction, SiteVersion},
+    wire::{LastChange, LastChanges, SiteAction, SiteVersion},
 };
 use serde::{Deserialize, Serialize};
 
@@ -24,13 +25,16 @@ pub(crate) struct Record {
     pub version: u64,
     /// Time of the change, in Unix milliseconds.
     pub at_ms: u64,
+    /// The age of the site's settings and switches, for a merge with other copies. Release 0.3.0 stores none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<LastChange>,
     pub by: String,
     /// The kind of the change.
     pub action: SiteAction,
     /// The control plane whose configuration file defines the site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_file_of: Option<String>,
-    /// Whether that file has since lost all its sites. The site is kept, and the API may change it.
+    /// Whether that file has since lost all its sites, or is outdated. The site is kept, and the API may change it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_orphan: bool,
     /// The generation of timeout [defaults] that the record was written with.
@@ -50,6 +54,7 @@ impl Record {
         Self {
             version,
             at_ms: 0,
+            changed: None,
             by: String::new(),
             action: SiteAction::Put,
             in_file_of: None,
@@ -57,6 +62,26 @@ impl Record {
             defaults: defaults::NEWEST,
             site: Some(Arc::new(site)),
             switches: Switches::default(),
+        }
+    }
+
+    /// Returns the last change of the site.
+    pub(crate) fn last_change(&self) -> LastChange {
+        LastChange {
+            is_deletion: self.site.is_none(),
+            ..self
+                .changed
+                .clone()
+                .unwrap_or_else(|| LastChange::at(self.at_ms))
+        }
+    }
+
+    /// Returns the last change after one that leaves the owner's definition as old as it was.
+    pub(super) fn minor_change(&self) -> LastChange {
+        let last = self.last_change();
+        LastChange {
+            at_ms: last.at_ms.saturating_add(1),
+            ..last
         }
     }
 
@@ -100,6 +125,31 @@ pub(crate) struct SetRecord {
     pub version: u64,
     /// The hash of the set as sent to edges, which ensures that a version is never reused for different content.
     pub hash: String,
+    #[serde(flatten)]
+    pub superseded: Superseded,
+}
+
+/// The definitions that must not come back from an older copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Superseded {
+    /// The recent deletions.
+    pub deleted: LastChanges,
+    /// The sites of a configuration file that a recovery has found to be outdated, each with its fingerprint.
+    pub in_file: BTreeMap<String, u32>,
+}
+
+impl Superseded {
+    /// Updates the deletions with these records.
+    pub(super) fn apply(&mut self, updates: &Records) {
+        for (name, record) in updates {
+            match record.site {
+                Some(_) => self.deleted.remove(name),
+                None => self.deleted.insert(name.clone(), record.last_change()),
+            };
+        }
+        prune_deletions(&mut self.deleted);
+    }
 }
 
 /// The sites, by name.
@@ -110,6 +160,7 @@ pub(crate) type Records = BTreeMap<String, Arc<Record>>;
 pub(crate) struct Snapshot {
     /// The store revision that wrote this version; 0 if there is none.
     pub revision: u64,
+    pub superseded: Superseded,
     /// The sites, sorted by name.
     sites: Arc<Vec<Arc<PreparedSite>>>,
     map: Arc<SiteMap>,
@@ -245,9 +296,12 @@ impl Snapshot {
         updates: &Records,
         private: &PrivateOrigins,
     ) -> Result<Self, BadSite> {
-        let updates = updates.iter();
-        let updates = updates.map(|(name, record)| (name.as_str(), Some(record)));
-        self.with(version, self.revision, updates, private)
+        let records = updates
+            .iter()
+            .map(|(name, record)| (name.as_str(), Some(record)));
+        let mut after = self.with(version, self.revision, records, private)?;
+        after.superseded.apply(updates);
+        Ok(after)
     }
 
     /// Returns a snapshot in which the `updates` sites replace those with the same names.
@@ -282,6 +336,7 @@ impl Snapshot {
         let json = set_json(version, sites.iter().map(|site| &site.json[..]));
         Ok(Self {
             revision,
+            superseded: self.superseded.clone(),
             map: Arc::new(map),
             hash: hash_in_hex(&content_hash_of(&json)),
             json,
@@ -332,6 +387,27 @@ impl Snapshot {
     /// Returns the records of all sites, sorted by name.
     pub(crate) fn records(&self) -> impl ExactSizeIterator<Item = &Record> {
         self.sites.iter().map(|site| &*site.record)
+    }
+
+    /// Returns the last change of the site called `name`, which may be its deletion.
+    pub(crate) fn last_change(&self, name: &str) -> Option<LastChange> {
+        self.record(name)
+            .map(Record::last_change)
+            .or_else(|| self.superseded.deleted.get(name).cloned())
+    }
+
+    /// Returns the last changes of the sites `names`; without names, of all sites and deletions.
+    pub(crate) fn last_changes(&self, names: Option<&BTreeSet<&str>>) -> LastChanges {
+        let entry = |name: &str| Some((name.to_owned(), self.last_change(name)?));
+        match names {
+            Some(names) => names.iter().copied().filter_map(entry).collect(),
+            None => self
+                .sites
+                .iter()
+                .filter_map(|site| entry(site.name()))
+                .chain(self.superseded.deleted.clone())
+                .collect(),
+        }
     }
 
     /// Returns the sites indexed by host.
@@ -392,6 +468,7 @@ impl Snapshot {
         SetRecord {
             version: self.version(),
             hash: self.hash.clone(),
+            superseded: self.superseded.clone(),
         }
     }
 }

@@ -11,13 +11,13 @@ use super::{
     change::PlannedChange,
     snapshot::{Record, Records, SetRecord, Snapshot},
 };
-use crate::store::{Change, Item, Store, StoreError};
+use crate::store::{Change, Item, Store, StoreError, backup::Backup};
 
 pub(super) const KEY_PREFIX: &str = "sites/";
 /// Key of the version and hash of the whole site set.
 pub(super) const SET_KEY: &str = "sites/set";
-const CURRENT_PREFIX: &str = "sites/now/";
-const HISTORY_PREFIX: &str = "sites/was/";
+pub(super) const CURRENT_PREFIX: &str = "sites/now/";
+pub(crate) const HISTORY_PREFIX: &str = "sites/was/";
 /// Maximum number of versions in a site's history, and their maximum total size. The latest version is always kept.
 pub(crate) const HISTORY_MAX: usize = 100;
 const HISTORY_BYTES_MAX: usize = 4 << 20;
@@ -25,7 +25,7 @@ const HISTORY_BYTES_MAX: usize = 4 << 20;
 pub(super) const CONCURRENT_HISTORIES_MAX: usize = 16;
 
 /// An in-memory copy of the stored registry.
-#[derive(Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StoredSites {
     pub(super) head: SetRecord,
     /// The revision at which `sites/set` was last written.
@@ -41,15 +41,20 @@ impl StoredSites {
             .list_with_head(CURRENT_PREFIX, SET_KEY, ATTEMPTS_MAX)
             .await?;
         let (set, items, revision) = listed.ok_or(OpenError::Busy)?;
-        let mut stored = Self {
-            head: SetRecord::default(),
-            revision: 0,
-            records: Arc::default(),
-        };
+        let mut stored = Self::default();
         for item in items.into_iter().chain(set) {
             stored.put(&item.key, &item.value, item.revision)?;
         }
         Ok((stored, revision))
+    }
+
+    /// Reads the registry in a backup.
+    pub(super) fn of_backup(backup: &Backup) -> Result<Self, OpenError> {
+        let mut stored = Self::default();
+        for (key, value) in backup.under(KEY_PREFIX) {
+            stored.put(key, value.as_bytes(), 0)?;
+        }
+        Ok(stored)
     }
 
     fn put(&mut self, key: &str, value: &[u8], revision: u64) -> Result<(), OpenError> {
@@ -131,8 +136,13 @@ impl StoredSites {
         let revision = self.revision;
         let records = self.records.clone();
         let private = private.clone();
+        let superseded = self.head.superseded.clone();
         // With thousands of sites, this would block a runtime thread for too long.
-        let compiling = spawn_blocking(move || before.next(version, revision, &records, &private));
+        let compiling = spawn_blocking(move || {
+            let mut next = before.next(version, revision, &records, &private)?;
+            next.superseded = superseded;
+            Ok(next)
+        });
         compiling.await.unwrap_or_else(|error| {
             Err(BadSite {
                 site: String::new(),

@@ -2,11 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use cluster::{
+    membership::node::NodeId,
+    wire::{Copies, StoreId, Trust},
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{COMMIT_BYTES_MAX, COMMIT_MAX, Change, Store, StoreError, versions::Document};
+use super::{
+    COMMIT_BYTES_MAX, COMMIT_MAX, Change, Store, StoreError,
+    versions::{Document, FIRST_STEPS_KEY},
+};
 
 /// The version of the backup format.
 const FORMAT: u32 = 1;
@@ -27,12 +34,33 @@ const PREFIXES: [(&str, &str); 7] = [
 const ATTEMPTS_MAX: usize = 16;
 
 /// A backup of the store. Private keys and site secrets are encrypted with the cluster secret, which is not included.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Backup {
     /// The version of the format.
     format: u32,
     /// The values, by key.
     pub items: BTreeMap<String, String>,
+}
+
+/// The sources of a recovery, besides the store.
+#[derive(Debug, Default)]
+pub(crate) struct Sources {
+    /// The backup; empty if there is none.
+    pub backup: Backup,
+    pub edges: BTreeMap<NodeId, Copies>,
+    /// The author of the changes.
+    pub by: String,
+}
+
+impl Sources {
+    /// Returns the trust lists of the backup and of all edges but `except`.
+    pub(crate) fn trust_lists(&self, except: Option<&NodeId>) -> Vec<Trust> {
+        let edges = self.edges.iter().filter(|(id, _)| Some(*id) != except);
+        edges
+            .map(|(_, copies)| copies.trust.clone())
+            .chain(self.backup.trust())
+            .collect()
+    }
 }
 
 impl Store {
@@ -64,15 +92,16 @@ impl Store {
         })
     }
 
-    /// Replaces the content of a store that no control plane is using, and gives it the identity `id`. Not atomic, but
+    /// Replaces the content of a store that no control plane is using, and gives it a new identity. Not atomic, but
     /// it can be repeated.
-    pub(crate) async fn restore(&self, backup: Backup, id: u64) -> Result<(), StoreError> {
-        let mut items = backup.renewed(id).ok_or_else(|| {
+    pub(crate) async fn restore(&self, backup: Backup, now_ms: u64) -> Result<(), StoreError> {
+        let mut items = backup.renewed(now_ms).ok_or_else(|| {
             StoreError::Refused("the backup is damaged, or from a newer version".to_owned())
         })?;
         // The identity comes first, so that an incomplete store removes nothing from edges.
         let first = items.remove_entry(TRUST_KEY);
         let mut changes = Vec::from_iter(first.map(|(key, value)| Change::put(key, value)));
+        changes.push(Change::delete(FIRST_STEPS_KEY));
         for (prefix, _) in &PREFIXES[1..] {
             let keys = self
                 .list_all(prefix)
@@ -103,8 +132,25 @@ impl Store {
 }
 
 impl Backup {
-    /// Returns the items with the identity `id`, and with other versions, so that edges pull them and learn it.
-    fn renewed(mut self, id: u64) -> Option<BTreeMap<String, String>> {
+    /// Returns the trust list; `None` if the backup is damaged, or from a newer version.
+    pub(crate) fn trust(&self) -> Option<Trust> {
+        serde_json::from_str(
+            self.items
+                .get(TRUST_KEY)
+                .filter(|_| self.format == FORMAT)?,
+        )
+        .ok()
+    }
+
+    /// Returns the keys and values under a prefix.
+    pub(crate) fn under(&self, prefix: &str) -> impl Iterator<Item = (&String, &String)> {
+        self.items
+            .iter()
+            .filter(move |(key, _)| key.starts_with(prefix))
+    }
+
+    /// Returns the items with a new identity, and with other versions, so that edges pull them and learn it.
+    fn renewed(mut self, now_ms: u64) -> Option<BTreeMap<String, String>> {
         for (_, head) in &PREFIXES[..3] {
             let Some(text) = self.items.get_mut(*head) else {
                 continue;
@@ -112,10 +158,11 @@ impl Backup {
             let mut value: Value = serde_json::from_str(text).ok()?;
             value["version"] = value["version"].as_u64()?.checked_add(1)?.into();
             if *head == TRUST_KEY {
-                value["store"] = id.into();
+                let before = StoreId(value["store"].as_u64().unwrap_or(0));
+                value["store"] = before.rolled_back(now_ms).0.into();
             }
             *text = value.to_string();
         }
-        (self.format == FORMAT && self.items.contains_key(TRUST_KEY)).then_some(self.items)
+        self.trust().map(|_| self.items)
     }
 }

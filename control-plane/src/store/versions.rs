@@ -1,7 +1,8 @@
 //! The versions of the documents that edges copy, and the test of whether the store ever had a version.
 //!
 //! Versions are times, so a store that was rolled back and then changed is ahead of the edges again. But its change
-//! skips the versions that it has lost. This process remembers what its own changes have skipped.
+//! skips the versions that it has lost. This process remembers what its own changes have skipped, and the store what
+//! the first changes after each start have.
 
 use std::{
     collections::VecDeque,
@@ -9,15 +10,18 @@ use std::{
 };
 
 use runtime::sync::locked;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::{Store, StoreError};
+use super::{Change, Store, StoreError, json};
 
 /// Maximum number of changes remembered.
 const CHANGES_MAX: usize = 4_096;
+/// Store key of the first changes after each start, and their maximum number.
+pub(super) const FIRST_STEPS_KEY: &str = "versions/first";
+const FIRST_STEPS_MAX: usize = 256;
 
 /// A versioned part of the store, of which edges keep a copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Document {
     Sites,
     Certificates,
@@ -43,9 +47,25 @@ impl Document {
     }
 }
 
-/// The changes by this process, oldest first: the document, and its version before and after. Clones share them.
+/// A change: the document, and its version before and after.
+type Step = (Document, u64, u64);
+
+/// The known changes. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct VersionSteps(Arc<Mutex<VecDeque<(Document, u64, u64)>>>);
+pub(super) struct VersionSteps {
+    /// The changes by this process, oldest first.
+    own: Arc<Mutex<VecDeque<Step>>>,
+    /// The first change of each document after each start.
+    first: Arc<Mutex<VecDeque<Step>>>,
+}
+
+fn push_step(steps: &Mutex<VecDeque<Step>>, step: Step, steps_max: usize) {
+    let mut steps = locked(steps);
+    if steps.len() >= steps_max {
+        steps.pop_front();
+    }
+    steps.push_back(step);
+}
 
 impl Store {
     /// Checks whether edges keep state that this store has lost, as far as the last check has shown.
@@ -59,12 +79,27 @@ impl Store {
     }
 
     /// Records that a commit has changed the version of `document` from `before` directly to `after`.
-    pub(crate) fn record_version(&self, document: Document, before: u64, after: u64) {
-        let mut steps = locked(&self.steps.0);
-        if steps.len() == CHANGES_MAX {
-            steps.pop_front();
+    pub(crate) async fn record_version(&self, document: Document, before: u64, after: u64) {
+        let step = (document, before, after);
+        let is_first = locked(&self.steps.own)
+            .iter()
+            .all(|(changed, ..)| *changed != document);
+        push_step(&self.steps.own, step, CHANGES_MAX);
+        if is_first {
+            push_step(&self.steps.first, step, FIRST_STEPS_MAX);
+            let put = Change::put(FIRST_STEPS_KEY, json(&*locked(&self.steps.first)));
+            if let Err(error) = self.commit(Vec::new(), vec![put]).await {
+                tracing::warn!(%error, "cannot store which versions this start has skipped");
+            }
         }
-        steps.push_back((document, before, after));
+    }
+
+    /// Reads what earlier processes have skipped.
+    pub(crate) async fn load_versions(&self) -> Result<(), StoreError> {
+        if let Some(item) = self.get(FIRST_STEPS_KEY).await? {
+            *locked(&self.steps.first) = serde_json::from_slice(&item.value).unwrap_or_default();
+        }
+        Ok(())
     }
 
     /// Checks whether `version` of `document` is certainly not in the store's past. The store has reached `known`.
@@ -84,10 +119,12 @@ impl Store {
             let head = item.and_then(|item| serde_json::from_slice::<Head>(&item.value).ok());
             return Ok(version > head.unwrap_or_default().version);
         }
-        let skips = |&(changed, before, after): &(Document, u64, u64)| {
+        let skips = |&(changed, before, after): &Step| {
             changed == document && before < version && version < after
         };
-        Ok(locked(&self.steps.0).iter().any(skips))
+        Ok([&self.steps.own, &self.steps.first]
+            .into_iter()
+            .any(|steps| locked(steps).iter().any(skips)))
     }
 }
 
@@ -102,8 +139,8 @@ mod tests {
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let head = Change::put(Document::Sites.head(), r#"{"version": 31}"#);
         store.commit(Vec::new(), vec![head]).await.unwrap();
-        store.record_version(Document::Sites, 10, 20);
-        store.record_version(Document::Trust, 20, 30);
+        store.record_version(Document::Sites, 10, 20).await;
+        store.record_version(Document::Trust, 20, 30).await;
         for (version, is_lost) in [
             (5, false),
             (10, false),

@@ -173,7 +173,7 @@ impl Invitations {
 
     /// Decrypts an invitation's token secret. Fails if the cluster secret has been replaced since its creation.
     fn decrypt_secret(&self, invitation: &Invitation) -> Result<Vec<u8>, UnsealError> {
-        sealed::open(&self.secret, &key(&invitation.id), &invitation.secret)
+        sealed::open_accepted(&self.secret, &key(&invitation.id), &invitation.secret)
     }
 
     /// Decides and records an attempt to join, taking revoked nodes into account. Returns the updated invitation and

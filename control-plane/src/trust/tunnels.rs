@@ -1,7 +1,7 @@
 //! The tunnels in the trust list. Their secrets are encrypted with the cluster secret.
 
 use cluster::{
-    crypto::{secret::ClusterSecret, tunnel::TunnelSecret},
+    crypto::secret::ClusterSecret,
     membership::tunnels::TUNNELS_MAX,
     wire::{Trust, Tunnel},
 };
@@ -54,15 +54,7 @@ impl TrustStore {
 
     /// Encrypts the tunnels' secrets with the current cluster secret. Retries until the store has them.
     pub(crate) async fn reseal_tunnels(&self, secret: &ClusterSecret) {
-        let reseal = |list: &mut Trust| {
-            let before = list.tunnels.clone();
-            for one in &mut list.tunnels {
-                if let Ok(opened) = TunnelSecret::open(secret, &one.name, &one.sealed_secret) {
-                    one.sealed_secret = opened.seal(secret, &one.name);
-                }
-            }
-            Ok(list.tunnels != before)
-        };
+        let reseal = |list: &mut Trust| Ok(list.reseal(secret));
         while !self.snapshot().tunnels.is_empty()
             && let Err(error) = self.put_list(&[], reseal).await
         {

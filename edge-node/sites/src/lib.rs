@@ -16,6 +16,7 @@ use cluster::{
     membership::node::NodeInfo,
     object::key::Key,
     purge::{CanonicalTarget, Canonicalizer},
+    replica::Replica,
     site::{
         Site, SiteMap,
         privacy::{ClientAddress, Privacy},
@@ -46,6 +47,8 @@ pub struct Sites {
     strictest_address: ClientAddress,
     /// The store that the sites come from.
     pub store: cluster::wire::StoreId,
+    /// The last change of each site in a store, and the recent deletions.
+    pub changes: Arc<cluster::wire::LastChanges>,
 }
 
 /// The site of a host, and the host as in cache keys.
@@ -103,6 +106,7 @@ impl Sites {
             has_address_files: (map.sites().iter().flat_map(|site| &site.access))
                 .any(|rule| rule.addresses_file.is_some()),
             store: self.store,
+            changes: self.changes.clone(),
             map,
             geo,
         }
@@ -159,6 +163,12 @@ impl Sites {
     /// Returns the registry version; 0 for sites from the configuration file.
     pub fn version(&self) -> u64 {
         self.map.version()
+    }
+
+    /// Returns the sites that come from control planes. Those from the configuration file have no version.
+    pub fn replica(&self) -> Replica<Site> {
+        let sites = self.all().filter(|_| self.version() > 0).cloned();
+        Replica::of_sites(sites, self.changes.as_ref().clone(), self.version())
     }
 
     /// Returns the source and the version of the sites.

@@ -13,7 +13,11 @@ impl Admin {
         let trust = self.trust.as_ref()?;
         let sites = self.sites.load_full();
         let (version, zone) = self.certificates.zone();
-        let certificates = self.certificates.distributed().into_iter();
+        let replica = sites.replica().resealed(trust.secret());
+        let mut list = trust.current().as_ref().clone();
+        list.reseal(trust.secret());
+        let distributed = self.certificates.distributed();
+        let certificates = distributed.items.into_iter();
         let certificates = certificates.map(|(id, certificate)| SealedCertificate {
             key: sealed::seal(trust.secret(), &id, certificate.key().as_bytes()),
             chain: certificate.chain().to_owned(),
@@ -22,15 +26,13 @@ impl Admin {
         });
         Some(Copies {
             stores: self.stores(),
-            sites: sites
-                .all()
-                .filter(|_| sites.version() > 0)
-                .cloned()
-                .collect(),
+            sites: replica.items.into_values().collect(),
+            site_changes: Some(replica.changes),
+            certificate_changes: distributed.changes,
             sites_version: sites.version(),
             certificates: certificates.collect(),
             zone: zone.as_deref().cloned(),
-            trust: trust.current().as_ref().clone(),
+            trust: list,
         })
     }
 

@@ -65,12 +65,12 @@ impl Shared {
         issued.map_err(|error: JoinError| error.to_string())?
     }
 
-    /// Drops internal CA certificates that are in the last third of their lifetime.
+    /// Drops internal CA certificates that are in the last third of their lifetime, or come from a wrong clock.
     pub(super) fn renew_internal(&self) {
         let now_s = self.now_s();
         let due = |one: &Certificate| {
             let lifetime_s = one.not_after_s().saturating_sub(one.not_before_s());
-            now_s > one.not_after_s() - lifetime_s / 3
+            now_s < one.not_before_s() || now_s > one.not_after_s() - lifetime_s / 3
         };
         let mut sources = self.sources();
         let count = sources.internal.len();

@@ -70,7 +70,7 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
     let page = |version, changed: &[&str], all: &[&str]| CertificateUpdate {
         store: StoreId::default(),
         zone: None,
-        outdated: BTreeSet::new(),
+        changes: LastChanges::new(),
         version,
         thumbprint: Some("thumb".to_owned()),
         tokens: None,

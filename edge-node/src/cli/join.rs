@@ -23,11 +23,7 @@ use std::{
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, Parser as _};
 use cluster::{
-    crypto::{
-        identity::NodeKey,
-        invitation::Token,
-        secret::local::{self, SECRET_FILE},
-    },
+    crypto::{identity::NodeKey, invitation::Token, secret::local::SECRET_FILE},
     membership::node::{NodeId, node_id},
     wire::JoinSettings,
 };
@@ -140,7 +136,7 @@ pub(crate) fn join(args: &JoinArgs) -> anyhow::Result<()> {
         (Ok((url, admitted)), None) => {
             if previous_cluster::remove_state(&node.data_dir, &admitted)? {
                 print_notice(&format!(
-                    "removed the objects of another cluster from {}",
+                    "removed the objects of another cluster from {}; previous-cluster-* has its sites and keys",
                     node.data_dir.display()
                 ));
             }
@@ -255,8 +251,7 @@ impl JoinArgs {
             admitted,
         }
         .text();
-        local::write(&node.secret_file, admitted.secret.as_bytes())
-            .with_context(|| node.secret_file.display().to_string())?;
+        existing::store_secret(&node.secret_file, &node.data_dir, admitted)?;
         replace(config, Readers::Everybody, text.as_bytes())
             .with_context(|| config.display().to_string())?;
         print_notice(&format!(

@@ -23,6 +23,8 @@ use crate::config::Config;
 pub(crate) const FILE: &str = "sites.json";
 /// The file with the identity of the store that [`FILE`] comes from. Earlier versions reject unknown keys in that file.
 pub(crate) const STORE_FILE: &str = "sites-store.json";
+/// The file with a version of the sites, and their last changes.
+pub(crate) const CHANGES_FILE: &str = "sites-changes.json";
 
 /// Why sites cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +56,11 @@ pub(crate) fn load(config: &Config) -> Result<Sites, SitesError> {
         None,
     )?;
     sites.store = json_file::read(&config.data_dir.join(STORE_FILE)).unwrap_or_default();
+    let (version, changes): (u64, _) =
+        json_file::read(&config.data_dir.join(CHANGES_FILE)).unwrap_or_default();
+    if version == sites.version() {
+        sites.changes = Arc::new(changes);
+    }
     Ok(sites)
 }
 
@@ -94,6 +101,10 @@ pub(crate) fn write_copy(data_dir: &Path, sites: &Sites) -> io::Result<()> {
         sites: sites.all().cloned().collect(),
     };
     json_file::write(&data_dir.join(STORE_FILE), &sites.store)?;
+    json_file::write(
+        &data_dir.join(CHANGES_FILE),
+        &(set.version, &*sites.changes),
+    )?;
     json_file::write(&data_dir.join(FILE), &set)
 }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use cache::{dirty_marker, store};
+use cluster::crypto::secret::local::{FORMER_KEYS_FILE, SECRET_FILE};
 use state::purges::{journal, last_contact, origin_declared};
 use upstream::peers::ranking;
 
@@ -21,7 +22,7 @@ use crate::{
 pub const SEEDS: &str = seeds::FILE;
 
 /// Names of the cluster's files and directories in the data directory.
-const CLUSTER_FILES: [&str; 12] = [
+const CLUSTER_FILES: [&str; 11] = [
     store::SEGMENTS,
     store::INDEX,
     journal::LOG,
@@ -29,26 +30,32 @@ const CLUSTER_FILES: [&str; 12] = [
     last_contact::LAST_CONTACT_FILE,
     origin_declared::MARKER_FILE,
     dirty_marker::CHANGES_FILE,
-    site_files::FILE,
+    site_files::CHANGES_FILE,
     site_files::STORE_FILE,
-    trust::FILE,
     trust::adoption::FILE,
     ranking::FILE,
 ];
 
-/// Returns the paths in the data directory `dir` that belong to a cluster, whether or not they exist. [`SEEDS`] comes
-/// last. Blocking.
+/// Returns the paths in the data directory `dir` of the cluster secret, and of the copies of a control plane's store.
+pub fn copy_paths(dir: &Path) -> Vec<PathBuf> {
+    let files =
+        [SECRET_FILE, FORMER_KEYS_FILE, site_files::FILE, trust::FILE].map(|name| dir.join(name));
+    let handed_out = [
+        certificates::DISTRIBUTED_DIR,
+        certificates::DISTRIBUTED_FILE,
+    ]
+    .map(|name| dir.join(certificates::DIR).join(name));
+    files.into_iter().chain(handed_out).collect()
+}
+
+/// Returns the other paths in the data directory `dir` that belong to a cluster, whether or not they exist. [`SEEDS`]
+/// comes last. Blocking.
 ///
 /// # Errors
 ///
 /// Fails if the directory cannot be read.
 pub fn cluster_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all: Vec<_> = CLUSTER_FILES.iter().map(|name| dir.join(name)).collect();
-    let handed_out = [
-        certificates::DISTRIBUTED_DIR,
-        certificates::DISTRIBUTED_FILE,
-    ];
-    all.extend(handed_out.map(|name| dir.join(certificates::DIR).join(name)));
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();

@@ -1,13 +1,15 @@
 //! Follows the site registry: applies each new version at once, and keeps a copy on disk, so that the node starts
 //! without the control plane.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use cluster::{
+    crypto::secret::ClusterSecret,
     membership::{Membership, node::NodeInfo},
+    replica::Replica,
     site::{Site, SiteMap, SiteSet},
-    wire::StoredSiteSet,
+    wire::{StoreId, StoredSiteSet},
 };
 use runtime::{conditions::Condition, process::write_behind::WriteBehind, task::spawn_blocking};
 use sites::{Sites, public_endpoints::PublicEndpoints};
@@ -125,7 +127,10 @@ impl SitesWorker {
             );
         }
         // A copy written by an earlier version of this program may lack keys that this one knows.
-        if (set.version, set.store) == (own.version(), own.store) && own.all().eq(&set.sites) {
+        if (set.version, set.store) == (own.version(), own.store)
+            && own.all().eq(&set.sites)
+            && !own.changes.is_empty()
+        {
             return;
         }
         let config = self.config.load_full();
@@ -133,17 +138,17 @@ impl SitesWorker {
         let new = set.clone();
         // Thousands of sites, or a geo database, would block a runtime thread for too long.
         let compiling = spawn_blocking(move || {
-            let merged = merged_sites(&own, &new).filter(|merged| *merged != new.sites);
-            let store = if merged.is_some() {
-                own.store
-            } else {
-                new.store
-            };
+            let secret = compiled_for
+                .cluster
+                .as_ref()
+                .map_or_else(ClusterSecret::random, |cluster| cluster.secret.clone());
             let version = new.version;
-            let sites = merged.unwrap_or(new.sites);
+            let (replica, store) = next_sites(&own, new, &secret);
+            let sites = replica.items.into_values().collect();
             let map = SiteMap::new(&SiteSet { version, sites })?;
             let mut sites = site_files::compile(&compiled_for, map, &own, own.geo())?;
             sites.store = store;
+            sites.changes = Arc::new(replica.changes);
             Ok::<_, site_files::SitesError>(sites)
         });
         let sites = match compiling.await {
@@ -176,33 +181,34 @@ impl SitesWorker {
     }
 }
 
-/// Returns the sites to serve if `new` is from a store that may remove none, sorted by name. These are the store's newer
-/// sites, and this node's other sites without the hosts that those claim.
-fn merged_sites(own: &Sites, new: &StoredSiteSet) -> Option<Vec<Site>> {
-    // Sites from the configuration file have no version.
-    if own.version() == 0 || new.store.may_remove_from(own.store) {
-        return None;
+/// Returns the sites to serve after a pull, and their source. Another store than that of this node's sites replaces and
+/// deletes only those that it has changed later.
+fn next_sites(own: &Sites, new: StoredSiteSet, secret: &ClusterSecret) -> (Replica<Site>, StoreId) {
+    let before = own.replica();
+    let newer = new.newer.filter(|_| new.changes.is_none());
+    let mut next = Replica::of_sites(new.sites, new.changes.unwrap_or_default(), new.version);
+    let mut source = new.store;
+    if !new.store.may_remove_from(own.store) {
+        let mut offered = next.resealed(secret);
+        // A control plane of release 0.3.0 sends no times, but names what it has changed since a rollback.
+        for (name, change) in &mut offered.changes {
+            if newer.as_ref().is_some_and(|names| !names.contains(name)) {
+                change.at_ms = 0;
+            }
+        }
+        next = offered.merged(&[before.clone().resealed(secret)], secret);
+        if next.items != offered.items {
+            source = own.store;
+        }
     }
-    let is_newer =
-        |site: &&Site| (new.newer.as_ref()).is_none_or(|names| names.contains(&site.name));
-    let newer = || new.sites.iter().filter(is_newer);
-    let names: HashSet<_> = newer().map(|site| &site.name).collect();
-    let hosts: HashSet<_> = newer().flat_map(|site| &site.hosts).collect();
-    let others = own.all().filter(|site| !names.contains(&site.name));
-    let kept = others.cloned().filter_map(|mut site| {
-        site.hosts.retain(|host| !hosts.contains(host));
-        (!site.hosts.is_empty()).then_some(site)
-    });
-    let mut merged = Vec::from_iter(newer().cloned().chain(kept));
-    merged.sort_by(|a, b| a.name.cmp(&b.name));
-    Some(merged)
+    next.record_history(&before, secret);
+    (next, source)
 }
 
 #[cfg(test)]
 mod tests {
     use std::{fs, path::Path};
 
-    use cluster::wire::StoreId;
     use rustix::fs::{CWD, Mode, mkfifoat};
     use tokio::time::sleep;
 

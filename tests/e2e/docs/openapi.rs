@@ -653,7 +653,7 @@ async fn check_trust(client: &mut SchemaClient<'_>) {
 async fn check_recovery(client: &mut SchemaClient<'_>) {
     client.get("/v1/backup", "/v1/backup").await;
     let recover = "/v1/nodes/{id}/recover";
-    for (id, status) in [("nobody", 404), ("edge-1", 409)] {
+    for (id, status) in [("nobody", 404), ("edge-1", 200)] {
         let path = recover.replace("{id}", id);
         client
             .request(Method::POST, recover, &path, Value::Null, status)
@@ -663,8 +663,15 @@ async fn check_recovery(client: &mut SchemaClient<'_>) {
     client
         .request(Method::POST, path, path, Value::Null, 200)
         .await;
-    // Recovering needs a lost store, and responds like discarding. The tests of lost stores cover it.
-    client.seen.insert("recoverFromEdge".to_owned());
+    for (path, body) in [
+        ("/v1/recovery", json!({"dry_run": true})),
+        (
+            "/v1/secret/import",
+            json!({"lines": ["0123456789abcdef"], "step": 0}),
+        ),
+    ] {
+        client.request(Method::POST, path, path, body, 200).await;
+    }
     client
         .request(Method::DELETE, "/v1/copies", "/v1/copies", Value::Null, 200)
         .await;

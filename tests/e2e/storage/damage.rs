@@ -5,8 +5,11 @@
 //! | --- | --- | --- |
 //! | `DAMAGE_SEED` | 0 | seed of the first cluster; each further cluster has the next seed |
 //! | `DAMAGE_CLUSTERS` | 1 | number of clusters, each of which is damaged ten times |
+//! | `DAMAGE_HISTORIES` | 4 | number of clusters that lose their control plane |
 
 mod files;
+mod history;
+mod operator;
 mod owner;
 
 use std::collections::BTreeMap;
@@ -46,6 +49,26 @@ async fn no_damaged_file_costs_a_site_a_certificate_or_a_purge() {
         }
     }
     println!("{repairs:?}");
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_who_follows_doctor_loses_nothing() {
+    let first = number_from_env("DAMAGE_SEED").unwrap_or(0);
+    let seeds = first..first + number_from_env("DAMAGE_HISTORIES").unwrap_or(4);
+    let mut runs = stream::iter(seeds)
+        .map(|seed| async move { (seed, Box::pin(history::run(seed)).await) })
+        .buffer_unordered(CONCURRENT_CLUSTERS);
+    let mut failed = Vec::new();
+    while let Some((seed, result)) = runs.next().await {
+        match result {
+            Ok(steps) => println!("{seed}: {steps}"),
+            Err(error) => {
+                println!("DAMAGE_SEED={seed}: {error:#}");
+                failed.push(seed);
+            }
+        }
+    }
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }
 

@@ -5,11 +5,12 @@ use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt as _};
 use anyhow::{Result, ensure};
 use cluster::certificate::authority::Authority;
 use harness::{
+    clock::TestClock,
     doubles::origin::{MockResponse, Origin},
     external::pebble::get_over_tls,
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{eventually, free_port},
+        process::{Process, eventually, free_port},
     },
 };
 use http::Method;
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// The doctor's finding about a lost store.
-const LOST: &str = "The store is new";
+const LOST: &str = "lacks sites, certificates or revocations";
 
 pub(super) async fn cluster(edges: usize) -> (Origin, Cluster) {
     let origin = Origin::start().await.unwrap();
@@ -121,6 +122,7 @@ async fn wait_for_finding(control: &Node, is_found: bool) {
         &format!("the doctor reports the lost store: {is_found}"),
         async || {
             let (_, report) = command(control, &["doctor"], None).await;
+            let report = Vec::from_iter(report.split_whitespace()).join(" ");
             ensure!(report.contains(LOST) == is_found, "{report}");
             Ok(())
         },
@@ -191,10 +193,16 @@ async fn a_new_store_removes_nothing_and_is_recovered_from_an_edge() {
     .await;
     assert!(list.contains("edge-2"), "{list}");
     wait_for_finding(control, true).await;
+    let counts = "sites: 1, certificates: 1, untrusted nodes: 1";
+    let (_, output) = command(control, &["restore", "--from-edges", "--dry-run"], None).await;
+    assert!(
+        output.contains(counts) && output.contains("shop.test"),
+        "{output}"
+    );
     let restore = ["restore", "--from-edge", "edge-1"];
     let (code, output) = command(control, &restore, None).await;
     assert!(
-        code == 1 && output.contains("dns.zone = \"cdn.test\""),
+        code == 1 && output.contains(counts) && output.contains("dns.zone = \"cdn.test\""),
         "{output}"
     );
 
@@ -206,7 +214,7 @@ async fn a_new_store_removes_nothing_and_is_recovered_from_an_edge() {
     control.wait_for_edges(1).await.unwrap();
     let (_, output) = command(control, &restore, None).await;
     assert!(
-        output.contains("sites: 1, certificates: 1, untrusted nodes: 1"),
+        output.contains("sites: 0, certificates: 0, untrusted nodes: 0"),
         "{output}"
     );
     wait_for_finding(control, false).await;
@@ -392,4 +400,37 @@ async fn a_backup_can_have_a_plain_file_name() {
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     assert!(cluster.root.join("b.json").is_file());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_from_a_start_with_a_wrong_clock_are_replaced() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a", MockResponse::bytes("a"));
+    let https = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let plan = Plan::new(1, &origin.url())
+        .site(|site| site.tls = Some("internal".to_owned()))
+        .edge_setting("listen", "https", https.to_string());
+    let mut cluster = plan.prepare().await.unwrap();
+    let control = cluster.control();
+    let clock = TestClock::new().unwrap();
+    clock.advance(7 * 86_400 * crate::SECOND);
+    let (name, value) = clock.variable();
+    let arguments = ["serve", "--config", text(&control.config)];
+    let mut ahead =
+        Process::start("ahead", &control.binary, &arguments, &[(&name, &value)]).unwrap();
+    ahead.log().wait_for("certificate changed").await.unwrap();
+    ahead.terminate().await.unwrap();
+
+    cluster.start().await.unwrap();
+    let root = cluster
+        .control()
+        .get_admin("/v1/certificate-authority")
+        .await
+        .unwrap()
+        .body;
+    eventually("HTTPS works", async || {
+        get_over_tls(https, HOST, "/a", &root).await
+    })
+    .await
+    .unwrap();
 }

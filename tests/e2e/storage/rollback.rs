@@ -92,7 +92,7 @@ async fn edges_keep_later_sites_certificates_and_tunnels_until_the_store_is_reco
     assert!(renewed.is_string());
 
     roll_back(control, &snapshot).await;
-    doctor_finds(control, &[ROLLED_BACK, "restore --from-edge edge-1"]).await;
+    doctor_finds(control, &[ROLLED_BACK, "restore --from-edges"]).await;
     for refused in [&["secret", "rotate"][..], &["sites", "maintenance", "site"]] {
         let (code, output) = command(control, refused, None).await;
         assert!(
@@ -145,6 +145,8 @@ async fn a_change_before_any_edge_has_seen_the_rollback_does_not_hide_it() {
 
     roll_back(control, &snapshot).await;
     add_site(control, &origin, "new", None).await;
+    control.terminate().await.unwrap();
+    control.start().await.unwrap();
     edge.start().await.unwrap();
     wait_for_site(edge, "new", true).await;
     assert_eq!(status(edge, "later").await.unwrap(), 200);
@@ -273,10 +275,15 @@ async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() 
     control.terminate().await.unwrap();
     control.start().await.unwrap();
     control.wait_for_edges(1).await.unwrap();
-    let (_, output) = command(control, &restore, None).await;
-    assert!(
-        output.contains("newer definition of the site site"),
-        "{output}"
-    );
+    let outdated = "outdated definition of site";
+    doctor_prints(control, &[outdated], &[ROLLED_BACK]).await;
     assert_eq!(status(edge, "site").await.unwrap(), 403);
+
+    // Once the file is up to date, it governs the site again.
+    control.write_config(&newer).unwrap();
+    control.process().signal_reload();
+    doctor_prints(control, &["Checked"], &[outdated]).await;
+    control.write_config(&config).unwrap();
+    control.process().signal_reload();
+    wait_for_site(edge, "site", true).await;
 }

@@ -10,6 +10,8 @@ use rustix::process::geteuid;
 
 /// Name of the secret file in the data directory.
 pub const SECRET_FILE: &str = "secret";
+/// Name of the file with the decryption keys of former secrets.
+pub const FORMER_KEYS_FILE: &str = "former-keys.json";
 
 /// Atomically replaces a secret file. Only its owner can read it. If root writes it, an existing file keeps its owner
 /// and group read access, and a new file belongs to the owner of its directory: the node's user. Blocks.

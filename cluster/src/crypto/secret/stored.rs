@@ -25,8 +25,11 @@ use runtime::{process::directory::if_exists, sync::locked};
 use tracing::{info, warn};
 
 use super::{
-    BadSecret, ClusterSecret, KeySets, SecretError, content, file, generate,
-    local::{SECRET_FILE, write},
+    BadSecret, ClusterSecret, KeySets, SecretError, content, file,
+    former::FormerKeys,
+    generate,
+    local::{FORMER_KEYS_FILE, SECRET_FILE, write},
+    rotation_time,
 };
 use crate::crypto::secret::NewSecret;
 
@@ -102,6 +105,23 @@ pub fn load_or_generate(dir: &Path) -> io::Result<ClusterSecret> {
     ClusterSecret::load_effective(files).map_err(io::Error::other)
 }
 
+/// Reads the secret file of another node or of a backup, for [`ClusterSecret::import`]. Blocks.
+///
+/// # Errors
+///
+/// The file cannot be read, or contains no secret.
+pub fn read_for_import(path: &Path) -> Result<NewSecret, SecretError> {
+    let bytes = content(path)?;
+    let secrets = file::secrets(&bytes).map_err(|reason| SecretError {
+        path: path.to_owned(),
+        reason,
+    })?;
+    Ok(NewSecret {
+        lines: secrets.iter().map(|secret| file::line(secret)).collect(),
+        step: StoredSecret::parse(&bytes).map_or(0, |stored| stored.step),
+    })
+}
+
 impl ClusterSecret {
     /// Loads the effective secret: the operator's, or one from a control plane that overrides it. Blocks.
     ///
@@ -135,7 +155,7 @@ impl ClusterSecret {
             ..paths
         })?;
         if keys.step == 0 {
-            now.remove_stored();
+            now.remove_stored(&keys.former);
         }
         self.0.keys.store(Arc::new(keys));
         *files = Some(now);
@@ -157,12 +177,78 @@ impl ClusterSecret {
         if new.step == step && step > 0 {
             return Ok(());
         }
+        let keys = KeySets::from_delivered(&secrets, new.step);
+        let keys = self.with_former(keys, &self.0.keys.load(), files.as_ref())?;
         if let Some(files) = &*files {
             files.write(&new.lines, new.step)?;
         }
-        let keys = KeySets::from_delivered(&secrets, new.step);
-        self.0.keys.store(Arc::new(keys));
+        self.0.keys.store(keys);
         Ok(())
+    }
+
+    /// Switches to `other`, unless it is known to be older than the secret in use. Either way, the node can then decrypt
+    /// what both have sealed. Returns whether `other` is in use. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The secret is invalid, or cannot be stored.
+    pub fn import(&self, other: &NewSecret) -> Result<bool, ApplySecretError> {
+        let secrets = file::secrets(file::join_lines(&other.lines).as_bytes())?;
+        let theirs = KeySets::from_delivered(&secrets, other.step);
+        let is_in_use = theirs.lines == self.lines();
+        let is_former = theirs
+            .accepted
+            .iter()
+            .all(|keys| self.former_key(keys.sealed_id).is_some());
+        let order = rotation_time(other.step).cmp(&self.rotated_at());
+        if order.is_gt() || order.is_eq() && !is_former && !is_in_use {
+            self.switch_to(other)?;
+            return Ok(true);
+        }
+        let files = self.files();
+        let keys = KeySets::clone(&self.0.keys.load());
+        self.0
+            .keys
+            .store(self.with_former(keys, &theirs, files.as_ref())?);
+        Ok(is_in_use)
+    }
+
+    /// Switches to a secret at an operator's request. The replaced file stays in the data directory under another name,
+    /// because it may be the last copy. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The secret is invalid, or cannot be stored.
+    pub fn switch_to(&self, new: &NewSecret) -> Result<(), ApplySecretError> {
+        let path = self.files().as_ref().map(|files| files.paths.stored_path());
+        if let Some(path) = path.filter(|path| path.exists() && new.lines != self.lines()) {
+            let copy = path.with_extension(format!("replaced-{:016x}", self.cluster_id()));
+            let copied = fs::read(&path).and_then(|bytes| write(&copy, &bytes));
+            copied.map_err(|error| ApplySecretError::Disk { path: copy, error })?;
+        }
+        let is_applied = new.lines == self.lines() && (1..=self.step()).contains(&new.step);
+        if is_applied {
+            return Ok(());
+        }
+        self.apply_delivered(&NewSecret {
+            lines: new.lines.clone(),
+            step: new.step.max(self.step().saturating_add(1)),
+        })
+    }
+
+    /// Returns `keys` with this node's former keys and those of `old`, after it has stored them.
+    fn with_former(
+        &self,
+        mut keys: KeySets,
+        old: &KeySets,
+        files: Option<&Files>,
+    ) -> Result<Arc<KeySets>, ApplySecretError> {
+        keys.former = self.0.keys.load().former.clone();
+        keys.former.add(&old.decryption, &keys.decryption);
+        if let Some(files) = files {
+            files.write_former(&keys.former)?;
+        }
+        Ok(Arc::new(keys))
     }
 
     /// Checks whether a secret file has disappeared from the data directory, so that the next start would find no
@@ -221,11 +307,17 @@ fn read(paths: SecretFiles) -> Result<(KeySets, Files), SecretError> {
     if let Some(stored) = StoredSecret::read(&paths)?
         && (paths.is_same_file() || stored.replaces.matches(&secrets))
     {
-        let keys = KeySets::from_delivered(&stored.secrets, stored.step);
+        let mut keys = KeySets::from_delivered(&stored.secrets, stored.step);
+        keys.former = FormerKeys::read(&paths.data_dir);
         let replaces = stored.replaces;
         return Ok((keys, Files { paths, replaces }));
     }
     let mut keys = KeySets::read(&operator_file).map_err(fail)?;
+    keys.former = FormerKeys::read(&paths.data_dir);
+    // The operator's file overrides a secret that this node has generated or received.
+    if let Ok(overridden) = KeySets::read(&fs::read(paths.stored_path()).unwrap_or_default()) {
+        keys.former.add(&overridden.accepted, &keys.decryption);
+    }
     if paths.distributes || paths.is_in_data_dir() {
         keys.lines = secrets.iter().map(|secret| file::line(secret)).collect();
     }
@@ -251,19 +343,17 @@ impl StoredSecret {
         if fs::metadata(&path).is_err() {
             return Ok(None);
         }
-        let bytes = content(&path)?;
-        let text = String::from_utf8_lossy(&bytes);
+        Ok(Self::parse(&content(&path)?))
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let text = String::from_utf8_lossy(bytes);
         let behind = |word: &str| text.lines().find_map(|line| line.strip_prefix(word));
-        let replaces = behind(REPLACES).and_then(Fingerprint::read);
-        let step = behind(STEP).and_then(|step| step.parse().ok());
-        let Some((replaces, step)) = replaces.zip(step) else {
-            return Ok(None);
-        };
-        Ok(file::secrets(&bytes).ok().map(|secrets| Self {
-            secrets,
-            replaces,
-            step,
-        }))
+        Some(Self {
+            replaces: Fingerprint::read(behind(REPLACES)?)?,
+            step: behind(STEP)?.parse().ok()?,
+            secrets: file::secrets(bytes).ok()?,
+        })
     }
 }
 
@@ -313,6 +403,14 @@ impl Files {
         put(self.paths.stored_path(), &text)
     }
 
+    fn write_former(&self, keys: &FormerKeys) -> Result<(), ApplySecretError> {
+        let dir = &self.paths.data_dir;
+        keys.write(dir).map_err(|error| ApplySecretError::Disk {
+            path: dir.join(FORMER_KEYS_FILE),
+            error,
+        })
+    }
+
     /// Restores the secret files that belong in the data directory.
     fn restore_files(&mut self, keys: &KeySets) -> Result<(), ApplySecretError> {
         let operator_file = &self.paths.operator_file;
@@ -322,6 +420,7 @@ impl Files {
             // The operator's file was recreated with the current secrets, so update its fingerprint.
             self.replaces = Fingerprint::of(&file::secrets(text.as_bytes())?);
         }
+        self.write_former(&keys.former)?;
         match keys.step {
             0 => Ok(()),
             step => self.write(&keys.lines, step),
@@ -329,14 +428,17 @@ impl Files {
     }
 
     /// Deletes the delivered secret from the data directory, because it no longer applies.
-    fn remove_stored(&self) {
+    fn remove_stored(&self, former: &FormerKeys) {
         let path = self.paths.stored_path();
         if !matches!(StoredSecret::read(&self.paths), Ok(Some(_))) {
             return;
         }
         let operator_file = self.paths.operator_file.display();
         info!(operators = %operator_file, "cluster.secret_file has changed; using its secret from now on");
-        if let Err(error) = fs::remove_file(&path) {
+        if let Err(error) = former
+            .write(&self.paths.data_dir)
+            .and_then(|()| fs::remove_file(&path))
+        {
             warn!(path = %path.display(), %error, "cannot remove the old secret file");
         }
     }

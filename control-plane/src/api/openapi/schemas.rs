@@ -41,6 +41,8 @@ fn requests() -> SchemaGenerator {
     let mut types = generator(Contract::Deserialize);
     types.subschema_for::<InvitationRequest>();
     types.subschema_for::<Maintenance>();
+    types.subschema_for::<crate::api::recovery::RecoveryRequest>();
+    types.subschema_for::<cluster::crypto::secret::NewSecret>();
     types.subschema_for::<preview::FileDraft>();
     types.subschema_for::<session::SignIn>();
     types.subschema_for::<switches::DevelopRequest>();
@@ -64,6 +66,7 @@ fn responses() -> SchemaGenerator {
     types.subschema_for::<Switches>();
     types.subschema_for::<TrustOutcome>();
     types.subschema_for::<crate::api::recovery::Recovery>();
+    types.subschema_for::<crate::api::recovery::ImportedSecret>();
     types.subschema_for::<crate::api::trust::ForgottenEdge>();
     types.subschema_for::<crate::store::backup::Backup>();
     types.subschema_for::<brief::BriefList<'_>>();

@@ -1,8 +1,15 @@
 //! Rules about unencrypted and refused links between nodes. No I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
-use cluster::wire::{LinkKind, RefusedLink};
+use cluster::{
+    link::TrustError,
+    membership::node::Role,
+    wire::{LinkKind, RefusedLink},
+};
 
 use super::Finding;
 use crate::doctor::{
@@ -51,6 +58,11 @@ pub(super) fn refused(facts: &Facts) -> Vec<Finding> {
             nodes.push(by);
         }
     }
+    let other_secret = TrustError::OtherSecret.to_string();
+    // The edges must not be moved to the secret of a control plane that has lost its own.
+    if !older_secret(facts).is_empty() {
+        all.retain(|_, (why, _)| *why != other_secret);
+    }
     let finding = |(other, (why, nodes)): (&str, (&str, Vec<&str>))| {
         let nodes = list(nodes, NODES_SHOWN_MAX);
         let summary = format!("the connections of {nodes} with {other} are refused");
@@ -63,22 +75,47 @@ pub(super) fn refused(facts: &Facts) -> Vec<Finding> {
     all.into_iter().map(finding).collect()
 }
 
-/// Finds that most edges have another secret than this control plane, as after a snapshot from before a rotation.
+/// Finds that most edges have another secret than this control plane, as after the loss of its data directory.
 pub(super) fn older_secret(facts: &Facts) -> Vec<Finding> {
-    let known = facts
-        .nodes
-        .iter()
-        .filter(|node| node.status.role == cluster::membership::node::Role::Edge)
-        .count();
-    let has_other_secret =
-        (facts.refused.iter()).any(|link| link.why.contains("does not know the cluster secret"));
-    if !has_other_secret || 2 * facts.edges().count() >= known {
-        return Vec::new();
+    let host = |address: &str| {
+        address
+            .parse()
+            .map_or_else(|_| address.to_owned(), |at: SocketAddr| at.ip().to_string())
+    };
+    let reason = TrustError::OtherSecret.to_string();
+    let refused = facts.refused.iter().filter(|link| link.why == reason);
+    let refused = BTreeSet::from_iter(refused.map(|link| host(&link.other)));
+    let members = BTreeSet::from_iter(facts.edges().map(|node| host(&node.status.peer)));
+    let absent = facts.nodes.iter().map(|node| &node.status).filter(|node| {
+        node.role == Role::Edge
+            && !node.alive
+            && !facts.untrusted.contains(&node.id)
+            && refused.contains(&host(&node.peer))
+    });
+    let others = refused.difference(&members).count().max(absent.count());
+    if others > facts.edges().count() {
+        let summary = format!("most edges have another cluster secret than {}", facts.me);
+        let hint = format!(
+            "Copy the file `secret` from the data directory of one of them ({}), and run \
+             `control-plane secret import FILE`.",
+            list(&refused, NODES_SHOWN_MAX)
+        );
+        return vec![Finding::new("older-secret", Severity::Bad, summary, hint)];
     }
-    let summary = format!("most edges have another cluster secret than {}", facts.me);
-    let hint = "If its data directory is from before a rotation, nodes that were revoked since then can use it. Stop it, \
-        insert the secret from an edge's data directory above its own, and start it. Then recover the store.";
-    vec![Finding::new("older-secret", Severity::Bad, summary, hint)]
+    Vec::new()
+}
+
+/// Finds keys in the store that no known secret decrypts.
+pub(super) fn unreadable_keys(facts: &Facts) -> Vec<Finding> {
+    let summary = "the internal CA or the ACME account is encrypted with an unknown secret";
+    let hint = "No certificate can be issued. If you have the secret of that time, run `control-plane secret import \
+        FILE`. Otherwise `control-plane restore --from-edges` creates new keys.";
+    let finding = || Finding::new("unreadable-keys", Severity::Bad, summary.to_owned(), hint);
+    facts
+        .has_unreadable_keys
+        .then(finding)
+        .into_iter()
+        .collect()
 }
 
 /// Reports a cluster secret that is still in use some time after a node that knows it was revoked.

@@ -166,14 +166,12 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
         return vec![Finding::new("moved", Severity::Bad, summary, MOVED_HINT)];
     }
     let edges: Vec<_> = edges.iter().map(|edge| &edge.id).collect();
-    let Some(first) = edges.first() else {
+    if edges.is_empty() {
         return Vec::new();
-    };
-    let hint = format!(
-        "Edges keep them, and apply no deletions meanwhile. Restore a backup that has them, or copy them into the \
-         store: `control-plane restore --from-edge {first}`. To drop them instead, run `control-plane restore --discard`. \
-         If the store's disk is only missing, mount it and restart."
-    );
+    }
+    let hint = "Edges keep them. If the store's disk is only missing, mount it and restart. Otherwise run \
+        `control-plane restore --from-edges`, which takes the newest of each item. Add `--backup FILE` if you have a \
+        backup, and `--dry-run` to see the changes first.";
     let edges = list(edges, NODES_SHOWN_MAX);
     let state = if facts.store_id.is_rolled_back() {
         "has lost changes"
@@ -434,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn discarding_is_not_offered_before_the_edges_have_fetched_the_new_store() {
+    fn a_recovery_is_not_offered_before_the_edges_have_fetched_the_new_store() {
         let mut facts = healthy();
         facts.store_id = StoreId(2);
         facts.nodes[1].health = Health::Reported(EdgeHealth {
@@ -444,7 +442,7 @@ mod tests {
         for (version, is_lost) in [(1, true), (0, true), (2, false)] {
             facts.nodes[0].status.sites_version = version;
             let text = &run_rule(lost_store, &facts)[0].2;
-            assert_eq!(text.contains("--discard"), is_lost, "{text}");
+            assert_eq!(text.contains("--from-edges"), is_lost, "{text}");
             assert_eq!(text.contains("nodes adopt"), !is_lost, "{text}");
         }
     }

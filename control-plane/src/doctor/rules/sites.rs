@@ -31,7 +31,14 @@ pub(super) fn absent_settings(facts: &Facts) -> Vec<Finding> {
         let hint = "Put it back, or set it to false to cut them off. Then reload the control plane.";
         Finding::new("kept-origins", Severity::Warn, summary.to_owned(), hint)
     });
-    orphans.into_iter().chain(private).collect()
+    let outdated = (!facts.outdated_in_file.is_empty()).then(|| {
+        let names = list(&facts.outdated_in_file, SHOWN_MAX);
+        let summary = format!("the configuration file has an outdated definition of {names}, which is ignored");
+        let hint = "Replace it with what `control-plane sites show NAME` prints, or remove it if the site was deleted. \
+            Then reload. Any edit of the site in the file applies its whole definition again.";
+        Finding::new("outdated-file", Severity::Warn, summary, hint)
+    });
+    orphans.into_iter().chain(outdated).chain(private).collect()
 }
 
 /// Finds nodes whose release does not support the settings of a site.

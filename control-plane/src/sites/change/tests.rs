@@ -186,6 +186,7 @@ fn sites_from_the_config_file_cannot_be_changed_through_the_api() {
         action: SiteAction::File,
         in_file_of: Some("cp-1".into()),
         is_orphan: false,
+        changed: None,
         defaults: defaults::NEWEST,
         site: Some(Arc::new(site("a", "http://127.0.0.1"))),
         switches: Switches::default(),

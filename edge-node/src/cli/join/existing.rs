@@ -83,30 +83,19 @@ impl ExistingConfig {
 
     /// Returns the node's secret, or `None` if it cannot be read.
     fn secret(&self) -> Option<ClusterSecret> {
-        let files = SecretFiles {
-            operator_file: self.secret_file.clone(),
-            data_dir: to_absolute(self.file.node.data_dir.clone()),
-            distributes: false,
-        };
-        let (secret, _) = settings::tolerating(|| ClusterSecret::load_effective(files));
-        secret.ok()
+        load_secret(
+            &self.secret_file,
+            &to_absolute(self.file.node.data_dir.clone()),
+        )
     }
 
-    /// Stores the cluster's current secret like one received from a control plane, because the configured secret file
-    /// may be read-only or shared with other nodes.
+    /// Stores the cluster's current secret.
     pub(super) fn store_secret(&self, admitted: &JoinSettings) -> anyhow::Result<()> {
-        let Some(own) = self.secret() else {
-            return write(&self.secret_file, admitted.secret.as_bytes())
-                .with_context(|| self.secret_file.display().to_string());
-        };
-        let new = NewSecret {
-            lines: admitted.secret.lines().map(str::to_owned).collect(),
-            // Increase the secret's version by only one, so that the next rotation, whose versions are timestamps,
-            // still supersedes it.
-            step: own.step() + 1,
-        };
-        own.apply_delivered(&new)?;
-        Ok(())
+        store_secret(
+            &self.secret_file,
+            &to_absolute(self.file.node.data_dir.clone()),
+            admitted,
+        )
     }
 
     /// Records that the node has rejoined with this token. The configuration names only the first one.
@@ -142,13 +131,55 @@ impl ExistingConfig {
         if own.is_disjoint(&advertised) {
             bail!(
                 "{} is the configuration of a node of another cluster with the name {:?}: move it away, and repeat \
-                 the command",
+                 the command. If its control plane was lost, run `control-plane secret import FILE` with this \
+                 edge's secret instead",
                 self.path.display(),
                 admitted.cluster
             );
         }
         Ok(())
     }
+}
+
+fn load_secret(file: &Path, data_dir: &Path) -> Option<ClusterSecret> {
+    let files = SecretFiles {
+        operator_file: file.to_owned(),
+        data_dir: data_dir.to_owned(),
+        distributes: false,
+    };
+    let (secret, _) = settings::tolerating(|| ClusterSecret::load_effective(files));
+    secret.ok()
+}
+
+/// Stores the cluster's current secret like one received from a control plane, because the configured secret `file` may
+/// be read-only or shared with other nodes.
+pub(super) fn store_secret(
+    file: &Path,
+    data_dir: &Path,
+    admitted: &JoinSettings,
+) -> anyhow::Result<()> {
+    let new = NewSecret {
+        lines: admitted.secret.lines().map(str::to_owned).collect(),
+        step: admitted.rotated_at.unwrap_or(0),
+    };
+    if load_secret(file, data_dir).is_none() {
+        write(file, admitted.secret.as_bytes()).with_context(|| file.display().to_string())?;
+        if new.step == 0 {
+            return Ok(());
+        }
+    }
+    let own =
+        load_secret(file, data_dir).with_context(|| format!("cannot read {}", file.display()))?;
+    // Revoked nodes may know an older secret.
+    if admitted.rotated_at.is_some_and(|at| at < own.rotated_at()) && !shares_secret(&own, admitted)
+    {
+        bail!(
+            "this edge has a newer cluster secret than the control plane: copy {} there, and run \
+             `control-plane secret import FILE`",
+            data_dir.join(SECRET_FILE).display()
+        );
+    }
+    Ok(own.switch_to(&new)?)
 }
 
 /// Checks whether the cluster accepts one of this machine's secrets.

@@ -272,6 +272,7 @@ mod tests {
 
     fn admitted(seed: &str) -> JoinSettings {
         JoinSettings {
+            rotated_at: None,
             cluster: "cdn".into(),
             secret: String::new(),
             seeds: vec![seed.into()],

@@ -7,10 +7,13 @@ use cluster::{
     crypto::secret::{ClusterSecret, local::SECRET_FILE},
     wire::JoinSettings,
 };
-use runtime::process::directory::{if_exists, is_in_use};
+use runtime::{
+    clock::Clock,
+    process::directory::{if_exists, is_in_use},
+};
 
 use super::existing::{addresses, shares_secret};
-use edge_node::edge::data_dir::{SEEDS, cluster_paths};
+use edge_node::edge::data_dir::{SEEDS, cluster_paths, copy_paths};
 
 /// Removes another cluster's state from the data directory `dir`. Otherwise visitors would get responses from the other
 /// cluster's origins, and control planes would count its traffic as their own and start a new purge log, because this
@@ -25,11 +28,26 @@ pub(super) fn remove_state(dir: &Path, admitted: &JoinSettings) -> anyhow::Resul
             dir.display()
         );
     }
+    set_copies_aside(dir).with_context(|| dir.display().to_string())?;
     // The seeds are removed last, because a retry needs them to recognize the other cluster.
     for path in cluster_paths(dir).with_context(|| dir.display().to_string())? {
         remove(&path).with_context(|| path.display().to_string())?;
     }
     Ok(true)
+}
+
+/// Moves the secret, the sites and the certificates to a subdirectory. If the other cluster has lost its control plane,
+/// they may be the last copies.
+fn set_copies_aside(dir: &Path) -> io::Result<()> {
+    let aside = dir.join(format!("previous-cluster-{}", Clock::system().unix_ms()));
+    fs::create_dir(&aside)?;
+    for path in copy_paths(dir) {
+        if_exists(fs::rename(
+            &path,
+            aside.join(path.file_name().unwrap_or_default()),
+        ))?;
+    }
+    Ok(())
 }
 
 /// Checks whether `dir` was used by a node that shares neither a secret nor a node address with this cluster.
@@ -72,6 +90,7 @@ mod tests {
             (other, "127.0.0.2:7946", false, false),
         ] {
             let admitted = JoinSettings {
+                rotated_at: None,
                 cluster: "cdn".into(),
                 secret: secret.into(),
                 seeds: vec![seed.into()],
@@ -97,6 +116,11 @@ mod tests {
                 is_foreign,
                 "{case}"
             );
+            let is_kept = fs::read_dir(dir.path()).unwrap().any(|entry| {
+                let aside = entry.unwrap().path();
+                aside.join(SECRET_FILE).exists() && aside.join("sites.json").exists()
+            });
+            assert_eq!(is_kept, is_foreign, "{case}");
             for name in foreign {
                 assert_eq!(at(name).exists(), !is_foreign, "{case}: {name}");
             }

@@ -235,6 +235,7 @@ mod tests {
 
     fn admitted() -> JoinSettings {
         JoinSettings {
+            rotated_at: None,
             cluster: "my \"cdn\"".into(),
             secret: generate(),
             seeds: vec!["10.0.0.1:7946".into()],

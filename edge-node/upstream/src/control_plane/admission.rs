@@ -146,6 +146,7 @@ mod tests {
 
     fn admission(secret: &str) -> JoinSettings {
         JoinSettings {
+            rotated_at: None,
             cluster: "cdn".into(),
             secret: secret.into(),
             seeds: vec!["control:7946".into()],

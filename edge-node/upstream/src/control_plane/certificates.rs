@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use cluster::{
     certificate::Certificate,
-    crypto::{sealed, secret::ClusterSecret},
+    crypto::secret::ClusterSecret,
+    replica::decrypt_certificate,
     wire::{
-        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES_MAX, CertificatePage, CopyVersion,
-        SEALED_CERTIFICATES, SealedCertificate,
+        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES_MAX, CertificatePage, CopyVersion, LastChange,
+        LastChanges, SEALED_CERTIFICATES, SealedCertificate,
     },
 };
 use runtime::conditions::Condition;
@@ -30,8 +31,8 @@ pub struct CertificateUpdate {
     pub zone: Option<cluster::wire::Zone>,
     /// New and changed certificates by ID: `auto:HOST`, `internal:HOST`, or the name in a site's `tls`.
     pub changed: Vec<(String, Certificate)>,
-    /// The IDs of those among them that a rolled-back store has from before this node's copy.
-    pub outdated: BTreeSet<String>,
+    /// The last changes of these certificates, and the deletions.
+    pub changes: LastChanges,
     /// The IDs of all current certificates; `None` until the last page.
     pub all: Option<BTreeSet<String>>,
 }
@@ -59,7 +60,8 @@ impl ControlPlanes {
                 .certificate_page(update.version, version_min, copy)
                 .await?;
             next.changed.splice(..0, update.changed);
-            next.outdated.extend(update.outdated);
+            update.changes.append(&mut next.changes);
+            next.changes = update.changes;
             update = next;
         }
         Ok(update)
@@ -109,9 +111,15 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
             None
         }
     };
-    let outdated = (page.certificates.iter()).filter(|one| one.version <= page.outdated_through);
+    let mut changes = page.changes;
+    for one in &page.certificates {
+        // Release 0.3.0 sends only versions, which are times too.
+        changes
+            .entry(one.id.clone())
+            .or_insert_with(|| LastChange::at(one.version));
+    }
     CertificateUpdate {
-        outdated: outdated.map(|one| one.id.clone()).collect(),
+        changes,
         store: page.store,
         version: page.through,
         thumbprint: page.thumbprint,
@@ -120,15 +128,6 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
         changed: page.certificates.into_iter().filter_map(open).collect(),
         all: (page.through == page.version).then(|| BTreeSet::from_iter(page.ids)),
     }
-}
-
-fn decrypt_certificate(
-    one: &SealedCertificate,
-    secret: &ClusterSecret,
-) -> Result<Certificate, String> {
-    let key = sealed::open(secret, &one.id, &one.key).map_err(|error| error.to_string())?;
-    let key = String::from_utf8(key).map_err(|error| error.to_string())?;
-    Certificate::read(&one.chain, &key).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -150,11 +149,12 @@ mod tests {
             id: id.into(),
             version: 1,
             chain: made.chain().into(),
-            key: sealed::seal(secret, context, made.key().as_bytes()),
+            key: cluster::crypto::sealed::seal(secret, context, made.key().as_bytes()),
         };
         let page = |through| CertificatePage {
             store: cluster::wire::StoreId::default(),
             outdated_through: 0,
+            changes: LastChanges::new(),
             zone: None,
             version: 7,
             through,

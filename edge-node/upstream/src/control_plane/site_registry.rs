@@ -197,7 +197,7 @@ async fn pull_since(
         if set.version < version_min {
             return Err(format!("only has version {}", set.version));
         }
-        let set = set.completed(&before.sites);
+        let set = set.completed(before);
         let version = set.version;
         let sites = set.sites.clone();
         SiteMap::new(&SiteSet { version, sites }).map_err(|e| e.to_string())?;

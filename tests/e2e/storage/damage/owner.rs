@@ -42,7 +42,7 @@ pub(super) enum Victim {
 pub(super) enum Repair {
     /// The owner did nothing.
     ByItself,
-    /// The owner ran `restore --from-edge`, as `doctor` advised.
+    /// The owner ran `restore --from-edges`, as `doctor` advised.
     FromEdge,
     /// The node did not start, and the owner did what its error said.
     AsTold,
@@ -245,7 +245,7 @@ impl Owner {
         match advised.await {
             Ok(Ok(None)) => {}
             Ok(Ok(Some(_))) => {
-                let restore = ["restore", "--from-edge", "edge-2"];
+                let restore = ["restore", "--from-edges"];
                 let (code, output) = command(self.control(), &restore, None).await;
                 ensure!(code == 0, "{output}");
                 repair = Repair::FromEdge;

@@ -1,0 +1,37 @@
+//! The merge of certificates. No I/O.
+
+use super::Replica;
+use crate::{
+    certificate::{Certificate, authority::created_ms},
+    crypto::{sealed, secret::ClusterSecret},
+    wire::{CertificateKind, SealedCertificate},
+};
+
+impl Replica<Certificate> {
+    /// Takes the newer certificates and deletions of `other`. Regardless of age, a valid certificate wins over an invalid
+    /// one, and an older internal CA over a newer one, because clients have installed the older root.
+    pub fn merge(&mut self, other: &Self, now_s: u64) {
+        self.merge_by(other, |id, theirs, own| {
+            if theirs.is_valid_at(now_s) != own.is_valid_at(now_s) {
+                return Some(theirs.is_valid_at(now_s));
+            }
+            let is_internal = matches!(CertificateKind::id(id), CertificateKind::Internal(_));
+            (is_internal && theirs.issuer() != own.issuer())
+                .then(|| created_ms(theirs.issuer()) <= created_ms(own.issuer()))
+        });
+    }
+}
+
+/// Decrypts the private key of a certificate from another node, and returns the certificate with it.
+///
+/// # Errors
+///
+/// The key cannot be decrypted, or the certificate is unusable.
+pub fn decrypt_certificate(
+    one: &SealedCertificate,
+    secret: &ClusterSecret,
+) -> Result<Certificate, String> {
+    let key = sealed::open(secret, &one.id, &one.key).map_err(|error| error.to_string())?;
+    let key = String::from_utf8(key).map_err(|error| error.to_string())?;
+    Certificate::read(&one.chain, &key).map_err(|error| error.to_string())
+}

@@ -1,0 +1,116 @@
+//! The merge of sites. No I/O.
+
+use std::{cmp::Reverse, collections::HashSet};
+
+use super::Replica;
+use crate::{crypto::secret::ClusterSecret, site::Site, wire::LastChanges};
+
+/// Maximum number of earlier definitions that an edge remembers of a site.
+const EARLIER_MAX: usize = 32;
+
+impl Replica<Site> {
+    /// Creates a replica of a site set with this `version`, which is a time in seconds.
+    pub fn of_sites(
+        sites: impl IntoIterator<Item = Site>,
+        changes: LastChanges,
+        version: u64,
+    ) -> Self {
+        let items = sites.into_iter().map(|site| (site.name.clone(), site));
+        Self::new(items.collect(), changes, version.saturating_mul(1_000))
+    }
+
+    /// Encrypts the sites' secrets with the current cluster secret, so that equal sites compare as equal. A site that
+    /// cannot be decrypted ranks below another copy of the same change.
+    #[must_use]
+    pub fn resealed(mut self, secret: &ClusterSecret) -> Self {
+        for (name, site) in &mut self.items {
+            if site.seal(secret).is_err()
+                && let Some(change) = self.changes.get_mut(name)
+            {
+                change.at_ms = change.at_ms.saturating_sub(1);
+            }
+        }
+        self
+    }
+
+    /// Returns the newest of each site in this replica and in `others`. This replica wins ties. Of two sites that claim
+    /// a host, the newer one gets it.
+    #[must_use]
+    pub fn merged(&self, others: &[Self], secret: &ClusterSecret) -> Self {
+        let all = others.iter().chain([self]);
+        let undated = HashSet::<_>::from_iter(all.flat_map(|replica| replica.undated(secret)));
+        let mut merged = self.clone();
+        for mut other in others.iter().cloned() {
+            // An outdated configuration file does not undo the changes that followed its definition.
+            for (name, definition, at_ms) in &undated {
+                if let Some(change) = other.changes.get_mut(*name)
+                    && let Some(index) = change.earlier.iter().position(|one| one == definition)
+                {
+                    let changes_since = (change.earlier.len() - index) as u64;
+                    change.at_ms = change.at_ms.max(at_ms.saturating_add(changes_since));
+                    change.is_undated = false;
+                }
+            }
+            merged.merge_by(&other, |_, _, _| None);
+        }
+        merged.assign_hosts();
+        merged
+    }
+
+    /// Returns the name, fingerprint and time of each site whose real age is unknown.
+    fn undated(&self, secret: &ClusterSecret) -> impl Iterator<Item = (&String, u32, u64)> {
+        self.items.iter().filter_map(|(name, site)| {
+            let change = self.changes.get(name).filter(|change| change.is_undated)?;
+            Some((name, fingerprint(site, secret), change.at_ms))
+        })
+    }
+
+    fn assign_hosts(&mut self) {
+        let mut newest_first = Vec::from_iter(&mut self.changes);
+        newest_first.sort_by_key(|(_, change)| Reverse(change.at_ms));
+        let mut claimed = HashSet::new();
+        for (name, change) in newest_first {
+            if let Some(site) = self.items.get_mut(name) {
+                site.hosts.retain(|host| !claimed.contains(host));
+                claimed.extend(site.hosts.clone());
+                change.is_deletion = site.hosts.is_empty();
+            }
+        }
+        self.items.retain(|_, site| !site.hosts.is_empty());
+    }
+
+    /// Carries over what the previous state, `before`, knows of deletions and of earlier definitions.
+    pub fn record_history(&mut self, before: &Self, secret: &ClusterSecret) {
+        self.record_deletions(before);
+        for (name, change) in &mut self.changes {
+            let Some(previous) = before.changes.get(name) else {
+                continue;
+            };
+            change.earlier.clone_from(&previous.earlier);
+            let old = before.items.get(name);
+            let new = self.items.get(name);
+            let of = |site| fingerprint(site, secret);
+            if old == new || old.map(of) == new.map(of) {
+                change.at_ms = change.at_ms.max(previous.at_ms);
+            } else {
+                change.earlier.extend(old.map(of));
+                change
+                    .earlier
+                    .drain(..change.earlier.len().saturating_sub(EARLIER_MAX));
+            }
+        }
+    }
+}
+
+/// Returns a short hash of a site's definition and switches, which a change of the cluster secret does not affect.
+pub fn fingerprint(site: &Site, secret: &ClusterSecret) -> u32 {
+    let mut site = site.normalized();
+    site.private_origins = None;
+    if site.has_secrets() {
+        // A secret that cannot be decrypted counts in its encrypted form.
+        let _ = site.seal(&secret.for_fingerprints());
+    }
+    let json = serde_json::to_vec(&site).expect("sites are plain data with text keys");
+    let [a, b, c, d, ..] = *blake3::hash(&json).as_bytes();
+    u32::from_le_bytes([a, b, c, d])
+}

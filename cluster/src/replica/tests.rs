@@ -1,0 +1,119 @@
+use std::time::{Duration, SystemTime};
+
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+
+use super::*;
+use crate::{
+    certificate::authority::{Authority, cluster_name},
+    crypto::secret::ClusterSecret,
+    site::Site,
+};
+
+fn secret() -> ClusterSecret {
+    ClusterSecret::from_bytes(b"0123456789abcdef").unwrap()
+}
+
+/// Parses sites such as `a:x:5`: the name, the host or `-` for a deletion, and the time of the change.
+fn sites(text: &str) -> Replica<Site> {
+    let mut sites = Vec::new();
+    let mut changes = LastChanges::new();
+    for word in text.split_whitespace() {
+        let parts = Vec::from_iter(word.split(':'));
+        let mut change = LastChange::at(parts[2].parse().unwrap());
+        change.is_deletion = parts[1] == "-";
+        if !change.is_deletion {
+            sites.push(Site::new(parts[0], &[parts[1]], &["http://origin.test"]));
+        }
+        changes.insert(parts[0].to_owned(), change);
+    }
+    Replica::of_sites(sites, changes, 0)
+}
+
+#[test]
+fn the_newest_change_of_each_site_wins() {
+    for (store, edge, expected) in [
+        ("", "a:x:1", "a:x:1"),
+        ("a:x:2 b:y:1", "a:v:1 b:w:2", "a:x:2 b:w:2"),
+        ("a:x:1", "a:y:1", "a:x:1"),
+        ("a:x:1 b:-:2", "a:-:2 b:y:1", "a:-:2 b:-:2"),
+        ("a:-:1", "a:x:2", "a:x:2"),
+        // The site was renamed.
+        ("a:x:1", "b:x:2", "a:-:1 b:x:2"),
+    ] {
+        assert_eq!(
+            sites(store).merged(&[sites(edge)], &secret()),
+            sites(expected)
+        );
+    }
+}
+
+#[test]
+fn a_new_store_applies_a_changed_file_but_not_an_outdated_one() {
+    let mut edge = sites("a:y:2 b:-:2 c:w:1");
+    edge.record_history(&sites("a:x:1 b:v:1 c:w:1"), &secret());
+    let mut store = sites("a:x:9 b:v:9 c:z:9");
+    for change in store.changes.values_mut() {
+        change.is_undated = true;
+    }
+    assert_eq!(
+        store.merged(&[edge], &secret()).items,
+        sites("a:y:0 c:z:0").items
+    );
+}
+
+#[test]
+fn copies_of_any_age_merge_into_the_last_state_in_any_order() {
+    for seed in 0..100 {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut last = sites("");
+        let mut copies = Vec::new();
+        for at in 1..20 {
+            let name = format!("s{}", rng.random_range(0..4));
+            let before = last.clone();
+            last.items.remove(&name);
+            last.changes.remove(&name);
+            if rng.random() {
+                let new = sites(&format!("{name}:h{at}:{at}0"));
+                last.items.extend(new.items);
+                last.changes.extend(new.changes);
+            }
+            last.record_history(&before, &secret());
+            copies.push(last.clone());
+        }
+        copies.shuffle(&mut rng);
+        assert_eq!(
+            copies[0].merged(&copies[1..], &secret()).items,
+            last.items,
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_valid_certificate_of_the_oldest_ca_wins() {
+    let day =
+        |number: u64| SystemTime::UNIX_EPOCH + Duration::from_secs((20_000 + number) * 86_400);
+    let replica = |(ca, issued)| {
+        let ca = Authority::generate(&cluster_name(ca), day(0));
+        let certificate = ca.issue(&["a.test".to_owned()], day(issued)).unwrap();
+        Replica::new(
+            [("internal:a.test".to_owned(), certificate)].into(),
+            LastChanges::new(),
+            issued,
+        )
+    };
+    // The CA and the day of issue. Today is day 10.
+    for (better, worse) in [
+        ((1, 9), (1, 8)),
+        ((1, 8), (2, 9)),
+        ((2, 9), (1, 1)),
+        ((1, 9), (1, 17)),
+    ] {
+        let better = replica(better);
+        let worse = replica(worse);
+        for (mut own, other) in [(better.clone(), &worse), (worse.clone(), &better)] {
+            own.merge(other, 20_010 * 86_400);
+            assert_eq!(own, better);
+        }
+    }
+}
