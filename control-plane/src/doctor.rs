@@ -36,6 +36,8 @@ pub(crate) use self::{
 const USER_AGENT: &str = concat!("skerry-doctor/", env!("CARGO_PKG_VERSION"));
 /// Maximum number of problems in a report. The worst come first.
 const PROBLEMS_MAX: usize = 100;
+/// The ID of the problem that most edges have another secret than this control plane.
+pub(crate) const OLDER_SECRET: &str = "older-secret";
 /// How long a request waits for a new check: less than the CLI's response timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 

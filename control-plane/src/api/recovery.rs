@@ -28,7 +28,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::info;
 
 pub(crate) use self::merge::Recovery;
 use super::{
@@ -38,6 +38,7 @@ use super::{
 };
 use crate::{
     access::rights::{BACKUP, Caller},
+    doctor::OLDER_SECRET,
     store::{backup::Backup, json, versions::Document},
 };
 
@@ -138,16 +139,21 @@ async fn import_secret(
             "the secret is being rotated; try again afterwards",
         ));
     }
+    let report = app.doctor.check_now().await.unwrap_or_default();
+    let is_cut_off = app.topology().live_edges().next().is_none()
+        || report.problems.iter().any(|one| one.id == OLDER_SECRET);
     let secret = app.config.secret.clone();
-    let in_use = blocking(move || secret.import(&other))
+    let in_use = blocking(move || secret.import(&other, is_cut_off))
         .await?
         .map_err(conflict)?;
     info!(by = caller.name, in_use, "cluster secret imported");
     app.sites.reseal().await.map_err(conflict)?;
     app.trust.reseal_tunnels(&app.config.secret).await;
-    if let Err(error) = app.certificates.reseal(None).await {
-        warn!(%error, "some keys are still encrypted with another cluster secret");
-    }
+    app.certificates.reseal_now().await;
+    // Edges fetch again what they could not decrypt.
+    app.certificates
+        .change(Vec::new(), &caller.name, None, Vec::new(), None)
+        .await?;
     if in_use {
         app.edges.links.forget_refusals();
     }

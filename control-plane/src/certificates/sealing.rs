@@ -1,7 +1,7 @@
 //! Re-encrypts the stored private keys after the cluster secret has changed.
 
 use cluster::crypto::sealed;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{
     Certificates, CertificatesError,
@@ -44,6 +44,14 @@ impl Certificates {
             );
         }
         Ok(())
+    }
+
+    /// Re-encrypts the keys that an older store or secret has left, because new edges know only the current secret. After
+    /// a failure, the issuer tries again.
+    pub(crate) async fn reseal_now(&self) {
+        if let Err(error) = self.reseal(None).await {
+            warn!(%error, "some keys are still encrypted with another cluster secret");
+        }
     }
 
     /// Returns the changes that re-encrypt the keys, and an error if a key cannot be decrypted. Such a key does not

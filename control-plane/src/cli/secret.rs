@@ -63,7 +63,7 @@ fn import(file: &Path, api: &Api) -> anyhow::Result<()> {
         let text = if in_use {
             "the control plane uses this secret\n"
         } else {
-            "this secret is outdated, and is kept only to decrypt older data\n\
+            "the control plane keeps its secret, and uses this one only to decrypt older data\n\
              if an edge still uses it, run `edge-node join TOKEN --no-start` there, with a\n\
              token from `control-plane nodes invite`, and restart the edge\n"
         };

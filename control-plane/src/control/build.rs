@@ -248,8 +248,10 @@ impl Registries {
             return Err(StartError::OutdatedSecret);
         }
         let keyring = open_keyring(store, &files.data_dir, clock).await?;
-        let certificates =
-            Certificates::open(store.clone(), config.secret.clone(), clock.clone()).await?;
+        let open = || Certificates::open(store.clone(), config.secret.clone(), clock.clone());
+        // The first snapshot that edges can pull must have the re-encrypted keys.
+        open().await?.reseal_now().await;
+        let certificates = open().await?;
         certificates.set_zone(&config.dns).await?;
         let sites = open_sites(config, store, files.sites_version, clock).await?;
         Ok(Self {

@@ -71,6 +71,7 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
         store: StoreId::default(),
         zone: None,
         changes: LastChanges::new(),
+        unusable: None,
         version,
         thumbprint: Some("thumb".to_owned()),
         tokens: None,

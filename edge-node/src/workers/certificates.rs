@@ -30,11 +30,11 @@ pub(crate) async fn follow(
             // The store was lost or restored, so versions start over.
             since = 0;
         }
-        let mut pulled = pull(&upstream, &certificates, &copy, since, newest).await;
+        let mut pulled = pull(&upstream, &certificates, &copy, &mut since, newest).await;
         if pulled.is_err() && newest > current_version {
             // Retry with the current version: the announced one may be fake, because any member can claim in gossip to
             // be a control plane.
-            pulled = pull(&upstream, &certificates, &copy, since, current_version).await;
+            pulled = pull(&upstream, &certificates, &copy, &mut since, current_version).await;
         }
         match pulled {
             Ok(version) => {
@@ -43,7 +43,6 @@ pub(crate) async fn follow(
                     info!(version, before = current_version, "certificates applied");
                 }
                 current_version = version;
-                since = version;
                 last_pulled = version;
                 membership.update(|me| {
                     me.certificates_version = current_version;
@@ -68,20 +67,25 @@ pub(crate) async fn follow(
     std::future::pending().await
 }
 
-/// Pulls and applies the changes, and returns the version that this node then has.
+/// Pulls and applies the changes after the version `since`, and advances it. Returns the version that this node then has.
 async fn pull(
     upstream: &Upstream,
     certificates: &Certificates,
     copy: &WriteBehind,
-    since: u64,
+    since: &mut u64,
     newest: u64,
 ) -> Result<u64, String> {
     let planes = &upstream.control_planes;
     let new = planes
-        .certificates(since, newest, certificates.copy_version())
+        .certificates(*since, newest, certificates.copy_version())
         .await;
     let new = new.map_err(|error| error.to_string())?;
     let version = new.version;
+    Condition::Apply.set("a certificate", new.unusable.as_ref());
+    // A key that is encrypted again keeps its version.
+    if new.unusable.is_none() {
+        *since = version;
+    }
     certificates.apply_distributed(new);
     copy.changed();
     Ok(version)

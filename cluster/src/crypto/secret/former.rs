@@ -66,6 +66,8 @@ mod tests {
         for (letter, step, is_in_use) in [
             ("a", 0, true),
             ("a", 0, true),
+            // The cluster works with the current secret.
+            ("x", 0, false),
             ("b", 0, true),
             ("a", 0, false),
             ("d", rotated_at + 9, true),
@@ -82,10 +84,13 @@ mod tests {
             let own = sealed::seal(&before, "key", b"value");
             assert_eq!(
                 before
-                    .import(&NewSecret {
-                        lines: vec![line],
-                        step
-                    })
+                    .import(
+                        &NewSecret {
+                            lines: vec![line],
+                            step
+                        },
+                        letter != "x"
+                    )
                     .unwrap(),
                 is_in_use,
                 "{letter}"

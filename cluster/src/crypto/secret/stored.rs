@@ -186,13 +186,14 @@ impl ClusterSecret {
         Ok(())
     }
 
-    /// Switches to `other`, unless it is known to be older than the secret in use. Either way, the node can then decrypt
-    /// what both have sealed. Returns whether `other` is in use. Blocks.
+    /// Switches to `other` if a later rotation made it. If neither secret is known to be newer, switches only a node that
+    /// `is_cut_off` from its cluster, and never back. Either way, the node can then decrypt what both have sealed. Returns
+    /// whether `other` is in use. Blocks.
     ///
     /// # Errors
     ///
     /// The secret is invalid, or cannot be stored.
-    pub fn import(&self, other: &NewSecret) -> Result<bool, ApplySecretError> {
+    pub fn import(&self, other: &NewSecret, is_cut_off: bool) -> Result<bool, ApplySecretError> {
         let secrets = file::secrets(file::join_lines(&other.lines).as_bytes())?;
         let theirs = KeySets::from_delivered(&secrets, other.step);
         let is_in_use = theirs.lines == self.lines();
@@ -201,7 +202,7 @@ impl ClusterSecret {
             .iter()
             .all(|keys| self.former_key(keys.sealed_id).is_some());
         let order = rotation_time(other.step).cmp(&self.rotated_at());
-        if order.is_gt() || order.is_eq() && !is_former && !is_in_use {
+        if order.is_gt() || order.is_eq() && is_cut_off && !is_former && !is_in_use {
             self.switch_to(other)?;
             return Ok(true);
         }

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use cluster::wire::{Trust, Zone};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{PREDECESSOR_KEY, conflict, discard_copies, sources::Skipped};
 use crate::{
@@ -134,9 +134,7 @@ pub(super) async fn run(
 
 /// Waits briefly until the edges follow the store again.
 async fn finish(app: &App, sources: &Sources) -> Result<(), ApiError> {
-    if let Err(error) = app.certificates.reseal(None).await {
-        warn!(%error, "some keys are still encrypted with another cluster secret");
-    }
+    app.certificates.reseal_now().await;
     // An edge of release 0.3.0 cannot tell that the store is now newer than its copies.
     let has_older_release = sources
         .edges

@@ -13,7 +13,7 @@ use cluster::{
 
 use super::Finding;
 use crate::doctor::{
-    Facts, Severity,
+    Facts, OLDER_SECRET, Severity,
     format::{list, sentence},
 };
 
@@ -100,7 +100,7 @@ pub(super) fn older_secret(facts: &Facts) -> Vec<Finding> {
              `control-plane secret import FILE`.",
             list(&refused, NODES_SHOWN_MAX)
         );
-        return vec![Finding::new("older-secret", Severity::Bad, summary, hint)];
+        return vec![Finding::new(OLDER_SECRET, Severity::Bad, summary, hint)];
     }
     Vec::new()
 }

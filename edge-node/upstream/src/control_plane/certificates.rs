@@ -11,7 +11,6 @@ use cluster::{
         LastChanges, SEALED_CERTIFICATES, SealedCertificate,
     },
 };
-use runtime::conditions::Condition;
 use tracing::error;
 
 use super::{ControlError, ControlPlanes};
@@ -33,6 +32,8 @@ pub struct CertificateUpdate {
     pub changed: Vec<(String, Certificate)>,
     /// The last changes of these certificates, and the deletions.
     pub changes: LastChanges,
+    /// A certificate that was left out because it is unusable, and the reason.
+    pub unusable: Option<String>,
     /// The IDs of all current certificates; `None` until the last page.
     pub all: Option<BTreeSet<String>>,
 }
@@ -62,6 +63,7 @@ impl ControlPlanes {
             next.changed.splice(..0, update.changed);
             update.changes.append(&mut next.changes);
             next.changes = update.changes;
+            next.unusable = next.unusable.or(update.unusable);
             update = next;
         }
         Ok(update)
@@ -100,10 +102,11 @@ impl ControlPlanes {
 
 /// Decrypts the private keys of a page. An unusable certificate is skipped and does not block the others.
 fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpdate {
+    let mut unusable = None;
     let open = |sealed: SealedCertificate| match decrypt_certificate(&sealed, secret) {
         Ok(certificate) => Some((sealed.id, certificate)),
         Err(reason) => {
-            Condition::Apply.occur("a certificate", format!("{}: {reason}", sealed.id));
+            unusable = Some(format!("{}: {reason}", sealed.id));
             error!(
                 id = sealed.id,
                 reason, "skipping an unusable certificate from the control plane"
@@ -126,6 +129,7 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
         tokens: page.tokens,
         zone: page.zone,
         changed: page.certificates.into_iter().filter_map(open).collect(),
+        unusable,
         all: (page.through == page.version).then(|| BTreeSet::from_iter(page.ids)),
     }
 }

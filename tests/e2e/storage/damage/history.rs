@@ -47,7 +47,7 @@ enum Loss {
     DataDirectory,
     /// The data directory returns to the time of the backup.
     Snapshot,
-    /// The backup replaces the store, and its secret the control plane's.
+    /// The backup replaces the store, whichever secret the control plane has.
     OfflineRestore,
 }
 
@@ -147,6 +147,10 @@ impl History {
             self.switch_edge(edge, true).await?;
         }
         self.operator.follow_doctor().await?;
+        // The recovery may have replaced a CA that could issue no certificate for the new site.
+        if let Some(roots) = self.roots.get_mut("meanwhile") {
+            *roots += &self.operator.root_certificate().await?;
+        }
         self.wait_until_in_force().await?;
         self.check_revocations().await?;
 
@@ -232,10 +236,7 @@ impl History {
                 .await?;
         }
         self.sites.insert(name, Some(number));
-        let root = eventually("there is an internal CA", async || {
-            self.operator.run("certificates root").await
-        })
-        .await?;
+        let root = self.operator.root_certificate().await?;
         // Visitors still have the first root when a store makes another one.
         let first = self.roots.get(IN_FILE).cloned().unwrap_or_default();
         self.roots.entry(name).or_insert(first + &root);
@@ -316,7 +317,7 @@ impl History {
         let loss = *losses.choose(&mut self.rng).context("no loss")?;
         self.operator.log.push(format!("{loss:?}"));
         let control = self.operator.control();
-        let (backup, secret) = self.operator.backup.as_ref().context("no backup")?;
+        let (backup, _) = self.operator.backup.as_ref().context("no backup")?;
         match loss {
             Loss::Store => fs::remove_dir_all(control.data_dir.join("store"))?,
             Loss::DataDirectory => fs::remove_dir_all(&control.data_dir)?,
@@ -328,7 +329,6 @@ impl History {
                 .await
             }
             Loss::OfflineRestore => {
-                fs::copy(secret, control.data_dir.join("secret"))?;
                 self.operator
                     .run(&format!(
                         "restore {} --config {} --replace",

@@ -42,6 +42,13 @@ impl Operator {
         Ok(result.1)
     }
 
+    pub(super) async fn root_certificate(&self) -> Result<String> {
+        eventually("there is an internal CA", async || {
+            Ok(self.run("certificates root").await? + "\n")
+        })
+        .await
+    }
+
     /// Invites an edge, and starts or restarts it.
     pub(super) async fn join(&mut self, edge: usize) -> Result<String> {
         let invitation = self.run("nodes invite").await?;
@@ -90,7 +97,11 @@ impl Operator {
 
     /// Runs the first command in `advice`, with values for its placeholders.
     async fn follow(&mut self, advice: &str) -> Result<String> {
-        let printed = first_command(advice).context("no command")?;
+        let alternative = advice
+            .split_once("Otherwise")
+            .filter(|_| self.backup.is_none());
+        let printed =
+            first_command(alternative.map_or(advice, |(_, rest)| rest)).context("no command")?;
         self.log.push(printed.to_owned());
         let Some(line) = printed.strip_prefix("control-plane ") else {
             return self
@@ -110,6 +121,10 @@ impl Operator {
             ),
             _ => line.to_owned(),
         };
+        self.log.extend(
+            line.contains("--backup")
+                .then(|| "with the backup".to_owned()),
+        );
         let output = self.run(&line).await?;
         // The reasons for skipped edges are doctor's subject.
         Ok(String::from_iter(
@@ -174,16 +189,11 @@ impl Operator {
             ("/v1/certificates", "certificates/handed-out.json"),
             ("/v1/trust", "trust.json"),
         ] {
-            let version = format!(
-                "\"version\":{}",
-                self.control().get_admin(path).await?.json()?["version"]
-            );
+            let own = self.control().get_admin(path).await?.json()?;
             for edge in running() {
-                ensure!(
-                    fs::read_to_string(edge.data_dir.join(file))?.contains(&version),
-                    "{file} of {}",
-                    edge.id
-                );
+                let copy: serde_json::Value =
+                    serde_json::from_slice(&fs::read(edge.data_dir.join(file))?)?;
+                ensure!(copy["version"] == own["version"], "{file} of {}", edge.id);
             }
         }
         let nodes = self.control().get_admin("/v1/nodes").await?.json()?;
