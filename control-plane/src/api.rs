@@ -5,6 +5,7 @@ mod authentication;
 mod certificates;
 mod changes;
 pub(crate) mod clocks;
+mod complexity;
 pub(crate) mod connection;
 pub(crate) mod dns;
 mod drain;

@@ -14,7 +14,10 @@ use axum::{
 use serde::de::DeserializeOwned;
 use settings::{BadValue, text};
 
-use super::ApiError;
+use super::{
+    ApiError,
+    complexity::{VALUES_MAX, check_json},
+};
 
 /// The single path parameter, which names a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,11 +80,11 @@ fn body_error(rejection: &BytesRejection) -> ApiError {
     }
 }
 
-/// A JSON request body, parsed by the same rules as the configuration.
+/// A JSON request body of at most `MAX` values, parsed by the same rules as the configuration.
 #[derive(Clone, Debug)]
-pub(super) struct JsonBody<T>(pub(super) T);
+pub(super) struct JsonBody<T, const MAX: usize = VALUES_MAX>(pub(super) T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
+impl<T: DeserializeOwned, S: Send + Sync, const MAX: usize> FromRequest<S> for JsonBody<T, MAX> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
@@ -92,7 +95,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
             ));
         }
         let FullBody(body) = FullBody::from_request(request, state).await?;
-        Ok(Self(settings::from_json(from_json(&body)?)?))
+        Ok(Self(settings::from_json(from_json_within(&body, MAX)?)?))
     }
 }
 
@@ -122,13 +125,22 @@ pub(super) fn members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<It
     lines.flat_map(|line| line.split(',')).map(str::trim)
 }
 
-/// Parses JSON in the encodings that editors save, including a BOM or UTF-16. Errors have status 400.
+/// Parses JSON in the encodings that editors save, including a BOM or UTF-16. Syntax errors have status 400.
 pub(super) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    from_json_within(body, VALUES_MAX)
+}
+
+/// Like [`from_json`], with another limit on the number of values.
+pub(super) fn from_json_within<T: DeserializeOwned>(
+    body: &[u8],
+    values_max: usize,
+) -> Result<T, ApiError> {
     let malformed = |error: &dyn Error| {
         let reason = format!("invalid JSON: {error}");
         ApiError::new(StatusCode::BAD_REQUEST, reason)
     };
     let text = text::decode(body).map_err(|error| malformed(&error))?;
+    check_json(&text, values_max)?;
     let parsed = serde_json::from_str(&text).map_err(|error| malformed(&error))?;
     settings::repeated_json_key(&text).map_or(Ok(parsed), |key| Err(malformed(&key)))
 }

@@ -44,8 +44,9 @@ use super::{
     ApiError, App,
     authentication::sees_secrets,
     blocking,
+    complexity::BATCH_VALUES_MAX,
     error::truncated,
-    extract::{FullBody, PathName, from_json, members},
+    extract::{FullBody, PathName, from_json, from_json_within, members},
     rollback::check_copy,
 };
 use crate::{
@@ -346,19 +347,16 @@ async fn replace_all(
 
 /// Parses the body of `POST /v1/sites`.
 fn parse_edits(body: &[u8], by: &str) -> Result<Vec<(SiteEdit, Precondition)>, ApiError> {
-    let SitesPut { sites, versions } = from_json(body)?;
-    let edits = sites.into_iter().enumerate().map(|(n, fields)| {
-        let site: Site = settings::from_json(Value::from(body::unwrap_site(fields)))
-            .map_err(|bad| ApiError::from(bad).within(&format!("sites[{n}]")))?;
+    let SitesPut { sites, versions } = from_json_within(body, BATCH_VALUES_MAX)?;
+    let edits = body::parse_sites(sites)?.into_iter().map(|site| {
         let expected = match versions.get(&site.name) {
             None => Precondition::Anything,
             Some(0) => Precondition::Absent,
             Some(version) => Precondition::Versions(vec![*version]),
         };
-        let edit = SiteEdit::put(site, by.to_owned());
-        Ok((edit, expected))
+        (SiteEdit::put(site, by.to_owned()), expected)
     });
-    edits.collect()
+    Ok(edits.collect())
 }
 
 /// Before a deleted site is created again, purges the objects that edges may still have cached for the old site. If the

@@ -327,3 +327,41 @@ async fn a_rejected_change_changes_nothing() {
     statuses.sort_unstable();
     assert_eq!(statuses, [200, 412, 412, 412, 412, 412, 412, 412]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_body_with_too_many_values_is_rejected_on_every_route() {
+    let origin = Origin::start().await.unwrap();
+    let cluster = cluster(1, &origin).await;
+    let tables = format!(r#"{{"sites": [{}{{}}]}}"#, r#"{"a":1},"#.repeat(200_000));
+    let dotted = format!("a = [{}]", "{a.b.c.d = 1},".repeat(20_000));
+    let list = format!("origins = 'o'\nhosts = '{}'", "a,".repeat(600_000));
+    let site = json!({"name": "a", "hosts": "a.test", "origins": "o,".repeat(20_000)});
+    let origins = json!({"sites": vec![site; 10]}).to_string();
+    for (method, path, format, body) in [
+        (Method::PUT, "sites/a", "json", &tables),
+        (Method::PUT, "sites/a", "toml", &dotted),
+        (Method::POST, "sites/a/check", "toml", &list),
+        (Method::POST, "sites", "json", &tables),
+        (Method::POST, "sites", "json", &origins),
+        (Method::POST, "preview", "json", &tables),
+        (Method::POST, "purges", "json", &tables),
+        (Method::POST, "warm", "json", &tables),
+    ] {
+        let url = format!(
+            "http://{}/v1/{path}",
+            cluster.control.as_ref().unwrap().admin
+        );
+        let kind = format!("application/{format}");
+        let response = Client::new()
+            .send(
+                method,
+                &url,
+                &[("content-type", &kind)],
+                body.clone().into(),
+            )
+            .await
+            .unwrap();
+        assert_eq!(response.status, 413, "{path}: {}", response.text());
+        assert!(response.text().contains("too many values"), "{path}");
+    }
+}

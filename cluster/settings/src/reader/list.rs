@@ -15,12 +15,16 @@ use serde::{
 pub(super) fn members(text: &str) -> Vec<&str> {
     let mut members = Vec::new();
     let mut begin = 0;
+    let mut is_in_path = false;
     for (comma, _) in text.match_indices(',') {
-        let member = text[begin..comma].trim();
+        let member = &text[begin..comma];
+        // Searching a long path again at each comma would take quadratic time.
+        is_in_path = is_in_path || has_path(member.trim());
         let next = &text[comma + 1..];
         let is_end = next.is_empty() || next.starts_with(|c: char| c == '/' || c.is_whitespace());
-        if is_end || !has_path(member) || is_url(next) {
-            members.push(member);
+        if is_end || !is_in_path || is_url(next) {
+            members.push(member.trim());
+            is_in_path = false;
             begin = comma + 1;
         }
     }

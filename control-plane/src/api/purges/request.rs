@@ -15,13 +15,19 @@ use settings::{
     text,
 };
 
-use crate::api::{ApiError, error::truncated, site_url::SiteUrl};
+use crate::api::{
+    ApiError,
+    complexity::{VALUES_MAX, check_json},
+    error::truncated,
+    site_url::SiteUrl,
+};
 
 /// Parses a purge request. Errors name the invalid field, and have status 400 if the body is not JSON, or 422 if it is
 /// not a purge request.
 pub(super) fn parse(body: &[u8]) -> Result<PurgeRequest, ApiError> {
     let body = text::decode(body)
         .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, format!("not JSON: {error}")))?;
+    check_json(&body, VALUES_MAX)?;
     let mut object: Map<String, Value> = serde_json::from_str(&body).map_err(|error| {
         let malformed = if error.is_data() {
             // The error only says that the body is not an object, so check whether it is JSON at all.

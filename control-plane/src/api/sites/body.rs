@@ -17,6 +17,7 @@ use crate::{
     access::rights::Caller,
     api::{
         ApiError,
+        complexity::{self, BATCH_VALUES_MAX, VALUES_MAX},
         error::truncated,
         extract::{content_type, essence, from_json, members},
     },
@@ -26,6 +27,9 @@ use crate::{
 pub(super) const JSON: &str = "application/json";
 /// The media types of TOML, the registered one first.
 const TOML: [&str; 3] = ["application/toml", "text/toml", "text/x-toml"];
+/// The number of values that a parsed site and each of its origins count as, however briefly they are written.
+const SITE_VALUES: usize = 100;
+const ORIGIN_VALUES: usize = 16;
 
 /// Builds the response for a site: JSON, unless the client prefers TOML.
 pub(super) fn site_response(site: &Site, headers: &HeaderMap) -> Result<Response, ApiError> {
@@ -65,7 +69,7 @@ pub(super) fn parse_edit(
     };
     let mut parsed = unwrap_site(parsed);
     parsed.entry("name").or_insert_with(|| name.into());
-    let site: Site = settings::from_json(Value::from(parsed))?;
+    let site = parse_site(parsed)?;
     if site.name != name {
         let reason = format!(
             "{:?} in the body, {name:?} in the path",
@@ -78,6 +82,30 @@ pub(super) fn parse_edit(
         ));
     }
     Ok(SiteEdit::put(site, author(caller, headers)))
+}
+
+/// Parses the list `sites` of a request body.
+pub(super) fn parse_sites(sites: Vec<Map<String, Value>>) -> Result<Vec<Site>, ApiError> {
+    let mut values = 0;
+    let parsed = sites.into_iter().enumerate().map(|(n, fields)| {
+        let site = parse_site(unwrap_site(fields))
+            .map_err(|error| error.within(&format!("sites[{n}]")))?;
+        values += parsed_values(&site);
+        complexity::check(values, BATCH_VALUES_MAX).map(|()| site)
+    });
+    parsed.collect()
+}
+
+fn parse_site(fields: Map<String, Value>) -> Result<Site, ApiError> {
+    let fields = Value::from(fields);
+    // The check of the whole body does not look into TOML strings, and allows more for several sites.
+    complexity::check_json(&fields.to_string(), VALUES_MAX)?;
+    let site = settings::from_json(fields)?;
+    complexity::check(parsed_values(&site), VALUES_MAX).map(|()| site)
+}
+
+fn parsed_values(site: &Site) -> usize {
+    SITE_VALUES + ORIGIN_VALUES * site.all_origins().count()
 }
 
 /// Unwraps a site's fields. Configuration files and the manual's examples put them under `[[site]]`, so that is
@@ -105,6 +133,7 @@ fn from_toml(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
         ApiError::new(StatusCode::BAD_REQUEST, reason)
     };
     let text = text::decode(body).map_err(|error| malformed(error.to_string()))?;
+    complexity::check_toml(&text)?;
     let table = settings::parse_toml(&text).map_err(malformed)?;
     let object = serde_json::to_value(table).and_then(serde_json::from_value);
     object.map_err(|error| malformed(error.to_string()))
@@ -114,7 +143,7 @@ fn from_toml(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
 pub(super) fn with_line(error: ApiError, headers: &HeaderMap, body: &[u8]) -> ApiError {
     let is_toml = TOML.contains(&&*content_type(headers));
     match text::decode(body) {
-        Ok(text) if is_toml => {
+        Ok(text) if is_toml && complexity::check_toml(&text).is_ok() => {
             error.with_line(|field, reason| settings::line_of(&text, field, reason))
         }
         _ => error,

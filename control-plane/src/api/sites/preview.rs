@@ -20,10 +20,11 @@ use cluster::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
-use super::cluster_members;
+use super::{body::parse_sites, cluster_members};
 use crate::{
-    api::{ApiError, App, blocking, extract::JsonBody},
+    api::{ApiError, App, blocking, complexity::BATCH_VALUES_MAX, extract::JsonBody},
     nodes::edge_client::query::EdgeQuery,
     sites::{SiteRejection, change::ConditionalEdit},
     store::json,
@@ -44,11 +45,11 @@ const SAFE_TRIALS_SINCE: u32 = 15;
 /// The body of `POST /v1/preview`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct FileDraft {
+pub(crate) struct FileDraft<S = Site> {
     /// The control plane whose configuration file has the sites.
     pub node: String,
     /// All sites of the file.
-    pub sites: Vec<Site>,
+    pub sites: Vec<S>,
 }
 
 /// The response to `POST /v1/preview`.
@@ -61,10 +62,11 @@ pub(crate) struct Previews {
 /// Previews the sites of a configuration file.
 pub(super) async fn of_file(
     State(app): State<Arc<App>>,
-    JsonBody(file): JsonBody<FileDraft>,
+    JsonBody(file): JsonBody<FileDraft<Map<String, Value>>, BATCH_VALUES_MAX>,
 ) -> Result<Json<Previews>, ApiError> {
+    let requested = blocking(move || parse_sites(file.sites)).await??;
     let sites = app.sites.clone();
-    let draft = blocking(move || sites.draft_of_file(&file.sites, &file.node)).await?;
+    let draft = blocking(move || sites.draft_of_file(&requested, &file.node)).await?;
     let draft = draft.map_err(SiteRejection::from)?;
     let has_trials = draft.trial_urls > 0;
     let mut previews = Previews::of_draft(&app, draft).await?;
