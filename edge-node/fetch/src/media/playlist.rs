@@ -54,6 +54,8 @@ pub(crate) struct Playlist {
     pub(crate) tracks: Vec<Track>,
     /// How long a copy is recent enough for a player; `None` if the playlist does not change any more.
     pub(crate) lifetime: Option<Duration>,
+    /// Whether this is a manifest whose segments were not read, because it exceeds a limit.
+    pub(super) is_too_complex: bool,
 }
 
 /// The segments that a player requests in turn.
@@ -81,8 +83,9 @@ impl Playlist {
         let text = text.trim_start_matches('\u{feff}').trim_start();
         let mut playlist = if text.starts_with("#EXTM3U") {
             hls::parse(text, location)
-        } else if text.len() > PLAYLIST_BYTES_MAX {
+        } else if text.len() > PLAYLIST_BYTES_MAX || !dash::is_simple(text) {
             Self {
+                is_too_complex: text.contains("<MPD"),
                 lifetime: (!dash::is_static(text)).then_some(LIFETIME_MAX),
                 ..Self::default()
             }

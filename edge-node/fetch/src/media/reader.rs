@@ -8,8 +8,9 @@ use std::{
 use cache::{Cache, entry::Entry, policy::Basis};
 use http::Uri;
 use quick_cache::{Weighter, unsync};
-use runtime::{sync::locked, task::spawn_blocking};
+use runtime::{log_limit::LogLimit, sync::locked, task::spawn_blocking};
 use tokio::sync::Semaphore;
+use tracing::warn;
 
 use super::playlist::{LONG_PLAYLIST_BYTES_MAX, Location, PLAYLIST_BYTES_MAX, Playlist};
 use crate::{
@@ -32,6 +33,7 @@ pub(crate) struct PlaylistReader {
     parsers: Arc<Semaphore>,
     /// The slots for reading more than [`PLAYLIST_BYTES_MAX`].
     pub(super) long_reads: Semaphore,
+    log_limit: LogLimit,
 }
 
 #[derive(Clone)]
@@ -53,6 +55,7 @@ impl Default for PlaylistReader {
             )),
             parsers: Arc::new(Semaphore::new(PARSERS_MAX)),
             long_reads: Semaphore::new(PARSERS_MAX),
+            log_limit: LogLimit::default(),
         }
     }
 }
@@ -97,6 +100,7 @@ impl PlaylistReader {
         bytes: Vec<u8>,
     ) -> Option<Playlist> {
         let permit = self.parsers.clone().acquire_owned().await.ok()?;
+        let path = uri.path();
         let uri = uri.clone();
         let host = request.client.visitor.host.to_string();
         let parsing = spawn_blocking(move || {
@@ -107,6 +111,15 @@ impl PlaylistReader {
             };
             Playlist::parse(&coding.text(bytes, LONG_PLAYLIST_BYTES_MAX), location)
         });
-        parsing.await.ok()?
+        let playlist = parsing.await.ok()??;
+        let site = &request.site().name;
+        if playlist.is_too_complex && self.log_limit.is_due(site) {
+            let mend = "reduce its size, its nesting, or the attributes of its elements";
+            warn!(
+                site,
+                path, mend, "DASH manifest is too complex; serving it without prefetching"
+            );
+        }
+        Some(playlist)
     }
 }

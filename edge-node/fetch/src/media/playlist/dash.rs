@@ -12,6 +12,11 @@ use super::{Location, Playlist, RENDITIONS_MAX, SEGMENTS_MAX, Segment, Track, du
 const NODES_MAX: u32 = 100_000;
 /// Maximum depth of elements. The XML parser is recursive.
 const DEPTH_MAX: usize = 32;
+/// Maximum numbers of attributes and of namespace declarations in an element and its ancestors, and the maximum size of a
+/// tag. The XML parser compares each attribute or namespace with all others.
+const ATTRIBUTES_MAX: usize = 256;
+const NAMESPACES_MAX: usize = 32;
+const TAG_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a template, and the maximum width of a number in it.
 const TEMPLATE_BYTES_MAX: usize = 200;
 const WIDTH_MAX: usize = 20;
@@ -20,13 +25,13 @@ const START_BANDWIDTH: u64 = 1_000_000;
 /// The time between reloads of a live manifest that names none.
 const UPDATE_PERIOD_DEFAULT: Duration = Duration::from_secs(2);
 
+/// Parses a manifest that [is simple](is_simple).
 pub(super) fn parse(text: &str, location: Location<'_>) -> Option<Playlist> {
     let options = ParsingOptions {
         nodes_limit: NODES_MAX,
         ..ParsingOptions::default()
     };
-    let document = is_shallow(text).then(|| Document::parse_with_options(text, options))?;
-    let document = document.ok()?;
+    let document = Document::parse_with_options(text, options).ok()?;
     let root = Some(document.root_element()).filter(|root| root.has_tag_name("MPD"))?;
     let is_live = root.attribute("type") == Some("dynamic");
     let update_period = duration(root, "minimumUpdatePeriod").unwrap_or(UPDATE_PERIOD_DEFAULT);
@@ -71,9 +76,10 @@ pub(super) fn parse(text: &str, location: Location<'_>) -> Option<Playlist> {
     Some(playlist)
 }
 
-/// Checks whether elements nest at most [`DEPTH_MAX`] deep. Only an end tag outside comments and the like counts.
-fn is_shallow(text: &str) -> bool {
-    let mut depth = 0_usize;
+/// Checks whether XML is within the limits that keep the parser fast. Only a tag outside comments and the like counts.
+pub(super) fn is_simple(text: &str) -> bool {
+    // The numbers of attributes and namespaces up to each open element.
+    let mut ancestors = Vec::new();
     let mut rest = text;
     while let Some((_, tag)) = rest.split_once('<') {
         let enclosing = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")];
@@ -83,6 +89,7 @@ fn is_shallow(text: &str) -> bool {
                 .map_or("", |(_, rest)| rest);
             continue;
         }
+        let (mut attributes, mut namespaces) = ancestors.last().copied().unwrap_or((0, 0));
         let mut quote = None;
         let is_end = |c: char| {
             quote = match (quote, c) {
@@ -90,15 +97,21 @@ fn is_shallow(text: &str) -> bool {
                 (Some(open), _) if open == c => None,
                 _ => quote,
             };
+            attributes += usize::from(c == '=' && quote.is_none());
             c == '>' && quote.is_none()
         };
         let (name, after) = tag.split_once(is_end).unwrap_or((tag, ""));
+        namespaces += name.matches("xmlns").count();
         if name.starts_with('/') {
-            depth = depth.saturating_sub(1);
+            ancestors.pop();
         } else if !name.ends_with('/') {
-            depth += 1;
+            ancestors.push((attributes, namespaces));
         }
-        if depth > DEPTH_MAX {
+        if ancestors.len() > DEPTH_MAX
+            || attributes > ATTRIBUTES_MAX
+            || namespaces > NAMESPACES_MAX
+            || name.len() > TAG_BYTES_MAX
+        {
             return false;
         }
         rest = after;
@@ -303,7 +316,10 @@ fn children<'a, 'x>(node: Node<'a, 'x>, name: &'static str) -> impl Iterator<Ite
 }
 
 fn number(node: Node<'_, '_>, name: &str) -> Option<u64> {
-    node.attribute(name)?.parse().ok()
+    let digits = node
+        .attribute(name)
+        .filter(|digits| digits.len() <= WIDTH_MAX);
+    digits?.parse().ok()
 }
 
 fn duration(node: Node<'_, '_>, name: &str) -> Option<Duration> {

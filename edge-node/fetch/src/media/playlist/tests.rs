@@ -221,3 +221,24 @@ fn a_playlist_that_is_unfinished_or_left_from_a_broadcast_can_change() {
     }
     assert_eq!(start(&parse("#EXTM3U\n#EXTINF:-1,\ntv.ts")), "");
 }
+
+#[test]
+fn a_manifest_with_too_many_attributes_is_not_parsed_but_keeps_its_lifetime() {
+    for (name, count, tracks) in [
+        ("a", 200, 1),
+        ("a", 300, 0),
+        ("a", 40_000, 0),
+        ("xmlns:a", 20, 1),
+        ("xmlns:a", 40, 0),
+    ] {
+        let attributes = Vec::from_iter((0..count).map(|n| format!("{name}{n}='=='"))).join(" ");
+        for kind in ["static", "dynamic"] {
+            let playlist = parse(&format!(
+                "<MPD type='{kind}'><Period {attributes}><AdaptationSet><SegmentTemplate media='a.m4s'/>
+                <Representation/></AdaptationSet></Period></MPD>"
+            ));
+            assert_eq!(playlist.tracks.len(), tracks, "{count} of {name}");
+            assert_eq!(playlist.lifetime.is_none(), kind == "static");
+        }
+    }
+}
