@@ -10,6 +10,7 @@ mod preview;
 mod recovery;
 mod registry;
 mod requests;
+mod spread;
 mod store_id;
 pub mod top_k;
 mod trust;
@@ -30,8 +31,8 @@ pub use self::{
     dns::{LocatedNetwork, ROUND_TRIPS, STEERING, Zone, ZoneRecord, acme_challenge_name},
     inspection::{
         ALL_ORIGINS, AddressFileProblem, CredentialName, EXPLAIN, EdgeHealth, ExplainResponse,
-        HEALTH, HEALTH_PROBLEMS_MAX, LostHits, METRICS, OriginProblem, Outage, Overload,
-        RefusedLink, Regression, ShapeShare, StoredObject, origin_id,
+        HEALTH, HEALTH_PROBLEMS_MAX, LostHits, METRICS, ORIGIN_PROBE, OriginProblem, Outage,
+        Overload, RefusedLink, Regression, ShapeShare, StoredObject, origin_id,
     },
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
@@ -54,6 +55,7 @@ pub use self::{
         CacheFilter, EdgeRequests, Grouping, REQUEST_ROWS_MAX, REQUESTS, RecentRequest,
         RequestFilter, RequestRow, RuleCount, SAMPLE_QUERY_BYTES_MAX, SampleQuery,
     },
+    spread::{Spread, UrlTag, VisitorTag},
     store_id::{CopyVersion, StoreId},
     trust::{
         ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode,

@@ -115,7 +115,11 @@ impl Admin {
     /// Probes the origins: `all` of them, or only those that were unreachable last time.
     pub(crate) async fn probe_origins(&self, all: bool) {
         let sites = self.sites.load_full();
-        self.upstream.origins.probe(sites.all(), all).await;
+        let origins = &self.upstream.origins;
+        tokio::join!(
+            origins.probe(sites.all(), all),
+            origins.probe_suspects(sites.all())
+        );
     }
 
     /// Returns this node's health report for control planes.
@@ -138,6 +142,7 @@ impl Admin {
             overloads: overloads.current,
             past_overloads: overloads.past,
             regressions: self.samples.regressions(self.clock.unix_ms()),
+            server_errors: self.samples.server_errors(self.clock.unix_ms()),
             unshared_playlists: self.sites.load().unshared_playlists(self.clock.unix_ms()),
             lost_hits: self.sites.load().lost_hits(self.clock.unix_ms()),
             lacks_certificates: self.missing_certificates(),

@@ -266,6 +266,7 @@ impl PeerApi {
             wire::SITES => return self.handle_sites_announcement(query),
             wire::TRUST => return self.handle_trust_announcement(query),
             wire::HEALTH => return Box::pin(self.health(query)).await,
+            wire::ORIGIN_PROBE => return Box::pin(self.probe_origin(query)).await,
             wire::METRICS => return self.metrics_text(),
             wire::COPIES => return Box::pin(self.copies()).await,
             wire::EXPLAIN => return Box::pin(self.explain(request.uri())).await,

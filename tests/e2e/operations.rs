@@ -6,6 +6,7 @@ mod config_errors;
 mod config_input;
 pub(crate) mod doctor;
 mod drain;
+mod false_alarms;
 mod healthy_traffic;
 mod metrics;
 mod outcomes;

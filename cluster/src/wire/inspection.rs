@@ -1,12 +1,19 @@
 //! Diagnostic requests from control planes to edges, used to explain the cluster's state to operators.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
+
+use super::Spread;
 
 /// Peer listener: `GET {HEALTH}` returns an [`EdgeHealth`]. Earlier versions return 404.
 pub const HEALTH: &str = "/v1/health";
 /// The query for [`HEALTH`] that makes the edge probe all origins before it responds. Without it, the edge retries only
 /// the origins that were unreachable last time.
 pub const ALL_ORIGINS: &str = "origins=all";
+/// Peer listener: `GET {ORIGIN_PROBE}?{site}/{index}` returns `true` if that origin of the site accepts the edge's own
+/// requests. Earlier versions return 404.
+pub const ORIGIN_PROBE: &str = "/v1/origin-probe";
 /// Peer listener: `GET {METRICS}` returns the same as `/metrics` on the admin listener.
 pub const METRICS: &str = "/v1/metrics";
 /// Peer listener: `GET {EXPLAIN}?url=URL` returns the same as `/explain` on the admin listener; control planes read the
@@ -52,6 +59,8 @@ pub struct EdgeHealth {
     /// The hosts whose visitors have begun to fail; at most [`HEALTH_PROBLEMS_MAX`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regressions: Vec<Regression>,
+    /// The spread of recent 5xx responses, by site. Absent in earlier versions, and beyond [`HEALTH_PROBLEMS_MAX`] sites.
+    pub server_errors: Option<BTreeMap<String, Spread>>,
     /// The sites that lose cache hits because of credentials; at most [`HEALTH_PROBLEMS_MAX`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost_hits: Vec<LostHits>,
@@ -120,7 +129,7 @@ pub struct OriginProblem {
     pub hint: String,
     /// How long the origin has been failing, in seconds; 0 if unknown.
     pub for_s: u64,
-    /// Whether the origin refuses the edge with 403. That is intended if it does so for everybody without a login.
+    /// Whether the origin responds with 403, and is not known to accept another edge. It may just require a login.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_forbidden: bool,
 }
@@ -164,7 +173,9 @@ pub struct Regression {
     pub is_from_origin: bool,
     /// The number of failed requests.
     pub requests: u64,
-    /// Whether the requests were for at least three URLs.
+    /// Their visitors and URLs; absent in earlier versions.
+    pub spread: Option<Spread>,
+    /// Whether the requests were for several URLs.
     pub has_many_urls: bool,
     /// Whether three user agents that used to succeed have failed, or all of them.
     pub has_most_clients: bool,

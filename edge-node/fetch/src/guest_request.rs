@@ -110,7 +110,12 @@ impl Fetcher {
                 && Validators::of(&copy.head.headers) == Validators::of(headers)
             {
                 let observations = &request.site.observations;
-                observations.record_lost_hit(names, request.metrics.hits(), now_ms);
+                observations.record_lost_hit(
+                    request.visitor_tag(),
+                    names,
+                    request.metrics.hits(),
+                    now_ms,
+                );
             }
             return false;
         }

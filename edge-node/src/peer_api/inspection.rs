@@ -24,6 +24,19 @@ impl PeerApi {
         json_response(StatusCode::OK, &operator.health())
     }
 
+    /// Tells an edge that an origin refuses whether the origin accepts this one.
+    pub(super) async fn probe_origin(&self, query: Option<&str>) -> Response<PeerBody> {
+        let probing = async {
+            let _slot = self.inspections.try_acquire().ok()?;
+            let operator = self.operator.as_ref()?;
+            let (name, index) = query?.split_once('/')?;
+            let site = operator.sites.load().compiled_site(name)?.config.clone();
+            let origin = site.origins.get(index.parse::<usize>().ok()?)?;
+            Some(operator.upstream.origins.accepts(&site, origin).await)
+        };
+        json_response(StatusCode::OK, &Box::pin(probing).await.unwrap_or(false))
+    }
+
     pub(super) fn metrics_text(&self) -> Response<PeerBody> {
         let Some(operator) = &self.operator else {
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);

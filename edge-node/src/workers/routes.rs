@@ -25,7 +25,12 @@ pub(crate) async fn run(upstream: Upstream, sites: Arc<ArcSwap<Sites>>) {
         }
         links.update(&upstream.peers, last_hops);
         upstream.measure_origins(sites.all()).await;
-        Box::pin(upstream.origins.probe_refusals(sites.all())).await;
+        Box::pin(
+            upstream
+                .origins
+                .probe_refusals(sites.all(), &upstream.peers),
+        )
+        .await;
         drop(sites);
         sleep(INTERVAL * upstream.peers.view().slowdown()).await;
     }

@@ -58,7 +58,7 @@ pub(crate) use self::response::hold_slot;
 use self::{
     credentials::Credentials,
     digest_mismatch::DigestMismatches,
-    failures::{Failures, Role},
+    failures::{Failures, RequestTags, Role},
     latency::Latencies,
     misconfiguration::Misconfigurations,
     overload::{Applicant, Overloads, Protection, Turn, TurnRequest, standing::Claim},
@@ -272,7 +272,11 @@ impl Origins {
     pub fn failing(&self) -> Vec<OriginProblem> {
         let mut failing = self.failures.recent();
         let mut mistakes = self.misconfigurations.all();
-        mistakes.retain(|one| self.failures.describe(&one.site, &one.origin).is_none());
+        mistakes.retain(|one| {
+            !failing
+                .iter()
+                .any(|other| other.site == one.site && other.origin == one.origin)
+        });
         failing.extend(mistakes);
         failing.extend(self.refusals.problems());
         failing.extend(self.service_failures.recent());
@@ -366,7 +370,8 @@ impl Origins {
                 Err(error) => {
                     let fault = error.fault;
                     let untouched = error.body;
-                    last_error = Some(self.record_failure(site, &origin.url, fault, error.detail));
+                    last_error =
+                        Some(self.record_failure(site, &origin.url, &parts, fault, error.detail));
                     if fault.is_connect() && site.origins.len() > 1 {
                         // The same URL is another server in each tunnel.
                         let is_own = fault.is_site_specific() || origin.tunnel.is_some();
@@ -448,9 +453,21 @@ impl Origins {
     }
 
     /// Records a failure, and describes it for the caller.
-    fn record_failure(&self, site: &Site, url: &str, fault: Fault, detail: String) -> OriginError {
-        self.failures
-            .record_failure(&site.name, url, fault, &detail);
+    fn record_failure(
+        &self,
+        site: &Site,
+        url: &str,
+        request: &Parts,
+        fault: Fault,
+        detail: String,
+    ) -> OriginError {
+        self.failures.record_fault(
+            &site.name,
+            url,
+            fault,
+            &detail,
+            Some(RequestTags::of(request)),
+        );
         if fault.is_unreachable() {
             self.latencies.expedite(site);
         }
@@ -496,7 +513,8 @@ impl Origins {
                 response = storage::for_method(&parts.method, Box::pin(following).await?);
             }
         }
-        self.failures.record_response(&site.name, &origin.url);
+        self.failures
+            .record_status(&site.name, &origin.url, response.status());
         Ok((response, withheld))
     }
 

@@ -225,6 +225,7 @@ async fn an_origin_that_is_down_is_reported_before_a_visitor_needs_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_origin_that_accepts_connections_but_fails_visitors_is_reported() {
     let origin = Origin::start().await.unwrap();
+    origin.route("/", MockResponse::bytes(vec![1; 1_000]).cut_after(10));
     origin.route("/error", MockResponse::status(500));
     origin.route("/cut", MockResponse::bytes(vec![1; 1_000]).cut_after(10));
     let cluster = started(Plan::new(1, &origin.url())).await;

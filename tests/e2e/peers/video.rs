@@ -322,7 +322,11 @@ async fn a_no_cache_playlist_is_shared_only_with_the_rule_that_doctor_suggests()
     origin.route("/live/a.m3u8", response.clone());
     let cluster = started(Plan::new(1, &origin.url())).await;
     for count in 1..=25 {
-        cluster.edges[0].get("/live/a.m3u8").await.unwrap();
+        let viewer = [("user-agent", ["Firefox", "Chrome"][count % 2])];
+        cluster.edges[0]
+            .get_with("/live/a.m3u8", &viewer)
+            .await
+            .unwrap();
         assert_eq!(origin.received("/live/a.m3u8").len(), count);
     }
     let keys = [

@@ -187,7 +187,7 @@ impl Visitor {
             _ => String::new(),
         };
         let own = request.object.request_headers(&request.reader);
-        let mut headers = vec![("host", HOST)];
+        let mut headers = vec![("host", HOST), ("user-agent", &*self.name)];
         headers.extend(own.iter().map(|(name, value)| (*name, value.as_str())));
         match &request.kind {
             RequestKind::Range(..) => headers.push(("range", &range)),

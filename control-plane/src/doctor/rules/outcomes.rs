@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
     membership::node::NodeId,
-    wire::{Regression, SiteAction, SiteVersion, Traffic},
+    wire::{Regression, SiteAction, SiteVersion, Spread, Traffic},
 };
 
 use super::Finding;
@@ -39,7 +39,7 @@ pub(super) fn errors(facts: &Facts) -> Vec<Finding> {
     let sites = sites.filter(|site| !facts.overloads().any(|own| own.site == site.name));
     let found = sites.filter_map(|site| {
         let name = &site.name;
-        let percent = error_percent(facts, name)?;
+        let percent = error_percent(facts, name).filter(|_| are_errors_general(facts, name))?;
         let summary = format!("{percent}% of the requests for {name} get a 5xx response");
         let hint = "Check the origin and its log. If an edge generates the errors, their `Cache-Status` has the cause.";
         let hint = format!("{hint}{}", change_before(facts, name, facts.now_ms, facts.now_ms).unwrap_or_default());
@@ -47,6 +47,25 @@ pub(super) fn errors(facts: &Facts) -> Vec<Finding> {
         Some(finding.of_site(name))
     });
     found.collect()
+}
+
+/// Checks whether the server errors of `site` are more than those of one visitor or URL.
+fn are_errors_general(facts: &Facts, site: &str) -> bool {
+    let mut spread = Spread::default();
+    for (_, health) in facts.health_reports() {
+        let has_cause = health
+            .origins
+            .iter()
+            .any(|one| one.site == site && !one.is_forbidden);
+        match &health.server_errors {
+            Some(by_site) if !has_cause => {
+                spread = by_site.get(site).into_iter().fold(spread, Spread::merged)
+            }
+            // An edge that reports no spread must not hide an outage.
+            _ => return true,
+        }
+    }
+    spread.is_wide()
 }
 
 /// Returns the percentage of the recent responses of `site` that are server errors, unless those are rare.
@@ -86,12 +105,22 @@ fn regression(facts: &Facts, reports: &[(&NodeId, &Regression)]) -> Option<Findi
         .reduce(combined)?;
     let site = &all.site;
     let since_ms = time_before(facts, all.for_s);
-    let change = change_before(facts, site, time_before(facts, all.worked_s), since_ms);
+    let worked_ms = time_before(facts, all.worked_s);
+    let change = change_before(facts, site, worked_ms, since_ms);
+    let is_since_success = |version: &SiteVersion| {
+        (worked_ms.saturating_sub(MARGIN_MS)..=since_ms + MARGIN_MS).contains(&version.at_ms)
+    };
     let mut problems = facts
         .health_reports()
         .flat_map(|(_, health)| &health.origins);
     let evidence = Evidence {
-        has_change: change.is_some(),
+        change: change.as_ref().map(|_| {
+            if versions(facts, site).iter().any(is_since_success) {
+                Change::SinceSuccess
+            } else {
+                Change::Earlier
+            }
+        }),
         nobody_succeeds: (facts.traffic.get(&**site))
             .is_some_and(|traffic| successes(traffic) == 0),
         refuses_edges: problems.any(|one| one.site == *site && one.is_forbidden),
@@ -128,6 +157,10 @@ fn combined(one: Regression, other: Regression) -> Regression {
         requests: one.requests.saturating_add(other.requests),
         successes: one.successes.saturating_add(other.successes),
         hits: one.hits.saturating_add(other.hits),
+        spread: one
+            .spread
+            .zip(other.spread)
+            .map(|(one, other)| one.merged(&other)),
         has_many_urls: one.has_many_urls || other.has_many_urls,
         has_most_clients: one.has_most_clients || other.has_most_clients,
         is_cached: one.is_cached || other.is_cached,
@@ -140,37 +173,63 @@ fn combined(one: Regression, other: Regression) -> Regression {
 /// What else is known about a site with a regression.
 #[derive(Clone, Copy, Default)]
 struct Evidence {
-    /// Whether a change of the site coincides.
-    has_change: bool,
+    change: Option<Change>,
     /// Whether no recent request for the site has succeeded, on any edge.
     nobody_succeeds: bool,
     /// Whether the origin also refuses an edge's own request.
     refuses_edges: bool,
 }
 
+/// A change of the site that coincides with a regression.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    /// The failing requests have not succeeded since.
+    SinceSuccess,
+    /// They have, but perhaps only from the cache.
+    Earlier,
+}
+
+/// Checks whether a regression is more than the errors of one visitor or URL.
+fn is_general(all: &Regression, evidence: Evidence) -> bool {
+    let spread = all.spread.as_ref();
+    let has_many_visitors = spread.is_none_or(Spread::has_many_visitors);
+    let has_many_urls = spread.map_or(all.has_many_urls, Spread::has_many_urls);
+    match all.status {
+        _ if evidence.change == Some(Change::SinceSuccess) => true,
+        // These do not depend on the visitor, or not on the URL.
+        421 if !all.is_from_origin => true,
+        413 if !all.is_from_origin => has_many_visitors,
+        404 => has_many_urls,
+        _ => has_many_urls && (has_many_visitors || evidence.refuses_edges),
+    }
+}
+
 /// Decides whether a regression is a problem, and how severe.
 fn severity(all: &Regression, evidence: Evidence) -> Option<Severity> {
+    let has_change = evidence.change.is_some();
     let is_refusal = REFUSALS.contains(&all.status);
     let is_total = all.successes.saturating_mul(ERRORS_PER_SUCCESS_MIN) <= all.requests;
     // A refusal of a few clients is a rule against them, even after a change.
-    let is_explained = evidence.refuses_edges || evidence.has_change && !is_refusal && is_total;
-    if all.requests < REQUESTS_MIN || !(all.has_most_clients || is_explained) {
+    let is_explained = evidence.refuses_edges || has_change && !is_refusal && is_total;
+    if all.requests < REQUESTS_MIN
+        || !is_general(all, evidence)
+        || !(all.has_most_clients || is_explained)
+    {
         return None;
     }
     if all.is_from_origin {
         let is_frequent = all.hits <= all.requests.saturating_mul(HITS_PER_ERROR_MAX);
         let is_widespread =
             all.has_many_urls && is_total && (is_frequent || evidence.refuses_edges);
-        return (is_widespread || evidence.has_change || evidence.nobody_succeeds)
-            .then_some(Severity::Bad);
+        return (is_widespread || has_change || evidence.nobody_succeeds).then_some(Severity::Bad);
     }
     match all.status {
         413 | 421 => Some(Severity::Bad),
         // Logins and rate limits refuse visitors all the time.
-        401 | 429 if !evidence.has_change => None,
+        401 | 429 if !has_change => None,
         _ if evidence.nobody_succeeds => Some(Severity::Bad),
         // The owner may have meant it.
-        _ => evidence.has_change.then_some(Severity::Warn),
+        _ => has_change.then_some(Severity::Warn),
     }
 }
 
@@ -207,14 +266,6 @@ fn describe(all: &Regression, hosts: &str) -> (String, String) {
         ),
     };
     (summary, hint.to_owned())
-}
-
-/// Checks whether any of a site's recent requests has succeeded at its origin.
-pub(super) fn origin_serves(facts: &Facts, site: &str) -> bool {
-    facts
-        .traffic
-        .get(site)
-        .is_some_and(|traffic| successes(traffic) > traffic.hits)
 }
 
 fn successes(traffic: &Traffic) -> u64 {
@@ -281,7 +332,10 @@ pub(super) fn change_before(
 mod tests {
     use std::sync::Arc;
 
-    use cluster::{site::Site, wire::SiteHistory};
+    use cluster::{
+        site::Site,
+        wire::{SiteHistory, UrlTag, VisitorTag},
+    };
 
     use super::{super::tests::healthy, *};
 
@@ -301,7 +355,7 @@ mod tests {
     #[test]
     fn errors_for_a_part_of_a_site_and_its_own_refusals_need_a_change() {
         let changed = Evidence {
-            has_change: true,
+            change: Some(Change::SinceSuccess),
             ..Evidence::default()
         };
         let silent = Evidence {
@@ -360,6 +414,41 @@ mod tests {
                 advice.contains(&format!("--version {expected}`")),
                 "{advice}"
             );
+        }
+    }
+
+    #[test]
+    fn errors_of_one_visitor_or_url_need_a_change_since_their_last_success() {
+        for (status, visitors, urls, change, is_reported) in [
+            (401, 1, 6, None, false),
+            (401, 2, 3, None, true),
+            (404, 6, 1, None, false),
+            (404, 1, 3, None, true),
+            (401, 1, 1, Some(Change::Earlier), false),
+            (401, 1, 1, Some(Change::SinceSuccess), true),
+        ] {
+            let mut spread = Spread::default();
+            for n in 0..6 {
+                spread.record(
+                    VisitorTag(n % visitors),
+                    UrlTag::of(&format!("/{}", n % urls)),
+                    0,
+                );
+            }
+            let all = Regression {
+                status,
+                is_from_origin: true,
+                requests: 10,
+                has_most_clients: true,
+                spread: Some(spread),
+                ..Regression::default()
+            };
+            let evidence = Evidence {
+                change,
+                nobody_succeeds: true,
+                refuses_edges: false,
+            };
+            assert_eq!(severity(&all, evidence).is_some(), is_reported, "{all:?}");
         }
     }
 }

@@ -116,7 +116,8 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
     let mut edges = 0;
     for (node, health) in facts.health_reports() {
         edges += 1;
-        for trouble in &health.origins {
+        // An origin may refuse everybody without a login.
+        for trouble in health.origins.iter().filter(|one| !one.is_forbidden) {
             let key = (trouble.site.as_str(), trouble.origin.as_str());
             let reporters = failing.entry(key).or_default();
             reporters.push((&node.status.id, trouble));
@@ -131,11 +132,6 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
             let nodes = reporters.iter().map(|(node, _)| node);
             format!(", as seen from {}", list(nodes, SHOWN_MAX))
         };
-        // An origin may refuse `/` to everybody without a login.
-        let is_only_for_some = !by.is_empty() && super::outcomes::origin_serves(facts, site);
-        if longest.is_forbidden && !is_only_for_some {
-            return None;
-        }
         // An edge may still report a site or a server that has been removed.
         let known = facts.sites.iter().find(|known| known.name == site)?;
         let (role, kind) = role_of(known, origin, &failing_now)?;

@@ -4,6 +4,7 @@
 use std::{convert::Infallible, future::pending, sync::atomic::Ordering};
 
 use cache::{Filler, entry::Entry, policy};
+use cluster::wire::VisitorTag;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use runtime::request_error::{Kind, ServeError};
@@ -63,6 +64,11 @@ impl SiteRequest {
             request.extensions_mut().insert(applicant);
         }
         request
+    }
+
+    /// Returns the tag by which findings tell visitors apart.
+    pub(crate) fn visitor_tag(&self) -> VisitorTag {
+        VisitorTag::of_request(Some(self.client.visitor.address), &self.head.headers)
     }
 
     /// Returns the callback that passes the origin's interim responses to the client, or to the forwarding node.

@@ -89,7 +89,10 @@ pub(crate) fn record_if_unshared(request: &SiteRequest, headers: &HeaderMap) {
         Err(reason) => reason == UnstorableReason::NeverReusable,
     };
     if is_unshared && request.is_anonymous() {
-        request.site.observations.record_unshared_reload(now_ms);
+        request
+            .site
+            .observations
+            .record_unshared_reload(request.visitor_tag(), now_ms);
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 
 use cluster::{
     site::rules::RULES_MAX,
-    wire::{CredentialName, LostHits},
+    wire::{CredentialName, LostHits, Spread, VisitorTag},
 };
 use runtime::sync::locked;
 
@@ -30,14 +30,15 @@ pub struct Observations {
     /// Whether the origin has sent Early Hints of its own.
     pub origin_sends_hints: AtomicBool,
     losses: Mutex<Option<Losses>>,
-    /// The number of reloads of live playlists that could not be shared, and the time of the last.
-    unshared_reloads: Mutex<(u64, u64)>,
+    /// The number of reloads of live playlists that could not be shared, and their viewers.
+    unshared_reloads: Mutex<(u64, Spread)>,
     /// The number of refused requests, by access rule.
     refusals: OnceLock<Box<[AtomicU64]>>,
 }
 
 #[derive(Debug, Default)]
 struct Losses {
+    spread: Spread,
     requests: u64,
     hits: u64,
     /// The site's total number of hits at the last loss.
@@ -66,7 +67,13 @@ impl Observations {
 
     /// Records a request that got the same response from the origin that guests get from the cache, because of these
     /// `credentials`. The site has had `hits_total` hits.
-    pub fn record_lost_hit(&self, credentials: Vec<CredentialName>, hits_total: u64, now_ms: u64) {
+    pub fn record_lost_hit(
+        &self,
+        visitor: VisitorTag,
+        credentials: Vec<CredentialName>,
+        hits_total: u64,
+        now_ms: u64,
+    ) {
         let mut losses = locked(&self.losses);
         let losses = losses.get_or_insert_with(|| Losses {
             hits_total,
@@ -83,6 +90,7 @@ impl Observations {
             losses.names.iter_mut().for_each(|(_, count)| *count /= 2);
         }
         losses.requests += 1;
+        losses.spread.record_visitor(visitor, now_ms);
         for name in credentials {
             if let Some((_, count)) = losses.names.iter_mut().find(|(known, _)| *known == name) {
                 *count += 1;
@@ -95,19 +103,20 @@ impl Observations {
     }
 
     /// Records that the origin has sent a live playlist that other viewers cannot get from the cache.
-    pub fn record_unshared_reload(&self, now_ms: u64) {
-        let (count, last_ms) = &mut *locked(&self.unshared_reloads);
-        if last_ms.abs_diff(now_ms) >= RELOAD_PAUSE_MS {
+    pub fn record_unshared_reload(&self, viewer: VisitorTag, now_ms: u64) {
+        let (count, spread) = &mut *locked(&self.unshared_reloads);
+        if !spread.forget_before(now_ms.saturating_sub(RELOAD_PAUSE_MS)) {
             *count = 0;
         }
         *count += 1;
-        *last_ms = now_ms;
+        spread.record_visitor(viewer, now_ms);
     }
 
     /// Checks whether the origin has recently got many [such reloads](Self::record_unshared_reload).
     pub fn has_unshared_playlists(&self, now_ms: u64) -> bool {
-        let (count, last_ms) = *locked(&self.unshared_reloads);
-        count >= RELOADS_MIN && last_ms.abs_diff(now_ms) < RELOAD_PAUSE_MS
+        let (count, spread) = &mut *locked(&self.unshared_reloads);
+        spread.forget_before(now_ms.saturating_sub(RELOAD_PAUSE_MS));
+        *count >= RELOADS_MIN && spread.has_many_visitors()
     }
 
     /// Returns the recent losses of the site with this name, with the credentials that a quarter of them had.
@@ -115,6 +124,7 @@ impl Observations {
         let losses = locked(&self.losses);
         let losses = losses
             .as_ref()
+            .filter(|losses| losses.spread.has_many_visitors())
             .filter(|losses| losses.last_ms.abs_diff(now_ms) < HALF_LIFE_MS)?;
         let frequent = losses
             .names
@@ -142,14 +152,31 @@ mod tests {
         let observations = Observations::default();
         for n in 0..100 {
             let names = vec![cookie(&format!("rare-{n}")), cookie("banner")];
-            observations.record_lost_hit(names, 500 + n / 10, n);
+            observations.record_lost_hit(VisitorTag(n as u8), names, 500 + n / 10, n);
         }
         let lost = observations.lost_hits("www", 100).unwrap();
         assert_eq!((lost.requests, lost.hits), (100, 9));
         assert_eq!(lost.credentials, [cookie("banner")]);
         assert_eq!(observations.lost_hits("www", 100 + HALF_LIFE_MS), None);
-        observations.record_lost_hit(Vec::new(), 600, HALF_LIFE_MS);
+        observations.record_lost_hit(VisitorTag(1), Vec::new(), 600, HALF_LIFE_MS);
+        assert_eq!(
+            observations.lost_hits("www", HALF_LIFE_MS),
+            None,
+            "one visitor"
+        );
+        observations.record_lost_hit(VisitorTag(2), Vec::new(), 600, HALF_LIFE_MS);
         let lost = observations.lost_hits("www", HALF_LIFE_MS).unwrap();
-        assert_eq!((lost.requests, lost.hits), (51, 50));
+        assert_eq!((lost.requests, lost.hits), (52, 50));
+    }
+
+    #[test]
+    fn unshared_playlists_need_several_viewers() {
+        for (viewers, expected) in [(1, false), (2, true)] {
+            let observations = Observations::default();
+            for n in 0..30 {
+                observations.record_unshared_reload(VisitorTag(n % viewers), 0);
+            }
+            assert_eq!(observations.has_unshared_playlists(0), expected);
+        }
     }
 }

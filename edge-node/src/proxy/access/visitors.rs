@@ -10,7 +10,7 @@ use std::{
 };
 
 use cache::headers::cookie::{CHALLENGE, cookies};
-use cluster::site::Site;
+use cluster::{site::Site, wire::VisitorTag};
 use http::HeaderMap;
 use quick_cache::unsync::Cache;
 use runtime::{clients::client, sync::locked};
@@ -141,6 +141,7 @@ impl Visitors {
         let shared = solved.map_or(0.0, |(_, history)| history.usage(now_s));
         let idle_s = now_s.saturating_sub(ranked.responded_s);
         let claim = Claim {
+            visitor: VisitorTag::of_request(Some(visit.address), headers),
             standing,
             // A browser whose solved challenge no longer counts would solve it again and again.
             is_page: is_page && (challenge.is_none() || solved.is_some()),

@@ -12,13 +12,13 @@ use std::{
     net::IpAddr,
 };
 
-use cache::Source;
-use cluster::wire::{HEALTH_PROBLEMS_MAX, Regression};
+use cache::{Source, policy::media::MediaFile};
+use cluster::wire::{HEALTH_PROBLEMS_MAX, Regression, UrlTag, VisitorTag};
 use quick_cache::unsync::Cache;
 use settings::host::without_port;
 use state::metrics::Outcome;
 
-use self::series::{Distinct, Failure, Series};
+use self::series::{Distinct, Failure, MissingFile, Series};
 use super::Record;
 use crate::telemetry::agents::is_robot;
 
@@ -67,6 +67,7 @@ pub(super) struct Attempt<'a> {
     pub status: u16,
     pub outcome: Outcome,
     pub is_from_peer: bool,
+    pub has_tls: bool,
     /// The number of requests that this one stands for.
     pub weight: u64,
 }
@@ -100,6 +101,7 @@ impl<'a> Attempt<'a> {
             status: record.status,
             outcome: record.outcome,
             is_from_peer: record.source == Source::Peer,
+            has_tls: record.tls.is_some(),
             weight,
         })
     }
@@ -117,8 +119,21 @@ impl<'a> Attempt<'a> {
             status: 421,
             outcome: Outcome::Error,
             is_from_peer: false,
+            has_tls: true,
             weight: 1,
         }
+    }
+
+    fn missing_file(&self) -> Option<MissingFile> {
+        if self.status != 404 {
+            return None;
+        }
+        if BUILT_FILES.iter().any(|end| self.path.ends_with(end)) {
+            return Some(MissingFile::Built);
+        }
+        MediaFile::of(self.path)?
+            .is_read_whole()
+            .then_some(MissingFile::Stream)
     }
 
     const fn is_hit(&self) -> bool {
@@ -152,6 +167,10 @@ impl Regressions {
         for hash in [hashes.url, hashes.pattern, hashes.agent, hashes.address] {
             self.successes.insert(hash, attempt.at_ms);
         }
+        if attempt.has_tls {
+            let handshake = self.hashes(&host, Attempt::without_certificate(&host, attempt.at_ms));
+            self.successes.insert(handshake.pattern, attempt.at_ms);
+        }
         if let Some(all) = self.series.get_mut(&host) {
             let is_hit = attempt.is_hit() || attempt.is_from_peer;
             all.retain_mut(|series| series.survives(hashes.pattern, is_hit, attempt.weight));
@@ -178,7 +197,7 @@ impl Regressions {
         };
         let served = self.hosts.get(&host)?;
         let is_handshake = attempt.path.is_empty();
-        let worked_ms = last_success(hashes.pattern).or_else(|| is_handshake.then_some(now_ms))?;
+        let worked_ms = last_success(hashes.pattern)?;
         // A scanner may count through pages that never existed.
         let is_guess = attempt.status == 404
             && last_success(hashes.url)
@@ -187,15 +206,15 @@ impl Regressions {
         let failure = Failure {
             at_ms: now_ms,
             worked_ms,
-            url: hashes.url,
+            visitor: VisitorTag::of(attempt.address, attempt.agent),
+            url: UrlTag::of(attempt.path),
             pattern: hashes.pattern,
             known_agent: last_success(hashes.agent)
                 .filter(|_| !is_guess)
                 .map(|_| hashes.agent),
             is_handshake,
             is_cached: attempt.is_hit(),
-            is_built_file: attempt.status == 404
-                && BUILT_FILES.iter().any(|end| attempt.path.ends_with(end)),
+            missing: attempt.missing_file(),
             weight: attempt.weight,
         };
         if self.series.len() >= SERIES_MAX && !self.series.contains_key(&host) {
@@ -292,6 +311,10 @@ mod tests {
         let scan = get("/.env", 404, Outcome::Miss);
         let listing = get("/posts/", 404, Outcome::Miss);
         let handshake = get("", 421, Outcome::Error);
+        let plain = Attempt {
+            has_tls: false,
+            ..page
+        };
         let rare = [&[page, gone, gone][..], &[other; 9], &[gone]].concat();
         for (row, (requests, expected)) in [
             (&[page, gone, gone, gone][..], Some((3, 0, 0))),
@@ -301,6 +324,7 @@ mod tests {
             (&[page, gone, denied, gone], Some((2, 0, 0))),
             (&[page, denied, hit, denied], Some((2, 1, 0))),
             (&[page, handshake, handshake, handshake], Some((3, 0, 0))),
+            (&[plain, handshake, handshake, handshake], None),
             (&[page, gone, gone], None),
             (&[page, gone, gone, page, gone], None),
             (&rare, None),
@@ -341,6 +365,21 @@ mod tests {
             let requests = by(served, get("/1", 200, Outcome::Pass)).chain(by(refused, failure));
             let found = reported(requests).unwrap().has_most_clients;
             assert_eq!(found, expected, "{served} {refused} {status}");
+        }
+    }
+
+    #[test]
+    fn the_files_of_a_broadcast_that_has_ended_count_as_one_url() {
+        let stream = ["/video.m3u8", "/audio.m3u8", "/7.ts"];
+        for (paths, status, expected) in [
+            (stream, 404, false),
+            (stream, 403, true),
+            (["/a", "/b", "/c"], 404, true),
+        ] {
+            let requests =
+                [200, status].map(|status| paths.map(|path| get(path, status, Outcome::Pass)));
+            let found = reported(requests.concat()).unwrap();
+            assert_eq!(found.has_many_urls, expected, "{paths:?} {status}");
         }
     }
 }

@@ -18,7 +18,8 @@ use std::{
 use cluster::{
     site::privacy::ClientAddress,
     wire::{
-        Regression, SHARES_MAX, Share, SiteSummary, Traffic,
+        HEALTH_PROBLEMS_MAX, Regression, SHARES_MAX, Share, SiteSummary, Spread, Traffic, UrlTag,
+        VisitorTag,
         top_k::{NAME_BYTES_MAX, TopNames},
     },
 };
@@ -43,6 +44,8 @@ const NAMES_MAX: usize = 3 * SHARES_MAX;
 const SITES_MAX: usize = 1_000;
 /// Maximum number of list entries in one summary: 300 kB.
 const ENTRIES_MAX: usize = 4_000;
+/// How long a 5xx response counts, in milliseconds: longer than a control plane has it in its recent traffic.
+const SERVER_ERROR_TTL_MS: u64 = 60_000;
 
 thread_local! {
     /// Number of requests that this thread skips before it samples the next one.
@@ -60,6 +63,7 @@ struct Inner {
     notes: Mutex<Vec<Note>>,
     lists: Mutex<BTreeMap<String, Lists>>,
     regressions: Mutex<Regressions>,
+    server_errors: Mutex<BTreeMap<String, Spread>>,
     recent: Mutex<RecentRequests>,
 }
 
@@ -118,6 +122,14 @@ impl Samples {
             locked(&self.0.regressions).record(attempt);
         }
         let path = record.target.split(['?', '#']).next().unwrap_or_default();
+        if record.status >= 500 {
+            let mut errors = locked(&self.0.server_errors);
+            if errors.len() < SITES_MAX {
+                let visitor = VisitorTag::of(record.visitor, record.agent);
+                let spread = errors.entry(record.site.to_owned()).or_default();
+                spread.record(visitor, UrlTag::of(path), record.ended_ms);
+            }
+        }
         let mut url = match record.host {
             // A rejected request whose headers could not be parsed.
             "" => path.to_owned(),
@@ -184,6 +196,13 @@ impl Samples {
     /// Returns the hosts whose visitors have begun to fail.
     pub(crate) fn regressions(&self, now_ms: u64) -> Vec<Regression> {
         locked(&self.0.regressions).current(now_ms)
+    }
+
+    /// Returns the spread of each site's recent 5xx responses, unless too many sites have some.
+    pub(crate) fn server_errors(&self, now_ms: u64) -> Option<BTreeMap<String, Spread>> {
+        let mut errors = locked(&self.0.server_errors);
+        errors.retain(|_, spread| spread.forget_before(now_ms.saturating_sub(SERVER_ERROR_TTL_MS)));
+        (errors.len() <= HEALTH_PROBLEMS_MAX).then(|| errors.clone())
     }
 
     /// Returns each site's traffic since the last summary, with its top lists if they fit. Lists that do not fit wait

@@ -1,5 +1,8 @@
 //! Failures of origins and access services, as requests see them. Each failure is logged once when it begins and once
 //! when it ends; operators can query the current ones.
+//!
+//! A single request can cause a timeout or an invalid response. Control planes hear of those only if their [`Spread`] is
+//! wide, or a probe fails too.
 
 use std::{
     collections::HashMap,
@@ -10,7 +13,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::wire::OriginProblem;
+use cluster::wire::{OriginProblem, Spread, UrlTag, VisitorTag};
+use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -30,6 +34,22 @@ const REMOTE_FAILURE_TTL: Duration = Duration::from_secs(60);
 /// it is then unknown whether it still fails.
 const REPORT_TTL: Duration = Duration::from_secs(600);
 
+/// The visitor and the URL of a request to an origin.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestTags(VisitorTag, UrlTag);
+
+impl RequestTags {
+    pub(super) fn of(request: &Parts) -> Self {
+        let forwarded = request.headers.get("x-forwarded-for");
+        let address =
+            forwarded.and_then(|list| list.to_str().ok()?.split(',').next()?.parse().ok());
+        Self(
+            VisitorTag::of_request(address, &request.headers),
+            UrlTag::of(request.uri.path()),
+        )
+    }
+}
+
 /// A failure of an origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Failure {
@@ -44,6 +64,13 @@ struct Failure {
 #[derive(Debug)]
 struct FailureState {
     failure: Option<Failure>,
+    /// Whether `failure` is known not to depend on the request.
+    is_confirmed: bool,
+    /// When the last request got a 5xx or a fault that it may have caused, unless a request has succeeded since.
+    suspected_at: Option<Instant>,
+    /// The requests with such faults. Its times count from `created`.
+    spread: Spread,
+    created: Instant,
     /// The failure that the log reports as current, if there is one.
     logged: Option<Fault>,
     /// The number of log lines about the origin since `since`.
@@ -62,6 +89,10 @@ impl FailureState {
     fn new(now: Instant) -> Self {
         Self {
             failure: None,
+            is_confirmed: false,
+            suspected_at: None,
+            spread: Spread::default(),
+            created: now,
             logged: None,
             count: 0,
             since: now,
@@ -78,7 +109,11 @@ impl FailureState {
         });
         let fault = failed.map(|(fault, _)| fault);
         match (failed, &mut self.failure) {
-            (None, _) => self.failure = None,
+            (None, _) => {
+                self.failure = None;
+                self.is_confirmed = false;
+                self.suspected_at = None;
+            }
             (Some((fault, _)), Some(existing)) if existing.fault == fault => {
                 existing.last_seen = now
             }
@@ -110,6 +145,7 @@ impl FailureState {
     fn is_expired(&self, now: Instant) -> bool {
         self.failure.is_none()
             && self.logged.is_none()
+            && self.suspected_at.is_none()
             && now.duration_since(self.since) >= LOG_WINDOW
     }
 }
@@ -171,11 +207,78 @@ impl Failures {
         }
     }
 
-    /// Records that an origin failed.
+    /// Records that an origin failed, whatever the request.
     pub(super) fn record_failure(&self, site: &str, origin: &str, fault: Fault, detail: &str) {
+        self.record_fault(site, origin, fault, detail, None);
+    }
+
+    /// Records a fault, and the visitor's `request` that met it.
+    pub(super) fn record_fault(
+        &self,
+        site: &str,
+        origin: &str,
+        fault: Fault,
+        detail: &str,
+        request: Option<RequestTags>,
+    ) {
         if fault == Fault::RequestBody {
             return;
         }
+        // A bucket names the setting or the permission that is wrong.
+        let cause = request.filter(|_| !fault.is_connect() && fault != Fault::Bucket);
+        self.change(site, origin, |state, now| {
+            if let Some(RequestTags(visitor, url)) = cause {
+                state
+                    .spread
+                    .record(visitor, url, (now - state.created).as_millis() as u64);
+                state.suspected_at = Some(now);
+            } else {
+                state.is_confirmed = true;
+            }
+            if state.record(Some((fault, detail)), now).is_some() {
+                let role = self.role.name();
+                let mend = self.role.hint(fault);
+                warn!(site, origin, why = %fault, detail, mend, "{role} is failing");
+            }
+        });
+    }
+
+    /// Records the status of an origin's response to a visitor.
+    pub(super) fn record_status(&self, site: &str, origin: &str, status: StatusCode) {
+        if !status.is_server_error() || self.fault(site, origin) != Some(Fault::ServerError) {
+            self.record_response(site, origin);
+        }
+        if status.is_server_error() {
+            self.change(site, origin, |state, now| state.suspected_at = Some(now));
+        }
+    }
+
+    /// Checks whether a probe must show if an origin fails for everybody.
+    pub(super) fn is_suspect(&self, site: &str, origin: &str) -> bool {
+        let states = locked(&self.states);
+        let state = states.get(&(site.to_owned(), origin.to_owned()));
+        state
+            .and_then(|state| state.suspected_at)
+            .is_some_and(|at| at.elapsed() < REPORT_TTL)
+    }
+
+    /// Records that a suspected origin has served a probe. `/explain` still shows the fault of a single request.
+    pub(super) fn record_probe_success(&self, site: &str, origin: &str) {
+        let was_confirmed = self.change(site, origin, |state, _| {
+            state.suspected_at = None;
+            state.is_confirmed
+        });
+        if was_confirmed {
+            self.record_response(site, origin);
+        }
+    }
+
+    fn change<T>(
+        &self,
+        site: &str,
+        origin: &str,
+        change: impl FnOnce(&mut FailureState, Instant) -> T,
+    ) -> T {
         self.any.store(true, Ordering::Release);
         let now = Instant::now();
         let mut existing = locked(&self.states);
@@ -191,11 +294,7 @@ impl Failures {
         let existing = existing
             .entry(name)
             .or_insert_with(|| FailureState::new(now));
-        if existing.record(Some((fault, detail)), now).is_some() {
-            let role = self.role.name();
-            let mend = self.role.hint(fault);
-            warn!(site, origin, why = %fault, detail, mend, "{role} is failing");
-        }
+        change(existing, now)
     }
 
     /// Records that an origin responded.
@@ -276,7 +375,8 @@ impl Failures {
         let existing = existing.iter().filter_map(|((site, origin), existing)| {
             let failure = existing.failure.as_ref()?;
             let is_recent = failure.last_seen.elapsed() < REPORT_TTL;
-            is_recent.then(|| OriginProblem {
+            let is_general = existing.is_confirmed || existing.spread.is_wide();
+            (is_recent && is_general).then(|| OriginProblem {
                 site: site.clone(),
                 origin: origin.clone(),
                 what: failure.fault.to_string(),
@@ -396,5 +496,30 @@ mod tests {
         assert_eq!(failures.describe_remote("www", "https://other"), None);
         tokio::time::advance(REMOTE_FAILURE_TTL).await;
         assert_eq!(failures.describe_remote("www", "https://o"), None);
+    }
+
+    #[test]
+    fn a_fault_that_a_request_can_cause_is_reported_only_with_a_wide_spread() {
+        for (fault, visitors, urls, count) in [
+            (Fault::HeadTimeout, 1, 6, 0),
+            (Fault::ClosedEarly, 6, 1, 0),
+            (Fault::ClosedEarly, 2, 3, 1),
+            (Fault::Refused, 1, 1, 1),
+        ] {
+            let failures = Failures::default();
+            for n in 0..6 {
+                let tags = RequestTags(
+                    VisitorTag(n % visitors),
+                    UrlTag::of(&format!("/{}", n % urls)),
+                );
+                failures.record_status("www", "http://o", StatusCode::OK);
+                failures.record_fault("www", "http://o", fault, "why", Some(tags));
+            }
+            assert_eq!(
+                failures.recent().len(),
+                count,
+                "{fault:?} {visitors} {urls}"
+            );
+        }
     }
 }

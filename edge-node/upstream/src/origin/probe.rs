@@ -1,15 +1,24 @@
 //! On-demand probes of whether origins and access services accept connections, for operators. They may have had no
-//! requests for a long time.
+//! requests for a long time. An origin whose last request has failed also gets a request for `/`.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use cluster::site::{Site, origin::Origin};
-use futures_util::{StreamExt as _, stream};
-use http::{Method, Request, header::HOST};
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    future::{join_all, ready},
+    stream,
+};
+use http::{
+    Method, Request, Response, Uri,
+    header::{self, HOST},
+};
+use http_body_util::BodyExt as _;
+use rand::seq::SliceRandom as _;
 use tokio::time::timeout;
 
-use super::{Origins, failures::Failures, timeouts};
-use crate::http_client::{Fault, Reuse, empty};
+use super::{Origins, failures::Failures, health_check::USER_AGENT, timeouts};
+use crate::http_client::{Fault, IncomingBody, Reuse, SendError, body_fault, empty, error_chain};
 
 /// Connect timeout of a probe.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -17,6 +26,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_ALL_TIMEOUT: Duration = Duration::from_millis(2_300);
 /// Time limit for probing only the failing origins.
 const PROBE_FAILING_TIMEOUT: Duration = Duration::from_millis(700);
+/// Time limit for the request to a suspected origin, and the number of frames of its body that are read.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const BODY_FRAMES_MAX: usize = 16;
 /// Maximum number of concurrent probes.
 const CONCURRENCY_MAX: usize = 64;
 
@@ -54,6 +66,81 @@ impl Origins {
         };
         // Origins that are not probed in time are left to the next run.
         let _ = timeout(limit, probing).await;
+    }
+
+    /// Finds out whether the origins whose last request has failed do so for everybody. A slow probe continues in the
+    /// background, and counts for the next report.
+    pub async fn probe_suspects(self: &Arc<Self>, sites: impl Iterator<Item = &Site>) {
+        let mut due = Vec::new();
+        for site in sites {
+            let is_suspect = |origin: &&Origin| self.failures.is_suspect(&site.name, &origin.url);
+            due.extend(
+                site.all_origins()
+                    .filter(is_suspect)
+                    .map(|origin| (site, origin)),
+            );
+        }
+        due.shuffle(&mut rand::rng());
+        let mut probes = Vec::new();
+        for (site, origin) in due.into_iter().take(CONCURRENCY_MAX) {
+            probes.push(runtime::spawn(
+                self.clone().probe_suspect(site.clone(), origin.clone()),
+            ));
+        }
+        let _ = timeout(PROBE_FAILING_TIMEOUT, join_all(probes)).await;
+    }
+
+    async fn probe_suspect(self: Arc<Self>, site: Site, origin: Origin) {
+        let mut is_responding = false;
+        let probing = async {
+            let response = self.request_path(&site, &origin, "/").await?;
+            if response.status().is_server_error() {
+                return Err(SendError::new(
+                    Fault::ServerError,
+                    format!("status {} for /", response.status().as_u16()),
+                ));
+            }
+            is_responding = true;
+            let frames = response
+                .into_body()
+                .into_data_stream()
+                .take(BODY_FRAMES_MAX);
+            let read = frames.try_for_each(|_| ready(Ok(()))).await;
+            read.map_err(|error| SendError::new(body_fault(&error), error_chain(&error)))
+        };
+        let error = match timeout(REQUEST_TIMEOUT, probing).await {
+            Ok(Err(error)) => error,
+            Err(_) if !is_responding => SendError::new(
+                Fault::HeadTimeout,
+                format!("no response for / within {REQUEST_TIMEOUT:?}"),
+            ),
+            _ => return self.failures.record_probe_success(&site.name, &origin.url),
+        };
+        // A visitor may have been served meanwhile.
+        if self.failures.is_suspect(&site.name, &origin.url) {
+            self.failures
+                .record_failure(&site.name, &origin.url, error.fault, &error.detail);
+        }
+    }
+
+    /// Sends a request of this edge's own, which no visitor can influence.
+    pub(super) async fn request_path(
+        &self,
+        site: &Site,
+        origin: &Origin,
+        path: &'static str,
+    ) -> Result<Response<IncomingBody>, SendError> {
+        let host = site
+            .hosts
+            .iter()
+            .find(|host| !host.contains('*') && origin.s3.is_none());
+        let (own, _) = origin.address().unwrap_or_default();
+        let host = site.origin_host_header(origin, host.unwrap_or(&own));
+        let (mut request, ()) = Request::new(()).into_parts();
+        request.uri = Uri::from_static(path);
+        request.headers.insert(header::USER_AGENT, USER_AGENT);
+        let sending = self.send_to(site, origin, host, &mut request, empty(), true);
+        Ok(sending.await?.0)
     }
 
     async fn connect_to(&self, site: &Site, origin: &Origin, failures: &Failures) {

@@ -137,9 +137,17 @@ impl OriginQueue {
                 in_order
             };
             let result = self.wait(limits, client, priority).await;
-            result.inspect_err(|_| self.state().refusals.record(Instant::now()))
+            result.inspect_err(|_| {
+                self.state()
+                    .refusals
+                    .record([claim.visitor], Instant::now())
+            })
         };
-        result.inspect_err(|_| self.state().overload.record(Instant::now()))
+        result.inspect_err(|_| {
+            self.state()
+                .overload
+                .record([claim.visitor], Instant::now())
+        })
     }
 
     /// Returns for how many seconds requests have been refused or challenged, if that is worth a report.

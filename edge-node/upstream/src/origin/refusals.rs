@@ -2,7 +2,8 @@
 //! over as shields.
 //!
 //! Visitors can cause both statuses, and must not be able to move shields. So their responses only raise a suspicion,
-//! and a request of the edge's own, for `/`, decides.
+//! and requests of the edge's own decide: shields move only if the origin refuses these here, and accepts them from
+//! another edge.
 
 use std::{
     collections::HashMap,
@@ -13,20 +14,30 @@ use std::{
     time::Duration,
 };
 
-use cluster::{placement::origin_label, site::Site, wire::OriginProblem};
-use futures_util::{StreamExt as _, stream};
-use http::{Request, StatusCode, header};
+use cluster::{
+    placement::origin_label,
+    site::{Site, origin::Origin},
+    wire::{ORIGIN_PROBE, OriginProblem},
+};
+use futures_util::{StreamExt as _, future::join_all, stream};
+use http::{StatusCode, header, request::Parts};
+use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::{Origins, health_check::USER_AGENT};
-use crate::{http_client::empty, locked};
+use super::Origins;
+use crate::{locked, peers::Peers};
 
 /// The suspicion from which an origin is probed: five refusals.
 const SUSPICION_MAX: u32 = 5 * REFUSAL_WEIGHT;
 /// A refusal raises the suspicion by this much. Another response lowers it by one after a 429, because rate limits let
 /// some requests pass, and ends it after a 403.
 const REFUSAL_WEIGHT: u32 = 3;
+/// The paths of a probe. A file host refuses `/` to everybody, and a private site may refuse everything else.
+const PROBE_PATHS: [&str; 2] = ["/cdn-check", "/"];
+/// The number of other edges that repeat a refused probe, and the maximum size of their response.
+const PEERS_MAX: usize = 2;
+const PEER_RESPONSE_BYTES_MAX: usize = 16;
 /// Interval between the probes of an origin.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a probe.
@@ -50,6 +61,8 @@ struct Suspect {
     origin: String,
     status: StatusCode,
     suspicion: u32,
+    /// Whether a refused request had no session or token that could have expired.
+    has_guests: bool,
     last_refusal: Instant,
     next_probe: Instant,
     confirmed: Option<Confirmation>,
@@ -60,8 +73,19 @@ struct Suspect {
 struct Confirmation {
     since: Instant,
     until: Instant,
+    /// Whether the origin has accepted another edge.
+    is_specific: bool,
     /// The label of the site's latency in gossip.
     label: Option<String>,
+}
+
+impl Suspect {
+    /// Returns the confirmation that the origin refuses this edge, but not all edges.
+    fn specific(&self) -> Option<&Confirmation> {
+        self.confirmed
+            .as_ref()
+            .filter(|confirmed| confirmed.is_specific)
+    }
 }
 
 fn is_refusal(status: StatusCode) -> bool {
@@ -73,18 +97,22 @@ fn is_refusal(status: StatusCode) -> bool {
 
 impl Refusals {
     /// Records the status with which an origin has responded to a visitor's request.
-    pub(super) fn record(&self, site: &str, origin: &str, status: StatusCode) {
+    pub(super) fn record(&self, site: &str, origin: &str, request: &Parts, status: StatusCode) {
         if !is_refusal(status) && !self.any.load(Ordering::Relaxed) {
             return;
         }
         let mut by_site = locked(&self.by_site);
         let now = Instant::now();
+        let is_guest = request.uri.query().is_none()
+            && !request.headers.contains_key(header::COOKIE)
+            && !request.headers.contains_key(header::AUTHORIZATION);
         let has_room = by_site.len() < SITES_MAX;
         match by_site.get_mut(site) {
             Some(suspect) if is_refusal(status) => {
                 suspect.suspicion = SUSPICION_MAX.min(suspect.suspicion + REFUSAL_WEIGHT);
                 suspect.status = status;
                 suspect.last_refusal = now;
+                suspect.has_guests |= is_guest;
             }
             Some(suspect) if suspect.status == StatusCode::FORBIDDEN => drop(by_site.remove(site)),
             Some(suspect) => suspect.suspicion = suspect.suspicion.saturating_sub(1),
@@ -93,6 +121,7 @@ impl Refusals {
                     origin: origin.to_owned(),
                     status,
                     suspicion: REFUSAL_WEIGHT,
+                    has_guests: is_guest,
                     last_refusal: now,
                     next_probe: now,
                     confirmed: None,
@@ -111,7 +140,7 @@ impl Refusals {
             suspect
                 .confirmed
                 .take_if(|confirmed| confirmed.until <= now);
-            suspect.confirmed.is_some() || now - suspect.last_refusal < REFUSAL_TTL
+            suspect.specific().is_some() || now - suspect.last_refusal < REFUSAL_TTL
         });
         self.any.store(!by_site.is_empty(), Ordering::Relaxed);
         let due = by_site.iter_mut().filter(|(_, suspect)| {
@@ -125,7 +154,7 @@ impl Refusals {
         due.collect()
     }
 
-    fn record_probe(&self, site: &Site, status: StatusCode, now: Instant) {
+    fn record_probe(&self, site: &Site, status: StatusCode, accepts_peer: bool, now: Instant) {
         let mut by_site = locked(&self.by_site);
         let Some(suspect) = by_site.get_mut(&site.name) else {
             return;
@@ -137,15 +166,17 @@ impl Refusals {
             return;
         }
         suspect.status = status;
-        let confirmed = suspect.confirmed.get_or_insert_with(|| {
-            warn!(site = site.name, origin = suspect.origin, %status, "origin refuses this edge; other edges take over");
-            Confirmation {
-                since: now,
-                until: now,
-                label: origin_label(site).map(Into::into),
-            }
+        let confirmed = suspect.confirmed.get_or_insert_with(|| Confirmation {
+            since: now,
+            until: now,
+            is_specific: false,
+            label: origin_label(site).map(Into::into),
         });
         confirmed.until = now + REFUSAL_TTL;
+        if accepts_peer && !confirmed.is_specific {
+            confirmed.is_specific = true;
+            warn!(site = site.name, origin = suspect.origin, %status, "origin refuses this edge; other edges take over");
+        }
     }
 
     /// Returns the labels of the origins that refuse this edge.
@@ -153,7 +184,7 @@ impl Refusals {
         let by_site = locked(&self.by_site);
         let labels = by_site
             .values()
-            .filter_map(|suspect| suspect.confirmed.as_ref()?.label.clone());
+            .filter_map(|suspect| suspect.specific()?.label.clone());
         labels.collect()
     }
 
@@ -166,14 +197,16 @@ impl Refusals {
             } else {
                 "exempt the edges from the origin's rate limit, or make it count by X-Forwarded-For"
             };
-            Some(OriginProblem {
+            let is_forbidden =
+                suspect.status == StatusCode::FORBIDDEN && suspect.specific().is_none();
+            (!is_forbidden || suspect.has_guests).then(|| OriginProblem {
                 site: site.clone(),
                 origin: suspect.origin.clone(),
                 what: format!("refuses requests with {}", suspect.status.as_u16()),
                 detail: String::new(),
                 hint: hint.to_owned(),
                 for_s: since.elapsed().as_secs(),
-                is_forbidden: suspect.status == StatusCode::FORBIDDEN,
+                is_forbidden,
             })
         };
         locked(&self.by_site).iter().filter_map(problem).collect()
@@ -182,7 +215,7 @@ impl Refusals {
 
 impl Origins {
     /// Probes those origins of `sites` that are suspected of refusing this edge.
-    pub async fn probe_refusals(&self, sites: impl Iterator<Item = &Site>) {
+    pub async fn probe_refusals(&self, sites: impl Iterator<Item = &Site>, peers: &Peers) {
         let due = self.refusals.due_probes(Instant::now());
         if due.is_empty() {
             return;
@@ -190,27 +223,65 @@ impl Origins {
         let due = Vec::from_iter(sites.filter_map(|site| Some((site, due.get(&site.name)?))));
         let probes =
             stream::iter(due).for_each_concurrent(CONCURRENCY_MAX, |(site, url)| async move {
-                if let Ok(Some(status)) =
-                    timeout(PROBE_TIMEOUT, self.status_of_root(site, url)).await
-                {
-                    self.refusals.record_probe(site, status, Instant::now());
-                }
+                self.probe_refusal(site, url, peers).await;
             });
         probes.await;
     }
 
-    /// Requests `/` from the origin at `url`. A bucket refuses that in any case, and is left out.
-    async fn status_of_root(&self, site: &Site, url: &str) -> Option<StatusCode> {
-        let origin =
-            (site.origins.iter()).find(|origin| origin.url == url && origin.s3.is_none())?;
-        let host = site.hosts.iter().find(|host| !host.contains('*'));
-        let own = origin.address()?.0;
-        let host = site.origin_host_header(origin, host.unwrap_or(&own));
-        let request = Request::get("/").header(header::USER_AGENT, USER_AGENT);
-        let (mut request, ()) = request.body(()).ok()?.into_parts();
-        let sending = self.send_to(site, origin, host, &mut request, empty(), true);
-        Some(sending.await.ok()?.0.status())
+    async fn probe_refusal(&self, site: &Site, url: &str, peers: &Peers) -> Option<()> {
+        // A bucket refuses unsigned requests in any case.
+        let index = site
+            .origins
+            .iter()
+            .position(|origin| origin.url == url && origin.s3.is_none())?;
+        let status = self.probe_status(site, &site.origins[index]).await?;
+        let is_known = locked(&self.refusals.by_site)
+            .get(&site.name)?
+            .specific()
+            .is_some();
+        let accepts_peer =
+            is_refusal(status) && (is_known || accepts_peer(site, index, peers).await);
+        self.refusals
+            .record_probe(site, status, accepts_peer, Instant::now());
+        Some(())
     }
+
+    /// Checks whether an origin accepts this edge's own requests.
+    pub async fn accepts(&self, site: &Site, origin: &Origin) -> bool {
+        let status = self.probe_status(site, origin).await;
+        status.is_some_and(|status| !is_refusal(status) && !status.is_server_error())
+    }
+
+    /// Returns the status of a probe, which is a refusal only if the origin refuses all of its paths.
+    async fn probe_status(&self, site: &Site, origin: &Origin) -> Option<StatusCode> {
+        let mut status = None;
+        for path in PROBE_PATHS {
+            if status.is_none_or(is_refusal) {
+                let response = timeout(PROBE_TIMEOUT, self.request_path(site, origin, path)).await;
+                status = Some(response.ok()?.ok()?.status());
+            }
+        }
+        status
+    }
+}
+
+/// Checks whether the origin at `index` accepts one of a few other edges. Each probe chooses them again.
+async fn accepts_peer(site: &Site, index: usize, peers: &Peers) -> bool {
+    let view = peers.view();
+    let mut others = Vec::from_iter(view.serving_edges().filter(|node| node.id != *peers.me()));
+    others.shuffle(&mut rand::rng());
+    let path = format!("{ORIGIN_PROBE}?{}/{index}", site.name);
+    let mut requests = Vec::new();
+    for node in others.into_iter().take(PEERS_MAX) {
+        requests.push(timeout(
+            2 * PROBE_TIMEOUT,
+            peers.fetch_json::<bool>(node, &path, PEER_RESPONSE_BYTES_MAX),
+        ));
+    }
+    let responses = join_all(requests).await;
+    responses
+        .iter()
+        .any(|response| matches!(response, Ok(Ok(true))))
 }
 
 #[cfg(test)]
@@ -220,6 +291,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_series_of_refusals_causes_a_probe_and_only_that_decides() {
         let site = Site::new("www", &["a.test"], &["http://o"]);
+        let (request, ()) = http::Request::new(()).into_parts();
         for (statuses, is_probed, probe, is_refused) in [
             ("403 403 403 403", false, 0, false),
             ("403 403 403 200 403 403", false, 0, false),
@@ -240,7 +312,7 @@ mod tests {
         ] {
             let refusals = Refusals::default();
             for status in statuses.split(' ') {
-                refusals.record("www", "http://o", status.parse().unwrap());
+                refusals.record("www", "http://o", &request, status.parse().unwrap());
             }
             let now = Instant::now();
             assert_eq!(
@@ -250,7 +322,10 @@ mod tests {
             );
             assert!(refusals.problems().is_empty(), "{statuses}");
             if is_probed {
-                refusals.record_probe(&site, StatusCode::from_u16(probe).unwrap(), now);
+                let status = StatusCode::from_u16(probe).unwrap();
+                refusals.record_probe(&site, status, false, now);
+                assert!(refusals.labels().is_empty(), "all edges are refused");
+                refusals.record_probe(&site, status, true, now);
             }
             assert_eq!(
                 refusals.labels().len(),

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use super::{
     OriginError, Origins,
     digest_mismatch::{BodyVerifier, Source},
+    failures::{Failures, RequestTags},
     framing::{header_bytes, is_endless, normalize_framing},
     misconfiguration::Exchange,
     queue::OriginSlot,
@@ -57,7 +58,7 @@ impl Origins {
     ) -> Result<Response<OriginBody>, OriginError> {
         if let Some(origin) = site.origins.iter().find(|existing| existing.url == origin) {
             self.refusals
-                .record(&site.name, &origin.url, response.status());
+                .record(&site.name, &origin.url, request, response.status());
             self.misconfigurations.observe(&Exchange {
                 site,
                 origin,
@@ -88,6 +89,7 @@ impl Origins {
         let body = response.body_mut();
         body.counter = Some(ByteCounter {
             failures: self.failures.clone(),
+            request: RequestTags::of(request),
             events: self.events.clone(),
             site: site.name.clone(),
             origin: origin.to_owned(),
@@ -244,7 +246,8 @@ const UNCOUNTED_MAX: u64 = 16 << 20;
 /// Origin body bytes that are not yet added to the metrics. Dropping the counter adds them.
 struct ByteCounter {
     /// The record for a body that ends before its announced length.
-    failures: Arc<super::failures::Failures>,
+    failures: Arc<Failures>,
+    request: RequestTags,
     events: Arc<dyn Events>,
     site: String,
     origin: String,
@@ -410,7 +413,13 @@ impl http_body::Body for OriginBody {
             {
                 let failures = &counter.failures;
                 let site = &counter.site;
-                failures.record_failure(site, &counter.origin, error.kind, &error.detail);
+                failures.record_fault(
+                    site,
+                    &counter.origin,
+                    error.kind,
+                    &error.detail,
+                    Some(counter.request),
+                );
             }
             return polled;
         };

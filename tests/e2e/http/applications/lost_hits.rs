@@ -263,8 +263,10 @@ async fn doctor_and_explain_name_the_cookie_that_costs_the_hits() {
     let cluster = started(Plan::new(1, &origin.url()).site(|site| apply_rules(site, STATIC))).await;
     let edge = &cluster.edges[0];
     stored(edge, "/a.html").await;
-    for _ in 0..30 {
-        edge.get_with("/a.html", &BANNER).await.unwrap();
+    for agent in ["Firefox", "Chrome"].repeat(15) {
+        edge.get_with("/a.html", &[BANNER[0], ("user-agent", agent)])
+            .await
+            .unwrap();
     }
     let explanation = edge.explain("/a.html").await.unwrap().to_string();
     for words in ["went to the origin", "the cookie banner_choice"] {

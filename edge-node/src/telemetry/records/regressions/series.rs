@@ -1,6 +1,6 @@
 //! One series of errors, with one status for one host. Pure.
 
-use cluster::wire::Regression;
+use cluster::wire::{Regression, Spread, UrlTag, VisitorTag};
 
 /// A series is reported when it has lasted this long, and until it has paused for [`IDLE_MS_MAX`].
 const LASTING_MS_MIN: u64 = 15_000;
@@ -8,7 +8,9 @@ const IDLE_MS_MAX: u64 = 60_000;
 /// A series ends after a pause of this length, or with more than this many successes for each error.
 const PAUSE_MS_MAX: u64 = 600_000;
 const SUCCESSES_PER_ERROR_MAX: u64 = 4;
-/// The number of URLs or user agents from which a series is not about a single page or client.
+/// A stream was playing if its files succeeded within this time before a series.
+const PLAYING_MS_MAX: u64 = 60_000;
+/// The number of user agents from which a series is not a rule against some clients.
 const MANY: usize = 3;
 
 pub(super) struct Series {
@@ -17,7 +19,7 @@ pub(super) struct Series {
     last_ms: u64,
     /// The last success of any of the failing URLs.
     worked_ms: u64,
-    urls: Distinct,
+    spread: Spread,
     patterns: Distinct,
     /// The user agents that have failed although they used to succeed.
     agents: Distinct,
@@ -28,15 +30,24 @@ pub(super) struct Series {
 pub(super) struct Failure {
     pub at_ms: u64,
     pub worked_ms: u64,
-    pub url: u64,
+    pub visitor: VisitorTag,
+    pub url: UrlTag,
     pub pattern: u64,
     /// The user agent, if the client used to succeed.
     pub known_agent: Option<u64>,
     pub is_handshake: bool,
     pub is_cached: bool,
-    /// Whether a script or a style sheet is missing. Open pages request those of the last deployment for a while.
-    pub is_built_file: bool,
+    pub missing: Option<MissingFile>,
     pub weight: u64,
+}
+
+/// A kind of file that disappears from working sites.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MissingFile {
+    /// A script or a style sheet. Open pages request those of the last deployment for a while.
+    Built,
+    /// A playlist or a segment. Those of a broadcast disappear together, so they count as one URL.
+    Stream,
 }
 
 impl Series {
@@ -47,7 +58,7 @@ impl Series {
             first_ms: first.at_ms,
             last_ms: first.at_ms,
             worked_ms: first.worked_ms,
-            urls: Distinct::default(),
+            spread: Spread::default(),
             patterns: Distinct::default(),
             agents: Distinct::default(),
             ends_at_any_success: false,
@@ -66,9 +77,16 @@ impl Series {
     pub(super) fn add(&mut self, failure: &Failure, served: &Distinct) {
         self.last_ms = failure.at_ms;
         self.worked_ms = self.worked_ms.max(failure.worked_ms).min(self.first_ms);
-        self.urls.add(failure.url);
+        let has_ended = failure.missing == Some(MissingFile::Stream)
+            && failure.worked_ms + PLAYING_MS_MAX >= self.first_ms;
+        let url = if has_ended {
+            UrlTag::of("")
+        } else {
+            failure.url
+        };
+        self.spread.record(failure.visitor, url, failure.at_ms);
         self.patterns.add(failure.pattern);
-        self.ends_at_any_success = failure.is_built_file;
+        self.ends_at_any_success = failure.missing == Some(MissingFile::Built);
         if let Some(agent) = failure.known_agent {
             self.agents.add(agent);
         }
@@ -97,7 +115,8 @@ impl Series {
             && self.last_ms.abs_diff(now_ms) < IDLE_MS_MAX;
         let age_s = |at_ms| now_ms.saturating_sub(at_ms) / 1_000;
         is_lasting.then(|| Regression {
-            has_many_urls: self.urls.has_many(),
+            has_many_urls: self.spread.has_many_urls(),
+            spread: Some(self.spread.clone()),
             for_s: age_s(self.first_ms),
             idle_s: age_s(self.last_ms),
             worked_s: age_s(self.worked_ms),

@@ -109,6 +109,11 @@ struct Flight {
 }
 
 impl Flight {
+    /// Returns by how much the response is late; negative if it is not.
+    fn delay(&self, now: Seconds) -> Seconds {
+        now - self.sent_at - self.job.transit - self.job.prompt_within()
+    }
+
     /// Checks whether this is a page that takes far longer than it should.
     fn is_overdue_page(&self, now: Seconds) -> bool {
         let job = &self.job;
@@ -165,10 +170,17 @@ impl Flights {
     /// Checks whether several pages whose claim `counts` are late.
     pub(super) fn is_late(&self, counts: fn(Claim) -> bool, now: Seconds) -> bool {
         let pages = self.unproven(counts);
-        let delays =
-            pages.map(|page| now - page.sent_at - page.job.transit - page.job.prompt_within());
+        let delays = pages.map(|page| page.delay(now));
         let delays = delays.filter(|delay| *delay > 0.0);
         delays.clone().count() >= LATE_PAGES_MIN && delays.sum::<Seconds>() >= DELAYS_MIN
+    }
+
+    /// Returns the pages that are late.
+    pub(super) fn late_pages(&self, now: Seconds) -> impl Iterator<Item = &Job> {
+        let pages = self.unproven(|claim| claim.is_page);
+        pages
+            .filter(move |page| page.delay(now) > 0.0)
+            .map(|page| &page.job)
     }
 
     /// Checks whether far more pages of new addresses are pending than the origin has shown `room` for.

@@ -210,8 +210,8 @@ impl State {
                 wake(verdict, self.scheduler.is_saturated(now));
             }
         }
-        if self.scheduler.needs_report(now) {
-            self.episode.record(self.used_at);
+        if let Some(visitors) = self.scheduler.take_affected(now) {
+            self.episode.record(visitors, self.used_at);
             if let Some(for_s) = self.episode.lasted_s(self.used_at)
                 && self
                     .report

@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** only an unknown browser, which then gets a challenge, is refused before its timeout or the queue's bound.
 
+use std::collections::BTreeSet;
+
+use cluster::wire::VisitorTag;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -73,6 +76,8 @@ pub(super) struct Scheduler {
     is_late: bool,
     /// Whether the pages of any browsers are late.
     has_late_pages: bool,
+    /// The visitors that were delayed or challenged since the last [report](Self::take_affected).
+    affected: BTreeSet<VisitorTag>,
     /// The load at which the origin has recently rejected a request beyond its declared workers, and when.
     rejected: Option<(usize, Seconds)>,
     tickets: Ticket,
@@ -97,6 +102,7 @@ impl Scheduler {
             && !(is_free && (self.has_spare_room(now) || self.shapes.spend_credit(&job.shape)))
         {
             self.challenged.add(1.0, now);
+            self.affected.insert(job.claim.visitor);
             return (ticket, Some(Verdict::Refuse));
         }
         // Static files, or another application behind the same web server, do not wait in the backlog.
@@ -168,9 +174,10 @@ impl Scheduler {
         self.backlog.limit(now).is_some() || self.is_overloaded(now)
     }
 
-    /// Checks whether the site's owner should hear of an overload, even if the scheduler can do nothing about it.
-    pub(super) fn needs_report(&self, now: Seconds) -> bool {
-        self.has_late_pages || self.is_overloaded(now)
+    /// Returns the newly affected visitors if there is an overload, even one that the scheduler can do nothing about.
+    pub(super) fn take_affected(&mut self, now: Seconds) -> Option<BTreeSet<VisitorTag>> {
+        let affected = std::mem::take(&mut self.affected);
+        (self.has_late_pages || self.is_overloaded(now)).then_some(affected)
     }
 
     /// Checks whether unknown browsers get only the origin's spare time.
@@ -278,6 +285,14 @@ impl Scheduler {
         self.flights
             .check_suspects(is_needed || self.waiters.len() > 0, now);
         self.has_late_pages = self.flights.is_late(|claim| claim.is_page, now);
+        let delayed = self
+            .waiters
+            .by_age()
+            .take_while(|waiter| now - waiter.arrived_at > CHALLENGE_AFTER);
+        let jobs = delayed
+            .map(|waiter| &waiter.job)
+            .chain(self.flights.late_pages(now));
+        self.affected.extend(jobs.map(|job| job.claim.visitor));
     }
 
     /// Returns the waiters for which stalled pages may be waiting, because the application calls its own site.
@@ -331,6 +346,7 @@ impl Scheduler {
             self.start(job, now);
         } else if job.claim.may_be_challenged() {
             self.challenged.add(1.0, now);
+            self.affected.insert(job.claim.visitor);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
+use cluster::wire::VisitorTag;
 use serde::{Deserialize, Serialize};
 
 /// The seconds of waiting from which on unknown browsers are challenged.
@@ -66,7 +67,7 @@ impl Default for Rank {
     }
 }
 
-/// A request's claim to the origin's time. It travels to a shield as text: `reader 1 0 0 2 1`.
+/// A request's claim to the origin's time. It travels to a shield as text: `reader 1 0 0 2 1 87`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// The kind of client.
@@ -77,6 +78,9 @@ pub struct Claim {
     pub is_first: bool,
     /// The order among similar requests.
     pub rank: Rank,
+    /// The visitor, for reports. Earlier versions do not send it.
+    #[serde(default)]
+    pub visitor: VisitorTag,
 }
 
 impl Claim {
@@ -96,6 +100,7 @@ impl fmt::Display for Claim {
             self.rank.usage,
             self.rank.idle_s,
             self.rank.network_usage,
+            self.visitor.0,
         ];
         (numbers.iter()).try_for_each(|number| write!(out, " {number}"))
     }
@@ -120,6 +125,7 @@ impl FromStr for Claim {
                 idle_s: number()?,
                 network_usage: number()?,
             },
+            visitor: number().map(VisitorTag).unwrap_or_default(),
         })
     }
 }
@@ -142,11 +148,13 @@ mod tests {
                     is_page,
                     is_first: !is_page,
                     rank,
+                    visitor: VisitorTag(87),
                 };
                 assert_eq!(claim.to_string().parse(), Ok(claim));
                 assert_eq!(format!("{claim} more").parse(), Ok(claim));
             }
         }
+        assert!("reader 1 0 0 2 1".parse::<Claim>().is_ok());
         for text in ["", "reader", "king 1 0 0 0 0", "reader 1 0 0 256 0"] {
             assert_eq!(text.parse::<Claim>(), Err(()), "{text}");
         }

@@ -187,8 +187,10 @@ async fn long_polls_keep_no_worker() {
 async fn an_overload_is_reported_until_the_workers_are_declared() {
     let (owner, other, _switch) = edges();
     let mut turns = Vec::new();
-    for _ in 0..100 {
-        turns.push(turn(&other, applicant(standing::Standing::Newcomer, true), None).await);
+    for visitor in 0..100 {
+        let mut browser = applicant(standing::Standing::Newcomer, true);
+        browser.claim.visitor.0 = visitor;
+        turns.push(turn(&other, browser, None).await);
         sleep(SECOND / 10).await;
     }
     assert!(turns[0].is_some() && turns[99].is_none());
@@ -227,12 +229,35 @@ async fn pages_that_call_their_own_site_do_not_block_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_pages_of_known_visitors_are_reported() {
-    let (owner, other, _switch) = edges();
-    let mut turns = Vec::new();
-    for _ in 0..15 {
-        turns.push(turn(&other, reader(), None).await.unwrap());
-        sleep(SECOND).await;
+async fn late_pages_are_reported_only_if_several_visitors_have_them() {
+    use standing::Standing::{Newcomer, Reader};
+    for (standing, workers, visitors, reports) in [
+        (Reader, None, 2, 1),
+        (Reader, None, 1, 0),
+        (Reader, Some(20), 1, 0),
+        (Newcomer, None, 1, 0),
+    ] {
+        let (owner, other, _switch) = edges();
+        let mut turns = Vec::new();
+        for n in 0..15 {
+            let mut browser = applicant(standing, true);
+            browser.claim.visitor.0 = n % visitors;
+            let turn = turn(&other, browser, workers).await;
+            assert!(turn.is_some() || standing == Newcomer);
+            turns.push(turn);
+            sleep(SECOND).await;
+        }
+        assert_eq!(
+            owner.overloads().current.len(),
+            reports,
+            "{standing:?} {visitors}"
+        );
+        drop(turns);
+        sleep(10 * SECOND).await;
+        assert_eq!(
+            owner.overloads().past.len(),
+            reports,
+            "{standing:?} {visitors}"
+        );
     }
-    assert_eq!(owner.overloads().current.len(), 1);
 }
