@@ -129,14 +129,16 @@ async fn a_failover_status_sends_safe_requests_to_the_next_origin() {
     let cluster = started(plan).await;
     let edge = &cluster.edges[0];
     assert_eq!(fetched(edge, 0..2).await, ["good", "good"]);
-    assert_eq!((bad.requests(), good.requests()), (2, 2));
+    // A round of `doctor` may also request `/` from the failing origin.
+    let failed = || bad.received("/o/0").len() + bad.received("/o/1").len();
+    assert_eq!((failed(), good.requests()), (2, 2));
     let host = [("host", "site.test")];
     let send = Client::new();
     let posted = send
         .send(Method::POST, &edge.url("/o/0"), &host, "x".into())
         .await;
     assert_eq!(posted.unwrap().status, 503);
-    assert_eq!((bad.requests(), good.requests()), (3, 2));
+    assert_eq!((failed(), good.requests()), (3, 2));
 }
 
 /// Each node checks origin health itself, and reports the result.

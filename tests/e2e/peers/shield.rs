@@ -550,7 +550,7 @@ async fn waiters_get_the_stale_response_with(header: &str) {
     expire(&cluster).await;
     let fails = MockResponse::status(503).header("cache-control", "no-store");
     origin.route(&path, fails.head_after(SECOND));
-    let requests = origin.requests();
+    let requests = origin.received(&path).len();
     for response in join_all((0..5).map(|_| edge.get(&path))).await {
         let response = response.unwrap();
         assert_eq!(
@@ -563,7 +563,7 @@ async fn waiters_get_the_stale_response_with(header: &str) {
             "{status}"
         );
     }
-    assert_eq!(origin.requests(), requests + 1);
+    assert_eq!(origin.received(&path).len(), requests + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -598,9 +598,9 @@ async fn an_origin_failure_is_not_retried_and_no_peer_is_blamed() {
 
     expire(&cluster).await;
     origin.route(&page, MockResponse::status(500));
-    let before = origin.requests();
+    let before = origin.received(&page).len();
     assert_eq!(one.get(&page).await.unwrap().text(), "as it was");
-    assert_eq!(origin.requests() - before, 1);
+    assert_eq!(origin.received(&page).len() - before, 1);
     drop(origin);
     let began = Instant::now();
     assert_eq!(one.get(&page).await.unwrap().text(), "as it was");

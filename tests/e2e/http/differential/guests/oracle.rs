@@ -285,7 +285,8 @@ fn is_prefetch(exchange: &Exchange) -> bool {
 
 fn is_health_probe(exchange: &Exchange) -> bool {
     let request = &exchange.request;
-    request.target == "/" && request.headers.get("user-agent") == Some("geo-cdn-health")
+    matches!(&*request.target, "/" | "/cdn-check")
+        && request.headers.get("user-agent") == Some("geo-cdn-health")
 }
 
 const fn is_failure(exchange: &Exchange) -> bool {
