@@ -25,7 +25,10 @@ use cluster::{
 };
 use tokio::time::Instant;
 
-use self::{address::AddressHealth, votes::most_fail};
+use self::{
+    address::{AddressHealth, PROBE_INTERVAL},
+    votes::most_fail,
+};
 pub use self::{
     edge::{Edge, EdgeState, address_in, addresses_of, first_address},
     selection::usable,
@@ -185,19 +188,27 @@ impl Health {
 
     /// Returns up to `max` probes that are due. The result of each must be [recorded](Self::record).
     pub(crate) fn due_probes(&mut self, max: usize, now: Instant) -> Vec<Probe> {
+        let interval = self.probe_interval();
         let mut due = Vec::new();
         for (id, tracked) in &mut self.edges {
             for (address, health) in &mut tracked.addresses {
                 if due.len() < max && health.begin_probe(now) {
                     let depth = match tracked.absent_since {
                         Some(_) if now - self.started >= START_GRACE => Depth::Name,
-                        None if tracked.pads && health.begin_delivery_test(now) => Depth::Delivery,
+                        None if tracked.pads && health.begin_delivery_test(interval, now) => {
+                            Depth::Delivery
+                        }
                         _ => Depth::Connect,
+                    };
+                    let ports = if depth == Depth::Connect && interval == PROBE_INTERVAL {
+                        health.next_ports(&tracked.edge.ports)
+                    } else {
+                        tracked.edge.ports.clone()
                     };
                     due.push(Probe {
                         edge: id.clone(),
                         address: *address,
-                        ports: tracked.edge.ports.clone(),
+                        ports,
                         depth,
                     });
                 }
@@ -208,12 +219,17 @@ impl Health {
 
     /// Records whether a probe succeeded; `None` if this machine has no route to the address.
     pub(crate) fn record(&mut self, probe: &Probe, succeeded: Option<bool>) {
-        let interval = PROBE_TIME * u32::try_from(self.edges.len()).unwrap_or(u32::MAX);
+        let interval = self.probe_interval();
         let tracked = self.edges.get_mut(&probe.edge);
         if let Some(health) = tracked.and_then(|tracked| tracked.addresses.get_mut(&probe.address))
         {
             health.record(succeeded, interval);
         }
+    }
+
+    /// Returns the interval between the probes of a working address.
+    fn probe_interval(&self) -> Duration {
+        PROBE_INTERVAL.max(PROBE_TIME * u32::try_from(self.edges.len()).unwrap_or(u32::MAX))
     }
 
     /// Returns the addresses of live edges that fail this node's probes, for gossip.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Interval between probes in a small cluster, and of an address that fails.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between the probes that test delivery, which take 3 kB more.
-const DELIVERY_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Longest interval between the probes that test delivery, which take 3 kB more. Confirming a failure takes another 10 s.
+const DELIVERY_INTERVAL: Duration = Duration::from_secs(19);
 /// Interval between the probes that confirm a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive failed probes after which a prober votes against an address.
@@ -24,6 +24,8 @@ pub(super) struct AddressHealth {
     probed: Instant,
     next_probe: Option<Instant>,
     next_delivery_test: Instant,
+    /// The index of the port that was last probed alone.
+    last_port: usize,
     failures: u32,
     has_succeeded: bool,
     /// Whether this machine has a route to the address.
@@ -50,6 +52,7 @@ impl AddressHealth {
             probed: now,
             next_probe: Some(now),
             next_delivery_test: now,
+            last_port: 0,
             failures: 0,
             has_succeeded: false,
             is_routable: true,
@@ -72,13 +75,23 @@ impl AddressHealth {
         is_due
     }
 
-    /// Checks whether the probe that begins now should test delivery. After a failure, every probe does.
-    pub(super) fn begin_delivery_test(&mut self, now: Instant) -> bool {
-        let is_due = self.failures > 0 || self.next_delivery_test <= now;
+    /// Checks whether the probe that begins now should test delivery, because the next one, after `interval`, would be
+    /// too late. After a failure, every probe does.
+    pub(super) fn begin_delivery_test(&mut self, interval: Duration, now: Instant) -> bool {
+        let is_due = self.failures > 0 || self.next_delivery_test <= now + interval;
         if is_due {
             self.next_delivery_test = now + DELIVERY_INTERVAL;
         }
         is_due
+    }
+
+    /// Returns the ports for the probe that begins now: one in turn while the address works, and otherwise all.
+    pub(super) fn next_ports(&mut self, ports: &[u16]) -> Vec<u16> {
+        if ports.is_empty() || !self.has_succeeded || !self.responds() {
+            return ports.to_vec();
+        }
+        self.last_port = (self.last_port + 1) % ports.len();
+        vec![ports[self.last_port]]
     }
 
     /// Shortens the wait for the next probe to that of a small cluster.
@@ -86,7 +99,7 @@ impl AddressHealth {
         self.probe_at(self.probed + PROBE_INTERVAL);
     }
 
-    /// Records the result of a probe. After a success, the next one is due after `interval`, if that is long enough.
+    /// Records the result of a probe. After a success, the next one is due after `interval`.
     pub(super) fn record(&mut self, succeeded: Option<bool>, interval: Duration) {
         self.is_routable = succeeded.is_some();
         self.has_succeeded |= succeeded == Some(true);
@@ -95,7 +108,7 @@ impl AddressHealth {
             _ => self.failures.saturating_add(1),
         };
         let pause = match self.failures {
-            0 => interval.max(PROBE_INTERVAL),
+            0 => interval,
             1..FAILURES_MAX => RETRY_INTERVAL,
             _ => PROBE_INTERVAL,
         };

@@ -90,10 +90,10 @@ fn log_changes(before: &[Edge], now: &[Edge]) {
 
 async fn run(net: Arc<dyn Net>, probe: Probe, cluster_id: u64) -> (Probe, Option<bool>) {
     let connect = async |port: Option<&u16>| match port {
-        Some(port) => net
-            .connect_as_visitor(SocketAddr::new(probe.address, *port))
-            .await
-            .map(Some),
+        Some(port) => {
+            let connecting = net.connect_as_visitor(SocketAddr::new(probe.address, *port));
+            timeout(PROBE_TIMEOUT, connecting).await?.map(Some)
+        }
         None => Ok(None),
     };
     let check = async {

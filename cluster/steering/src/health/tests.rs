@@ -7,6 +7,10 @@ struct Scene {
     health: Health,
     nodes: Vec<NodeInfo>,
     unreachable: BTreeSet<&'static str>,
+    /// Selects further probes of `c` that fail.
+    fails: fn(&Probe) -> bool,
+    /// The probes of `c` so far.
+    probes: Vec<Probe>,
     untrusted: BTreeSet<NodeId>,
     now: Instant,
 }
@@ -16,6 +20,9 @@ impl Scene {
         let node = |(index, id): (u8, &str)| {
             let mut node = NodeInfo::new(id.parse().unwrap(), Role::Edge);
             node.phase = Phase::Ready;
+            node.http = format!("http://192.0.2.{index}");
+            node.https = format!("https://192.0.2.{index}");
+            node.site_keys = PADDING_SINCE;
             node.steering.addresses = vec![[192, 0, 2, index].into()];
             node
         };
@@ -24,6 +31,8 @@ impl Scene {
             health: Health::new("a".parse().unwrap(), Vec::new(), now),
             nodes: (1..).zip(["a", "b", "c", "d"]).map(node).collect(),
             unreachable: BTreeSet::new(),
+            fails: |_| false,
+            probes: Vec::new(),
             untrusted: BTreeSet::new(),
             now,
         };
@@ -41,10 +50,12 @@ impl Scene {
                 self.now,
             );
             for probe in self.health.due_probes(usize::MAX, self.now) {
-                self.health.record(
-                    &probe,
-                    Some(!self.unreachable.contains(probe.edge.as_str())),
-                );
+                let edge = probe.edge.as_str();
+                let fails = self.unreachable.contains(edge) || edge == "c" && (self.fails)(&probe);
+                self.health.record(&probe, Some(!fails));
+                if edge == "c" {
+                    self.probes.push(probe);
+                }
             }
         }
         let edges = self.health.edges();
@@ -52,6 +63,36 @@ impl Scene {
             .iter()
             .map(|(edge, _)| edge.id.as_str())
             .collect()
+    }
+}
+
+#[test]
+fn probes_of_a_working_edge_use_few_connections_and_little_padding() {
+    let mut scene = Scene::new();
+    scene.probes.clear();
+    assert_eq!(scene.after(180), "abcd");
+    let probes = scene.probes.iter();
+    let connections: usize = probes.clone().map(|probe| probe.ports.len()).sum();
+    let padded = probes.filter(|probe| probe.depth == Depth::Delivery);
+    assert_eq!((connections, padded.count()), (100, 10));
+}
+
+#[test]
+fn a_partial_failure_is_detected_whenever_it_begins() {
+    type Fails = fn(&Probe) -> bool;
+    let cases: [(Fails, u32); 3] = [
+        (|probe| probe.ports.contains(&80), 6),
+        (|probe| probe.ports.contains(&443), 6),
+        (|probe| probe.depth == Depth::Delivery, 20),
+    ];
+    for (fails, seconds) in cases {
+        for start in 0..40 {
+            let mut scene = Scene::new();
+            scene.after(start);
+            scene.fails = fails;
+            assert_eq!(scene.after(seconds), "abd", "from second {start}");
+            assert_eq!(scene.after(60), "abd", "from second {start}");
+        }
     }
 }
 
