@@ -41,6 +41,13 @@ pub(crate) const OLDER_SECRET: &str = "older-secret";
 /// How long a request waits for a new check: less than the CLI's response timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
+/// The reason for a check. A periodic one tests fewer hosts and origins, so that idle traffic does not grow with them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trigger {
+    Periodic,
+    Requested,
+}
+
 /// The severity of a problem.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,

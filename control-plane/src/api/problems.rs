@@ -27,7 +27,7 @@ use crate::{
     certificates::{needs::uncovered, upload::foreign_name},
     doctor::{
         DiskUse, Facts, Health, Memory, MissingPurges, NameCache, NodeFacts, Problem, Report,
-        StoreFacts, UncoveredHosts, visits::Rounds,
+        StoreFacts, Trigger, UncoveredHosts, visits::Rounds,
     },
     nodes::{
         dns::command::Command,
@@ -59,6 +59,10 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const HISTORIES_MAX: usize = 20;
 /// Number of randomly chosen edges that probe all origins, so that no origin gets hundreds of probes at once.
 const PROBING_EDGES: usize = 2;
+/// Number of sites whose origins are probed in an average periodic check.
+const PROBED_SITES_PER_CHECK: usize = 10;
+/// Maximum number of periodic checks from one probe of all origins to the next.
+const CHECKS_PER_PROBE_MAX: usize = 15;
 /// Delay before retrying an edge that did not respond: it may have just restarted.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum size of an edge's health response, including the details of all its problems.
@@ -98,12 +102,14 @@ pub(crate) async fn run_checks(app: Arc<App>) {
         app.known_edges.current(topology).len() <= topology.live_edges().count()
     };
     super::nodes::wait_for_gossip(&app, has_all).await;
-    loop {
-        tokio::select! {
-            () = app.doctor.check_requested() => {}
-            () = sleep_until(next) => {}
-        }
-        let mut facts = Box::pin(gather_facts(&app, &mut names, &mut rounds)).await;
+    for number in 0.. {
+        let trigger = tokio::select! {
+            biased;
+            () = app.doctor.check_requested() => Trigger::Requested,
+            () = sleep_until(next) => Trigger::Periodic,
+        };
+        let mut facts =
+            Box::pin(gather_facts(&app, &mut names, &mut rounds, trigger, number)).await;
         facts.remember(&mut memory);
         (app.store).set_behind_edges(facts.edges_with_lost_state().next().is_some());
         let withdrawn = facts
@@ -121,13 +127,22 @@ pub(crate) async fn run_checks(app: Arc<App>) {
     }
 }
 
-async fn gather_facts(app: &Arc<App>, names: &mut NameCache, rounds: &mut Rounds) -> Facts {
+async fn gather_facts(
+    app: &Arc<App>,
+    names: &mut NameCache,
+    rounds: &mut Rounds,
+    trigger: Trigger,
+    number: usize,
+) -> Facts {
     let now_ms = app.clock.unix_ms();
     let sites = app.sites.snapshot();
     let (delegation, healths, (addresses, visits)) = tokio::join!(
         Box::pin(super::dns::check_delegation(app)),
-        healths(app),
-        Box::pin(outside::check(app, names, rounds))
+        healths(
+            app,
+            probing_edges(trigger, number, sites.map().sites().len())
+        ),
+        Box::pin(outside::check(app, names, rounds, trigger))
     );
     let certificates = certificates::statuses(app).await;
     let usage = app.usage.clone();
@@ -315,9 +330,16 @@ fn overreaching(app: &App) -> Vec<(String, String)> {
     found.collect()
 }
 
+/// Returns the number of edges that probe all origins in the check with this `number`.
+fn probing_edges(trigger: Trigger, number: usize, sites: usize) -> usize {
+    let period = (sites / PROBED_SITES_PER_CHECK).clamp(1, CHECKS_PER_PROBE_MAX);
+    let is_due = trigger == Trigger::Requested || number.is_multiple_of(period);
+    if is_due { PROBING_EDGES } else { 0 }
+}
+
 /// Queries the health of all live and known edges at their peer addresses. Retries once for live ones that do not
 /// respond.
-async fn healths(app: &App) -> BTreeMap<NodeId, Health> {
+async fn healths(app: &App, probing_edges: usize) -> BTreeMap<NodeId, Health> {
     let topology = app.topology();
     let edges = topology.live_nodes().map(|placed| placed.node);
     let edges =
@@ -328,7 +350,7 @@ async fn healths(app: &App) -> BTreeMap<NodeId, Health> {
     let (probing, mut others) = {
         let first = rand::random::<u32>() as usize % edges.len().max(1);
         let some = edges.keys().cycle().skip(first);
-        let some: BTreeSet<_> = some.take(PROBING_EDGES.min(edges.len())).collect();
+        let some: BTreeSet<_> = some.take(probing_edges.min(edges.len())).collect();
         let all = edges.clone().into_iter();
         all.partition::<BTreeMap<_, _>, _>(|(id, _)| some.contains(id))
     };
@@ -388,5 +410,24 @@ fn health(response: QueryResult) -> Health {
         Ok(_) => Health::Unknown,
         Err(QueryError::Unreachable(why)) => Health::Unreachable(why),
         Err(QueryError::NoResponse(why)) => Health::Unresponsive(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periodic_checks_probe_the_origins_of_many_sites_less_often() {
+        for (trigger, sites, expected) in [
+            (Trigger::Periodic, 0, 30),
+            (Trigger::Periodic, 19, 30),
+            (Trigger::Periodic, 100, 3),
+            (Trigger::Periodic, 10_000, 2),
+            (Trigger::Requested, 10_000, 30),
+        ] {
+            let probing = (0..30).filter(|number| probing_edges(trigger, *number, sites) > 0);
+            assert_eq!(probing.count(), expected, "{trigger:?}, {sites} sites");
+        }
     }
 }

@@ -25,8 +25,11 @@ const LOOKUPS_MAX: usize = 16;
 const NAMES_MAX: usize = 20_000;
 /// How long a check waits for lookups.
 const LOOKUP_WAIT: Duration = Duration::from_secs(2);
-/// How long a result is cached. Hosts are also resolved again before they are visited.
-const TTL: Duration = Duration::from_secs(600);
+/// How long a result is cached: longer with many names, which limits the rate of lookups. Hosts are also resolved again
+/// before they are visited.
+const TTL_PER_NAME: Duration = Duration::from_millis(500);
+const TTL_MIN: Duration = Duration::from_secs(50);
+const TTL_MAX: Duration = Duration::from_secs(600);
 
 /// The addresses of a name; empty if it has none, although the resolver works.
 type Addresses = BTreeSet<IpAddr>;
@@ -61,8 +64,9 @@ impl NameCache {
         needs_refresh: impl Fn(&str) -> bool,
     ) -> BTreeMap<String, Addresses> {
         self.cached.retain(|name, _| names.contains(name));
+        let ttl = (TTL_PER_NAME * names.len() as u32).clamp(TTL_MIN, TTL_MAX);
         let is_due = |name: &&String| match self.cached.get(*name) {
-            Some((_, at)) => at.elapsed() >= TTL || needs_refresh(name),
+            Some((_, at)) => at.elapsed() >= ttl || needs_refresh(name),
             None => true,
         };
         let due = names.iter().take(NAMES_MAX).filter(is_due);
@@ -197,7 +201,7 @@ mod tests {
             43,
             "only the doubtful name is looked up again"
         );
-        tokio::time::advance(TTL).await;
+        tokio::time::advance(TTL_MIN).await;
         names.find(wanted, |_| false).await;
         assert_eq!(resolver.0.load(Relaxed), 43 + 41);
         let rest = names.find(["host-1".to_owned()].into(), |_| false).await;

@@ -22,6 +22,7 @@ pub(crate) use self::{
     client::{Client, Fault},
     plan::{Targets, Visit, is_public_address, visited_name},
 };
+use super::Trigger;
 
 /// How long a check waits for a round.
 const ROUND_WAIT: Duration = Duration::from_secs(4);
@@ -29,8 +30,10 @@ const ROUND_WAIT: Duration = Duration::from_secs(4);
 const FIRST_VISITS_MAX: usize = 128;
 /// Maximum number of concurrent visits that may all go to one address.
 const FURTHER_VISITS_MAX: usize = 8;
-/// Number of pairs of a host and an edge that take their turn in a round.
+/// Number of pairs of a host and an edge that take their turn in a requested round, or while hosts are new.
 const PAIRS_PER_ROUND: usize = 128;
+/// The same in other rounds. Each pair costs both nodes about 0.5 GB a month.
+const PAIRS_PER_IDLE_ROUND: usize = 6;
 /// Maximum number of failing hosts that are visited in every round.
 const SUSPECTS_MAX: usize = 32;
 
@@ -46,6 +49,8 @@ pub(crate) struct Outcome {
 pub(crate) struct Rounds {
     /// All hosts, in the order of their next turn.
     queue: VecDeque<String>,
+    /// The number of hosts at the front of the queue that have not had a turn.
+    unvisited: usize,
     running: JoinSet<Vec<Outcome>>,
     last: Vec<Outcome>,
     /// The visited addresses that have ever accepted a connection from this machine.
@@ -54,24 +59,42 @@ pub(crate) struct Rounds {
 
 impl Rounds {
     /// Returns the hosts to visit at all their addresses: one for each current fault, then new ones, then the others in
-    /// rotation.
-    pub(crate) fn next_hosts(&mut self, hosts: &BTreeSet<String>, edges: usize) -> Vec<String> {
+    /// rotation, then further failing ones.
+    pub(crate) fn next_hosts(
+        &mut self,
+        hosts: &BTreeSet<String>,
+        edges: usize,
+        trigger: Trigger,
+    ) -> Vec<String> {
         if let Some(Ok(outcomes)) = self.running.try_join_next() {
             self.record(outcomes);
         }
         let mut new: BTreeSet<_> = hosts.iter().collect();
         self.queue.retain(|host| new.remove(host));
+        self.unvisited = hosts.len().min(self.unvisited + new.len());
         for host in new.into_iter().rev() {
             self.queue.push_front(host.clone());
         }
         let mut faults = HashSet::new();
         let failed = self.last.iter().filter(|one| one.fault.is_some());
-        let suspects = failed.filter(|one| faults.insert((one.visit.address, one.fault)));
+        let suspects = failed
+            .clone()
+            .filter(|one| faults.insert((one.visit.address, one.fault)));
         let suspects = suspects.map(|one| &one.visit.host).take(SUSPECTS_MAX);
-        let turns = PAIRS_PER_ROUND.div_ceil(edges.max(1)).min(hosts.len());
-        let next = suspects.chain(self.queue.range(..turns)).cloned().collect();
+        let failing = failed.filter(|one| one.fault != Some(Fault::NoRoute));
+        let failing: BTreeSet<_> = failing.map(|one| &one.visit.host).collect();
+        let hosts_for = |pairs: usize| pairs.div_ceil(edges.max(1)).min(hosts.len());
+        let wanted = match trigger {
+            Trigger::Periodic => self.unvisited.max(hosts_for(PAIRS_PER_IDLE_ROUND)),
+            Trigger::Requested => hosts.len(),
+        };
+        let turns = wanted.min(hosts_for(PAIRS_PER_ROUND));
+        let further = failing.into_iter().take(hosts_for(PAIRS_PER_ROUND));
+        let next = suspects.chain(self.queue.range(..turns)).chain(further);
+        let next = next.cloned().collect();
         if self.running.is_empty() {
             self.queue.rotate_left(turns);
+            self.unvisited = self.unvisited.saturating_sub(turns);
         }
         next
     }
@@ -150,7 +173,7 @@ mod tests {
     fn failing_and_new_hosts_come_first_and_every_host_gets_its_turn() {
         let mut hosts: BTreeSet<_> = (0..1_000).map(|n| format!("{n}.test")).collect();
         let mut rounds = Rounds::default();
-        let mut seen = BTreeSet::from_iter(rounds.next_hosts(&hosts, 2));
+        let mut seen = BTreeSet::from_iter(rounds.next_hosts(&hosts, 2, Trigger::Periodic));
         assert_eq!(seen.len(), PAIRS_PER_ROUND / 2);
         let failed = |host| Outcome {
             visit: Visit::to(host, "192.0.2.1", 80),
@@ -159,12 +182,34 @@ mod tests {
         rounds.last = vec![failed("7.test"), failed("8.test")];
         hosts.insert("new.test".to_owned());
         hosts.remove("999.test");
-        let next = rounds.next_hosts(&hosts, 2);
+        let next = rounds.next_hosts(&hosts, 2, Trigger::Periodic);
         assert_eq!(next[..2], ["7.test", "new.test"]);
         seen.extend(next);
         for _ in 0..14 {
-            seen.extend(rounds.next_hosts(&hosts, 2));
+            seen.extend(rounds.next_hosts(&hosts, 2, Trigger::Periodic));
         }
         assert_eq!(seen, hosts);
+    }
+
+    #[test]
+    fn periodic_rounds_visit_few_hosts_unless_they_are_new_or_failing() {
+        use Trigger::{Periodic, Requested};
+        let hosts: BTreeSet<_> = (0..40).map(|n| format!("{n}.test")).collect();
+        let mut rounds = Rounds::default();
+        for (case, trigger, fault, expected) in [
+            ("new", Periodic, None, 40),
+            ("working", Periodic, None, 2),
+            ("requested", Requested, None, 40),
+            ("failing", Periodic, Some(Fault::UnknownSite), 40),
+            ("no IPv6 here", Periodic, Some(Fault::NoRoute), 3),
+        ] {
+            let visits = hosts.iter().map(|host| Visit::to(host, "192.0.2.1", 80));
+            rounds.last = visits.map(|visit| Outcome { visit, fault }).collect();
+            let next = BTreeSet::from_iter(rounds.next_hosts(&hosts, 3, trigger));
+            assert_eq!(next.len(), expected, "{case}");
+        }
+        rounds.last.clear();
+        let rotation = (0..20).flat_map(|_| rounds.next_hosts(&hosts, 3, Periodic));
+        assert_eq!(rotation.collect::<BTreeSet<_>>(), hosts);
     }
 }

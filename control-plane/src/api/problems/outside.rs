@@ -16,7 +16,7 @@ use super::any_host;
 use crate::{
     api::App,
     doctor::{
-        NameCache,
+        NameCache, Trigger,
         visits::{Client, Outcome, Rounds, Targets, Visit, visited_name},
     },
     nodes::topology::reachable_hosts,
@@ -30,13 +30,14 @@ pub(super) async fn check(
     app: &Arc<App>,
     names: &mut NameCache,
     rounds: &mut Rounds,
+    trigger: Trigger,
 ) -> (Addresses, Vec<Outcome>) {
     let snapshot = app.sites.snapshot();
     let topology = app.topology();
     let sites = snapshot.map().sites();
     let hosts = sites.iter().flat_map(|site| &site.hosts);
     let mut wanted: BTreeSet<_> = hosts.filter_map(|host| visited_name(host)).collect();
-    let chosen = rounds.next_hosts(&wanted, topology.live_edges().count());
+    let chosen = rounds.next_hosts(&wanted, topology.live_edges().count(), trigger);
     if !wanted.is_empty() {
         let nodes = topology.live_nodes();
         let hosts = nodes.flat_map(|placed| reachable_hosts(placed.node, any_host(sites)));

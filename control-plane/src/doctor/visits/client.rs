@@ -164,14 +164,16 @@ impl Client {
     fn message(&self, visit: &Visit) -> axum::http::Result<Request<Bytes>> {
         let edges = visit.node.iter().map(|node| &node.id).chain(&self.edges);
         let members: Vec<_> = edges.take(LOOP_MEMBERS_MAX).map(loop_member).collect();
-        Request::head(PATH)
+        let mut request = Request::head(PATH)
             .header(header::HOST, &visit.host)
             .header(header::USER_AGENT, USER_AGENT)
             .header(header::CACHE_CONTROL, "only-if-cached")
             .header("cdn-loop", members.join(", "))
-            .header(HEADER, self.cluster_id)
-            .header(PADDING, PADDING_TEXT)
-            .body(Bytes::new())
+            .header(HEADER, self.cluster_id);
+        if visit.is_padded() {
+            request = request.header(PADDING, PADDING_TEXT);
+        }
+        request.body(Bytes::new())
     }
 }
 

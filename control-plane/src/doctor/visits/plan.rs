@@ -48,6 +48,11 @@ impl Visit {
         !self.site.hosts.contains(&self.host)
     }
 
+    /// Checks whether this visit tests large packets. One of a host's two visits to an address is enough.
+    pub(super) fn is_padded(&self) -> bool {
+        self.is_https || self.is_sample() || !has_https(&self.site)
+    }
+
     /// Checks whether a machine with this source address may be unable to connect although visitors can: it lacks the
     /// address family, or it is behind the same NAT router as the node.
     pub(super) fn may_lack_route(&self, source: Option<IpAddr>) -> bool {
@@ -108,8 +113,7 @@ impl Targets {
         let nodes = || resolved.iter().filter_map(|address| self.node_at(*address));
         let is_redirected = nodes().any(|node| node.role == Role::Control);
         let is_steered = is_redirected || self.has_zone && nodes().next().is_some();
-        let has_https =
-            site.tls.is_some() || site.http.is_some_and(|http| http != PlainHttp::Allow);
+        let has_https = has_https(site);
         let has_http = site.http != Some(PlainHttp::Refuse);
         let schemes = [has_http.then_some(false), has_https.then_some(true)];
         let mut addresses = resolved.clone();
@@ -209,6 +213,10 @@ fn is_on_internet(address: IpAddr) -> bool {
         IpAddr::V6(address) => address.segments().starts_with(&[0x2001, 0xdb8]),
     };
     is_public_address(address) && !is_for_documentation
+}
+
+fn has_https(site: &Site) -> bool {
+    site.tls.is_some() || site.http.is_some_and(|http| http != PlainHttp::Allow)
 }
 
 fn standard_port(is_https: bool) -> u16 {
@@ -343,6 +351,21 @@ mod tests {
                 expected,
                 "{address} from {source}"
             );
+        }
+    }
+
+    #[test]
+    fn one_visit_to_each_address_tests_large_packets() {
+        for (host, has_tls, expected) in [
+            ("a.test", false, &[true][..]),
+            ("a.test", true, &[false, true]),
+            // Without a wildcard certificate, the HTTPS visit is skipped.
+            ("*.a.test", true, &[true, true]),
+        ] {
+            let mut targets = cluster("192.0.2", 80);
+            let chosen = add(&mut targets, host, has_tls, "192.0.2.1");
+            let padded: Vec<_> = targets.plan(&chosen).iter().map(Visit::is_padded).collect();
+            assert_eq!(padded, expected, "{host}");
         }
     }
 }
