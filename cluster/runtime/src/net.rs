@@ -5,6 +5,7 @@
 mod counting;
 mod prefixed;
 mod remote;
+mod round_trip;
 mod writes;
 
 use std::{
@@ -27,6 +28,7 @@ pub use self::{
     counting::{CountingStream, ReadCounter},
     prefixed::PrefixedStream,
     remote::{QueueSize, allows_bbr},
+    round_trip::RoundTrips,
 };
 
 /// The byte stream of a connection.
@@ -45,6 +47,24 @@ pub struct AcceptedStream {
     pub from: SocketAddr,
     /// The local address.
     pub to: SocketAddr,
+}
+
+/// A stream that this node has opened.
+pub struct DialedStream {
+    /// The stream.
+    pub stream: BoxStream,
+    /// The local address, if the stream is a TCP socket of this machine.
+    pub from: Option<SocketAddr>,
+    /// The remote address, if it is known.
+    pub to: Option<SocketAddr>,
+}
+
+impl DialedStream {
+    /// Returns the round trip that the kernel has measured. It excludes the time that this process waited for a CPU.
+    pub fn round_trip(&self) -> Option<Duration> {
+        let (from, to) = self.from.zip(self.to)?;
+        RoundTrips::open().ok()?.of(from, to)
+    }
 }
 
 /// A listener that accepts streams.
@@ -108,13 +128,17 @@ pub trait Net: Send + Sync + 'static {
         self.connect(&to.to_string()).await
     }
 
-    /// Opens a stream like [`Self::connect`], and also returns the remote address if it is known.
+    /// Opens a stream like [`Self::connect`], and also returns its addresses.
     ///
     /// # Errors
     ///
     /// As [`Self::connect`].
-    async fn dial(&self, to: &str) -> io::Result<(BoxStream, Option<SocketAddr>)> {
-        Ok((self.connect(to).await?, to.parse().ok()))
+    async fn dial(&self, to: &str) -> io::Result<DialedStream> {
+        Ok(DialedStream {
+            stream: self.connect(to).await?,
+            from: None,
+            to: to.parse().ok(),
+        })
     }
 
     /// Binds a datagram socket at `at`.
@@ -152,6 +176,10 @@ impl Net for SystemNet {
     }
 
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
+        Ok(self.dial(to).await?.stream)
+    }
+
+    async fn dial(&self, to: &str) -> io::Result<DialedStream> {
         let mut result = Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             "the name has no address",
@@ -167,7 +195,7 @@ impl Net for SystemNet {
     }
 
     async fn connect_as_visitor(&self, to: SocketAddr) -> io::Result<BoxStream> {
-        connect_to(to, None).await
+        Ok(connect_to(to, None).await?.stream)
     }
 
     async fn datagrams(&self, at: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
@@ -207,7 +235,7 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 const SAME_MACHINE_BYTES: usize = 1 << 20;
 
 /// Connects to an address. `segment_bytes` limits the segments in both directions.
-async fn connect_to(to: SocketAddr, segment_bytes: Option<u32>) -> io::Result<BoxStream> {
+async fn connect_to(to: SocketAddr, segment_bytes: Option<u32>) -> io::Result<DialedStream> {
     let socket = tcp_socket(to)?;
     if let Some(bytes) = segment_bytes {
         // The connection works without the limit on most lines, and some sandboxes lack the option.
@@ -217,7 +245,11 @@ async fn connect_to(to: SocketAddr, segment_bytes: Option<u32>) -> io::Result<Bo
     stream.set_nodelay(true)?;
     // The probes also keep an idle connection in the tables of NAT routers and firewalls.
     SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-    Ok(boxed(stream, to))
+    Ok(DialedStream {
+        from: stream.local_addr().ok(),
+        to: Some(to),
+        stream: boxed(stream, to),
+    })
 }
 
 fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {

@@ -19,6 +19,9 @@ const DETOUR_MS: f64 = 10.0;
 /// Edges are ranked by their distance to the origin in steps of this size. If noise decided which of many edges in one
 /// city are last hops, all other edges would keep warming new links.
 const RANK_STEP_MS: f64 = 5.0;
+/// The routes to edges within this distance of each other count as equally fast. A larger difference than
+/// [`TOLERANCE_MS`] usually comes from a busy machine, and each edge would exclude different last hops because of it.
+const NEIGHBOUR_KM: f64 = 500.0;
 
 /// An edge that a route may pass through.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +40,12 @@ impl Hop<'_> {
     /// Returns the expected time of a request for which this edge makes the last hop.
     pub fn cost_ms(&self) -> f64 {
         self.peer_ms + ORIGIN_ROUND_TRIPS * self.origin_ms
+    }
+
+    /// Checks whether both edges have locations, and these are close together.
+    fn is_neighbour_of(&self, other: &Self) -> bool {
+        let locations = self.node.location.zip(other.node.location);
+        locations.is_some_and(|(here, there)| here.distance_km(there) <= NEIGHBOUR_KM)
     }
 }
 
@@ -108,12 +117,14 @@ impl<'a> Routes<'a> {
     pub fn last_hops(&self) -> Vec<Hop<'a>> {
         let costs = self.hops.iter().map(Hop::cost_ms);
         let limit = costs.fold(self.direct.cost_ms(), f64::min) + TOLERANCE_MS;
-        let mut fast: Vec<_> = self
-            .hops
-            .iter()
-            .filter(|hop| self.has_tunnel || hop.cost_ms() <= limit)
-            .copied()
-            .collect();
+        let is_fast = |hop: &Hop<'_>| self.has_tunnel || hop.cost_ms() <= limit;
+        let ends = self.hops.iter().copied().filter(is_fast);
+        let Some(nearest) = ends.min_by(|a, b| a.origin_ms.total_cmp(&b.origin_ms)) else {
+            return Vec::new();
+        };
+        let mut fast = self.hops.clone();
+        fast.retain(|hop| hop.origin_ms <= near_origin_limit(nearest.origin_ms));
+        fast.retain(|hop| is_fast(hop) || hop.is_neighbour_of(&nearest));
         let distances = fast.iter().map(|hop| hop.origin_ms);
         let near_ms = near_origin_limit(distances.fold(f64::INFINITY, f64::min));
         fast.retain(|hop| hop.origin_ms <= near_ms);
@@ -161,7 +172,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::membership::node::{Role, UNREACHABLE_MS};
+    use crate::{
+        geo::GeoPoint,
+        membership::node::{Role, UNREACHABLE_MS},
+    };
 
     /// Edges with their names and their positions in a plane, in milliseconds. The origin is at 0, 0.
     type Fleet<'a> = &'a [(&'a str, f64, f64)];
@@ -273,5 +287,23 @@ mod tests {
         assert_eq!(chosen(&fleet, &nodes), ["", "me", ""]);
         nodes[1].origins_ms.clear();
         assert_eq!(chosen(&fleet, &nodes), ["", "me", ""]);
+    }
+
+    #[test]
+    fn a_slow_measurement_excludes_a_last_hop_only_if_it_is_in_another_place() {
+        let mut nodes = nodes(&[("me", 90., 0.), ("a", 9., 0.), ("b", 9., 0.)]);
+        nodes[1].location = GeoPoint::new(50.1, 8.7);
+        for (case, location, expected) in [
+            ("the same city", GeoPoint::new(50.1, 8.7), "a b"),
+            ("a nearby city", GeoPoint::new(52.4, 4.9), "a b"),
+            ("near a second origin", GeoPoint::new(1.4, 103.8), "a"),
+            ("no location", None, "a"),
+        ] {
+            nodes[2].location = location;
+            let distance_ms = |id: &NodeId| Some(if id.as_str() == "a" { 85. } else { 200. });
+            let hops = Routes::new(&nodes[0], &nodes, "o", distance_ms).last_hops();
+            let ids = Vec::from_iter(hops.iter().map(|hop| hop.node.id.as_str()));
+            assert_eq!(ids.join(" "), expected, "{case}");
+        }
     }
 }

@@ -1,9 +1,8 @@
 //! Round-trip times of visitors, by city and by network. Each edge collects [`samples`], and name servers compare the
-//! edges' measurements. Pure, except for [`round_trip`].
+//! edges' measurements. Pure.
 //!
 //! **Invariant:** no address is kept, and no measurement rests on fewer than eight visitors.
 
-pub mod round_trip;
 pub mod samples;
 
 use std::collections::HashMap;

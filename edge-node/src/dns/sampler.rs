@@ -3,9 +3,8 @@
 use std::{net::SocketAddr, sync::OnceLock, time::Duration};
 
 use cluster::{membership::Membership, site::privacy::ClientAddress};
-use runtime::sync::locked;
+use runtime::{net::RoundTrips, sync::locked};
 use serve::{ConnectionInfo, ConnectionObserver};
-use steering::learning::round_trip::RoundTrips;
 use tokio::{sync::mpsc, time::interval};
 use tracing::warn;
 

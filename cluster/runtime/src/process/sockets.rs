@@ -186,6 +186,10 @@ impl Net for Sockets {
         SystemNet.connect(to).await
     }
 
+    async fn dial(&self, to: &str) -> io::Result<net::DialedStream> {
+        SystemNet.dial(to).await
+    }
+
     async fn connect_as_visitor(&self, to: SocketAddr) -> io::Result<BoxStream> {
         SystemNet.connect_as_visitor(to).await
     }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use runtime::net::{AcceptedStream, BoxStream, Datagrams, Listener, Net};
+use runtime::net::{AcceptedStream, BoxStream, Datagrams, DialedStream, Listener, Net};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Byte counters. Clones share them.
@@ -67,6 +67,14 @@ impl Net for Metered<Arc<dyn Net>> {
 
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
         Ok(Box::new(self.meter.metered(self.inner.connect(to).await?)))
+    }
+
+    async fn dial(&self, to: &str) -> io::Result<DialedStream> {
+        let dialed = self.inner.dial(to).await?;
+        Ok(DialedStream {
+            stream: Box::new(self.meter.metered(dialed.stream)),
+            ..dialed
+        })
     }
 
     async fn connect_as_visitor(&self, to: SocketAddr) -> io::Result<BoxStream> {

@@ -13,7 +13,7 @@ use std::{
 use async_trait::async_trait;
 use cluster::site::private_origins::PrivateOrigins;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use runtime::net::{BoxStream, Datagrams, Listener, Net};
+use runtime::net::{BoxStream, Datagrams, DialedStream, Listener, Net};
 use tokio::time::{Instant, sleep};
 
 use super::resolver::Resolver;
@@ -112,10 +112,7 @@ impl Dialer {
         }
     }
 
-    async fn connect_to_any(
-        &self,
-        addresses: Vec<SocketAddr>,
-    ) -> io::Result<(BoxStream, SocketAddr)> {
+    async fn connect_to_any(&self, addresses: Vec<SocketAddr>) -> io::Result<DialedStream> {
         let mut order = self
             .failed
             .sort_failed_last(interleave_families(addresses), Instant::now());
@@ -131,7 +128,7 @@ impl Dialer {
             if let Some(address) = order.next() {
                 pending.since.push((address, Instant::now()));
                 let connecting = async move {
-                    let connected = self.net.connect(&address.to_string()).await;
+                    let connected = self.net.dial(&address.to_string()).await;
                     (address, connected)
                 };
                 attempts.push(connecting);
@@ -142,7 +139,7 @@ impl Dialer {
                     Some((address, Ok(stream))) => {
                         pending.ended(address);
                         self.failed.forget(address);
-                        return Ok((stream, address));
+                        return Ok(stream);
                     }
                     Some((address, Err(error))) => {
                         pending.ended(address);
@@ -250,16 +247,15 @@ impl Net for Dialer {
     }
 
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
-        Ok(self.dial(to).await?.0)
+        Ok(self.dial(to).await?.stream)
     }
 
-    async fn dial(&self, to: &str) -> io::Result<(BoxStream, Option<SocketAddr>)> {
+    async fn dial(&self, to: &str) -> io::Result<DialedStream> {
         let addresses = self.allowed(self.addresses(to).await?)?;
-        let (stream, address) = match addresses[..] {
-            [one] => (self.net.connect(&one.to_string()).await?, one),
-            _ => self.connect_to_any(addresses).await?,
-        };
-        Ok((stream, Some(address)))
+        match addresses[..] {
+            [one] => self.net.dial(&one.to_string()).await,
+            _ => self.connect_to_any(addresses).await,
+        }
     }
 
     async fn datagrams(&self, at: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {

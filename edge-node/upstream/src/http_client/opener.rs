@@ -98,7 +98,10 @@ impl Opener {
                 let opened = links.open(&*self.net, &to.address).await;
                 opened.map(|stream| (stream, None))
             }
-            _ => self.net.dial(&to.address).await,
+            _ => {
+                let dialed = self.net.dial(&to.address).await;
+                dialed.map(|dialed| (dialed.stream, dialed.to))
+            }
         };
         connected.map_err(|e| SendError::new(Fault::from_connect_error(&e), e.to_string()))
     }

@@ -25,14 +25,14 @@ use tracing::debug;
 use super::Origins;
 use crate::{distances::Distances, locked};
 
-/// Time between two latency measurements of a site's origins. With a thousand nodes, an origin sees three connections a
-/// second.
+/// Longest time between two latency measurements of a site's origins. With a thousand nodes, an origin sees three
+/// connections a second.
 const INTERVAL: Duration = Duration::from_secs(300);
 /// Interval between the first few measurements, which is short because the first one includes the DNS lookup.
 const INITIAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest time between two measurements of an unreachable origin, so that routes return soon after an outage.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// Successes in a row after which a site is measured every [`INTERVAL`].
+/// Successes in a row after which the pauses grow to [`INTERVAL`].
 const INITIAL_SAMPLES: u32 = 3;
 /// The latency is the shortest of this many recent measurements; anything above it may be queueing, or a pause of a
 /// machine. An origin is unreachable if all of them failed.
@@ -86,14 +86,16 @@ impl Latency {
         let shortest = self.recent_ms.into_iter().fold(ms, f64::min);
         let similar = self.advertised_ms / CHANGE_FACTOR..self.advertised_ms * CHANGE_FACTOR;
         if !similar.contains(&shortest) && (shortest - self.advertised_ms).abs() > NOISE_MS {
-            self.advertised_ms = shortest;
+            // Gossip carries tenths, and this node must rank itself as the others do.
+            self.advertised_ms = (shortest * 10.0).round() / 10.0;
         }
         let is_doubtful = ms > self.advertised_ms * CHANGE_FACTOR + NOISE_MS;
         let pause = if self.successes < INITIAL_SAMPLES || is_doubtful {
             // The longer an origin is unreachable, the more rarely it is tried.
             RETRY_INTERVAL_MAX.min(INITIAL_INTERVAL.saturating_mul(1 << self.failures.min(16)))
         } else {
-            INTERVAL
+            // All of the first measurements may have been slow, because a machine on the way was busy.
+            INTERVAL.min(INITIAL_INTERVAL.saturating_mul(1 << self.successes.min(16)))
         };
         self.due = Some(now + pause);
     }
@@ -247,20 +249,22 @@ async fn connect_time(
     times.into_iter().min()
 }
 
-/// Measures the round trip to `address` as the time to connect. A loopback address may be the near end of a tunnel, such
-/// as `ssh -L`, which accepts at once. The time until the far end responds to a close then shows the distance.
+/// Measures the round trip to `address` by connecting, with the kernel's timing if there is one. A loopback address may
+/// be the near end of a tunnel, such as `ssh -L`, which accepts at once. The time until the far end responds to a close
+/// then shows the distance.
 async fn round_trip(net: &dyn Net, address: &str) -> Option<Duration> {
     let mut shortest = Duration::MAX;
     for _ in 0..TUNNEL_SAMPLES {
         let started = Instant::now();
-        let (mut stream, remote) = timeout(CONNECT_TIMEOUT, net.dial(address))
+        let dialed = timeout(CONNECT_TIMEOUT, net.dial(address))
             .await
             .ok()?
             .ok()?;
-        let connected = started.elapsed();
-        if !remote.is_some_and(|remote| remote.ip().is_loopback()) {
+        let connected = dialed.round_trip().unwrap_or_else(|| started.elapsed());
+        if !dialed.to.is_some_and(|remote| remote.ip().is_loopback()) {
             return Some(connected);
         }
+        let mut stream = dialed.stream;
         let closing = async { stream.shutdown().await.and(stream.read(&mut [0]).await) };
         match timeout(TUNNEL_ROUND_TRIPS.end, closing).await {
             Ok(_) if started.elapsed() >= TUNNEL_ROUND_TRIPS.start => {
@@ -278,6 +282,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::http_client::dial::Dialer;
 
     /// Records `samples`, and returns the latency that is advertised after each.
     fn advertised(latency: &mut Latency, samples: &[Option<f64>]) -> Vec<f64> {
@@ -357,5 +362,41 @@ mod tests {
             .measure(|_, _| Arc::new(SystemNet), sites[2..].iter())
             .await;
         assert!(existing.advertised().is_empty());
+    }
+
+    #[test]
+    fn an_overestimate_at_startup_is_corrected_soon_after_the_load_ends() {
+        for (busy_s, corrected_s) in [(1, 2), (10, 20), (40, 52), (100, 116), (600, 800)] {
+            let mut latency = Latency::UNKNOWN;
+            let start = Instant::now();
+            let mut now = start;
+            while (now - start).as_secs() < busy_s {
+                latency.record(Some(90.0), now);
+                now = latency.due.unwrap();
+            }
+            assert_eq!((now - start).as_secs(), corrected_s);
+            assert_eq!(advertised(&mut latency, &[Some(9.0)]), [9.0]);
+        }
+    }
+
+    #[test]
+    fn a_node_uses_its_own_latency_as_gossip_rounds_it() {
+        let mut latency = Latency::UNKNOWN;
+        assert_eq!(advertised(&mut latency, &[Some(9.96)]), [10.0]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn the_latency_excludes_the_time_that_the_process_waits_for_a_cpu() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let net = Dialer::new(Arc::new(SystemNet));
+        let stall = Duration::from_secs(3_600);
+        let mut measuring = Box::pin(round_trip(&net, &address));
+        assert!(futures_util::FutureExt::now_or_never(&mut measuring).is_none());
+        let _accepted = listener.accept().await.unwrap();
+        tokio::time::pause();
+        tokio::time::advance(stall).await;
+        assert!(measuring.await.unwrap() < stall);
     }
 }

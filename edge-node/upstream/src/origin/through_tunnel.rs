@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, sync::Arc};
 
 use async_trait::async_trait;
-use runtime::net::{BoxStream, Datagrams, Listener, Net};
+use runtime::net::{BoxStream, Datagrams, DialedStream, Listener, Net};
 use tunnel::{Confirmation, Tunnels};
 
 /// The network behind a tunnel.
@@ -24,8 +24,12 @@ impl Net for TunnelNet {
     }
 
     /// The address means nothing on this side of the tunnel.
-    async fn dial(&self, to: &str) -> io::Result<(BoxStream, Option<SocketAddr>)> {
-        Ok((self.connect(to).await?, None))
+    async fn dial(&self, to: &str) -> io::Result<DialedStream> {
+        Ok(DialedStream {
+            stream: self.connect(to).await?,
+            from: None,
+            to: None,
+        })
     }
 
     async fn listen(&self, _: SocketAddr) -> io::Result<Box<dyn Listener>> {

@@ -38,6 +38,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// How long a link stays warm after it was last wanted. Routes change back and forth, and each new link costs padding.
 const RETENTION: Duration = Duration::from_mins(15);
+/// The ages of a link at which its distance is measured again. The first samples are taken in a row, so all are too high
+/// if either machine is busy, and the next regular ping may be many minutes away in a large cluster.
+const REMEASURE_AGES_S: [u64; 4] = [16, 32, 64, 128];
 
 /// The tasks that keep links warm, one per peer. Dropping this ends them.
 #[derive(Default)]
@@ -100,8 +103,16 @@ impl WarmLinks {
 async fn keep_warm(peers: Peers, client: PeerClient, peer: NodeId, budget: Arc<PaddingBudget>) {
     let mut pause = CHECK_INTERVAL;
     let mut next_attempt = Instant::now();
+    let started = Instant::now();
+    let mut ages_s = REMEASURE_AGES_S.into_iter().peekable();
     loop {
         let address = peers.address_of(&peer);
+        let age_s = started.elapsed().as_secs();
+        if ages_s.next_if(|due_s| *due_s <= age_s).is_some()
+            && let Some(address) = &address
+        {
+            ping(&peers, &client, &peer, address).await;
+        }
         if let Some(address) = address.filter(|address| !client.pool.keep_warm(address))
             && Instant::now() >= next_attempt
             && let Some(result) = warm_up(&peers, &client, &peer, &address, &budget)
@@ -161,7 +172,16 @@ async fn warm_up(
 
 #[cfg(test)]
 mod tests {
+    use cluster::membership::{
+        node::{NodeInfo, Role},
+        view::ClusterView,
+    };
+    use http::{Request, Response};
+    use hyper::body::Incoming;
+    use tokio::{sync::watch, time};
+
     use super::*;
+    use crate::scripted::{eventually, serving, upstream};
 
     #[test]
     fn a_new_link_every_minute_costs_a_few_gigabytes_a_month() {
@@ -173,5 +193,34 @@ mod tests {
             bytes.sum::<usize>() / 1_000_000_000
         });
         assert_eq!(gigabytes, [10, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_distance_that_was_measured_under_load_is_corrected() {
+        let server = serving(|_: Request<Incoming>| async {
+            Response::builder()
+                .status(204)
+                .body(Full::default())
+                .unwrap()
+        })
+        .await;
+        let id: NodeId = "edge-1".parse().unwrap();
+        let mut node = NodeInfo::new(id.clone(), Role::Edge);
+        node.peer = server.address();
+        let view = watch::Sender::new(Arc::new(ClusterView::new([node])));
+        let peers = upstream("me".parse().unwrap(), view.subscribe(), Arc::default()).peers;
+        for _ in 0..DISTANCE_SAMPLES_MIN {
+            peers
+                .health()
+                .record_round_trip(&id, Duration::from_secs(3_600));
+        }
+        let distance_ms = || peers.health().of(&id).distance_ms();
+        let overestimate = distance_ms();
+        let mut links = WarmLinks::default();
+        links.update(&peers, [id.clone()]);
+        time::pause();
+        sleep(Duration::from_secs(REMEASURE_AGES_S[0] - 1)).await;
+        time::resume();
+        eventually(|| distance_ms() < overestimate).await;
     }
 }
