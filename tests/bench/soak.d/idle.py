@@ -6,9 +6,8 @@ import nodes
 from visitors import Visitors
 
 MONTH_S, ETHERNET_BYTES = 30 * 86400, 14
-# New nodes measure their distances more often, and open their warm links. Many nodes overload the machine while they
-# start, and correct their distances to the origin five minutes later.
-SETTLE_S, MANY_SETTLE_S, MANY = 75, 360, 20
+# New nodes measure their distances more often, and open their warm links.
+SETTLE_S = 75
 DNS_MAX_S = 5
 
 
@@ -20,8 +19,11 @@ def sent_bytes(edges):
     """Returns the bytes that the hosts of these edges have sent. Edges on one host reach each other over loopback."""
     total = 0
     for edge in {edge.host.name: edge for edge in edges}.values():
+        is_alone = sum(other.host is edge.host for other in edges) == 1
         for line in pathlib.Path(f"/proc/{edge.process.pid}/net/dev").read_text().splitlines()[2:]:
             device, *counters = line.split()
+            if device == "lo:" and is_alone:
+                continue  # the edge's probes of its own ports
             total += int(counters[8]) + (ETHERNET_BYTES * int(counters[9]) if device == "wan0:" else 0)
     return total
 
@@ -69,7 +71,7 @@ def run(work, programs, edges, seconds):
         began = time.monotonic()
         cluster.start()
         print(f"{edges} edges have started and see each other after {time.monotonic() - began:.0f} s", flush=True)
-        time.sleep(SETTLE_S if edges < MANY else MANY_SETTLE_S)
+        time.sleep(SETTLE_S)
         problems = measure_idle(cluster, seconds) + check_work(cluster)
         if count := false_alarms(cluster):
             problems.append(f"a running node counted as dead {count} times")
