@@ -23,7 +23,7 @@ mod pools;
 mod probe;
 pub mod queue;
 mod redirect;
-mod refusals;
+pub mod refusals;
 mod response;
 pub mod selection;
 mod service;

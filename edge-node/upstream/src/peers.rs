@@ -25,6 +25,7 @@ pub mod health;
 mod hedging;
 mod hold;
 pub mod order;
+mod origin_probes;
 mod pieces;
 mod probe;
 mod purges;

@@ -14,19 +14,19 @@ use std::{
     time::Duration,
 };
 
+use async_trait::async_trait;
 use cluster::{
     placement::origin_label,
     site::{Site, origin::Origin},
-    wire::{ORIGIN_PROBE, OriginProblem},
+    wire::OriginProblem,
 };
-use futures_util::{StreamExt as _, future::join_all, stream};
+use futures_util::{StreamExt as _, stream};
 use http::{StatusCode, header, request::Parts};
-use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::Origins;
-use crate::{locked, peers::Peers};
+use crate::locked;
 
 /// The suspicion from which an origin is probed: five refusals.
 const SUSPICION_MAX: u32 = 5 * REFUSAL_WEIGHT;
@@ -35,9 +35,6 @@ const SUSPICION_MAX: u32 = 5 * REFUSAL_WEIGHT;
 const REFUSAL_WEIGHT: u32 = 3;
 /// The paths of a probe. A file host refuses `/` to everybody, and a private site may refuse everything else.
 const PROBE_PATHS: [&str; 2] = ["/cdn-check", "/"];
-/// The number of other edges that repeat a refused probe, and the maximum size of their response.
-const PEERS_MAX: usize = 2;
-const PEER_RESPONSE_BYTES_MAX: usize = 16;
 /// Interval between the probes of an origin.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a probe.
@@ -213,9 +210,20 @@ impl Refusals {
     }
 }
 
+/// The other edges, which repeat a probe that the origin has refused.
+#[async_trait]
+pub trait OtherEdges: Sync {
+    /// Checks whether the site's origin at `index` accepts one of a few other edges. Each call chooses them again.
+    async fn is_any_accepted(&self, site: &Site, index: usize, limit: Duration) -> bool;
+}
+
 impl Origins {
     /// Probes those origins of `sites` that are suspected of refusing this edge.
-    pub async fn probe_refusals(&self, sites: impl Iterator<Item = &Site>, peers: &Peers) {
+    pub async fn probe_refusals(
+        &self,
+        sites: impl Iterator<Item = &Site>,
+        peers: &impl OtherEdges,
+    ) {
         let due = self.refusals.due_probes(Instant::now());
         if due.is_empty() {
             return;
@@ -228,7 +236,7 @@ impl Origins {
         probes.await;
     }
 
-    async fn probe_refusal(&self, site: &Site, url: &str, peers: &Peers) -> Option<()> {
+    async fn probe_refusal(&self, site: &Site, url: &str, peers: &impl OtherEdges) -> Option<()> {
         // A bucket refuses unsigned requests in any case.
         let index = site
             .origins
@@ -239,8 +247,8 @@ impl Origins {
             .get(&site.name)?
             .specific()
             .is_some();
-        let accepts_peer =
-            is_refusal(status) && (is_known || accepts_peer(site, index, peers).await);
+        let accepts_peer = is_refusal(status)
+            && (is_known || peers.is_any_accepted(site, index, 2 * PROBE_TIMEOUT).await);
         self.refusals
             .record_probe(site, status, accepts_peer, Instant::now());
         Some(())
@@ -263,25 +271,6 @@ impl Origins {
         }
         status
     }
-}
-
-/// Checks whether the origin at `index` accepts one of a few other edges. Each probe chooses them again.
-async fn accepts_peer(site: &Site, index: usize, peers: &Peers) -> bool {
-    let view = peers.view();
-    let mut others = Vec::from_iter(view.serving_edges().filter(|node| node.id != *peers.me()));
-    others.shuffle(&mut rand::rng());
-    let path = format!("{ORIGIN_PROBE}?{}/{index}", site.name);
-    let mut requests = Vec::new();
-    for node in others.into_iter().take(PEERS_MAX) {
-        requests.push(timeout(
-            2 * PROBE_TIMEOUT,
-            peers.fetch_json::<bool>(node, &path, PEER_RESPONSE_BYTES_MAX),
-        ));
-    }
-    let responses = join_all(requests).await;
-    responses
-        .iter()
-        .any(|response| matches!(response, Ok(Ok(true))))
 }
 
 #[cfg(test)]
