@@ -325,6 +325,14 @@ impl Links {
         certificate: &PeerCertificate,
         other: impl ToString,
     ) -> BoxStream {
+        // The two secrets agree again. On loopback, the refused node may be another one.
+        let address = other.to_string();
+        if !address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+            self.0.refusals.end(&RefusedLink {
+                other: address,
+                why: TrustError::OtherSecret.to_string(),
+            });
+        }
         let stats = &self.0.stats;
         stats.links.fetch_add(1, Relaxed);
         stats

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     certificates::{
-        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES, CERTIFICATES_MAX, CertificateKind,
+        CERTIFICATE_PAGE_BYTES_MAX, CERTIFICATES, CERTIFICATES_MAX, CaAge, CertificateKind,
         CertificatePage, CertificatePut, CertificatePutResponse, CertificateState,
         CertificateStatus, CertificatesResponse, SEALED_CERTIFICATES, SealedCertificate,
     },

@@ -535,7 +535,7 @@ mod tests {
                 })
                 .collect(),
             store: StoreId(u64::MAX),
-            withdrawn: vec![cluster::wire::withdrawal_id(b""); cluster::wire::WITHDRAWN_MAX],
+            withdrawn: vec![cluster::wire::withdrawal_id(b""); WITHDRAWN_MAX],
             recovered_at: u64::MAX,
         };
         let put = vec![Change::put(LIST_KEY, json(&full))];

@@ -283,7 +283,7 @@ impl Certificates {
             }
         } else {
             let offered = next.items.clone();
-            next.merge(&before, now_s);
+            next.merge(&before, new.ca.as_ref(), now_s);
             let keeps_zone = own
                 .zone
                 .as_deref()

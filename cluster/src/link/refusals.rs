@@ -13,9 +13,9 @@ const REFUSALS_MAX: usize = 1024;
 /// How long a refused connection stays in health reports.
 const RECENT: Duration = Duration::from_secs(600);
 
-/// When each address was last refused for each reason.
+/// When each address was last refused for each reason; `None` if the cause has ended.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<HashMap<RefusedLink, Instant>>);
+pub(super) struct Refusals(Mutex<HashMap<RefusedLink, Option<Instant>>>);
 
 impl Refusals {
     /// Records a refusal, and logs it once per address and reason.
@@ -23,7 +23,7 @@ impl Refusals {
         let mut refusals = locked(&self.0);
         if refusals.len() >= REFUSALS_MAX {
             // Drop expired entries, or old port scans would fill the table and hide all later refused connections.
-            refusals.retain(|_, at| at.elapsed() < RECENT);
+            refusals.retain(|_, at| at.is_some_and(|at| at.elapsed() < RECENT));
         }
         let is_known = refusals.contains_key(&refusal);
         if is_known || refusals.len() < REFUSALS_MAX {
@@ -31,7 +31,14 @@ impl Refusals {
                 let RefusedLink { other, why } = &refusal;
                 warn!(%other, reason = why, "refused a connection between nodes; logged only once");
             }
-            refusals.insert(refusal, Instant::now());
+            refusals.insert(refusal, Some(Instant::now()));
+        }
+    }
+
+    /// Stops reporting a refusal, until it recurs.
+    pub(super) fn end(&self, refusal: &RefusedLink) {
+        if let Some(at) = locked(&self.0).get_mut(refusal) {
+            *at = None;
         }
     }
 
@@ -43,7 +50,9 @@ impl Refusals {
     /// Returns the refusals of the last ten minutes, up to [`HEALTH_PROBLEMS_MAX`].
     pub(super) fn recent(&self) -> Vec<RefusedLink> {
         let refusals = locked(&self.0);
-        let recent = refusals.iter().filter(|(_, at)| at.elapsed() < RECENT);
+        let recent = refusals
+            .iter()
+            .filter(|(_, at)| at.is_some_and(|at| at.elapsed() < RECENT));
         let mut recent: Vec<_> = recent.map(|(refusal, _)| refusal.clone()).collect();
         drop(refusals);
         recent.sort();
@@ -71,5 +80,7 @@ mod tests {
         advance(RECENT).await;
         refusals.add(refusal(REFUSALS_MAX));
         assert_eq!(refusals.recent(), [refusal(REFUSALS_MAX)]);
+        refusals.end(&refusal(REFUSALS_MAX));
+        assert_eq!(refusals.recent(), []);
     }
 }

@@ -4,20 +4,24 @@ use super::Replica;
 use crate::{
     certificate::{Certificate, authority::created_ms},
     crypto::{sealed, secret::ClusterSecret},
-    wire::{CertificateKind, SealedCertificate},
+    wire::{CaAge, CertificateKind, SealedCertificate},
 };
 
 impl Replica<Certificate> {
     /// Takes the newer certificates and deletions of `other`. Regardless of age, a valid certificate wins over an invalid
     /// one, and an older internal CA over a newer one, because clients have installed the older root.
-    pub fn merge(&mut self, other: &Self, now_s: u64) {
+    pub fn merge(&mut self, other: &Self, ca: Option<&CaAge>, now_s: u64) {
+        let since_ms = |one: &Certificate| {
+            ca.filter(|ca| ca.name == one.issuer())
+                .map_or_else(|| created_ms(one.issuer()), |ca| ca.used_since_ms)
+        };
         self.merge_by(other, |id, theirs, own| {
             if theirs.is_valid_at(now_s) != own.is_valid_at(now_s) {
                 return Some(theirs.is_valid_at(now_s));
             }
             let is_internal = matches!(CertificateKind::id(id), CertificateKind::Internal(_));
             (is_internal && theirs.issuer() != own.issuer())
-                .then(|| created_ms(theirs.issuer()) <= created_ms(own.issuer()))
+                .then(|| since_ms(theirs) <= since_ms(own))
         });
     }
 }

@@ -102,9 +102,14 @@ fn a_valid_certificate_of_the_oldest_ca_wins() {
             issued,
         )
     };
+    let slow_clock = crate::wire::CaAge {
+        name: format!("CN={}", cluster_name(0)),
+        used_since_ms: 3,
+    };
     // The CA and the day of issue. Today is day 10.
     for (better, worse) in [
         ((1, 9), (1, 8)),
+        ((1, 8), (0, 9)),
         ((1, 8), (2, 9)),
         ((2, 9), (1, 1)),
         ((1, 9), (1, 17)),
@@ -112,7 +117,7 @@ fn a_valid_certificate_of_the_oldest_ca_wins() {
         let better = replica(better);
         let worse = replica(worse);
         for (mut own, other) in [(better.clone(), &worse), (worse.clone(), &better)] {
-            own.merge(other, 20_010 * 86_400);
+            own.merge(other, Some(&slow_clock), 20_010 * 86_400);
             assert_eq!(own, better);
         }
     }

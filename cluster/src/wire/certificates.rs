@@ -28,6 +28,9 @@ pub struct CertificatePage {
     /// The last changes of this page's certificates, and the deletions. Release 0.3.0 uses `outdated_through` instead.
     #[serde(default)]
     pub changes: super::LastChanges,
+    /// The store's internal CA, if it has one.
+    #[serde(default)]
+    pub ca: Option<CaAge>,
     /// The version of the whole certificate set, which is also published in gossip.
     pub version: u64,
     /// The version to pass as `since` for the next page. Equal to `version` on the last page.
@@ -46,6 +49,15 @@ pub struct CertificatePage {
     /// The zone that is delegated to the edges, with its current challenges.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<super::Zone>,
+}
+
+/// The age of a store's internal CA. The time in its name may come from a wrong clock, with which no edge connects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaAge {
+    /// The CA's distinguished name.
+    pub name: String,
+    /// When an edge first pulled certificates from the store with this CA, in Unix milliseconds; the maximum until then.
+    pub used_since_ms: u64,
 }
 
 /// A certificate with its key.

@@ -181,7 +181,8 @@ impl Keyring {
         self.change(by, "ended", now_ms, expired).await.map(drop)
     }
 
-    /// Returns the tokens of a backup that the store lacks, without the `withdrawn` ones.
+    /// Returns the tokens of a backup that the store lacks, without the `withdrawn` ones. If that would leave the API
+    /// without tokens, and so open, returns these as expired.
     pub(crate) fn lost_tokens(
         &self,
         backup: &Backup,
@@ -192,9 +193,16 @@ impl Keyring {
         for list in KEYS.iter().filter_map(|key| backup.items.get(*key)) {
             tokens.append(&mut serde_json::from_str(list)?);
         }
-        tokens.retain(|token| {
-            own.get(&token.id).is_none() && !withdrawn.contains(&token.withdrawal_id())
-        });
+        tokens.retain(|token| own.get(&token.id).is_none());
+        let ended = Vec::from_iter(
+            tokens.extract_if(.., |token| withdrawn.contains(&token.withdrawal_id())),
+        );
+        if own.is_empty() && tokens.iter().all(|token| token.role.is_newer()) {
+            for mut token in ended {
+                token.expires_at = Some(self.now_ms());
+                tokens.push(token);
+            }
+        }
         Ok(tokens)
     }
 

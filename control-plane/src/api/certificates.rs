@@ -308,6 +308,7 @@ async fn sealed(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let Query(SinceQuery { since }) = query.map_err(|e| ApiError::parameter("since", e))?;
+    app.certificates.record_use_of_ca().await;
     let known = app.certificates.snapshot().version();
     let copy_version = check_copy(&app, &caller, &headers, Document::Certificates, known).await?;
     let store = app.trust.snapshot().store;

@@ -39,7 +39,11 @@ use super::{
 use crate::{
     access::rights::{BACKUP, Caller},
     doctor::OLDER_SECRET,
-    store::{backup::Backup, json, versions::Document},
+    store::{
+        backup::{Backup, IN_RECOVERY},
+        json,
+        versions::Document,
+    },
 };
 
 /// The API path that recovers the store.
@@ -140,7 +144,9 @@ async fn import_secret(
         ));
     }
     let report = app.doctor.check_now().await.unwrap_or_default();
-    let is_cut_off = app.topology().live_edges().next().is_none()
+    // After an import, the edges need a moment to appear.
+    let is_first_import = app.config.secret.step() == 0;
+    let is_cut_off = is_first_import && app.topology().live_edges().next().is_none()
         || report.problems.iter().any(|one| one.id == OLDER_SECRET);
     let secret = app.config.secret.clone();
     let in_use = blocking(move || secret.import(&other, is_cut_off))
@@ -174,7 +180,7 @@ async fn recover(
     }
     let backup = request.backup.unwrap_or_default();
     let edges = sources::all_edges(&app, &backup).await;
-    let by = format!("{}, in a recovery", caller.name);
+    let by = format!("{}{IN_RECOVERY}", caller.name);
     let (sources, skipped) = sources::collect(&app, backup, edges, by).await?;
     Box::pin(merge::run(&app, sources, skipped, request.dry_run))
         .await
@@ -194,7 +200,7 @@ async fn recover_from_edge(
             truncated(&id)
         )));
     }
-    let by = format!("{}, from {id}", caller.name);
+    let by = format!("{}, from {id}{IN_RECOVERY}", caller.name);
     let (sources, skipped) = sources::collect(&app, Backup::default(), edges, by).await?;
     Box::pin(merge::run(&app, sources, skipped, false))
         .await

@@ -125,8 +125,12 @@ async fn list(
             if identity {
                 members.insert("store".into(), store.0.into());
             }
-            if let Some(version) = copy_version {
-                let newer = now.records().filter(|record| record.version > version);
+            let copy = CopyVersion::read(&headers);
+            // Edges of release 0.3.0 take only the sites that are certainly newer than their copy.
+            if copy.is_some_and(|copy| !store.may_remove_from(copy.store)) {
+                let newer = now.records().filter(|record| {
+                    Some(record.version) > copy_version && !record.last_change().is_undated
+                });
                 members.insert("newer".into(), newer.filter_map(|one| one.name()).collect());
             }
             let mut sent = None;
@@ -138,7 +142,7 @@ async fn list(
                     sent = Some(names);
                 }
             }
-            if let Some(copy) = CopyVersion::read(&headers) {
+            if let Some(copy) = copy {
                 // An edge with a copy from another store compares all sites.
                 let sent = sent.filter(|_| copy.store == store);
                 members.insert(

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use cluster::{
     certificate::{
         acme::{AccountKey, Acme, Client, LETS_ENCRYPT},
-        authority::{Authority, cluster_name, created_ms, root_name},
+        authority::{Authority, cluster_name, created_ms},
         orders::{Orders, Record, Storage},
         renewal::Validity,
     },
@@ -415,6 +415,7 @@ impl Issuer {
         let new = Authority::generate(&name, self.clock.now());
         let own = InternalCa {
             root: new.root().to_owned(),
+            used_since_ms: u64::MAX,
             key: sealed::seal(&certificates.secret, CA_KEY, new.key().as_bytes()),
         };
         let with = vec![Change::put(CA_KEY, json(&own))];
@@ -468,7 +469,7 @@ fn internal_due(
     is_recovering: bool,
     now_s: u64,
 ) -> Vec<String> {
-    let ca = snapshot.internal_ca().and_then(|ca| root_name(&ca.root));
+    let ca = snapshot.internal_ca().and_then(|ca| ca.age());
     let due = hosts.iter().filter(|host| {
         let id = CertificateKind::Internal(host).to_string();
         let Some(stored) = snapshot.get(&id) else {
@@ -480,11 +481,11 @@ fn internal_due(
         };
         let is_valid = (validity.from_s..validity.until_s).contains(&now_s);
         // An empty store made another CA before this one was recovered.
-        let is_from_newer_ca = ca
-            .as_ref()
-            .is_some_and(|ca| created_ms(&stored.issuer) > created_ms(ca));
+        let is_from_newer_ca = ca.as_ref().is_some_and(|ca| {
+            ca.name != stored.issuer && created_ms(&stored.issuer) > ca.used_since_ms
+        });
         // Edges accept a newer CA only once they follow this store.
-        let must_wait = is_recovering && ca.as_ref() != Some(&stored.issuer);
+        let must_wait = is_recovering && ca.as_ref().is_none_or(|ca| ca.name != stored.issuer);
         let is_old = validity.renews_at(None, host) <= now_s;
         !is_valid || is_from_newer_ca || snapshot.renewal(&id).is_some() || is_old && !must_wait
     });

@@ -1,19 +1,16 @@
 //! Merges the certificates of a backup and of the edges into the store.
 
 use cluster::{
-    certificate::{
-        Certificate,
-        authority::{created_ms, root_name},
-    },
+    certificate::Certificate,
     replica::{Replica, decrypt_certificate},
     wire::{LastChange, LastChanges},
 };
 
 use super::{
-    Certificates, CertificatesError, Replacement, damaged,
+    Certificates, CertificatesError, Replacement, damaged, read,
     snapshot::{ACCOUNT_KEY, CA_KEY, InternalCa, KEY_PREFIX, Snapshot},
 };
-use crate::store::{Change, backup::Sources, json};
+use crate::store::{Change, Condition, backup::Sources, json};
 
 /// Number of certificates stored per commit. It is small because certificates may be large.
 const CERTIFICATES_PER_COMMIT: usize = 3;
@@ -37,9 +34,10 @@ impl Certificates {
         }
         let snapshot = self.snapshot();
         let now_s = self.clock.unix_ms() / 1000;
+        let ca = snapshot.internal_ca().and_then(|ca| ca.age());
         let own = self.replica(&snapshot);
         let mut merged = own.clone();
-        merged.merge(&self.replica(&backup), now_s);
+        merged.merge(&self.replica(&backup), ca.as_ref(), now_s);
         for copies in sources.edges.values() {
             let all = copies.certificates.iter();
             let items = all.filter_map(|one| {
@@ -49,6 +47,7 @@ impl Certificates {
             let changes = copies.certificate_changes.clone();
             merged.merge(
                 &Replica::new(items.collect(), changes, version.saturating_add(1)),
+                ca.as_ref(),
                 now_s,
             );
         }
@@ -74,11 +73,10 @@ impl Certificates {
     /// Chooses the oldest usable CA, whose root clients have installed, and the ACME account of the backup, which CAA
     /// records may name.
     fn plan_keys(&self, own: &Snapshot, backup: &Snapshot, plan: &mut Plan) {
-        let age = |ca: &InternalCa| root_name(&ca.root).map(|name| created_ms(&name));
         let cas = own.internal_ca().into_iter().chain(backup.internal_ca());
         let ca = cas
             .filter(|ca| self.can_decrypt(CA_KEY, &ca.key))
-            .min_by_key(|ca| age(ca));
+            .min_by_key(|ca| ca.used_since_ms);
         let mut accounts = backup.account().into_iter().chain(own.account());
         let account = accounts.find(|account| self.can_decrypt(ACCOUNT_KEY, &account.key));
         let same = own.account().filter(|own| {
@@ -124,6 +122,25 @@ impl Certificates {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Records when an edge first pulls certificates since the internal CA was made. After a failure, the next pull does.
+    pub(crate) async fn record_use_of_ca(&self) {
+        let is_unused = |ca: &InternalCa| ca.used_since_ms == u64::MAX;
+        if self
+            .snapshot()
+            .internal_ca()
+            .is_some_and(|ca| is_unused(ca))
+            && let Ok(Some((mut ca, revision))) = read(&self.store, CA_KEY).await
+            && is_unused(&ca)
+        {
+            ca.used_since_ms = self.clock.unix_ms();
+            let put = vec![Change::put(CA_KEY, json(&ca))];
+            let _ = self
+                .store
+                .commit(vec![Condition::at(CA_KEY, revision)], put)
+                .await;
+        }
     }
 
     /// Checks whether the key of the internal CA or of the ACME account is encrypted with an unknown secret.

@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use cluster::{
-    certificate::{Certificate, orders::Record},
+    certificate::{Certificate, authority::root_name, orders::Record},
     wire::{
-        CERTIFICATE_PAGE_BYTES_MAX, CertificatePage, LastChange, LastChanges, SealedCertificate,
-        Zone,
+        CERTIFICATE_PAGE_BYTES_MAX, CaAge, CertificatePage, LastChange, LastChanges,
+        SealedCertificate, Zone,
     },
 };
 use runtime::debug_by_name;
@@ -126,6 +126,18 @@ pub(crate) struct InternalCa {
     pub root: String,
     /// The CA's private key as PEM, sealed for [`CA_KEY`].
     pub(super) key: String,
+    /// See [`CaAge::used_since_ms`]. Release 0.3.0 stores none, and its CAs are older than all others.
+    #[serde(default)]
+    pub(super) used_since_ms: u64,
+}
+
+impl InternalCa {
+    pub(super) fn age(&self) -> Option<CaAge> {
+        Some(CaAge {
+            name: root_name(&self.root)?,
+            used_since_ms: self.used_since_ms,
+        })
+    }
 }
 
 debug_by_name!(Account, InternalCa);
@@ -271,6 +283,7 @@ impl Snapshot {
         );
         CertificatePage {
             changes,
+            ca: self.internal_ca.as_ref().and_then(|ca| ca.age()),
             store: cluster::wire::StoreId::default(),
             outdated_through: 0,
             version: self.version,

@@ -53,7 +53,20 @@ impl BackupArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let body = self.api.get(BACKUP)?;
         let file = self.file.display();
-        let items = parsed::<Backup>(&body)?.items.len();
+        let backup = parsed::<Backup>(&body)?;
+        let items = backup.items.len();
+        let store = |backup: Backup| backup.trust().map(|trust| trust.store);
+        // After a loss, a nightly job must not replace the last good backup.
+        if read_backup(&self.file).is_ok_and(|old| store(old) != store(backup)) {
+            let kept = self
+                .file
+                .with_extension(format!("replaced-{}.json", Clock::system().unix_ms()));
+            fs::rename(&self.file, &kept).with_context(|| kept.display().to_string())?;
+            print(&format!(
+                "kept the backup of an earlier store as {}\n",
+                kept.display()
+            ))?;
+        }
         replace_concurrently(&self.file, Readers::ThisUser, &body)
             .with_context(|| file.to_string())?;
         print(&format!(

@@ -98,7 +98,6 @@ const RULES: &[Rule] = &[
     links::plain,
     links::refused,
     links::left_behind,
-    links::older_secret,
     links::unreadable_keys,
     links::exposed_secret,
     links::exposed_tunnels,
@@ -132,8 +131,16 @@ const RULES: &[Rule] = &[
 
 /// Runs all rules, and returns their findings.
 pub(super) fn run_all(facts: &Facts) -> Vec<Finding> {
+    // A control plane that cannot reach the edges would draw false conclusions about everything else.
+    let cause = links::older_secret(facts);
+    if !cause.is_empty() && facts.edges().next().is_none() {
+        return cause;
+    }
     let found = RULES.iter().flat_map(|rule| truncate(rule(facts)));
-    found.map(|one| with_page(one, facts)).collect()
+    found
+        .chain(cause)
+        .map(|one| with_page(one, facts))
+        .collect()
 }
 
 /// Points a finding at the problems page if its node has no page: the control room has pages only for edges in gossip.

@@ -19,7 +19,7 @@ use super::{
     defaults, diff,
     seed::commit_records,
     snapshot::{Record, Records},
-    stored::{CURRENT_PREFIX, StoredSites},
+    stored::{CURRENT_PREFIX, HISTORY_PREFIX, StoredSites},
 };
 use crate::store::{
     backup::{Backup, Sources},
@@ -79,20 +79,20 @@ impl Sites {
     fn merge(&self, mut stored: StoredSites, sources: &Sources) -> Result<Plan, OpenError> {
         let own = replica(&stored).resealed(&self.secret);
         let backup = replica(&StoredSites::of_backup(&sources.backup)?);
-        let edges = sources.edges.values().map(|copies| {
-            let changes = copies.site_changes.clone();
-            let changes = changes.unwrap_or_else(|| assumed_changes(copies, &stored, sources));
+        let mut others = Vec::from_iter(sources.edges.values().map(|copies| {
             let sites = copies.sites.iter().map(|site| Site {
                 private_origins: None,
                 ..site.normalized()
             });
-            Replica::of_sites(sites, changes, 0)
-        });
-        let others = Vec::from_iter(
-            edges
-                .chain([backup])
-                .map(|other| other.resealed(&self.secret)),
-        );
+            Replica::of_sites(sites, copies.site_changes.clone().unwrap_or_default(), 0)
+                .resealed(&self.secret)
+        }));
+        others.push(backup.resealed(&self.secret));
+        for (index, copies) in sources.edges.values().enumerate() {
+            if copies.site_changes.is_none() {
+                others[index].changes = self.assumed_changes(copies, &stored, &others, sources);
+            }
+        }
         let merged = own.merged(&others, &self.secret);
 
         let at_ms = self.clock.unix_ms();
@@ -148,6 +148,68 @@ impl Sites {
             changes,
         })
     }
+
+    /// Returns times for the sites on an edge of release 0.3.0, which records none. Its definition is the newest, unless
+    /// the store has changed since its last pull, or another source knows that definition. Between such edges, the majority
+    /// wins. The last of the `others` is the backup.
+    fn assumed_changes(
+        &self,
+        copies: &Copies,
+        stored: &StoredSites,
+        others: &[Replica<Site>],
+        sources: &Sources,
+    ) -> LastChanges {
+        let votes = sources
+            .edges
+            .values()
+            .filter(|other| other.sites == copies.sites)
+            .count() as u64;
+        let is_current = copies.sites_version == stored.head.version;
+        let seen = stored
+            .records
+            .iter()
+            .filter(|(_, record)| is_current || record.last_change().is_undated);
+        let seen_ms =
+            BTreeMap::from_iter(seen.map(|(name, record)| (name, record.last_change().at_ms)));
+        let deletions = seen_ms.iter().filter(|_| is_current).map(|(name, at_ms)| {
+            (
+                (*name).clone(),
+                LastChange::deletion(at_ms.saturating_add(1)),
+            )
+        });
+        let mut changes = LastChanges::from_iter(deletions);
+        for site in &copies.sites {
+            let name = &site.name;
+            let prefix = format!("{HISTORY_PREFIX}{name}/");
+            let history = sources
+                .backup
+                .under(&prefix)
+                .filter_map(|(_, value)| Record::from_value(value.as_bytes()).ok()?.site);
+            let in_store = stored
+                .records
+                .get(name)
+                .and_then(|record| record.site.clone());
+            let on_edges = others
+                .iter()
+                .filter_map(|other| other.changes.get(name))
+                .flat_map(|change| change.earlier.clone());
+            let mut known = history
+                .chain(in_store)
+                .map(|site| fingerprint(&site, &self.secret))
+                .chain(on_edges);
+            let definition = fingerprint(site, &self.secret);
+            let mut at_ms = 0;
+            if known.all(|one| one != definition) {
+                let backup_ms = others
+                    .last()
+                    .and_then(|backup| backup.changes.get(name))
+                    .map(|change| change.at_ms);
+                at_ms = backup_ms.max(seen_ms.get(name).copied()).unwrap_or(0);
+            }
+            changes.insert(name.clone(), LastChange::at(at_ms.saturating_add(votes)));
+        }
+        changes
+    }
 }
 
 /// Returns the sites of a registry with their switches, as edges have them.
@@ -173,27 +235,6 @@ fn settings(site: &Site) -> Arc<Site> {
     let mut site = site.clone();
     site.set_switches(Switches::default());
     Arc::new(site)
-}
-
-/// Returns times for the sites on an edge of release 0.3.0, which records none. Such an edge differs from a record that
-/// it has seen only if it has kept something newer. Between such edges, the majority wins.
-fn assumed_changes(copies: &Copies, stored: &StoredSites, sources: &Sources) -> LastChanges {
-    let votes = sources
-        .edges
-        .values()
-        .filter(|other| other.sites == copies.sites)
-        .count() as u64;
-    let names = copies.sites.iter().map(|site| site.name.clone());
-    let mut changes = LastChanges::from_iter(names.map(|name| (name, LastChange::at(votes))));
-    if copies.sites_version == stored.head.version {
-        for (name, record) in stored.records.iter() {
-            let change = changes
-                .entry(name.clone())
-                .or_insert_with(|| LastChange::deletion(0));
-            change.at_ms = record.last_change().at_ms.saturating_add(votes);
-        }
-    }
-    changes
 }
 
 /// Gives the sites of the configuration file in a backup to the control plane `me`, unless several files have sites.

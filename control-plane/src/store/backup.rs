@@ -42,6 +42,9 @@ pub(crate) struct Backup {
     pub items: BTreeMap<String, String>,
 }
 
+/// The end of the author of a recovery's changes.
+pub(crate) const IN_RECOVERY: &str = ", in a recovery";
+
 /// The sources of a recovery, besides the store.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
@@ -145,8 +148,8 @@ impl Backup {
     /// Returns the keys and values under a prefix.
     pub(crate) fn under(&self, prefix: &str) -> impl Iterator<Item = (&String, &String)> {
         self.items
-            .iter()
-            .filter(move |(key, _)| key.starts_with(prefix))
+            .range(prefix.to_owned()..)
+            .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// Returns the items with a new identity, and with other versions, so that edges pull them and learn it.

@@ -72,6 +72,7 @@ async fn certificates_from_a_control_plane_survive_a_restart_without_it() {
         zone: None,
         changes: LastChanges::new(),
         unusable: None,
+        ca: None,
         version,
         thumbprint: Some("thumb".to_owned()),
         tokens: None,

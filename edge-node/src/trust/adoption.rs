@@ -18,7 +18,11 @@ impl TrustState {
         let claim = Adoption::claim(&sender.key);
         let mut listed = list.control_planes.iter();
         let is_successor = listed.any(|one| one.key.has_signed(&claim, &new.signature));
-        ensure!(is_successor, "this is not a backup of its control plane");
+        let has_moved = list.lists(&sender.id, &sender.key);
+        ensure!(
+            is_successor || has_moved,
+            "this is not a backup of its control plane"
+        );
         let urls = self.0.parts.control_planes.load_full();
         let (old, found) = tokio::join!(self.identify(&urls), self.identify(&new.urls));
         let is_replaced = old.is_empty() || old.contains(sender);

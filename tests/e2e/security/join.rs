@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use cluster::crypto::{invitation::Token, secret::ClusterSecret};
-use edge_node::edge::data_dir::cluster_paths;
+use edge_node::edge::data_dir::{cluster_paths, copy_paths};
 use harness::{
     clock::TestClock,
     doubles::origin::Origin,
@@ -549,13 +549,17 @@ async fn a_node_that_rejoins_keeps_its_configuration_and_gets_the_current_secret
     .unwrap();
     assert!(node.terminate().await.unwrap().success());
 
-    // Every file in the data directory must be listed in either `MACHINE_FILES` or `cluster_paths`.
+    // Every file in the data directory must be listed in `MACHINE_FILES`, `cluster_paths` or `copy_paths`.
     let data = fixture.file("fra-1/data");
-    let of_cluster = cluster_paths(&data).unwrap();
+    let of_cluster = [cluster_paths(&data).unwrap(), copy_paths(&data)].concat();
     for entry in fs::read_dir(&data).unwrap() {
         let path = entry.unwrap().path();
         let is_of_machine = MACHINE_FILES.iter().any(|name| path.ends_with(name));
-        assert!(is_of_machine || of_cluster.contains(&path), "{path:?}");
+        let is_replaced_secret = path.to_string_lossy().contains("/secret.replaced-");
+        assert!(
+            is_of_machine || is_replaced_secret || of_cluster.contains(&path),
+            "{path:?}"
+        );
     }
 
     // Files that belong to another cluster are left alone.

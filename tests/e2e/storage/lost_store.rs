@@ -340,6 +340,8 @@ async fn only_the_owner_of_a_backup_can_point_the_edges_to_a_new_address() {
     assert_eq!(code, 0, "{output}");
     add_site(control, &origin, "shop", None).await;
     wait_for_site(edge, "shop", true).await;
+    let (code, output) = command(control, &["nodes", "adopt"], None).await;
+    assert_eq!(code, 0, "a repeated adoption: {output}");
     edge.terminate().await.unwrap();
     edge.start().await.unwrap();
     add_site(control, &origin, "blog", None).await;
@@ -400,6 +402,24 @@ async fn a_backup_can_have_a_plain_file_name() {
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     assert!(cluster.root.join("b.json").is_file());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nightly_backup_after_a_loss_keeps_the_last_good_one() {
+    let (_origin, mut cluster) = cluster(1).await;
+    let file = cluster.root.join("backup.json");
+    let backup = ["backup", text(&file)];
+    assert_eq!(command(cluster.control(), &backup, None).await.0, 0);
+    let good = fs::read(&file).unwrap();
+    lose_disk(cluster.control()).await;
+    cluster.control().start().await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(command(cluster.control(), &backup, None).await.0, 0);
+    }
+    let mut files = fs::read_dir(&cluster.root).unwrap();
+    assert!(
+        files.any(|entry| fs::read(entry.unwrap().path()).is_ok_and(|content| content == good))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -92,7 +92,14 @@ pub(super) async fn run(
             .map(|(id, new)| format!("{} certificate {id}", new.as_ref().map_or('-', |_| '+'))),
     );
     other_changes.extend(trust_changes(&before, &after));
-    other_changes.extend(tokens.iter().map(|token| format!("+ token {}", token.name)));
+    other_changes.extend(tokens.iter().map(|token| {
+        let state = if token.is_expired(app.clock.unix_ms()) {
+            " (expired)"
+        } else {
+            ""
+        };
+        format!("+ token {}{state}", token.name)
+    }));
     let recovery = Recovery {
         sites: site_changes.len(),
         certificates: certificates.replacements.len(),

@@ -13,11 +13,12 @@ use cluster::{
 };
 use futures_util::{StreamExt as _, stream};
 use rand::seq::SliceRandom as _;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{PREDECESSOR_KEY, conflict};
 use crate::{
-    api::{ApiError, App, blocking, nodes::wait_for_gossip},
-    nodes::edge_client::query::EdgeQuery,
+    api::{ApiError, App, blocking},
+    nodes::edge_client::query::{EdgeQuery, QueryError, QueryResult},
     purge_log::known_edges::{self, KnownEdge},
     store::backup::{Backup, Sources},
     trust::merged,
@@ -29,6 +30,9 @@ const QUERY: EdgeQuery<'_> = EdgeQuery {
     timeout: Duration::from_secs(60),
     bytes_max: COPIES_BYTES_MAX,
 };
+/// How long edges may need to accept a control plane with a new key or secret, and the interval between attempts.
+const SETTLING_MAX: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of edges that send their copies at once.
 const CONCURRENT_EDGES_MAX: usize = 4;
 
@@ -53,7 +57,15 @@ pub(super) fn check_backup(app: &App, backup: &Backup) -> Result<(), ApiError> {
 /// Returns the edges that gossip, the store or the backup knows, with their peer addresses. The order is random, so
 /// that a repeated recovery reaches those whose copies did not fit into memory.
 pub(super) async fn all_edges(app: &App, backup: &Backup) -> Vec<(NodeId, String)> {
-    wait_for_gossip(app, |topology| topology.live_edges().next().is_some()).await;
+    // Without a backup, only gossip can name the edges. At a new address, only a backup can.
+    if backup.items.is_empty() {
+        let mut nodes = app.topology.clone();
+        let _ = timeout(
+            SETTLING_MAX,
+            nodes.wait_for(|topology| topology.live_edges().next().is_some()),
+        )
+        .await;
+    }
     let topology = app.topology();
     let earlier = backup
         .under(known_edges::KEY_PREFIX)
@@ -87,8 +99,9 @@ pub(super) async fn collect(
     };
     let mut skipped = Skipped::new();
     let mut bytes = 0;
+    let until = Instant::now() + SETTLING_MAX;
     let queries = Vec::from_iter(edges.into_iter().map(|(id, peer)| async move {
-        let response = Box::pin(app.edges.query(&id, &peer, QUERY)).await;
+        let response = Box::pin(query(app, &id, &peer, until)).await;
         (id, response)
     }));
     let mut responses = stream::iter(queries).buffer_unordered(CONCURRENT_EDGES_MAX);
@@ -141,4 +154,17 @@ pub(super) async fn collect(
         return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason));
     }
     Ok((sources, skipped))
+}
+
+/// Requests the copies of an edge. Retries for a while if it is alive, or accepts connections.
+async fn query(app: &App, id: &NodeId, peer: &str, until: Instant) -> QueryResult {
+    loop {
+        let response = app.edges.query(id, peer, QUERY).await;
+        let is_running = matches!(response, Err(QueryError::NoResponse(_)))
+            || app.topology().live_node(id).is_some();
+        if response.is_ok() || !is_running || Instant::now() > until {
+            return response;
+        }
+        sleep(RETRY_DELAY).await;
+    }
 }

@@ -171,7 +171,7 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
     }
     let hint = "Edges keep them. If the store's disk is only missing, mount it and restart. Otherwise run \
         `control-plane restore --from-edges`, which takes the newest of each item. Add `--backup FILE` if you have a \
-        backup, and `--dry-run` to see the changes first.";
+        backup, and `--dry-run` to see the changes first. It also names DNS records that the configuration lacks.";
     let edges = list(edges, NODES_SHOWN_MAX);
     let state = if facts.store_id.is_rolled_back() {
         "has lost changes"

@@ -305,6 +305,10 @@ pub(super) fn change_before(
     let [change, before] = first.or(last)? else {
         return None;
     };
+    // The version before a recovery is one that the edges had long replaced.
+    if change.by.ends_with(crate::store::backup::IN_RECOVERY) {
+        return None;
+    }
     let verb = if change.action == SiteAction::Delete {
         "deleted"
     } else {

@@ -34,8 +34,9 @@ pub(super) fn absent_settings(facts: &Facts) -> Vec<Finding> {
     let outdated = (!facts.outdated_in_file.is_empty()).then(|| {
         let names = list(&facts.outdated_in_file, SHOWN_MAX);
         let summary = format!("the configuration file has an outdated definition of {names}, which is ignored");
-        let hint = "Replace it with what `control-plane sites show NAME` prints, or remove it if the site was deleted. \
-            Then reload. Any edit of the site in the file applies its whole definition again.";
+        let hint = "Copy the settings from `control-plane sites show NAME`, writing `[[site.access]]` for `[[access]]` and \
+            so on, or remove the site if it was deleted. Then reload. \
+            Any edit of the site in the file applies its whole definition again.";
         Finding::new("outdated-file", Severity::Warn, summary, hint)
     });
     orphans.into_iter().chain(outdated).chain(private).collect()
@@ -191,7 +192,10 @@ fn role_of(
 pub(super) fn earlier_root(facts: &Facts) -> Vec<Finding> {
     let earlier = facts.certificates.iter().filter(|one| {
         let is_internal = matches!(CertificateKind::id(&one.id), CertificateKind::Internal(_));
-        is_internal && one.issuer.is_some() && one.issuer != facts.internal_ca
+        is_internal
+            && !one.sites.is_empty()
+            && one.issuer.is_some()
+            && one.issuer != facts.internal_ca
     });
     let Some(first) = earlier.min_by_key(|one| one.renews_at) else {
         return Vec::new();

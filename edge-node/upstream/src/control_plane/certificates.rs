@@ -32,6 +32,8 @@ pub struct CertificateUpdate {
     pub changed: Vec<(String, Certificate)>,
     /// The last changes of these certificates, and the deletions.
     pub changes: LastChanges,
+    /// The store's internal CA.
+    pub ca: Option<cluster::wire::CaAge>,
     /// A certificate that was left out because it is unusable, and the reason.
     pub unusable: Option<String>,
     /// The IDs of all current certificates; `None` until the last page.
@@ -124,6 +126,7 @@ fn decrypt_page(page: CertificatePage, secret: &ClusterSecret) -> CertificateUpd
     CertificateUpdate {
         changes,
         store: page.store,
+        ca: page.ca,
         version: page.through,
         thumbprint: page.thumbprint,
         tokens: page.tokens,
@@ -158,6 +161,7 @@ mod tests {
         let page = |through| CertificatePage {
             store: cluster::wire::StoreId::default(),
             outdated_through: 0,
+            ca: None,
             changes: LastChanges::new(),
             zone: None,
             version: 7,
