@@ -170,11 +170,8 @@ impl RestoreArgs {
 
 fn read_backup(file: &Path) -> anyhow::Result<Backup> {
     let read = || {
-        ensure!(
-            fs::metadata(file)?.len() <= RESPONSE_BYTES_MAX as u64,
-            "too large for a backup"
-        );
-        serde_json::from_slice(&fs::read(file)?).context("not a backup")
+        serde_json::from_str(&settings::text::read(file, RESPONSE_BYTES_MAX as u64)?)
+            .context("not a backup")
     };
     read().with_context(|| file.display().to_string())
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
@@ -22,7 +23,7 @@ use super::{
     stored::{CURRENT_PREFIX, HISTORY_PREFIX, StoredSites},
 };
 use crate::store::{
-    backup::{Backup, Sources},
+    backup::{Backup, IN_RECOVERY, Sources},
     mirror::wait_until,
 };
 
@@ -93,9 +94,15 @@ impl Sites {
                 others[index].changes = self.assumed_changes(copies, &stored, &others, sources);
             }
         }
-        let merged = own.merged(&others, &self.secret);
-
         let at_ms = self.clock.unix_ms();
+        let dated = after_future_changes(
+            own.clone(),
+            &stored,
+            &others,
+            sources.lost_before_ms..=at_ms,
+        );
+        let merged = dated.merged(&others, &self.secret);
+
         let version = next_version(stored.head.version, at_ms / 1000);
         let mut updates = Records::new();
         let mut changes = SiteChanges::new();
@@ -228,6 +235,30 @@ fn replica(stored: &StoredSites) -> Replica<Site> {
         Some(site)
     });
     Replica::of_sites(sites, changes, 0)
+}
+
+/// Dates the changes that the owner has made `since_loss` after those of `others` that a wrong clock has put in the future.
+fn after_future_changes(
+    mut own: Replica<Site>,
+    stored: &StoredSites,
+    others: &[Replica<Site>],
+    since_loss: RangeInclusive<u64>,
+) -> Replica<Site> {
+    for (name, change) in &mut own.changes {
+        let is_by_owner = stored
+            .records
+            .get(name)
+            .is_none_or(|record| !change.is_undated && !record.by.ends_with(IN_RECOVERY));
+        let newest_ms = others
+            .iter()
+            .filter_map(|other| Some(other.changes.get(name)?.at_ms))
+            .max()
+            .unwrap_or(0);
+        if is_by_owner && since_loss.contains(&change.at_ms) && newest_ms > *since_loss.end() {
+            change.at_ms = newest_ms.saturating_add(1);
+        }
+    }
+    own
 }
 
 /// Returns a site without its switches.

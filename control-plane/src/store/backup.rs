@@ -53,6 +53,8 @@ pub(crate) struct Sources {
     pub edges: BTreeMap<NodeId, Copies>,
     /// The author of the changes.
     pub by: String,
+    /// The store's changes from this time on, in Unix milliseconds, were certainly made after the loss.
+    pub lost_before_ms: u64,
 }
 
 impl Sources {

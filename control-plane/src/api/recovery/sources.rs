@@ -92,7 +92,16 @@ pub(super) async fn collect(
     edges: Vec<(NodeId, String)>,
     by: String,
 ) -> Result<(Sources, Skipped), ApiError> {
+    let store = app.trust.snapshot().store;
+    let lost_before_ms = if store.is_rolled_back() || store.is_none() {
+        app.topology()
+            .live_node(&app.config.id)
+            .map_or(u64::MAX, |me| me.node.generation)
+    } else {
+        store.created_ms()
+    };
     let mut sources = Sources {
+        lost_before_ms,
         backup,
         edges: BTreeMap::new(),
         by,
