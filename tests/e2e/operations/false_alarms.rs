@@ -27,16 +27,20 @@ type Case = (&'static str, u8, &'static [&'static str], u16);
 
 /// A status that stands for a truncated body.
 const TRUNCATED: u16 = 0;
+/// A path that never fails.
+const WORKING: &str = "/working";
 const HARMLESS: [Case; 7] = [
     ("session", 1, &["/", "/unread", "/feed"], 401),
     ("broadcast", 3, &["/v.m3u8", "/a.m3u8", "/1.ts"], 404),
     ("index", 1, &["/"], 403),
     ("private", 1, &["/", "/cdn-check", "/feed"], 403),
-    ("page", 3, &["/feed"], 500),
+    ("page", 3, &["/feed", WORKING], 500),
     ("scanner", 1, &["/a", "/b", "/c"], 500),
-    ("file", 3, &["/a"], TRUNCATED),
+    ("file", 3, &["/a", WORKING], TRUNCATED),
 ];
-const OUTAGES: [Case; 4] = [
+const OUTAGES: [Case; 6] = [
+    ("wiki", 2, &["/w?a", "/w?b", "/w?c", WORKING], 500),
+    ("impatient", 2, &["/"], 408),
     ("crashed", 1, &["/"], 500),
     ("partial", 2, &["/a", "/b", "/c"], 500),
     ("emptied", 1, &["/a", "/b", "/c"], 404),
@@ -110,10 +114,14 @@ fn application(request: &ReceivedRequest, is_failing: bool) -> MockResponse {
     let site = request
         .header("host")
         .and_then(|host| host.strip_suffix(".test"));
-    let case =
-        cases().find(|(name, _, paths, _)| site == Some(name) && paths.contains(&request.path()));
+    let case = cases().find(|(name, _, paths, _)| {
+        site == Some(name)
+            && paths
+                .iter()
+                .any(|url| url.split('?').next() == Some(request.path()))
+    });
     let response = MockResponse::bytes("page").header("cache-control", "no-store");
-    match case.filter(|_| is_failing) {
+    match case.filter(|_| is_failing && request.path() != WORKING) {
         Some((.., TRUNCATED)) => response.cut_after(1),
         Some((.., status)) => response.with_status(status),
         None => response,

@@ -65,7 +65,11 @@ fn are_errors_general(facts: &Facts, site: &str) -> bool {
             _ => return true,
         }
     }
-    spread.is_wide()
+    let nobody_succeeds = facts
+        .traffic
+        .get(site)
+        .is_some_and(|traffic| matches!(traffic.statuses, [_, 0, ..]));
+    spread.is_wide() || spread.has_many_visitors() && nobody_succeeds
 }
 
 /// Returns the percentage of the recent responses of `site` that are server errors, unless those are rare.
@@ -195,6 +199,8 @@ fn is_general(all: &Regression, evidence: Evidence) -> bool {
     let has_many_visitors = spread.is_none_or(Spread::has_many_visitors);
     let has_many_urls = spread.map_or(all.has_many_urls, Spread::has_many_urls);
     match all.status {
+        // Long polls end this way, whatever has changed.
+        499 => has_many_visitors && has_many_urls,
         _ if evidence.change == Some(Change::SinceSuccess) => true,
         // These do not depend on the visitor, or not on the URL.
         421 if !all.is_from_origin => true,
@@ -246,6 +252,10 @@ fn describe(all: &Regression, hosts: &str) -> (String, String) {
             );
             return (visitors_fail, hint);
         }
+        499 => (
+            format!("visitors of {site} give up waiting for requests that used to succeed"),
+            "Check why the origin does not respond to them.",
+        ),
         _ if all.is_from_origin => (
             format!("the origin of {site} responds with {status} to requests that used to succeed"),
             "Check the origin's log, and its last deployment.",

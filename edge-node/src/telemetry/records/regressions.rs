@@ -10,6 +10,7 @@ use std::{
     collections::HashMap,
     hash::{BuildHasher as _, Hasher as _, RandomState},
     net::IpAddr,
+    time::Duration,
 };
 
 use cache::{Source, policy::media::MediaFile};
@@ -30,7 +31,9 @@ const SUCCESS_TTL_MS: u64 = 24 * 3_600_000;
 /// Maximum number of hosts with a series of errors.
 const SERIES_MAX: usize = 1_024;
 /// The statuses with which a mistake in a site or at its origin shows.
-const STATUSES: [u16; 8] = [400, 401, 403, 404, 405, 413, 421, 429];
+const STATUSES: [u16; 9] = [400, 401, 403, 404, 405, 408, 413, 421, 429];
+/// A visitor who leaves after this long without a response has failed.
+const PATIENCE: Duration = Duration::from_secs(4);
 /// The details of this node's own refusals that working sites give to all new visitors, or to the late ones.
 const INTENDED: [&str; 2] = ["challenge", "expired-link"];
 /// The extensions of the files that each deployment renames.
@@ -88,6 +91,7 @@ impl<'a> Attempt<'a> {
         let counts = match record.status {
             // This node's own redirects, as to HTTPS, work whatever is broken behind them.
             200..400 => !is_own,
+            499 => record.duration >= PATIENCE,
             status => STATUSES.contains(&status) && !(is_own && INTENDED.contains(&record.detail)),
         };
         (counts && !is_robot(record.agent) && record.target.starts_with('/')).then(|| Self {

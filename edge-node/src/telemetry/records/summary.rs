@@ -127,7 +127,10 @@ impl Samples {
             if errors.len() < SITES_MAX {
                 let visitor = VisitorTag::of(record.visitor, record.agent);
                 let spread = errors.entry(record.site.to_owned()).or_default();
-                spread.record(visitor, UrlTag::of(path), record.ended_ms);
+                // Some applications have all pages under one path, and a form on the home page is not that page.
+                let is_form = record.method == "POST" && record.target == "/";
+                let url = if is_form { "" } else { record.target };
+                spread.record(visitor, UrlTag::of(url), record.ended_ms);
             }
         }
         let mut url = match record.host {

@@ -245,11 +245,22 @@ impl Failures {
 
     /// Records the status of an origin's response to a visitor.
     pub(super) fn record_status(&self, site: &str, origin: &str, status: StatusCode) {
-        if !status.is_server_error() || self.fault(site, origin) != Some(Fault::ServerError) {
+        let still_fails = match self.fault(site, origin) {
+            Some(Fault::ServerError) => status.is_server_error(),
+            fault => fault == Some(Fault::BodyTimeout),
+        };
+        if !still_fails {
             self.record_response(site, origin);
         }
         if status.is_server_error() {
             self.change(site, origin, |state, now| state.suspected_at = Some(now));
+        }
+    }
+
+    /// Records that a body has arrived whole. Unlike headers, that shows that bodies no longer stall.
+    pub(super) fn record_complete_body(&self, site: &str, origin: &str) {
+        if self.fault(site, origin) == Some(Fault::BodyTimeout) {
+            self.record_response(site, origin);
         }
     }
 
@@ -496,6 +507,16 @@ mod tests {
         assert_eq!(failures.describe_remote("www", "https://other"), None);
         tokio::time::advance(REMOTE_FAILURE_TTL).await;
         assert_eq!(failures.describe_remote("www", "https://o"), None);
+    }
+
+    #[test]
+    fn stalled_bodies_are_reported_until_one_is_complete() {
+        let failures = Failures::default();
+        failures.record_failure("www", "http://o", Fault::BodyTimeout, "why");
+        failures.record_status("www", "http://o", StatusCode::OK);
+        assert_eq!(failures.recent().len(), 1);
+        failures.record_complete_body("www", "http://o");
+        assert_eq!(failures.recent(), []);
     }
 
     #[test]

@@ -47,7 +47,7 @@ enum Mistake {
 }
 
 /// The misconfigurations of all origins. Unlike a failure, a misconfiguration may affect only some hosts or paths, so
-/// other responses do not clear it.
+/// other responses clear only a temporary redirect.
 #[derive(Debug, Default)]
 pub(super) struct Misconfigurations {
     /// Whether any origin misconfiguration is recorded. If not, this flag is all that a request reads.
@@ -62,6 +62,8 @@ struct Report {
     /// The [scope](Exchange::scope) of the last request that showed the misconfiguration; `None` if a request with that
     /// scope has succeeded since.
     scope: Option<String>,
+    /// Whether the response was a temporary redirect, which may concern only one visitor or URL.
+    is_temporary: bool,
     detail: String,
     fix: String,
     /// When the misconfiguration was last logged.
@@ -84,7 +86,10 @@ impl Misconfigurations {
         reports.retain(|_, report| now.duration_since(report.seen_at) < REPORT_TTL);
         let has_room = reports.len() < ORIGINS_MAX;
         match (mistake, reports.get_mut(&name)) {
-            (None, Some(report)) if report.scope == Some(exchange.scope(report.mistake)) => {
+            (None, Some(report))
+                if report.scope == Some(exchange.scope(report.mistake))
+                    || report.is_temporary && exchange.status.is_success() =>
+            {
                 report.scope = None;
             }
             (Some(mistake), Some(report))
@@ -233,6 +238,7 @@ impl Exchange<'_> {
         Report {
             mistake,
             scope: Some(scope),
+            is_temporary: matches!(self.status.as_u16(), 302 | 303 | 307),
             detail,
             fix,
             since,
@@ -320,6 +326,21 @@ mod tests {
                 is_loop.then_some(Mistake::RedirectLoop),
                 "{request} {response}"
             );
+        }
+    }
+
+    #[test]
+    fn another_working_page_clears_only_a_temporary_loop() {
+        let site = Site::new("www", &["a.test"], &["http://192.0.2.1"]);
+        for (response, count) in [("301 https://a.test/p", 1), ("302 https://a.test/p", 0)] {
+            let existing = Misconfigurations::default();
+            exchange(&site, "GET https://a.test/p", response, |one| {
+                existing.observe(one)
+            });
+            exchange(&site, "GET https://a.test/", "200", |one| {
+                existing.observe(one)
+            });
+            assert_eq!(existing.all().len(), count, "{response}");
         }
     }
 

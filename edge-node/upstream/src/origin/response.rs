@@ -420,6 +420,12 @@ impl http_body::Body for OriginBody {
                     &error.detail,
                     Some(counter.request),
                 );
+            } else if let Some(counter) = &self.counter
+                && (matches!(polled, Poll::Ready(None)) || self.is_end_stream())
+            {
+                counter
+                    .failures
+                    .record_complete_body(&counter.site, &counter.origin);
             }
             return polled;
         };
