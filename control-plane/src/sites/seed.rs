@@ -243,7 +243,7 @@ fn change_in_file(
         .map(|record| record.last_change())
         .or_else(|| stored.head.superseded.deleted.get(name).cloned());
     LastChange {
-        is_undated: previous.is_none(),
+        is_undated: site.is_some(),
         ..LastChange::at(LastChange::time_after(previous.as_ref(), now_ms))
     }
 }
