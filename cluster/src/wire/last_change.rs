@@ -13,7 +13,7 @@ pub struct LastChange {
     /// Whether the item was deleted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_deletion: bool,
-    /// Whether the time is only when a store first read the site from a configuration file, which may be much older.
+    /// Whether the time is only when a store read the site from a configuration file, which may be much older.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_undated: bool,
     /// On an edge, the fingerprints of the site's earlier definitions, oldest first.

@@ -39,7 +39,7 @@ impl VisitorTag {
     }
 }
 
-/// A hash of a path. The query is left out, because scripts vary it to bypass caches.
+/// A hash of a path. Most detectors leave out the query, because scripts vary it to bypass caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UrlTag(u16);
 

@@ -249,8 +249,9 @@ async fn two_control_planes_serialize_their_changes_and_agree() {
             .await
             .unwrap()
     };
-    let one = open("cp-1").await;
-    let two = open("cp-2").await;
+    // In an embedded store, another name would be a new host name, which takes over the sites of the file.
+    let one = open("cp").await;
+    let two = open("cp").await;
     assert_eq!(
         two.snapshot().version(),
         one.snapshot().version(),

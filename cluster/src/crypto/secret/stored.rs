@@ -619,7 +619,10 @@ mod tests {
             .apply_delivered(&new(7, &[NEW]))
             .unwrap_err()
             .to_string();
-        assert!(error.contains("data/secret cannot be written"), "{error}");
+        assert!(
+            error.contains("data/former-keys.json cannot be written"),
+            "{error}"
+        );
         assert_eq!(secret.key_ids(), names(&[OLD]));
         fs::create_dir(&node.files.data_dir).unwrap();
         secret.apply_delivered(&new(7, &[NEW])).unwrap();
