@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
-use cluster::wire::{CopyVersion, Trust};
+use cluster::wire::{CopyVersion, NODE_HEADER, Trust};
 use tracing::{error, warn};
 
 use super::{ApiError, App, recovery::renew_versions};
@@ -21,15 +21,25 @@ pub(super) async fn check_copy(
     document: Document,
     known: u64,
 ) -> Result<Option<u64>, ApiError> {
-    let Some(copy) = CopyVersion::read(headers).filter(|_| caller.is_node()) else {
+    let copy = CopyVersion::read(headers);
+    let edge = headers
+        .get(NODE_HEADER)
+        .and_then(|name| name.to_str().ok()?.parse().ok());
+    let is_reused = document == Document::Sites
+        && edge.is_some_and(|edge| {
+            app.store
+                .has_reused_sites_version(edge, copy.unwrap_or_default().version)
+        });
+    let Some(copy) = copy.filter(|_| caller.is_node()) else {
         return Ok(None);
     };
     let trust = app.trust.snapshot();
     if is_own_past(&trust, copy, document)
-        && app
-            .store
-            .lacks_version(document, copy.version, known)
-            .await?
+        && (is_reused
+            || app
+                .store
+                .lacks_version(document, copy.version, known)
+                .await?)
     {
         // Use a task, so that the versions are renewed even if the edge disconnects.
         let marking = runtime::spawn(mark(app.clone(), trust, caller.name.clone()));

@@ -5,10 +5,11 @@
 //! the first changes after each start have.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     sync::{Arc, Mutex, atomic::Ordering},
 };
 
+use cluster::membership::node::NodeId;
 use runtime::sync::locked;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,8 @@ const CHANGES_MAX: usize = 4_096;
 /// Store key of the first changes after each start, and their maximum number.
 pub(super) const FIRST_STEPS_KEY: &str = "versions/first";
 const FIRST_STEPS_MAX: usize = 256;
+/// Maximum number of edges whose pulls are remembered.
+const READERS_MAX: usize = 4_096;
 
 /// A versioned part of the store, of which edges keep a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +60,8 @@ pub(super) struct VersionSteps {
     own: Arc<Mutex<VecDeque<Step>>>,
     /// The first change of each document after each start.
     first: Arc<Mutex<VecDeque<Step>>>,
+    /// The edges that have pulled the sites from this process.
+    readers: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 fn push_step(steps: &Mutex<VecDeque<Step>>, step: Step, steps_max: usize) {
@@ -100,6 +105,16 @@ impl Store {
             *locked(&self.steps.first) = serde_json::from_slice(&item.value).unwrap_or_default();
         }
         Ok(())
+    }
+
+    /// Records that `edge` pulls the sites, and checks whether its `version` only has the number of one that this process
+    /// has made. After a burst of changes, versions are ahead of the clock, and a rolled-back store uses them again.
+    pub(crate) fn has_reused_sites_version(&self, edge: NodeId, version: u64) -> bool {
+        let mut readers = locked(&self.steps.readers);
+        let is_first_pull = readers.len() < READERS_MAX && readers.insert(edge);
+        let is_after_start =
+            |&(document, before, _): &Step| document == Document::Sites && before < version;
+        is_first_pull && !self.is_shared() && locked(&self.steps.own).iter().any(is_after_start)
     }
 
     /// Checks whether `version` of `document` is certainly not in the store's past. The store has reached `known`.

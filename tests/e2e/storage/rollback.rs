@@ -287,3 +287,24 @@ async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() 
     control.process().signal_reload();
     wait_for_site(edge, "site", true).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_version_that_is_used_again_does_not_hide_a_rollback() {
+    let (origin, mut cluster) = cluster(1).await;
+    // A burst of changes puts the versions ahead of the clock.
+    for number in 0..60 {
+        add_site(cluster.control(), &origin, &format!("s{number}"), None).await;
+    }
+    let snapshot = snapshot(&mut cluster).await;
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &mut cluster.edges[0];
+    add_site(control, &origin, "later", None).await;
+    wait_for_file(edge, "sites.json", "later.test").await;
+    edge.terminate().await.unwrap();
+
+    roll_back(control, &snapshot).await;
+    add_site(control, &origin, "new", None).await;
+    edge.start().await.unwrap();
+    wait_for_site(edge, "new", true).await;
+    assert_eq!(status(edge, "later").await.unwrap(), 200);
+}
