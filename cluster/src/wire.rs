@@ -56,7 +56,7 @@ pub use self::{
         RequestFilter, RequestRow, RuleCount, SAMPLE_QUERY_BYTES_MAX, SampleQuery,
     },
     spread::{Spread, UrlTag, VisitorTag},
-    store_id::{CopyVersion, StoreId},
+    store_id::{CopyVersion, StoreId, version_time_ms},
     trust::{
         ControlPlane, LISTED_MAX, QuarantinedNode, READMITTED_MAX, ReadmittedNode, RevokedNode,
         SECRET, TRUST, TRUST_BYTES_MAX, TUNNEL, Trust, Tunnel, UNTRUSTED_MAX, WITHDRAWN_MAX,

@@ -54,11 +54,11 @@ use self::snapshot::{
 };
 use crate::{
     journal::{Entry, add_to_commit},
-    sites::change::{Precondition, next_version},
+    sites::change::Precondition,
     store::{
         Change, CommitOutcome, Condition, Store, StoreError, json,
         mirror::{self, Mirror, wait_until},
-        versions::Document,
+        versions::{Document, next_version},
     },
 };
 
@@ -186,6 +186,13 @@ impl Certificates {
             }
             let (stored, version) = self.store_changes(&before, &replacements, times, by)?;
             let mut changes: Vec<_> = extra_changes.iter().cloned().chain(stored).collect();
+            // The certificates of one commit have consecutive versions.
+            let first = version - replacements.len().saturating_sub(1) as u64;
+            changes.push(
+                self.store
+                    .gap_record(Document::Certificates, before.version(), first)
+                    .await?,
+            );
             add_to_commit(
                 &mut changes,
                 &self.journal_entries(&before, &replacements, by),
@@ -195,11 +202,6 @@ impl Certificates {
             let conditions = conditions.into_iter().flatten().collect();
             match self.store.commit(conditions, changes).await? {
                 CommitOutcome::At(_) => {
-                    // The certificates of one commit have consecutive versions.
-                    let first = version - replacements.len().saturating_sub(1) as u64;
-                    self.store
-                        .record_version(Document::Certificates, before.version(), first)
-                        .await;
                     for (id, certificate) in &replacements {
                         let until_s = certificate.as_ref().map(Certificate::not_after_s);
                         info!(
@@ -265,7 +267,7 @@ impl Certificates {
             return Err(CertificatesError::TooMany);
         }
         let at_ms = self.clock.unix_ms();
-        let mut version = before.version();
+        let first = next_version(before.version(), at_ms);
         let mut changes = Vec::new();
         let mut deleted = before.deleted.clone();
         deleted.extend(
@@ -274,8 +276,7 @@ impl Certificates {
                 .filter(|(_, time)| time.is_deletion)
                 .map(|(id, time)| (id.clone(), time.clone())),
         );
-        for (id, certificate) in replacements {
-            version = next_version(version, at_ms);
+        for (version, (id, certificate)) in (first..).zip(replacements) {
             // A deletion concerns only the certificate that this store knows.
             let earliest_ms = certificate.as_ref().map_or(0, |_| at_ms);
             let next_ms = LastChange::time_after(before.last_change(id).as_ref(), earliest_ms);
@@ -296,10 +297,8 @@ impl Certificates {
                 changes.push(Change::delete(renewal_key(id)));
             }
         }
-        if replacements.is_empty() {
-            // Only the account key or the zone changed. Edges need a new version to fetch those.
-            version = next_version(version, at_ms);
-        }
+        // A change of only the account key or the zone needs a version too, so that edges fetch it.
+        let version = first + replacements.len().saturating_sub(1) as u64;
         prune_deletions(&mut deleted);
         changes.push(Change::put(SET_KEY, json(&SetVersion { version, deleted })));
         Ok((changes, version))

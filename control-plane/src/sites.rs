@@ -6,7 +6,7 @@
 //! make changes concurrently. All control planes watch the store.
 //!
 //! **Invariant:** the version never decreases and is never reused for different content, because an edge keeps its
-//! sites until it sees another version. A new version is at least the current Unix time in seconds, so this holds even
+//! sites until it sees another version. A new version is at least the current time in milliseconds, so this holds even
 //! if the store is lost.
 //!
 //! **Invariant:** sites are validated as a set before they are stored and before they are sent to edges.
@@ -57,7 +57,6 @@ use crate::{
     store::{
         Change, Item, Store, StoreError,
         mirror::{self, Mirror, wait_until},
-        versions::Document,
     },
 };
 
@@ -283,11 +282,9 @@ impl Sites {
         entries: &[Entry],
     ) -> Result<bool, ChangeError> {
         *locked(&self.committing) = Some(planned.clone());
-        if commit::write(&self.store, before.revision, planned, entries).await? {
+        if commit::write(&self.store, before, planned, entries).await? {
             let version = planned.after.version();
-            self.store
-                .record_version(Document::Sites, before.version(), version)
-                .await;
+
             // Wait until the snapshot shows the change. It is committed even if the wait times out.
             wait_until(self.subscribe(), |now| now.version() >= version).await;
             return Ok(true);

@@ -204,7 +204,6 @@ pub struct Store {
     kind: Kind,
     /// Whether the last request failed.
     is_unavailable: Arc<AtomicBool>,
-    steps: versions::VersionSteps,
     is_behind_edges: Arc<AtomicBool>,
 }
 
@@ -226,7 +225,6 @@ impl Store {
         Ok(Self {
             kind: Kind::Etcd(etcd),
             is_unavailable,
-            steps: versions::VersionSteps::default(),
             is_behind_edges: Arc::default(),
         })
     }
@@ -252,7 +250,6 @@ impl Store {
         Ok(Self {
             kind: Kind::Embedded(embedded::Embedded::open(dir)?),
             is_unavailable: Arc::default(),
-            steps: versions::VersionSteps::default(),
             is_behind_edges: Arc::default(),
         })
     }

@@ -36,11 +36,10 @@ use tracing::{error, info, warn};
 use self::{change::SecretRotation, rotation::Exposure};
 use crate::{
     journal::{Entry, add_to_commit},
-    sites::change::next_version,
     store::{
         Change, CommitOutcome, Condition, Item, Store, StoreError, json,
         mirror::{self, Mirror, wait_until},
-        versions::Document,
+        versions::{Document, next_version},
     },
 };
 
@@ -297,13 +296,14 @@ impl TrustStore {
             }
             let before = list.version;
             list.version = next_version(before, self.clock.unix_ms());
-            let mut changes = vec![Change::put(LIST_KEY, json(&list))];
+            let gap = self
+                .store
+                .gap_record(Document::Trust, before, list.version)
+                .await?;
+            let mut changes = vec![Change::put(LIST_KEY, json(&list)), gap];
             add_to_commit(&mut changes, entries);
             let unchanged = vec![Condition::at(LIST_KEY, revision)];
             if let CommitOutcome::At(_) = self.store.commit(unchanged, changes).await? {
-                self.store
-                    .record_version(Document::Trust, before, list.version)
-                    .await;
                 // Wait until the snapshot shows the new trust list. It is committed even if the wait times out.
                 wait_until(self.subscribe(), |now| now.version >= list.version).await;
                 return Ok(true);

@@ -3,20 +3,24 @@
 use std::{cmp::Reverse, collections::HashSet};
 
 use super::Replica;
-use crate::{crypto::secret::ClusterSecret, site::Site, wire::LastChanges};
+use crate::{
+    crypto::secret::ClusterSecret,
+    site::Site,
+    wire::{LastChanges, version_time_ms},
+};
 
 /// Maximum number of earlier definitions that an edge remembers of a site.
 const EARLIER_MAX: usize = 32;
 
 impl Replica<Site> {
-    /// Creates a replica of a site set with this `version`, which is a time in seconds.
+    /// Creates a replica of a site set with this `version`.
     pub fn of_sites(
         sites: impl IntoIterator<Item = Site>,
         changes: LastChanges,
         version: u64,
     ) -> Self {
         let items = sites.into_iter().map(|site| (site.name.clone(), site));
-        Self::new(items.collect(), changes, version.saturating_mul(1_000))
+        Self::new(items.collect(), changes, version_time_ms(version))
     }
 
     /// Encrypts the sites' secrets with the current cluster secret, so that equal sites compare as equal. A site that

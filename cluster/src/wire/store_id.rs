@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// The number of low bits of an identity that hold the store's creation time, in Unix milliseconds.
 const TIME_BITS: u32 = 44;
+/// Site versions below this are from release 0.3.0 or earlier, and count seconds.
+const VERSION_MS_MIN: u64 = 100_000_000_000;
 /// The request header with an edge's [`CopyVersion`]. Earlier versions ignore it.
 const COPY_HEADER: HeaderName = HeaderName::from_static("cdn-copy");
 
@@ -81,6 +83,15 @@ impl CopyVersion {
             store: StoreId(store.parse().ok()?),
             version: version.parse().ok()?,
         })
+    }
+}
+
+/// Returns the time that a version stands for, in Unix milliseconds.
+pub const fn version_time_ms(version: u64) -> u64 {
+    if version < VERSION_MS_MIN {
+        version * 1_000
+    } else {
+        version
     }
 }
 

@@ -22,7 +22,7 @@ use axum::{
 };
 use cluster::{
     crypto::{identity::NodeKey, sealed, secret::NewSecret},
-    wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, NODES},
+    wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, NODES, version_time_ms},
 };
 use futures_util::future::join_all;
 use schemars::JsonSchema;
@@ -42,7 +42,6 @@ use crate::{
     store::{
         backup::{Backup, IN_RECOVERY},
         json,
-        versions::Document,
     },
 };
 
@@ -221,13 +220,12 @@ async fn discard_copies(app: &App) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the time of the newest copy that an edge may have. After a burst of changes, the version of the sites is
-/// ahead of the clock.
+/// Returns the time of the newest copy that an edge may have. The version of the sites can be ahead of the clock.
 fn newest_copy_ms(app: &App) -> u64 {
     let topology = app.topology();
     let now_ms = app.clock.unix_ms();
     let versions = topology.live_edges().map(|edge| edge.sites_version);
-    let newest_ms = Document::Sites.time_ms(versions.max().unwrap_or(0));
+    let newest_ms = version_time_ms(versions.max().unwrap_or(0));
     newest_ms.clamp(now_ms, now_ms + AHEAD_MS_MAX)
 }
 

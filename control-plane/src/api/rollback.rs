@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
-use cluster::wire::{CopyVersion, NODE_HEADER, Trust};
+use cluster::wire::{CopyVersion, Trust, version_time_ms};
 use tracing::{error, warn};
 
 use super::{ApiError, App, recovery::renew_versions};
@@ -21,25 +21,15 @@ pub(super) async fn check_copy(
     document: Document,
     known: u64,
 ) -> Result<Option<u64>, ApiError> {
-    let copy = CopyVersion::read(headers);
-    let edge = headers
-        .get(NODE_HEADER)
-        .and_then(|name| name.to_str().ok()?.parse().ok());
-    let is_reused = document == Document::Sites
-        && edge.is_some_and(|edge| {
-            app.store
-                .has_reused_sites_version(edge, copy.unwrap_or_default().version)
-        });
-    let Some(copy) = copy.filter(|_| caller.is_node()) else {
+    let Some(copy) = CopyVersion::read(headers).filter(|_| caller.is_node()) else {
         return Ok(None);
     };
     let trust = app.trust.snapshot();
-    if is_own_past(&trust, copy, document)
-        && (is_reused
-            || app
-                .store
-                .lacks_version(document, copy.version, known)
-                .await?)
+    if is_own_past(&trust, copy)
+        && app
+            .store
+            .lacks_version(document, copy.version, known)
+            .await?
     {
         // Use a task, so that the versions are renewed even if the edge disconnects.
         let marking = runtime::spawn(mark(app.clone(), trust, caller.name.clone()));
@@ -56,9 +46,9 @@ pub(super) async fn check_copy(
 }
 
 /// Checks whether `copy` came from this store, and no operator has decided about it since. Pure.
-fn is_own_past(trust: &Trust, copy: CopyVersion, document: Document) -> bool {
+fn is_own_past(trust: &Trust, copy: CopyVersion) -> bool {
     let created_ms = trust.store.created_ms();
-    let copied_ms = document.time_ms(copy.version);
+    let copied_ms = version_time_ms(copy.version);
     let is_same_store = trust.store.is_none()
         || copy.store.created_ms() == created_ms
         || copy.store.is_none() && copied_ms > created_ms;
@@ -88,21 +78,22 @@ mod tests {
 
     #[test]
     fn only_a_copy_from_the_stores_own_past_can_show_a_rollback() {
-        let rolled_back = StoreId(100).rolled_back(0).0;
+        let rolled_back = StoreId(100_000).rolled_back(0).0;
+        // The versions are seconds, and the other times milliseconds.
         for (store, recovered_at, source, version, expected) in [
-            (100, 0, 100, 150, true),
+            (100_000, 0, 100_000, 150, true),
             // A new or restored store.
-            (200, 0, 100, 150, false),
-            (200, 0, 0, 150, false),
+            (200_000, 0, 100_000, 150, false),
+            (200_000, 0, 0, 150, false),
             // The store has gone back to before a recovery, or before an earlier rollback.
-            (100, 0, 0, 150, true),
-            (100, 0, rolled_back, 150, true),
+            (100_000, 0, 0, 150, true),
+            (100_000, 0, rolled_back, 150, true),
             // The rollback is known.
-            (rolled_back, 0, 100, 150, false),
+            (rolled_back, 0, 100_000, 150, false),
             (rolled_back, 0, rolled_back, 150, true),
             // An edge was offline during a recovery.
-            (0, 200, 100, 150, false),
-            (0, 200, 0, 250, true),
+            (0, 200_000, 100_000, 150, false),
+            (0, 200_000, 0, 250, true),
         ] {
             let trust = Trust {
                 store: StoreId(store),
@@ -113,7 +104,7 @@ mod tests {
                 store: StoreId(source),
                 version,
             };
-            let found = is_own_past(&trust, copy, Document::Trust);
+            let found = is_own_past(&trust, copy);
             assert_eq!(found, expected, "{store} {recovered_at} {source} {version}");
         }
     }

@@ -239,7 +239,6 @@ impl Registries {
         files: &Files,
         clock: &Clock,
     ) -> Result<Self, StartError> {
-        store.load_versions().await?;
         if files.sites_version == 0 {
             TrustStore::identify_new_store(store, clock).await?;
         }

@@ -16,6 +16,7 @@ use super::{
     defaults,
     snapshot::{Record, Records, SetRecord, Snapshot},
 };
+use crate::store::versions::next_version;
 
 /// Maximum number of nodes named in an error.
 const NODES_SHOWN_MAX: usize = 10;
@@ -175,7 +176,7 @@ pub(crate) fn plan(
     if edits.len() > SITES_MAX {
         return Err(SiteRejection::TooMany(edits.len()));
     }
-    let version = next_version(before.version(), now_ms / 1000);
+    let version = next_version(before.version(), now_ms);
     let mut changed = Records::new();
     let mut names = BTreeSet::new();
     for (edit, expected) in edits {
@@ -235,7 +236,7 @@ pub(super) fn plan_switches(
         changed: Some(existing.minor_change()),
         ..existing.clone()
     };
-    let version = next_version(before.version(), now_ms / 1000);
+    let version = next_version(before.version(), now_ms);
     let changed = [(name.to_owned(), Arc::new(record))].into();
     plan_records(before, version, changed, context)
 }
@@ -373,11 +374,6 @@ pub(super) fn edge_files(site: &Site) -> Vec<(&'static str, &String)> {
     let keys = header.chain(lists).chain([("ca_file", &site.ca_file)]);
     keys.filter_map(|(key, file)| Some((key, file.as_ref()?)))
         .collect()
-}
-
-/// Returns the version after `version`. It is at least the current time, so it increases even if the store is lost.
-pub(crate) fn next_version(version: u64, now: u64) -> u64 {
-    now.max(version + 1)
 }
 
 /// Checks that a site submitted through the API has no private origins or services other than the allowed ones.

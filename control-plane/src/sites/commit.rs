@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use super::{
     change::PlannedChange,
-    snapshot::{Record, SetRecord},
+    snapshot::{Record, SetRecord, Snapshot},
     stored::{SET_KEY, changes_of_all},
 };
 use crate::{
     journal::{Entry, add_to_commit},
     store::{
         COMMIT_BYTES_MAX, COMMIT_MAX, Change, CommitOutcome, Condition, Item, Store, StoreError,
-        json,
+        json, versions::Document,
     },
 };
 
@@ -37,19 +37,22 @@ pub(crate) fn unchanged_since(revision: u64) -> Vec<Condition> {
     ]
 }
 
-/// Stores a change that was planned at `revision`, with its journal entries. Returns false on a conflict.
+/// Stores a change of `before`, with its journal entries. Returns false on a conflict.
 pub(super) async fn write(
     store: &Store,
-    revision: u64,
+    before: &Snapshot,
     planned: &PlannedChange,
     entries: &[Entry],
 ) -> Result<bool, StoreError> {
-    let conditions = unchanged_since(revision);
+    let conditions = unchanged_since(before.revision);
     let updates: Vec<_> = planned.changed.iter().collect();
     // A change adds only one version to a history, so when several sites change, pruning one from each is enough.
     let prune_max = if updates.len() == 1 { usize::MAX } else { 1 };
     let mut changes = changes_of_all(store, &updates, prune_max).await?.concat();
-    changes.push(Change::put(SET_KEY, json(&planned.head)));
+    let gap = store
+        .gap_record(Document::Sites, before.version(), planned.head.version)
+        .await?;
+    changes.extend([Change::put(SET_KEY, json(&planned.head)), gap.clone()]);
     let is_staged = batch_length(&changes) < changes.len();
     if is_staged {
         let prefix = format!("{STAGED_PREFIX}{}/", planned.head.hash);
@@ -60,7 +63,7 @@ pub(super) async fn write(
         {
             return Ok(false);
         }
-        changes = vec![Change::put(PENDING_KEY, json(&planned.head))];
+        changes = vec![Change::put(PENDING_KEY, json(&planned.head)), gap];
     }
     add_to_commit(&mut changes, entries);
     let store = store.clone();

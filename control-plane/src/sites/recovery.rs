@@ -15,7 +15,7 @@ use runtime::task::spawn_blocking;
 
 use super::{
     ATTEMPTS_MAX, OpenError, Sites,
-    change::{check_private_origins, next_version},
+    change::check_private_origins,
     commit::complete_pending,
     defaults, diff,
     seed::commit_records,
@@ -25,6 +25,7 @@ use super::{
 use crate::store::{
     backup::{Backup, IN_RECOVERY, Sources},
     mirror::wait_until,
+    versions::next_version,
 };
 
 /// The differences that a recovery makes, by site.
@@ -103,7 +104,7 @@ impl Sites {
         );
         let merged = dated.merged(&others, &self.secret);
 
-        let version = next_version(stored.head.version, at_ms / 1000);
+        let version = next_version(stored.head.version, at_ms);
         let mut updates = Records::new();
         let mut changes = SiteChanges::new();
         stored.head.superseded.deleted = merged.deletions();

@@ -13,13 +13,15 @@ use tracing::info;
 
 use super::{
     ATTEMPTS_MAX, OpenError, SitesParts,
-    change::next_version,
     commit::{complete_pending, unchanged_since, write_in_batches},
     defaults, sealed,
     snapshot::{Record, Records, SetRecord, Snapshot},
     stored::{SET_KEY, StoredSites, changes_of_all},
 };
-use crate::store::{Change, CommitOutcome, Store, json, versions::Document};
+use crate::store::{
+    Change, CommitOutcome, Store, json,
+    versions::{Document, next_version},
+};
 
 /// Store key of the last configured `origins.allow_private`.
 const PRIVATE_ORIGINS_KEY: &str = "origins/allow-private";
@@ -53,7 +55,7 @@ pub(super) async fn initialize(
         let (mut stored, _) = StoredSites::load(store).await?;
         let floor = stored.head.version.max(parts.version_before);
         let now_ms = parts.clock.unix_ms();
-        let version = next_version(floor, now_ms / 1000);
+        let version = next_version(floor, now_ms);
         let outdated = stored.head.superseded.in_file.len();
         // A control plane without sites knows nothing about the files of the others.
         if !configured.is_empty() || !store.is_shared() {
@@ -104,7 +106,7 @@ pub(super) async fn reseal(
     for _ in 0..ATTEMPTS_MAX {
         complete_pending(store).await?;
         let (stored, _) = StoredSites::load(store).await?;
-        let version = next_version(stored.head.version, clock.unix_ms() / 1000);
+        let version = next_version(stored.head.version, clock.unix_ms());
         let mut updates = Records::new();
         reseal_records(&stored.records, secret, version, &mut updates);
         if updates.is_empty() {
@@ -279,13 +281,15 @@ pub(super) async fn commit_records(
     let updates: Vec<_> = updates.iter().collect();
     // Pruning one version from each site's history is enough, because a startup adds at most one.
     let mut changes = changes_of_all(store, &updates, 1).await?.concat();
+    changes.push(
+        store
+            .gap_record(Document::Sites, stored.head.version, version)
+            .await?,
+    );
     changes.push(Change::put(SET_KEY, json(&after.head())));
     match write_in_batches(store, &unchanged_since(stored.revision), changes).await? {
         CommitOutcome::Conflict => Ok(None),
         CommitOutcome::At(revision) => {
-            store
-                .record_version(Document::Sites, stored.head.version, version)
-                .await;
             after.revision = revision;
             Ok(Some(after))
         }

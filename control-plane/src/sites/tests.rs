@@ -24,13 +24,13 @@ fn delete(name: &str) -> SiteEdit {
 
 struct Fixture {
     dir: tempfile::TempDir,
-    now_s: u64,
+    now_ms: u64,
 }
 
 impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Self { dir, now_s: 1_000 }
+        Self { dir, now_ms: 1_000 }
     }
 
     fn store(&self) -> Store {
@@ -45,7 +45,7 @@ impl Fixture {
             private: None,
             secret: ClusterSecret::from_bytes(b"0123456789abcdef").unwrap(),
             version_before: 0,
-            clock: Clock::tokio(UNIX_EPOCH + Duration::from_secs(self.now_s)),
+            clock: Clock::tokio(UNIX_EPOCH + Duration::from_millis(self.now_ms)),
         }
     }
 
@@ -72,7 +72,7 @@ async fn changed(sites: &Sites, edit: SiteEdit) -> SiteChangeResponse {
 async fn the_version_increases_only_when_the_file_changes() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.open(&[]).await.snapshot().version(), 0);
-    for (now_s, file, version) in [
+    for (now_ms, file, version) in [
         (1_000, &["a"][..], 1_000),
         (2_000, &["a"], 1_000),
         (2_000, &["a", "b"], 2_000),
@@ -82,7 +82,7 @@ async fn the_version_increases_only_when_the_file_changes() {
         (500, &[], 2_002),
         (500, &[], 2_002),
     ] {
-        fixture.now_s = now_s;
+        fixture.now_ms = now_ms;
         let sites = fixture.open(file).await;
         assert_eq!(sites.snapshot().version(), version, "{file:?}");
         let now = sites.snapshot();

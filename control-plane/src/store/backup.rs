@@ -10,10 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{
-    COMMIT_BYTES_MAX, COMMIT_MAX, Change, Store, StoreError,
-    versions::{Document, FIRST_STEPS_KEY},
-};
+use super::{COMMIT_BYTES_MAX, COMMIT_MAX, Change, Store, StoreError, versions::Document};
 
 /// The version of the backup format.
 const FORMAT: u32 = 1;
@@ -106,7 +103,9 @@ impl Store {
         // The identity comes first, so that an incomplete store removes nothing from edges.
         let first = items.remove_entry(TRUST_KEY);
         let mut changes = Vec::from_iter(first.map(|(key, value)| Change::put(key, value)));
-        changes.push(Change::delete(FIRST_STEPS_KEY));
+        for document in [Document::Sites, Document::Certificates, Document::Trust] {
+            changes.push(Change::delete(document.gaps_key()));
+        }
         for (prefix, _) in &PREFIXES[1..] {
             let keys = self
                 .list_all(prefix)

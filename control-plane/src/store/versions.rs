@@ -1,30 +1,21 @@
 //! The versions of the documents that edges copy, and the test of whether the store ever had a version.
 //!
 //! Versions are times, so a store that was rolled back and then changed is ahead of the edges again. But its change
-//! skips the versions that it has lost. This process remembers what its own changes have skipped, and the store what
-//! the first changes after each start have.
+//! skips the versions that it has lost. Each commit therefore records the gap between its two versions.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::{Arc, Mutex, atomic::Ordering},
-};
+use std::sync::atomic::Ordering;
 
-use cluster::membership::node::NodeId;
-use runtime::sync::locked;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{Change, Store, StoreError, json};
 
-/// Maximum number of changes remembered.
-const CHANGES_MAX: usize = 4_096;
-/// Store key of the first changes after each start, and their maximum number.
-pub(super) const FIRST_STEPS_KEY: &str = "versions/first";
-const FIRST_STEPS_MAX: usize = 256;
-/// Maximum number of edges whose pulls are remembered.
-const READERS_MAX: usize = 4_096;
+/// Maximum number of gaps stored for a document.
+const GAPS_MAX: usize = 128;
+/// A version that is further ahead of the clock, in milliseconds, comes from a wrong clock.
+const AHEAD_MS_MAX: u64 = 10_000;
 
 /// A versioned part of the store, of which edges keep a copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Document {
     Sites,
     Certificates,
@@ -41,35 +32,38 @@ impl Document {
         }
     }
 
-    /// Returns the time that a version stands for, in Unix milliseconds.
-    pub(crate) fn time_ms(self, version: u64) -> u64 {
+    /// Returns the store key of the document's gaps.
+    pub(super) const fn gaps_key(self) -> &'static str {
         match self {
-            Self::Sites => version.saturating_mul(1_000),
-            Self::Certificates | Self::Trust => version,
+            Self::Sites => "versions/sites",
+            Self::Certificates => "versions/certificates",
+            Self::Trust => "versions/trust",
         }
     }
 }
 
-/// A change: the document, and its version before and after.
-type Step = (Document, u64, u64);
+/// The versions before and after a commit. The store never had those in between.
+type Gap = (u64, u64);
 
-/// The known changes. Clones share them.
-#[derive(Clone, Default)]
-pub(super) struct VersionSteps {
-    /// The changes by this process, oldest first.
-    own: Arc<Mutex<VecDeque<Step>>>,
-    /// The first change of each document after each start.
-    first: Arc<Mutex<VecDeque<Step>>>,
-    /// The edges that have pulled the sites from this process.
-    readers: Arc<Mutex<BTreeSet<NodeId>>>,
+/// Returns the version after `version`. It is at least the current time, so it increases even if the store is lost.
+pub(crate) fn next_version(version: u64, now_ms: u64) -> u64 {
+    if version > now_ms + AHEAD_MS_MAX {
+        // With steps of one, a rolled-back store would use its lost versions again.
+        version + 1 + now_ms % AHEAD_MS_MAX
+    } else {
+        now_ms.max(version + 1)
+    }
 }
 
-fn push_step(steps: &Mutex<VecDeque<Step>>, step: Step, steps_max: usize) {
-    let mut steps = locked(steps);
-    if steps.len() >= steps_max {
-        steps.pop_front();
+/// Adds a gap, and at the limit drops the shortest of the older half. That of a rollback is long, because it spans the
+/// snapshot's age.
+fn push_gap(gaps: &mut Vec<Gap>, gap: Gap) {
+    if gaps.len() >= GAPS_MAX {
+        let older = gaps.iter().take(GAPS_MAX / 2).enumerate();
+        let shortest = older.min_by_key(|(_, (before, after))| after.saturating_sub(*before));
+        gaps.remove(shortest.map_or(0, |(index, _)| index));
     }
-    steps.push_back(step);
+    gaps.push(gap);
 }
 
 impl Store {
@@ -83,38 +77,16 @@ impl Store {
         self.is_behind_edges.store(is_behind, Ordering::Relaxed);
     }
 
-    /// Records that a commit has changed the version of `document` from `before` directly to `after`.
-    pub(crate) async fn record_version(&self, document: Document, before: u64, after: u64) {
-        let step = (document, before, after);
-        let is_first = locked(&self.steps.own)
-            .iter()
-            .all(|(changed, ..)| *changed != document);
-        push_step(&self.steps.own, step, CHANGES_MAX);
-        if is_first {
-            push_step(&self.steps.first, step, FIRST_STEPS_MAX);
-            let put = Change::put(FIRST_STEPS_KEY, json(&*locked(&self.steps.first)));
-            if let Err(error) = self.commit(Vec::new(), vec![put]).await {
-                tracing::warn!(%error, "cannot store which versions this start has skipped");
-            }
-        }
-    }
-
-    /// Reads what earlier processes have skipped.
-    pub(crate) async fn load_versions(&self) -> Result<(), StoreError> {
-        if let Some(item) = self.get(FIRST_STEPS_KEY).await? {
-            *locked(&self.steps.first) = serde_json::from_slice(&item.value).unwrap_or_default();
-        }
-        Ok(())
-    }
-
-    /// Records that `edge` pulls the sites, and checks whether its `version` only has the number of one that this process
-    /// has made. After a burst of changes, versions are ahead of the clock, and a rolled-back store uses them again.
-    pub(crate) fn has_reused_sites_version(&self, edge: NodeId, version: u64) -> bool {
-        let mut readers = locked(&self.steps.readers);
-        let is_first_pull = readers.len() < READERS_MAX && readers.insert(edge);
-        let is_after_start =
-            |&(document, before, _): &Step| document == Document::Sites && before < version;
-        is_first_pull && !self.is_shared() && locked(&self.steps.own).iter().any(is_after_start)
+    /// Returns the record for a commit that changes the version of `document` from `before` directly to `after`.
+    pub(crate) async fn gap_record(
+        &self,
+        document: Document,
+        before: u64,
+        after: u64,
+    ) -> Result<Change, StoreError> {
+        let mut gaps = self.read_or_default(document.gaps_key()).await?;
+        push_gap(&mut gaps, (before, after));
+        Ok(Change::put(document.gaps_key(), json(&gaps)))
     }
 
     /// Checks whether `version` of `document` is certainly not in the store's past. The store has reached `known`.
@@ -128,34 +100,46 @@ impl Store {
         struct Head {
             version: u64,
         }
-        // Another control plane may have written the version just now.
-        if version > known {
-            let item = self.get(document.head()).await?;
-            let head = item.and_then(|item| serde_json::from_slice::<Head>(&item.value).ok());
-            return Ok(version > head.unwrap_or_default().version);
+        if version == known {
+            return Ok(false);
         }
-        let skips = |&(changed, before, after): &Step| {
-            changed == document && before < version && version < after
-        };
-        Ok([&self.steps.own, &self.steps.first]
-            .into_iter()
-            .any(|steps| locked(steps).iter().any(skips)))
+        // Another control plane may have written the version just now.
+        if version > known && version > self.read_or_default::<Head>(document.head()).await?.version
+        {
+            return Ok(true);
+        }
+        let gaps: Vec<Gap> = self.read_or_default(document.gaps_key()).await?;
+        Ok(gaps
+            .iter()
+            .any(|&(before, after)| before < version && version < after))
+    }
+
+    async fn read_or_default<T: DeserializeOwned + Default>(
+        &self,
+        key: &str,
+    ) -> Result<T, StoreError> {
+        let item = self.get(key).await?;
+        Ok(item
+            .and_then(|item| serde_json::from_slice(&item.value).ok())
+            .unwrap_or_default())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Change;
 
     #[tokio::test]
     async fn a_store_lacks_later_versions_and_those_that_it_has_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::embedded(&dir.path().join("store")).unwrap();
         let head = Change::put(Document::Sites.head(), r#"{"version": 31}"#);
-        store.commit(Vec::new(), vec![head]).await.unwrap();
-        store.record_version(Document::Sites, 10, 20).await;
-        store.record_version(Document::Trust, 20, 30).await;
+        let sites = store.gap_record(Document::Sites, 10, 20).await.unwrap();
+        let trust = store.gap_record(Document::Trust, 20, 30).await.unwrap();
+        store
+            .commit(Vec::new(), vec![head, sites, trust])
+            .await
+            .unwrap();
         for (version, is_lost) in [
             (5, false),
             (10, false),
@@ -167,6 +151,28 @@ mod tests {
         ] {
             let lacks = store.lacks_version(Document::Sites, version, 30).await;
             assert_eq!(lacks, Ok(is_lost), "{version}");
+        }
+    }
+
+    #[test]
+    fn a_long_gap_outlasts_a_burst_of_changes() {
+        let mut gaps = vec![(0, 1_000)];
+        for version in 1_000..2_000 {
+            push_gap(&mut gaps, (version, version + 1));
+        }
+        assert_eq!(gaps.len(), GAPS_MAX);
+        assert_eq!(gaps[0], (0, 1_000));
+    }
+
+    #[test]
+    fn changes_at_different_times_get_different_versions() {
+        let now_ms = 1_800_000_000_000;
+        for version in [now_ms / 1_000, now_ms - 1, now_ms + 86_400_000] {
+            assert!(next_version(version, now_ms) > version);
+            assert_ne!(
+                next_version(version, now_ms),
+                next_version(version, now_ms + 1)
+            );
         }
     }
 }

@@ -10,7 +10,7 @@ use harness::{
     external::pebble::get_over_tls,
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{Process, eventually, free_port},
+        process::{Process, Release, eventually, free_port},
     },
 };
 use http::Method;
@@ -453,4 +453,115 @@ async fn certificates_from_a_start_with_a_wrong_clock_are_replaced() {
     })
     .await
     .unwrap();
+}
+
+/// Runs `restore --from-edges` with further `options`, once the only edge has appeared.
+async fn recover(control: &Node, options: &[&str]) {
+    control.wait_for_edges(1).await.unwrap();
+    let (code, output) = command(
+        control,
+        &[&["restore", "--from-edges"], options].concat(),
+        None,
+    )
+    .await;
+    assert_eq!(code, 0, "{output}");
+}
+
+async fn close_shop(control: &Node, origin: &Origin) {
+    let site =
+        json!({"hosts": ["shop.test"], "origins": [origin.url()], "access": [{"action": "deny"}]});
+    change(control, Method::PUT, "/v1/sites/shop", None, site).await;
+}
+
+async fn is_shop_closed(control: &Node) -> bool {
+    control
+        .get_admin("/v1/sites/shop")
+        .await
+        .unwrap()
+        .text()
+        .contains("deny")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
+async fn a_rule_on_an_edge_of_the_last_release_wins_over_an_older_backup() {
+    let (origin, mut cluster) = cluster(1).await;
+    let file = cluster.root.join("backup.json");
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &mut cluster.edges[0];
+    edge.terminate().await.unwrap();
+    edge.run_with(&Release::V0_3.binaries());
+    edge.start().await.unwrap();
+    add_site(control, &origin, "shop", None).await;
+    assert_eq!(command(control, &["backup", text(&file)], None).await.0, 0);
+    close_shop(control, &origin).await;
+    wait_for_file(edge, "sites.json", "\"action\":\"deny\"").await;
+
+    lose_disk(control).await;
+    control.start().await.unwrap();
+    wait_for_finding(control, true).await;
+    recover(control, &["--backup", text(&file)]).await;
+    assert!(is_shop_closed(control).await);
+    assert_eq!(status(edge, "shop").await.unwrap(), 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_with_only_a_revoked_token_does_not_leave_the_api_open() {
+    let (_origin, mut cluster) = cluster(1).await;
+    let file = cluster.root.join("backup.json");
+    let control = cluster.control.as_mut().unwrap();
+    let old = create_token(control, &["--name", "old", "--role", "admin"], None).await;
+    assert_eq!(
+        command(control, &["backup", text(&file)], Some(&old))
+            .await
+            .0,
+        0
+    );
+    let new = create_token(control, &["--name", "new", "--role", "admin"], Some(&old)).await;
+    let revoke = ["tokens", "revoke", old.split('_').nth(1).unwrap()];
+    assert_eq!(command(control, &revoke, Some(&new)).await.0, 0);
+    wait_for_file(&cluster.edges[0], "trust.json", "withdrawn").await;
+
+    lose_disk(control).await;
+    control.start().await.unwrap();
+    recover(control, &["--backup", text(&file)]).await;
+    for token in [None, Some(old.as_str())] {
+        assert_eq!(
+            call(control, Method::GET, "/v1/tokens", token, &Value::Null)
+                .await
+                .status,
+            401
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_after_the_loss_wins_over_one_that_a_wrong_clock_has_dated_later() {
+    let (origin, mut cluster) = cluster(1).await;
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &cluster.edges[0];
+    control.terminate().await.unwrap();
+    let clock = TestClock::new().unwrap();
+    clock.advance(7 * 86_400 * crate::SECOND);
+    let (name, value) = clock.variable();
+    let arguments = ["serve", "--config", text(&control.config)];
+    let mut ahead =
+        Process::start("ahead", &control.binary, &arguments, &[(&name, &value)]).unwrap();
+    eventually("the API responds", async || {
+        control.get_admin("/v1/sites").await
+    })
+    .await
+    .unwrap();
+    add_site(control, &origin, "shop", None).await;
+    ahead.terminate().await.unwrap();
+    control.start().await.unwrap();
+    wait_for_site(edge, "shop", true).await;
+
+    lose_disk(control).await;
+    control.start().await.unwrap();
+    close_shop(control, &origin).await;
+    wait_for_finding(control, true).await;
+    recover(control, &[]).await;
+    assert!(is_shop_closed(control).await);
+    wait_for_site(edge, "shop", false).await;
 }

@@ -134,14 +134,16 @@ async fn edges_keep_later_sites_certificates_and_tunnels_until_the_store_is_reco
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_before_any_edge_has_seen_the_rollback_does_not_hide_it() {
     let (origin, mut cluster) = cluster(1).await;
+    // A burst of changes must not lead to versions that the store would use again.
+    for number in 0..60 {
+        add_site(cluster.control(), &origin, &format!("s{number}"), None).await;
+    }
     let snapshot = snapshot(&mut cluster).await;
     let control = cluster.control.as_mut().unwrap();
     let edge = &mut cluster.edges[0];
     add_site(control, &origin, "later", None).await;
     wait_for_file(edge, "sites.json", "later.test").await;
     edge.terminate().await.unwrap();
-    // The versions of sites are seconds.
-    tokio::time::sleep(3 * crate::SECOND).await;
 
     roll_back(control, &snapshot).await;
     add_site(control, &origin, "new", None).await;
@@ -286,25 +288,4 @@ async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() 
     control.write_config(&config).unwrap();
     control.process().signal_reload();
     wait_for_site(edge, "site", true).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_version_that_is_used_again_does_not_hide_a_rollback() {
-    let (origin, mut cluster) = cluster(1).await;
-    // A burst of changes puts the versions ahead of the clock.
-    for number in 0..60 {
-        add_site(cluster.control(), &origin, &format!("s{number}"), None).await;
-    }
-    let snapshot = snapshot(&mut cluster).await;
-    let control = cluster.control.as_mut().unwrap();
-    let edge = &mut cluster.edges[0];
-    add_site(control, &origin, "later", None).await;
-    wait_for_file(edge, "sites.json", "later.test").await;
-    edge.terminate().await.unwrap();
-
-    roll_back(control, &snapshot).await;
-    add_site(control, &origin, "new", None).await;
-    edge.start().await.unwrap();
-    wait_for_site(edge, "new", true).await;
-    assert_eq!(status(edge, "later").await.unwrap(), 200);
 }

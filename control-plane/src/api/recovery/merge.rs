@@ -46,7 +46,7 @@ pub(crate) struct Recovery {
     /// By edge, the reason why its copies were not used.
     #[serde(default)]
     pub skipped: Skipped,
-    /// What an edge has of a DNS zone that the configuration lacks, and how to fix that.
+    /// A DNS zone or record that an edge has and the configuration lacks, and how to fix that.
     #[serde(default)]
     pub zone_conflict: Option<String>,
 }

@@ -76,11 +76,11 @@ fn a_failed_precondition_changes_nothing() {
     let version = one.version();
     let other = put(site("a", "http://p.example.com"));
     for (edit, expected, message) in [
-        (&other, Precondition::Absent, "is at version 1700000000"),
+        (&other, Precondition::Absent, "is at version 1700000000000"),
         (
             &other,
             Precondition::Versions(vec![7]),
-            "is at version 1700000000",
+            "is at version 1700000000000",
         ),
         (
             &put(site("b", "http://o.example.com")),
@@ -145,7 +145,7 @@ fn several_sites_change_together_or_not_at_all() {
         &[on("a", "x.test"), on("b", "y.test")],
     );
     let before = before.unwrap().after;
-    assert_eq!(before.version(), NOW_MS / 1000);
+    assert_eq!(before.version(), NOW_MS);
     // Applied one at a time, these changes would give one host to two sites.
     let swapped = [on("a", "y.test"), on("b", "x.test")];
     assert!(together(&before, &swapped[..1]).is_err());
