@@ -18,9 +18,9 @@ use harness::{
 };
 use http::Method;
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::{SECOND, security::tokens::call, started};
+use crate::{SECOND, operations::doctor::doctor_finds, security::tokens::call, started};
 
 /// A site, its number of visitors, the paths that they poll, and the status that these begin to have.
 type Case = (&'static str, u8, &'static [&'static str], u16);
@@ -103,6 +103,35 @@ async fn outages_are_reported_but_errors_of_one_visitor_or_url_are_not() {
     }
     for edge in &cluster.edges {
         assert!(edge.log().matching("origin refuses this edge").is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_bodies_are_reported_although_visitors_leave_before_the_timeout() {
+    let origin = Origin::start().await.unwrap();
+    origin.route(
+        "/",
+        MockResponse::bytes("page")
+            .header("cache-control", "no-store")
+            .slowly(1, 600 * SECOND),
+    );
+    let cluster = started(Plan::new(1, &origin.url())).await;
+    let visit = async |agent| {
+        let headers = [("user-agent", agent)];
+        assert!(
+            timeout(6 * SECOND, cluster.edges[0].get_with("/", &headers))
+                .await
+                .is_err()
+        );
+    };
+    let visiting = async {
+        loop {
+            tokio::join!(visit("Firefox"), visit("Safari"));
+        }
+    };
+    tokio::select! {
+        _ = doctor_finds(cluster.control.as_ref().unwrap(), &["give up waiting for the rest"]) => {}
+        () = visiting => {}
     }
 }
 

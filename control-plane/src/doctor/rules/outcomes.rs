@@ -429,6 +429,12 @@ mod tests {
                 "{advice}"
             );
         }
+        // Undoing a recovery would lose what it has brought back.
+        facts.histories.get_mut("www").unwrap().versions[0].by += crate::store::backup::IN_RECOVERY;
+        assert_eq!(
+            change_before(&facts, "www", facts.now_ms, facts.now_ms),
+            None
+        );
     }
 
     #[test]
@@ -436,6 +442,8 @@ mod tests {
         for (status, visitors, urls, change, is_reported) in [
             (401, 1, 6, None, false),
             (401, 2, 3, None, true),
+            (499, 2, 3, None, true),
+            (499, 6, 1, Some(Change::SinceSuccess), false),
             (404, 6, 1, None, false),
             (404, 1, 3, None, true),
             (401, 1, 1, Some(Change::Earlier), false),

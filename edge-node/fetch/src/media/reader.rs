@@ -114,10 +114,12 @@ impl PlaylistReader {
         let playlist = parsing.await.ok()??;
         let site = &request.site().name;
         if playlist.is_too_complex && self.log_limit.is_due(site) {
-            let mend = "reduce its size, its nesting, or the attributes of its elements";
+            let hint = "reduce its size, its nesting, or the attributes of its elements";
             warn!(
                 site,
-                path, mend, "DASH manifest is too complex; serving it without prefetching"
+                path,
+                mend = hint,
+                "DASH manifest is too complex; serving it without prefetching"
             );
         }
         Some(playlist)

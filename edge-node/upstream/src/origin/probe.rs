@@ -116,8 +116,11 @@ impl Origins {
             ),
             _ => return self.failures.record_probe_success(&site.name, &origin.url),
         };
+        // Some origins drop requests for `/`, or from bots. That confirms no error of another kind.
+        let is_unrelated = error.fault == Fault::ClosedEarly
+            && self.failures.fault(&site.name, &origin.url) != Some(error.fault);
         // A visitor may have been served meanwhile.
-        if self.failures.is_suspect(&site.name, &origin.url) {
+        if !is_unrelated && self.failures.is_suspect(&site.name, &origin.url) {
             self.failures
                 .record_failure(&site.name, &origin.url, error.fault, &error.detail);
         }

@@ -15,7 +15,7 @@ use cluster::{
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::{
     HeaderMap, Method, Response, StatusCode,
-    header::{CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE},
+    header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE},
     request::Parts,
 };
 use http_body::{Body as _, Frame, SizeHint};
@@ -45,6 +45,9 @@ const BUFFERED_VERIFY_BYTES_MAX: u64 = 64 << 10;
 /// The time after which a body of unknown length is a long-lived response. It is less than the default
 /// `origin_queue_timeout`, so that requests in the queue get the slot.
 const LONG_LIVED_AFTER: Duration = Duration::from_secs(3);
+
+/// A page or file counts as stalled if its visitor leaves after waiting this long for more of it.
+const STALLED_AFTER: Duration = Duration::from_secs(4);
 
 impl Origins {
     /// Verifies the digest of a response, and counts its body bytes. A large body is verified later, as it streams.
@@ -86,8 +89,14 @@ impl Origins {
                 }
             }
         }
+        let is_page = response
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
         let body = response.body_mut();
         body.counter = Some(ByteCounter {
+            may_pause: !is_page && body.size_hint().exact().is_none(),
+            waiting_since: None,
             failures: self.failures.clone(),
             request: RequestTags::of(request),
             events: self.events.clone(),
@@ -252,6 +261,9 @@ struct ByteCounter {
     site: String,
     origin: String,
     bytes: u64,
+    /// Whether the body may be a stream, in which pauses are usual.
+    may_pause: bool,
+    waiting_since: Option<Instant>,
 }
 
 impl ByteCounter {
@@ -273,6 +285,19 @@ impl ByteCounter {
 impl Drop for ByteCounter {
     fn drop(&mut self) {
         self.flush();
+        if self
+            .waiting_since
+            .is_some_and(|since| since.elapsed() >= STALLED_AFTER)
+        {
+            let detail = "visitors give up waiting for the rest";
+            self.failures.record_fault(
+                &self.site,
+                &self.origin,
+                Fault::BodyTimeout,
+                detail,
+                Some(self.request),
+            );
+        }
     }
 }
 
@@ -344,7 +369,13 @@ impl OriginBody {
             *slot = None;
             return Poll::Ready(None);
         }
-        let (kind, detail) = match ready!(idle_timer.poll_frame(incoming, cx)) {
+        let polled = idle_timer.poll_frame(incoming, cx);
+        if let Some(counter) = counter.as_mut().filter(|counter| !counter.may_pause) {
+            counter.waiting_since = polled
+                .is_pending()
+                .then(|| counter.waiting_since.unwrap_or_else(Instant::now));
+        }
+        let (kind, detail) = match ready!(polled) {
             ReadOutcome::Frame(None) if left.is_none() => {
                 *slot = None;
                 return Poll::Ready(None);

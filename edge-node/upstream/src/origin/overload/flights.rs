@@ -167,12 +167,14 @@ impl Flights {
             && (job.usual > Some(COST_MAX) || idle as f64 > self.workers)
     }
 
-    /// Checks whether several pages whose claim `counts` are late.
+    /// Checks whether several pages whose claim `counts` are late. Those of one visitor may just be slow pages.
     pub(super) fn is_late(&self, counts: fn(Claim) -> bool, now: Seconds) -> bool {
-        let pages = self.unproven(counts);
-        let delays = pages.map(|page| page.delay(now));
-        let delays = delays.filter(|delay| *delay > 0.0);
-        delays.clone().count() >= LATE_PAGES_MIN && delays.sum::<Seconds>() >= DELAYS_MIN
+        let late = self.unproven(counts).filter(|page| page.delay(now) > 0.0);
+        let mut visitors = late.clone().map(|page| page.job.claim.visitor);
+        let first = visitors.next();
+        visitors.any(|visitor| Some(visitor) != first)
+            && late.clone().count() >= LATE_PAGES_MIN
+            && late.map(|page| page.delay(now)).sum::<Seconds>() >= DELAYS_MIN
     }
 
     /// Returns the pages that are late.

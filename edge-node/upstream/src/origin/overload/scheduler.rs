@@ -375,3 +375,33 @@ impl Scheduler {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_pages_of_one_visitor_do_not_challenge_others() {
+        let page = |visitor| Demand {
+            site: "www".to_owned(),
+            outline: "/report".to_owned(),
+            claim: Claim {
+                standing: Standing::Newcomer,
+                is_page: true,
+                visitor: VisitorTag(visitor),
+                ..Claim::default()
+            },
+            has_body: false,
+            transit: 0.0,
+            timeout: 60.0,
+        };
+        for (visitors, expected) in [(1, Verdict::Send), (2, Verdict::Refuse)] {
+            let mut scheduler = Scheduler::new(None);
+            for number in 0..6 {
+                scheduler.arrive(&page(number % visitors), 1.0);
+            }
+            scheduler.decide(8.0);
+            assert_eq!(scheduler.arrive(&page(9), 8.0).1, Some(expected));
+        }
+    }
+}
