@@ -132,6 +132,9 @@ pub struct OriginProblem {
     /// Whether the origin responds with 403, and is not known to accept another edge. It may just require a login.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_forbidden: bool,
+    /// Whether the problem may concern only one visitor, so that it counts only while nobody is served.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_personal: bool,
 }
 
 /// A site whose origin gets more requests than it can serve.

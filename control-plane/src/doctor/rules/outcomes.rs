@@ -56,7 +56,7 @@ fn are_errors_general(facts: &Facts, site: &str) -> bool {
         let has_cause = health
             .origins
             .iter()
-            .any(|one| one.site == site && !one.is_forbidden);
+            .any(|one| one.site == site && !one.is_forbidden && !one.may_be_personal);
         match &health.server_errors {
             Some(by_site) if !has_cause => {
                 spread = by_site.get(site).into_iter().fold(spread, Spread::merged)

@@ -119,6 +119,12 @@ pub(super) fn origins(facts: &Facts) -> Vec<Finding> {
         edges += 1;
         // An origin may refuse everybody without a login.
         for trouble in health.origins.iter().filter(|one| !one.is_forbidden) {
+            let traffic = facts.traffic.get(&*trouble.site);
+            if trouble.may_be_personal
+                && traffic.is_some_and(|traffic| !matches!(traffic.statuses, [_, 0, ..]))
+            {
+                continue;
+            }
             let key = (trouble.site.as_str(), trouble.origin.as_str());
             let reporters = failing.entry(key).or_default();
             reporters.push((&node.status.id, trouble));
@@ -324,6 +330,7 @@ mod tests {
             hint: "start the server".into(),
             for_s,
             is_forbidden: false,
+            may_be_personal: false,
         };
         Health::Reported(EdgeHealth {
             origins: vec![trouble],
@@ -466,5 +473,22 @@ mod tests {
             "the certificate img is missing on edge-1 and edge-2",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn the_redirect_loop_of_one_visitor_is_no_problem_while_others_are_served() {
+        let mut facts = healthy();
+        facts.sites = vec![Arc::new(Site::new(
+            "shop",
+            &["a.test"],
+            &["http://192.0.2.9:80"],
+        ))];
+        facts.nodes[1].health = failing(0);
+        if let Health::Reported(health) = &mut facts.nodes[1].health {
+            health.origins[0].may_be_personal = true;
+        }
+        assert_eq!(origins(&facts).len(), 1);
+        facts.traffic.entry("shop".into()).or_default().statuses[1] = 1;
+        assert_eq!(origins(&facts), []);
     }
 }

@@ -395,6 +395,7 @@ impl Failures {
                 hint: self.role.hint(failure.fault),
                 for_s: failure.since.elapsed().as_secs(),
                 is_forbidden: false,
+                may_be_personal: false,
             })
         });
         existing.collect()

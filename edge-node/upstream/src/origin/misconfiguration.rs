@@ -141,6 +141,7 @@ impl Report {
         let is_current = self.scope.is_some() && self.seen_at.elapsed() < REPORT_TTL;
         is_current.then(|| OriginProblem {
             is_forbidden: false,
+            may_be_personal: self.is_temporary,
             site: site.clone(),
             origin: origin.clone(),
             what: self.mistake.description().to_owned(),

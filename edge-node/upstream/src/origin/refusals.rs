@@ -204,6 +204,7 @@ impl Refusals {
                 hint: hint.to_owned(),
                 for_s: since.elapsed().as_secs(),
                 is_forbidden,
+                may_be_personal: false,
             })
         };
         locked(&self.by_site).iter().filter_map(problem).collect()

@@ -236,7 +236,6 @@ impl World<'_> {
                 idle_s: if done == 0 { u8::MAX } else { step.pause as u8 },
                 ..Rank::default()
             },
-            ..Claim::default()
         };
         let waits = self.is_limited[edge] || edge == 0 && self.protection != Protection::Off;
         let id = self.requests.len();
