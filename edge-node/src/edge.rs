@@ -296,6 +296,7 @@ impl Edge {
             unserved: Some(Arc::new(self.proxy.clone())),
             observer: Some(Arc::new(parts.dns.clone())),
             handover: Some(handover.clone()),
+            windows: parts.upstream.windows.clone(),
             ..ConnectionLimits::public(&config.limits)
         };
         let mut listeners = Listeners::new(config.limits.drain.0);

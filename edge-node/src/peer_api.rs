@@ -57,8 +57,8 @@ use cluster::{
 use fetch::{Auditor, Fetcher, FillRequest, PeerService, Prefetcher};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
-use hyper::body::Incoming;
 use runtime::{clock::Clock, log_limit::LogLimit, receive_window::WindowBudget};
+use serve::body::RequestBody;
 use serve::{Connection, NotAdmitted};
 use state::{
     metrics::Metrics,
@@ -107,7 +107,7 @@ pub(crate) struct PeerApi {
     warmer: Warmer,
     announcer: Announcer,
     tunnels: tunnel::Tunnels,
-    windows: WindowBudget,
+    pub(crate) windows: WindowBudget,
     batches: Arc<Semaphore>,
     pushes: Semaphore,
     unconfirmed_pushes: Semaphore,
@@ -197,7 +197,7 @@ impl PeerApi {
     /// Fails if the sender is not authenticated. The connection must then be closed without a response.
     pub(crate) async fn handle(
         &self,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         connection: &Connection,
     ) -> Result<Response<PeerBody>, NotAdmitted> {
         let from = self.authenticate(&request, connection)?;
@@ -217,7 +217,10 @@ impl PeerApi {
                 self.lend(request, connection)
             }
             (&Method::GET, wire::QUEUES) => self.share_queues(request, connection),
-            (&Method::GET, _) => self.get(from, request, connection.arrival.from.ip()).await,
+            (&Method::GET, _) => {
+                self.get(from, request.map(drop), connection.arrival.from.ip())
+                    .await
+            }
             _ => response_with(StatusCode::METHOD_NOT_ALLOWED, PeerBody::Empty),
         })
     }
@@ -225,7 +228,7 @@ impl PeerApi {
     /// Verifies a request's signature and returns the node that signed it.
     fn authenticate(
         &self,
-        request: &Request<Incoming>,
+        request: &Request<RequestBody>,
         connection: &Connection,
     ) -> Result<NodeId, NotAdmitted> {
         let target = request.uri().path_and_query().map_or("", |pq| pq.as_str());
@@ -251,12 +254,7 @@ impl PeerApi {
         })
     }
 
-    async fn get(
-        &self,
-        from: NodeId,
-        request: Request<Incoming>,
-        ip: IpAddr,
-    ) -> Response<PeerBody> {
+    async fn get(&self, from: NodeId, request: Request<()>, ip: IpAddr) -> Response<PeerBody> {
         let path = request.uri().path();
         let query = request.uri().query();
         let headers = request.headers();
@@ -314,7 +312,7 @@ impl PeerApi {
         }
     }
 
-    async fn warm(&self, request: Request<Incoming>) -> Response<PeerBody> {
+    async fn warm(&self, request: Request<RequestBody>) -> Response<PeerBody> {
         let Ok(slot) = self.batches.clone().try_acquire_owned() else {
             return response_with(StatusCode::SERVICE_UNAVAILABLE, PeerBody::Empty);
         };
@@ -413,8 +411,8 @@ impl PeerApi {
         response_with(StatusCode::OK, PeerBody::Fill(start(), transfer))
     }
 
-    fn pass(&self, request: Request<Incoming>) -> Response<PeerBody> {
-        let Some(request) = PassedRequest::unpack(request, &self.windows) else {
+    fn pass(&self, request: Request<RequestBody>) -> Response<PeerBody> {
+        let Some(request) = PassedRequest::unpack(request.map(RequestBody::boxed_unsync)) else {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
         };
         let Some(upload) = self.uploads.pass() else {
@@ -449,7 +447,7 @@ fn requested_url(headers: &HeaderMap) -> Option<[&str; 3]> {
 }
 
 /// Receives the body of a request, and compares it with the hash in the signed URL.
-async fn signed_body(request: Request<Incoming>, bytes_max: usize) -> Result<Bytes, StatusCode> {
+async fn signed_body(request: Request<RequestBody>, bytes_max: usize) -> Result<Bytes, StatusCode> {
     let signed_hash = request.uri().query().unwrap_or_default().to_owned();
     let body = Limited::new(request.into_body(), bytes_max);
     let Ok(Ok(body)) = timeout(BATCH_TIMEOUT, body.collect()).await else {

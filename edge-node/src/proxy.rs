@@ -1,4 +1,10 @@
-//! The visitor's path: receive → lookup → deliver. The [`Fetcher`] looks objects up and fetches them.
+//! The visitor's path. This file has the phases of a request, in order:
+//!
+//! 1. [`Proxy::handle`] starts its accounting.
+//! 2. [`Proxy::dispatch`] validates it, and gets its site and its [plan](sites::plan).
+//! 3. [`Proxy::serve`] applies the access checks, and then the plan's action: this node's own response, a pass, or a
+//!    lookup, for which the [`Fetcher`] finds or fetches the object.
+//! 4. [`Proxy::finish`] turns an error into a response, and applies the site's response headers.
 //!
 //! A client always reads from an entry, complete or growing, so the same code delivers a hit, a miss and a coalesced
 //! request.
@@ -29,13 +35,12 @@ use runtime::{
     request_error::{Kind, ServeError},
 };
 use serve::{Connection, body::RequestBody, floods::Floods, visitor::TrustedProxies};
-use sites::{forward, rules::origin_plan::FALLBACK};
+use sites::{
+    forward, plan::Action, public_endpoints::SchemeDecision, rules::origin_plan::FALLBACK,
+};
 use state::{Services, metrics::Outcome};
 use tokio::sync::watch;
-use upstream::{
-    http_client::{UploadWindow, grpc},
-    origin::wants_event_stream,
-};
+use upstream::http_client::grpc;
 
 use self::{
     access::AccessControl,
@@ -93,7 +98,7 @@ impl Proxy {
         records: Records,
         http3: Option<u16>,
     ) -> Self {
-        let via = forward::via(Version::HTTP_11, &fetcher.services().me);
+        let via = forward::via(Version::HTTP_11, &fetcher.services().me).concat();
         let secret = config
             .cluster
             .as_ref()
@@ -144,17 +149,12 @@ impl Proxy {
     /// Handles one request. Errors are turned into responses.
     pub(crate) async fn handle(
         &self,
-        mut request: Request<RequestBody>,
+        request: Request<RequestBody>,
         connection: &Connection,
     ) -> Response<Payload> {
         let version = request.version();
         let request_guard = connection.begin_response();
-        let window =
-            UploadWindow::take(request.extensions_mut(), &self.services().upstream.windows);
-        let mut request = request.map(|body| body.for_version(version, window));
-        let interim = connection.enable_interim(&mut request);
         let mut response = self.respond(request, connection).await;
-        drop(interim);
         self.add_alt_svc(connection, version, response.headers_mut());
         response.body_mut().attach_guard(request_guard);
         response
@@ -184,6 +184,7 @@ impl Proxy {
         response
     }
 
+    /// Validates a request, finds its site, and serves it.
     async fn dispatch(
         &self,
         request: Request<RequestBody>,
@@ -201,7 +202,8 @@ impl Proxy {
             }
             return Box::pin(self.purge(request, connection)).await;
         }
-        let request_line = format!("{} {}", request.method(), request.uri());
+        let method = request.method().clone();
+        let uri = request.uri().clone();
         // If the request is rejected, close the connection: its body is not read, so the start of the next request
         // cannot be found. No further request is read after a malformed header block either.
         let closes = flaw.is_some()
@@ -209,11 +211,13 @@ impl Proxy {
         let (site_request, upgrade, body) =
             match self.receive(request, connection, flaw, in_flight.identity()) {
                 Ok(received) => received,
-                Err(error) => return self.error_response(None, request_line, &error, closes),
+                Err(error) => {
+                    return self.error_response(None, format!("{method} {uri}"), &error, closes);
+                }
             };
         in_flight.belongs_to(&site_request);
         let mut site_request = Arc::new(site_request);
-        let origin_response = self.serve(&mut site_request, upgrade, Some(body)).await;
+        let origin_response = self.serve(&mut site_request, upgrade, body).await;
         if let Ok(response) = &origin_response {
             in_flight.set_unedited_response(response.headers());
         }
@@ -222,6 +226,72 @@ impl Proxy {
             connection.set_tunnel();
         }
         response
+    }
+
+    /// Carries out the request's plan.
+    async fn serve(
+        &self,
+        request: &mut Arc<SiteRequest>,
+        upgrade: Option<hyper::upgrade::OnUpgrade>,
+        body: RequestBody,
+    ) -> Result<Response<Payload>, ServeError> {
+        let has_body = !body.is_end_stream();
+        let mut body = Some(body);
+        if request.decisions.scheme == SchemeDecision::Serve {
+            self.authorize(request, &mut body).await?;
+        }
+        let mut own_response = match &request.action {
+            Action::RefusePlainHttp => return Err(ServeError::new(Kind::PlainHttp, "")),
+            Action::RedirectToHttps => self.redirect_to_https(request)?,
+            // The access checks have already returned the exact reason.
+            Action::Refuse => return Err(ServeError::new(Kind::Denied, "")),
+            Action::Preflight(headers) => self.own_response(
+                request,
+                StatusCode::NO_CONTENT,
+                HeaderMap::clone(headers),
+                "preflight",
+            ),
+            Action::Redirect(line) => self.redirect(request, line)?,
+            Action::RefuseAmbiguousPath => return Err(ServeError::new(Kind::AmbiguousPath, "")),
+            Action::LookUp if !has_body && request.client.login.is_none() => {
+                return self.serve_from_cache(request).await;
+            }
+            Action::LookUp | Action::Pass => {
+                return self.forward(request, upgrade, body, has_body).await;
+            }
+        };
+        // On HTTP/1.1, the next request cannot be found if this body is not read.
+        if has_body && request.head.version < Version::HTTP_2 {
+            own_response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(own_response)
+    }
+
+    /// Sends a request to the origin without a lookup.
+    async fn forward(
+        &self,
+        request: &Arc<SiteRequest>,
+        upgrade: Option<hyper::upgrade::OnUpgrade>,
+        body: Option<RequestBody>,
+        has_body: bool,
+    ) -> Result<Response<Payload>, ServeError> {
+        if let Some(last) = self.max_forwards_response(request) {
+            return last;
+        }
+        if let Some(upgrade) = upgrade {
+            self.admit_miss(request, &mut None).await?;
+            return Box::pin(self.tunnel(request, upgrade)).await;
+        }
+        if !matches!(request.head.method, Method::GET | Method::HEAD) {
+            return self.pass(request, body, Fwd::Method).await;
+        }
+        if request.cache_control.only_if_cached && !has_body {
+            return Err(ServeError::new(Kind::OnlyIfCached, ""));
+        }
+        self.pass(request, body.filter(|_| has_body), Fwd::Bypass)
+            .await
     }
 
     /// Stops interim responses, and returns the final response with the site's changes. An error `closes` the
@@ -270,51 +340,6 @@ impl Proxy {
             response.headers_mut(),
         );
         response
-    }
-
-    /// Serves a request from the cache, or forwards it to the origin if it bypasses the cache.
-    async fn serve(
-        &self,
-        request: &mut Arc<SiteRequest>,
-        upgrade: Option<hyper::upgrade::OnUpgrade>,
-        mut body: Option<RequestBody>,
-    ) -> Result<Response<Payload>, ServeError> {
-        let has_body = body.as_ref().is_some_and(|body| !body.is_end_stream());
-        if let Some(mut response) = self.apply_rules(request, &mut body).await? {
-            // On HTTP/1.1, the next request cannot be found if this body is not read.
-            if has_body && request.head.version < Version::HTTP_2 {
-                (response.headers_mut())
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
-            return Ok(response);
-        }
-        if let Some(last) = self.max_forwards_response(request) {
-            return last;
-        }
-        if let Some(upgrade) = upgrade {
-            self.admit_miss(request, &mut None).await?;
-            return self.tunnel(request, upgrade).await;
-        }
-        let cacheable_method = matches!(request.head.method, Method::GET | Method::HEAD);
-        if !cacheable_method || has_body {
-            let fwd = if cacheable_method {
-                Fwd::Bypass
-            } else {
-                Fwd::Method
-            };
-            return self.pass(request, body, fwd).await;
-        }
-        // Like other bypasses, an event stream is neither coalesced nor served from the cache.
-        if request.decisions.bypasses
-            || request.client.login.is_some()
-            || wants_event_stream(&request.head.headers)
-        {
-            if request.cache_control.only_if_cached {
-                return Err(ServeError::new(Kind::OnlyIfCached, ""));
-            }
-            return self.pass(request, None, Fwd::Bypass).await;
-        }
-        self.serve_from_cache(request).await
     }
 
     /// Returns this node's own response if `Max-Forwards` forbids forwarding the request (RFC 9110 §7.6.2).

@@ -7,4 +7,6 @@
 #[cfg(test)]
 mod hits;
 #[cfg(test)]
+mod http2;
+#[cfg(test)]
 mod measurement;

@@ -55,13 +55,22 @@ pub(super) fn fewest_allocations(
     budget: u64,
     mut send_one: impl FnMut(&mut Client) + Send,
 ) -> u64 {
+    let mut client = Client::open(edge);
+    fewest_allocations_of(runtime, budget, move || send_one(&mut client))
+}
+
+/// Like [`fewest_allocations`], with any client.
+pub(super) fn fewest_allocations_of(
+    runtime: &Runtime,
+    budget: u64,
+    mut send_one: impl FnMut() + Send,
+) -> u64 {
     let (begin, begun) = std::sync::mpsc::channel();
     let (done, mut ended) = tokio::sync::mpsc::channel(1);
     thread::scope(|scope| {
         scope.spawn(move || {
-            let mut client = Client::open(edge);
             for requests in begun {
-                (0..requests).for_each(|_| send_one(&mut client));
+                (0..requests).for_each(|_| send_one());
                 done.blocking_send(()).unwrap();
             }
         });

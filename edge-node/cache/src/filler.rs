@@ -187,7 +187,14 @@ impl Filler {
 
     /// Removes the stored object, because the origin has a newer version.
     pub async fn forget_stored(&self) {
-        self.cache.remove(self.claimed).await;
+        let CacheState { memory, store, .. } = &*self.cache.shared;
+        // A replaced fill may still be writing. Most private URLs were never stored, and need no record on disk.
+        if memory.peek(self.claimed).is_some()
+            || store.contains(self.claimed)
+            || self.fill.with_replaced().count() > 1
+        {
+            self.cache.remove(self.claimed).await;
+        }
     }
 
     /// Ends the fill with a response that does not apply to the waiters, so they repeat their lookup.

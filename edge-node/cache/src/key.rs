@@ -3,6 +3,7 @@
 //! [`percent`] decodes URLs, and [`spelling`] detects responses that depend on how a URL is spelled.
 
 pub mod percent;
+pub(crate) mod recent;
 pub mod spelling;
 
 use std::borrow::Cow;
@@ -126,7 +127,7 @@ pub fn host_in_key(scheme: Scheme, host: &str, foreign_port: Option<u16>) -> Opt
     match (scheme, foreign_port) {
         (Scheme::Http, None) => None,
         (Scheme::Http, Some(port)) => Some(format!("{host}:{port}")),
-        (Scheme::Https, None) => Some(format!("https://{host}")),
+        (Scheme::Https, None) => Some(["https://", host].concat()),
         (Scheme::Https, Some(port)) => Some(format!("https://{host}:{port}")),
     }
 }
@@ -170,8 +171,10 @@ pub fn key(
 pub fn normalized_target<'t>(path_and_query: &'t str, rules: &KeyRules) -> Cow<'t, [u8]> {
     let target = without_statistics(canonical(path_and_query.as_bytes()));
     match &rules.query {
-        Some(rule) => Cow::Owned(apply_query_rule(&target, rule)),
-        None => target,
+        Some(rule) if !is_unchanged_by(&target, rule) => {
+            Cow::Owned(apply_query_rule(&target, rule))
+        }
+        _ => target,
     }
 }
 
@@ -219,19 +222,28 @@ fn apply_query_rule(target: &[u8], rule: &QueryRule) -> Vec<u8> {
     let Some((path, query)) = split_once(target, b'?') else {
         return target.to_vec();
     };
-    let is_keyed = |name: &[u8]| match &rule.only {
-        Some(only) => only.iter().any(|pattern| pattern.matches(name)),
-        None => !rule.ignore.iter().any(|pattern| pattern.matches(name)),
-    };
     let named = parameters(query).map(|sent| (name_of(sent), sent));
-    let is_reload = |name: &[u8]| name.starts_with(RELOAD_PREFIX.as_bytes());
-    let mut kept: Vec<_> = named
-        .filter(|(name, _)| is_keyed(name) || is_reload(name))
-        .collect();
+    let mut kept: Vec<_> = named.filter(|(name, _)| is_keyed(name, rule)).collect();
     if rule.sort {
         kept.sort_by(|(a, _), (b, _)| a.cmp(b));
     }
     with_query(path, kept.into_iter().map(|(_, sent)| sent))
+}
+
+/// Checks whether all parameters of a canonical target go into the key, in their order.
+fn is_unchanged_by(target: &[u8], rule: &QueryRule) -> bool {
+    split_once(target, b'?').is_none_or(|(_, query)| {
+        let names = || parameters(query).map(name_of);
+        names().all(|name| is_keyed(&name, rule)) && (!rule.sort || names().is_sorted())
+    })
+}
+
+fn is_keyed(name: &[u8], rule: &QueryRule) -> bool {
+    let is_listed = match &rule.only {
+        Some(only) => only.iter().any(|pattern| pattern.matches(name)),
+        None => !rule.ignore.iter().any(|pattern| pattern.matches(name)),
+    };
+    is_listed || name.starts_with(RELOAD_PREFIX.as_bytes())
 }
 
 /// Returns a parameter's name, form-decoded (WHATWG URL §5.1).

@@ -33,22 +33,19 @@ use cache::{
 use cluster::{
     membership::node::NodeId,
     object::key::Key,
-    site::{Site, origin::Origin, signed::SignedLink},
+    site::{Site, origin::Origin},
 };
-use http::{Extensions, HeaderMap, HeaderValue, Method, Response, Uri, Version, header};
+use http::{Method, Response, header};
 use serve::{
     connection::interim_responses::InterimSender,
     visitor::{Visitor, identity::Identity},
 };
+pub use sites::plan::request::{Credentials, PreviousHop, RequestHead};
 use sites::{
     forward,
+    plan::{Action, RuleDecisions},
     public_endpoints::SchemeDecision,
-    rules::{
-        CompiledSite,
-        access::{AccessRule, Checks, Verdict},
-        by_path::PathSettings,
-        own_names::VisitedUrl,
-    },
+    rules::{CompiledSite, access::AccessRule, by_path::PathSettings, own_names::VisitedUrl},
 };
 use state::{Services, metrics::SiteMetrics, purges::Purges};
 use upstream::{
@@ -62,9 +59,6 @@ use self::progress::RequestProgress;
 /// Maximum gap between the received bytes and the start of a requested range. A range further ahead is fetched
 /// separately, so that the client does not wait for bytes it does not want.
 pub(crate) const RANGE_AHEAD_MAX: u64 = 8 << 20;
-
-/// The header that marks a request that no visitor has made yet (Fetch Standard).
-const PURPOSE_HEADER: &str = "sec-purpose";
 
 /// A request that has been matched to a site.
 pub struct SiteRequest {
@@ -80,6 +74,8 @@ pub struct SiteRequest {
     pub rules: Arc<Rules>,
     /// The decisions of the site's rules.
     pub decisions: RuleDecisions,
+    /// The step that follows the access checks.
+    pub action: Action,
     /// The requested object.
     pub object: ObjectName,
     /// The request line and headers, after the site's rules have changed them.
@@ -95,32 +91,6 @@ pub struct SiteRequest {
     pub progress: RequestProgress,
 }
 
-/// The decisions of the site's rules for a request.
-#[derive(Clone, Copy)]
-pub struct RuleDecisions {
-    /// Whether the request is served, denied or taken down.
-    pub verdict: Verdict,
-    /// The access rules that the request must pass first.
-    pub checks: Checks,
-    /// The verdict and the access rules that apply in addition if the response is the URL's fallback.
-    pub fallback: (Verdict, Checks),
-    /// Whether the request bypasses the cache.
-    pub bypasses: bool,
-    /// Whether the request is served, redirected or refused because of its scheme.
-    pub scheme: SchemeDecision,
-}
-
-/// The parts of a request that only access rules see, and not the cache, other nodes or the origin.
-#[derive(Debug, Default)]
-pub struct Credentials {
-    /// The signed link, and the request target as it was sent.
-    pub link: Option<(SignedLink, String)>,
-    /// The `Authorization` header as it was sent.
-    pub authorization: Option<HeaderValue>,
-    /// The request headers before the site's rules changed them, if an access rule needs them.
-    pub sent_headers: Option<HeaderMap>,
-}
-
 /// The identity of the requested object.
 #[derive(Clone)]
 pub struct ObjectName {
@@ -133,65 +103,6 @@ pub struct ObjectName {
     pub(crate) slice: Option<Slice>,
     /// When the slice's whole object last changed, in Unix milliseconds.
     pub(crate) changed_ms: Option<u64>,
-}
-
-impl ObjectName {
-    /// Computes the identity of the object that this request wants on `host`.
-    fn of(host: String, compiled_site: &CompiledSite, head: &RequestHead, caller: &Caller) -> Self {
-        let key_host = key::host_in_key(caller.visitor.scheme, &host, caller.foreign_port);
-        let in_key = key_host.as_deref().unwrap_or(&host);
-        let site = &compiled_site.config.name;
-        let rules = &compiled_site.key;
-        Self {
-            key: key::key(site, in_key, head.target(), &head.headers, rules),
-            host,
-            key_host,
-            slice: None,
-            changed_ms: None,
-        }
-    }
-}
-
-/// The request line and headers.
-pub struct RequestHead {
-    /// The method.
-    pub method: Method,
-    /// The target.
-    pub uri: Uri,
-    /// The HTTP version.
-    pub version: Version,
-    /// The headers, without hop-by-hop ones.
-    pub headers: HeaderMap,
-    /// The request extensions from hyper, including the original case of header names.
-    pub extensions: Extensions,
-    /// Whether the client accepts trailers.
-    pub accepts_trailers: bool,
-}
-
-impl RequestHead {
-    /// Returns the path and query.
-    pub(crate) fn target(&self) -> &str {
-        let target = self.uri.path_and_query();
-        target.map_or("/", |target| target.as_str())
-    }
-
-    /// Creates a GET request that no visitor has made, and tells the origin so.
-    pub(crate) fn prefetch(uri: Uri, mut headers: HeaderMap) -> Self {
-        headers.insert(PURPOSE_HEADER, HeaderValue::from_static("prefetch"));
-        Self::get(uri, headers)
-    }
-
-    /// Creates a GET request that does not come from a client.
-    pub fn get(uri: Uri, headers: HeaderMap) -> Self {
-        Self {
-            method: Method::GET,
-            uri,
-            version: Version::HTTP_11,
-            headers,
-            extensions: Extensions::new(),
-            accepts_trailers: false,
-        }
-    }
 }
 
 /// The client of a request, and the state of its connection.
@@ -276,25 +187,6 @@ pub struct Caller {
     pub metrics: Arc<SiteMetrics>,
     /// The facts about the connection that the request arrived on.
     pub previous_hop: PreviousHop,
-}
-
-/// The facts about the sender of a request that are not passed on.
-#[derive(Default)]
-pub struct PreviousHop {
-    /// Whether the sender is a trusted proxy.
-    pub(crate) is_trusted_proxy: bool,
-    /// The `Proxy-Authorization` header, which is for access services.
-    pub authorization: Option<HeaderValue>,
-}
-
-impl PreviousHop {
-    /// Reads the `headers` of a request before the hop-by-hop ones are removed.
-    pub fn of(headers: &HeaderMap, is_trusted_proxy: bool) -> Self {
-        Self {
-            is_trusted_proxy,
-            authorization: headers.get(header::PROXY_AUTHORIZATION).cloned(),
-        }
-    }
 }
 
 impl SiteRequest {
@@ -388,7 +280,7 @@ impl SiteRequest {
 
     /// Checks whether an edge or a browser has sent the request ahead of a visitor's.
     pub(crate) fn is_prefetch(&self) -> bool {
-        self.head.headers.contains_key(PURPOSE_HEADER)
+        self.head.is_prefetch()
     }
 
     /// Checks whether the client gets a challenge if the origin is overloaded.
@@ -407,6 +299,7 @@ impl SiteRequest {
             credentials: Credentials::default(),
             rules: self.rules.clone(),
             decisions: self.decisions,
+            action: self.action.clone(),
             object: self.object.clone(),
             head: RequestHead {
                 version: self.head.version,
@@ -502,7 +395,7 @@ impl SiteRequest {
         RequestFacts {
             method: &Method::GET,
             authorized: self.is_authorized(),
-            credentials: self.site.credentials(&self.rules, &self.head.headers),
+            credentials: self.credential_names().map(str::to_owned).collect(),
             has_only_page_cookies: credentials::has_only_page_cookies(
                 &self.head.headers,
                 &self.site.key,

@@ -1,7 +1,7 @@
-//! The body of a visitor's request, independent of the HTTP version.
+//! The body of a request, independent of the HTTP version.
 
-mod hyper_body;
-pub(crate) mod interim_frames;
+pub(crate) mod http2;
+pub(crate) mod interim_queue;
 
 use std::{
     pin::Pin,
@@ -11,14 +11,13 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderMap, StatusCode, Version, header::EXPECT};
+use http::{HeaderMap, header::EXPECT};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout, timeout_at};
-use upstream::http_client::UploadWindow;
 
-use self::{hyper_body::HyperBody, interim_frames::FrameSender};
+use self::{http2::Http2Body, interim_queue::StreamInterimQueue};
 
 /// How long to wait for the first frame of a body that may be empty. A streaming client may send none before it has the
 /// response headers.
@@ -31,43 +30,42 @@ pub(crate) const LINGER: Duration = Duration::from_secs(2);
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body of a request.
-pub struct RequestBody(Source);
+pub struct RequestBody {
+    source: Source,
+    /// The way for interim responses over HTTP/2. A request extension would cost three allocations.
+    pub(crate) interim: Option<StreamInterimQueue>,
+}
 
 enum Source {
-    /// A request body that hyper reads, over HTTP/1.1 or HTTP/2.
-    Hyper(HyperBody),
-    /// No body.
+    Http1(Incoming),
+    Http2(Box<Http2Body>),
     Empty,
-    /// A request body that does not come from hyper, as over HTTP/3.
+    /// Any other body, as over HTTP/3.
     Boxed(UnsyncBoxBody<Bytes, BodyError>),
 }
 
 impl RequestBody {
-    /// Wraps a body that does not come from hyper.
+    /// Wraps any body.
     pub fn new(body: impl Body<Data = Bytes, Error = BodyError> + Send + 'static) -> Self {
-        Self(Source::Boxed(body.boxed_unsync()))
+        Self::of(Source::Boxed(body.boxed_unsync()))
     }
 
     /// Returns an empty body.
     pub fn empty() -> Self {
-        Self(Source::Empty)
+        Self::of(Source::Empty)
     }
 
-    /// Adapts the request body to the HTTP version: over HTTP/2, a body that is dropped unread is drained for a while, and
-    /// its `window` grows while it is read.
-    #[must_use]
-    pub fn for_version(mut self, version: Version, window: Option<UploadWindow>) -> Self {
-        if let Source::Hyper(body) = &mut self.0 {
-            body.window = window.map(Box::new);
-            body.lingers = version == Version::HTTP_2;
+    pub(crate) fn http2(body: Option<Http2Body>, interim: StreamInterimQueue) -> Self {
+        Self {
+            source: body.map_or(Source::Empty, |body| Source::Http2(Box::new(body))),
+            interim: Some(interim),
         }
-        self
     }
 
-    /// Makes the first read send a `100 Continue`.
-    pub(super) fn send_on_first_read(&mut self, sender: FrameSender) {
-        if let Source::Hyper(body) = &mut self.0 {
-            body.send_continue = Some(sender);
+    fn of(source: Source) -> Self {
+        Self {
+            source,
+            interim: None,
         }
     }
 
@@ -126,12 +124,7 @@ pub fn expects_continue(headers: &HeaderMap) -> bool {
 
 impl From<Incoming> for RequestBody {
     fn from(body: Incoming) -> Self {
-        Self(Source::Hyper(HyperBody {
-            body: Some(body),
-            lingers: false,
-            window: None,
-            send_continue: None,
-        }))
+        Self::of(Source::Http1(body))
     }
 }
 
@@ -143,39 +136,27 @@ impl Body for RequestBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        match &mut self.0 {
-            Source::Hyper(hyper) => {
-                if let Some(sender) = hyper.send_continue.take() {
-                    sender.send(StatusCode::CONTINUE, &HeaderMap::new());
-                }
-                let Some(body) = &mut hyper.body else {
-                    return Poll::Ready(None);
-                };
-                let frame = Pin::new(body).poll_frame(context);
-                if let Some(window) = &mut hyper.window {
-                    window.record(&frame);
-                }
-                frame.map(|frame| frame.map(|frame| frame.map_err(Into::into)))
-            }
+        match &mut self.source {
+            Source::Http1(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
+            Source::Http2(body) => body.poll_frame(context).map_err(Into::into),
             Source::Empty => Poll::Ready(None),
             Source::Boxed(body) => Pin::new(body).poll_frame(context),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        match &self.0 {
-            Source::Hyper(hyper) => hyper.body.as_ref().is_none_or(Body::is_end_stream),
+        match &self.source {
+            Source::Http1(body) => body.is_end_stream(),
+            Source::Http2(body) => body.is_end_stream(),
             Source::Empty => true,
             Source::Boxed(body) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
-        match &self.0 {
-            Source::Hyper(hyper) => {
-                let hint = hyper.body.as_ref().map(Body::size_hint);
-                hint.unwrap_or_default()
-            }
+        match &self.source {
+            Source::Http1(body) => body.size_hint(),
+            Source::Http2(body) => body.remaining.map(SizeHint::with_exact).unwrap_or_default(),
             Source::Empty => SizeHint::with_exact(0),
             Source::Boxed(body) => body.size_hint(),
         }

@@ -6,6 +6,7 @@ pub mod interim_responses;
 pub(crate) mod observer;
 pub(crate) mod priority;
 pub mod protocol;
+pub(crate) mod response_headers;
 pub(crate) mod responses;
 
 use std::{
@@ -20,7 +21,7 @@ use std::{
 
 use bytes::BytesMut;
 use cluster::{link::LinkPeer, tls::stream::SessionInfo};
-use http::{Extensions, Request, Version};
+use http::{Request, Version};
 use runtime::{clients::ConnectionGuard, net::BoxStream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -32,10 +33,7 @@ use self::{
     priority::scheduler::Scheduler,
     responses::{ResponseCounts, ResponseGuard},
 };
-use super::body::{
-    RequestBody, expects_continue,
-    interim_frames::{FrameQueue, InterimGuard},
-};
+use super::body::RequestBody;
 use crate::{
     connection::{country::LastCountry, protocol::ProtocolVersions},
     floods::Flood,
@@ -147,7 +145,7 @@ pub struct Connection {
     is_tunnel: AtomicBool,
     not_http: OnceLock<NotHttp>,
 
-    /// Number of requests that reached the service, including those served immediately.
+    /// Number of HTTP/2 requests that reached the service, including those served immediately.
     calls: AtomicU64,
     /// Number of requests that hyper has passed to the service.
     requests: AtomicU64,
@@ -155,7 +153,6 @@ pub struct Connection {
     /// The number and flaw of the first malformed request. The connection is then closed, so later ones do not matter.
     first_flaw: OnceLock<(u64, Flaw)>,
     pub(super) interim: Arc<InterimQueue>,
-    pub(super) interim_frames: Arc<FrameQueue>,
     /// The scheduler of responses; set on HTTP/2 connections of visitors.
     pub(super) scheduler: OnceLock<Arc<Scheduler>>,
     /// Whether the last write or flush is blocked on the client.
@@ -222,11 +219,6 @@ impl Connection {
         }
     }
 
-    /// Counts a request. Must be called first for each request that reaches the service, on the connection's task.
-    pub fn note_call(&self) {
-        self.calls.fetch_add(1, Ordering::Relaxed);
-    }
-
     /// Returns the flaw found in the next request's raw headers, which parsing has since hidden. Must be called once
     /// per request, in order.
     pub fn next_flaw(&self) -> Option<Flaw> {
@@ -251,30 +243,16 @@ impl Connection {
         self.is_tunnel.store(true, Ordering::Release);
     }
 
-    /// Returns a sender of interim responses for the newest request, if its HTTP version supports them. From HTTP/2 on,
-    /// it is taken from the request's `extensions`.
-    pub fn interim(&self, version: Version, extensions: &mut Extensions) -> Option<InterimSender> {
-        let request = self.requests.load(Ordering::Acquire);
-        match version {
-            Version::HTTP_11 => Some(InterimSender(Channel::Http1(self.interim.clone(), request))),
-            _ => extensions.remove(),
-        }
-    }
-
-    /// Enables interim responses to the newest request, if it uses HTTP/2. Drop the guard before returning the final
-    /// response.
-    pub fn enable_interim(&self, request: &mut Request<RequestBody>) -> Option<InterimGuard> {
-        if request.version() != Version::HTTP_2 {
-            return None;
-        }
-        let (sender, guard) = self.interim_frames.register(self.calls());
-        if expects_continue(request.headers()) {
-            request.body_mut().send_on_first_read(sender.clone());
-        }
-        request
-            .extensions_mut()
-            .insert(InterimSender(Channel::Http2(sender)));
-        Some(guard)
+    /// Returns a sender of interim responses for the newest `request`, if its HTTP version supports them.
+    pub fn interim(&self, request: &mut Request<RequestBody>) -> Option<InterimSender> {
+        let channel = match request.version() {
+            Version::HTTP_11 => {
+                Channel::Http1(self.interim.clone(), self.requests.load(Ordering::Acquire))
+            }
+            Version::HTTP_2 => Channel::Http2(request.body_mut().interim.take()?),
+            _ => return request.extensions_mut().remove(),
+        };
+        Some(InterimSender(channel))
     }
 }
 
@@ -295,7 +273,6 @@ impl Connection {
             responses: Arc::default(),
             first_flaw: OnceLock::new(),
             interim: Arc::default(),
-            interim_frames: Arc::default(),
             scheduler: OnceLock::new(),
             is_write_blocked: AtomicBool::new(false),
             has_pending_fast_response: AtomicBool::new(false),
@@ -341,7 +318,12 @@ impl Connection {
         let _ = self.first_flaw.set(flawed);
     }
 
-    /// Returns the number of requests that reached the service.
+    /// Counts an HTTP/2 request that reaches the service.
+    pub(super) fn note_call(&self) {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of HTTP/2 requests that reached the service.
     pub(super) fn calls(&self) -> u64 {
         self.calls.load(Ordering::Relaxed)
     }
@@ -403,7 +385,6 @@ impl Connection {
     /// Ends a poll of the connection's task, which `waker` wakes. Unless a write is blocked, h2 has written all it can,
     /// so further responses may send.
     pub(super) fn end_turn(&self, waker: &Waker) {
-        self.interim_frames.end_turn();
         if let Some(scheduler) = self.scheduler.get()
             && !self.is_write_blocked.load(Ordering::Relaxed)
         {

@@ -31,7 +31,6 @@ use self::{
     transport::{StreamMonitor, Transport},
 };
 use super::{
-    body::RequestBody,
     connection::{Connection, ConnectionInfo, TlsVersion},
     limits::ConnectionLimits,
     listener::stopped,
@@ -63,7 +62,7 @@ pub async fn listen<F, S, B>(
     service: F,
 ) where
     F: Fn(Arc<Connection>) -> S + Send + Sync + 'static,
-    S: HttpService<RequestBody, Body = B, Error = Infallible> + Sync,
+    S: HttpService<Body = B, Error = Infallible> + Sync,
     B: Body<Data = Bytes, Error: fmt::Display + Send> + Send + 'static,
 {
     let listening = match endpoint.local_addr() {
@@ -117,7 +116,7 @@ impl<F> Server<F> {
         stop: watch::Receiver<bool>,
     ) where
         F: Fn(Arc<Connection>) -> S + Send + Sync + 'static,
-        S: HttpService<RequestBody, Body = B, Error = Infallible> + Sync,
+        S: HttpService<Body = B, Error = Infallible> + Sync,
         B: Body<Data = Bytes, Error: fmt::Display + Send> + Send + 'static,
     {
         let slots = Arc::new(Semaphore::new(self.limits.connections));
@@ -199,7 +198,7 @@ impl<F> Server<F> {
         mut stop: watch::Receiver<bool>,
     ) where
         F: Fn(Arc<Connection>) -> S,
-        S: HttpService<RequestBody, Body = B, Error = Infallible> + Sync,
+        S: HttpService<Body = B, Error = Infallible> + Sync,
         B: Body<Data = Bytes, Error: fmt::Display + Send> + Send + 'static,
     {
         let mut requests = JoinSet::new();

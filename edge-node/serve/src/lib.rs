@@ -5,9 +5,9 @@
 //! 1. [`listener`] accepts it as soon as a slot is free; [`open_connections`] closes others to make room. The [`protection`]
 //!    of a public listener refuses it if there are too many from its address.
 //! 2. [`preamble`] reads what precedes HTTP: a PROXY header, then the TLS handshake.
-//! 3. [`stream`] lies beneath hyper. It enforces timeouts, checks request headers for flaws ([`connection::framing`]),
+//! 3. [`stream`] lies beneath hyper and h2. It enforces timeouts, checks request headers for flaws ([`connection::framing`]),
 //!    and serves plain requests on the [`fast_path`].
-//! 4. [`server`] parses all other requests with hyper, and calls the service.
+//! 4. [`server`] parses all other requests with hyper or h2, and calls the service.
 //!
 //! [`Connection`] is the state shared between these layers and the service. [`http3`] does all of this over QUIC.
 //!

@@ -2,7 +2,10 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use runtime::{clients::ConnectionGuard, receive_window::WINDOW_MAX};
+use runtime::{
+    clients::ConnectionGuard,
+    receive_window::{WINDOW_MAX, WindowBudget},
+};
 use upstream::http_client::{HEAD_BYTES_MAX, HEADER_COUNT_MAX};
 
 use super::{handover::Handover, protection::FloodProtection, unserved::UnservedRecorder};
@@ -46,6 +49,8 @@ pub struct ConnectionLimits {
     pub write_timeout: Duration,
     /// Maximum concurrent streams per HTTP/2 connection; 0: HTTP/1.1 only.
     pub h2_streams: u32,
+    /// The memory for the windows of HTTP/2 request bodies.
+    pub windows: WindowBudget,
     /// Whether the case of request header names is preserved for forwarding.
     pub preserves_case: bool,
     /// Whether nothing is written before [`Connection::admit`](super::Connection::admit) was called: a client that is

@@ -56,7 +56,7 @@ pub async fn listen<F, S>(
     service: F,
 ) where
     F: Fn(Arc<Connection>) -> S + Send + Sync + 'static,
-    S: HttpService,
+    S: HttpService<Future: Unpin>,
 {
     let name = parts.name;
     let handover = limits.handover.clone();
@@ -101,7 +101,7 @@ async fn accept<F, S>(
     mut stop: watch::Receiver<bool>,
 ) where
     F: Fn(Arc<Connection>) -> S + Send + Sync + 'static,
-    S: HttpService,
+    S: HttpService<Future: Unpin>,
 {
     let preamble = Arc::new(preamble);
     let slots = Arc::new(Semaphore::new(server.limits.connections));
@@ -175,7 +175,7 @@ async fn open<F, S>(
     slot: ConnectionSlot,
 ) where
     F: Fn(Arc<Connection>) -> S + Send + Sync + 'static,
-    S: HttpService,
+    S: HttpService<Future: Unpin>,
 {
     let opened = {
         // The connection is not served yet but holds a slot, so it is closed like an idle one when slots run out.

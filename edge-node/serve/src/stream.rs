@@ -1,4 +1,4 @@
-//! The stream of one connection, beneath hyper, which reads requests from it and writes responses to it.
+//! The stream of one connection, beneath hyper or h2, which read requests from it and write responses to it.
 //!
 //! The stream does what hyper does not: it times out clients that stop reading or sending, finds flaws in request
 //! headers, writes nothing to clients that are not admitted, sends interim responses, and serves plain requests on the
@@ -82,6 +82,8 @@ pub(super) struct ConnectionStream {
     /// The recorder of requests that do not reach the service.
     unserved: Option<Arc<dyn UnservedRecorder>>,
 
+    /// The first bytes for hyper or h2, which were read to choose between them.
+    peeked: Vec<u8>,
     /// Bytes that were read, but neither served nor passed to hyper.
     buffered: BytesMut,
     /// Number of bytes of `buffered` known not to contain a complete header block; 0: unknown.
@@ -92,7 +94,7 @@ pub(super) struct ConnectionStream {
 
     /// The unwritten rest of an interim response, or of the response that replaces hyper's rejection.
     interim: Bytes,
-    /// The batch of hyper's HTTP/2 writes; `None` on HTTP/1.
+    /// The batch of h2's HTTP/2 writes; `None` on HTTP/1.
     frames: Option<FrameBatch>,
     /// The tracker of the client's HTTP/2 frames; `None` on HTTP/1 and on non-public listeners.
     client_frames: Option<FrameTracker>,
@@ -133,6 +135,7 @@ impl ConnectionStream {
             is_within_line: false,
             has_refused: false,
             unserved: limits.unserved.clone(),
+            peeked: Vec::new(),
             buffered: opened.buffered,
             partial: 0,
             session,
@@ -158,6 +161,59 @@ impl ConnectionStream {
         self.session.is_some()
             && self.scanner.whole_requests() == Some(self.responses_written)
             && !self.connection.is_tunnel()
+    }
+
+    /// Reads the next bytes that the fast path does not serve.
+    fn poll_receive(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let turn = self.connection.turn();
+        if self.rejected_requests.are_due(turn) {
+            self.report_rejected_requests();
+        }
+        if self.frames.as_ref().is_some_and(|f| f.is_due(turn))
+            && let Poll::Ready(written) = self.poll_frames(context)
+        {
+            written?;
+        }
+        loop {
+            if ready!(self.poll_handed_over(context)) {
+                return Poll::Ready(Ok(()));
+            }
+            ready!(self.poll_response(context))?;
+            let mut is_for_hyper = !self.buffered.is_empty();
+            if is_for_hyper && self.is_between_requests() {
+                if self.must_hand_over() {
+                    self.hand_over();
+                    continue;
+                }
+                is_for_hyper = false;
+                if self.may_have_head() {
+                    let buffered = self.buffered.split().freeze();
+                    let rest;
+                    (rest, is_for_hyper) = self.serve_fast_path(context, &buffered)?;
+                    self.buffered.extend_from_slice(rest);
+                    if self.writer.is_writing() {
+                        continue;
+                    }
+                }
+                if !is_for_hyper {
+                    self.partial = self.buffered.len();
+                }
+            }
+            if is_for_hyper {
+                self.read_buffered(buffer);
+                return Poll::Ready(self.check_frames(context));
+            }
+            if !self.is_between_requests() {
+                return self.poll_read_for_hyper(context, buffer);
+            }
+            if ready!(self.poll_read_request(context, buffer))? {
+                return Poll::Ready(Ok(()));
+            }
+        }
     }
 
     /// Reads more of a message for hyper.
@@ -241,7 +297,7 @@ impl ConnectionStream {
             self.is_within_line = true;
         }
         if self.is_within_line {
-            // The request line may span several reads: hyper first reads only a few bytes, to tell HTTP/2 from HTTP/1.
+            // The request line may span several reads: the first has only a few bytes, to tell HTTP/2 from HTTP/1.
             let end = bytes.iter().position(|byte| *byte == b'\n');
             let line = &bytes[..end.unwrap_or(bytes.len())];
             let room = LINE_BYTES_MAX - self.line.1.len();
@@ -289,52 +345,12 @@ impl AsyncRead for ConnectionStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        let turn = this.connection.turn();
-        if this.rejected_requests.are_due(turn) {
-            this.report_rejected_requests();
+        if self.peeked.is_empty() {
+            return self.poll_receive(context, buffer);
         }
-        if this.frames.as_ref().is_some_and(|f| f.is_due(turn))
-            && let Poll::Ready(written) = this.poll_frames(context)
-        {
-            written?;
-        }
-        loop {
-            if ready!(this.poll_handed_over(context)) {
-                return Poll::Ready(Ok(()));
-            }
-            ready!(this.poll_response(context))?;
-            let mut is_for_hyper = !this.buffered.is_empty();
-            if is_for_hyper && this.is_between_requests() {
-                if this.must_hand_over() {
-                    this.hand_over();
-                    continue;
-                }
-                is_for_hyper = false;
-                if this.may_have_head() {
-                    let buffered = this.buffered.split().freeze();
-                    let rest;
-                    (rest, is_for_hyper) = this.serve_fast_path(context, &buffered)?;
-                    this.buffered.extend_from_slice(rest);
-                    if this.writer.is_writing() {
-                        continue;
-                    }
-                }
-                if !is_for_hyper {
-                    this.partial = this.buffered.len();
-                }
-            }
-            if is_for_hyper {
-                this.read_buffered(buffer);
-                return Poll::Ready(this.check_frames(context));
-            }
-            if !this.is_between_requests() {
-                return this.poll_read_for_hyper(context, buffer);
-            }
-            if ready!(this.poll_read_request(context, buffer))? {
-                return Poll::Ready(Ok(()));
-            }
-        }
+        let length = self.peeked.len().min(buffer.remaining());
+        buffer.put_slice(self.peeked.drain(..length).as_slice());
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -3,13 +3,17 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use bytes::BytesMut;
 use cache::{headers::number, policy};
 use cluster::{
     membership::node::NodeId,
     site::privacy::{ClientAddress, Privacy},
     wire::visit::loop_member,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Version,
+    header::{self, Entry},
+};
 use serve::visitor::Scheme;
 
 const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
@@ -20,14 +24,14 @@ pub const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-p
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Headers that make a request conditional.
-const CONDITIONS: [HeaderName; 4] = [
+static CONDITIONS: [HeaderName; 4] = [
     header::IF_MATCH,
     header::IF_NONE_MATCH,
     header::IF_MODIFIED_SINCE,
     header::IF_UNMODIFIED_SINCE,
 ];
 /// Headers, besides the conditional ones, that request less than the whole object or announce a request body.
-const SELECTIVE: [HeaderName; 3] = [header::EXPECT, header::RANGE, header::IF_RANGE];
+static SELECTIVE: [HeaderName; 3] = [header::EXPECT, header::RANGE, header::IF_RANGE];
 
 /// Headers with which a client has the origin take its request for one with another method.
 pub const METHOD_OVERRIDES: [&str; 3] = [
@@ -60,8 +64,8 @@ const ADDRESS_LISTS: &[&str] = &[
     "x-forwarded-for", "x-original-for", "x-original-forwarded-for",
 ];
 
-/// Number of headers added by [`add_hop`] and for the request ID and trace (`records/identity.rs`).
-const HEADERS_ADDED: usize = 8;
+/// The usual size of the values that [`add_hop`] adds. They share one allocation.
+const HOP_BYTES: usize = 256;
 
 /// How a request reached this node.
 #[derive(Clone, Copy, Debug)]
@@ -80,13 +84,12 @@ pub struct Hop<'a> {
 
 /// Checks whether the request has already passed through this node (RFC 8586 §3).
 pub fn is_loop(headers: &HeaderMap, me: &NodeId) -> bool {
-    let mine = loop_member(me);
-    members(headers, &CDN_LOOP).any(|member| member == mine)
+    members(headers, &CDN_LOOP).any(|member| member == loop_member(me))
 }
 
 /// Adds this node to `CDN-Loop`.
 pub fn join_loop(headers: &mut HeaderMap, me: &NodeId) {
-    append_to_list(headers, CDN_LOOP, loop_member(me));
+    append_to_list(headers, CDN_LOOP, &[&loop_member(me)], &mut BytesMut::new());
 }
 
 /// Removes the headers that the site hides from its origin; see [`hop_client`] for the client's address.
@@ -115,53 +118,55 @@ pub fn hop_client(client: IpAddr, privacy: &Privacy) -> IpAddr {
 /// `Forwarded` (RFC 7239), `X-Forwarded-*` and `CDN-Loop`.
 pub fn add_hop(headers: &mut HeaderMap, hop: &Hop<'_>) {
     let client = hop.client.to_canonical();
-    headers.reserve(HEADERS_ADDED);
-    let node = match client {
+    let address = &*client.to_string();
+    let [before, node, after] = match client {
         // RFC 7239 §6.2: a prefetch has no client, and privacy settings may hide the client.
-        address if address.is_unspecified() => "unknown".to_owned(),
-        IpAddr::V4(address) => address.to_string(),
+        _ if client.is_unspecified() => ["", "unknown", ""],
+        IpAddr::V4(_) => ["", address, ""],
         // RFC 7239 §6: an IPv6 address is bracketed and so must be quoted.
-        IpAddr::V6(address) => format!("\"[{address}]\""),
+        IpAddr::V6(_) => ["\"[", address, "]\""],
     };
-    let host = hop.host.replace(['"', '\\'], "");
     // Some applications do not remove quotes, so they are written only where RFC 7239 §4 needs them.
-    let is_token = host
+    let is_token = hop
+        .host
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-    let quote = if is_token && !host.is_empty() {
-        ""
+    let host = if is_token && !hop.host.is_empty() {
+        hop.host
     } else {
-        "\""
+        &["\"", &hop.host.replace(['"', '\\'], ""), "\""].concat()
     };
+    let scheme = hop.scheme.as_str();
+    let buffer = &mut BytesMut::with_capacity(HOP_BYTES);
     append_to_list(
         headers,
         FORWARDED,
-        format!("for={node};host={quote}{host}{quote};proto={}", hop.scheme),
+        &[
+            "for=", before, node, after, ";host=", host, ";proto=", scheme,
+        ],
+        buffer,
     );
     if !client.is_unspecified() {
-        append_to_list(headers, X_FORWARDED_FOR, client.to_string());
+        append_to_list(headers, X_FORWARDED_FOR, &[address], buffer);
     }
     // Replace rather than append: the client's own value cannot be trusted.
-    headers.insert(
-        X_FORWARDED_PROTO,
-        HeaderValue::from_static(hop.scheme.as_str()),
-    );
-    if let Ok(host) = HeaderValue::from_str(hop.host) {
+    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(scheme));
+    if let Some(host) = take_value(buffer, &[hop.host]) {
         headers.insert(X_FORWARDED_HOST, host);
     }
-    append_to_list(headers, header::VIA, via(hop.version, hop.me));
-    join_loop(headers, hop.me);
+    append_to_list(headers, header::VIA, &via(hop.version, hop.me), buffer);
+    append_to_list(headers, CDN_LOOP, &[&loop_member(hop.me)], buffer);
 }
 
-/// Returns the `Via` member for a message received with `version`.
-pub fn via(version: Version, me: &NodeId) -> String {
+/// Returns the parts of the `Via` member for a message received with `version`.
+pub fn via(version: Version, me: &NodeId) -> [&str; 3] {
     let version = match version {
         Version::HTTP_3 => "3",
         Version::HTTP_2 => "2",
         Version::HTTP_10 => "1.0",
         _ => "1.1",
     };
-    [version, " ", me.as_str()].concat()
+    [version, " ", me.as_str()]
 }
 
 /// The methods that this node accepts; the origin may refuse some.
@@ -216,7 +221,10 @@ pub fn remove_forged(headers: &mut HeaderMap, client: IpAddr, is_from_trusted: b
 
 /// Checks whether servers may take a header for a proxy's statement about the target or the client of a request.
 pub fn is_from_proxy(name: &str) -> bool {
-    // Separate loops over constant lists compile to a few comparisons of the length.
+    // Most of a browser's headers end here: `Accept-*`, `Sec-*` and `User-Agent`.
+    if name.starts_with(['a', 's', 'u']) {
+        return false;
+    }
     let is_in = |list: &[&str]| list.iter().any(|own| is_same_name(own, name));
     is_for_service(name) || is_in(TARGET_HEADERS) || is_in(ADDRESS_HEADERS) || is_in(ADDRESS_LISTS)
 }
@@ -256,7 +264,7 @@ pub fn is_same_name(one: &str, other: &str) -> bool {
 
 /// Removes `Range` and the conditions, so that the request is for the whole object.
 pub fn make_whole(headers: &mut HeaderMap) {
-    policy::headers::remove(headers, |name| selects(name.as_str()));
+    policy::headers::remove(headers, is_selector);
 }
 
 /// Removes the conditions, and keeps `Range` and `If-Range`.
@@ -271,7 +279,11 @@ pub fn is_conditional(headers: &HeaderMap) -> bool {
 
 /// Checks whether a request has a range, a condition or `Expect`.
 pub fn is_selective(headers: &HeaderMap) -> bool {
-    headers.keys().any(|name| selects(name.as_str()))
+    headers.keys().any(is_selector)
+}
+
+fn is_selector(name: &HeaderName) -> bool {
+    SELECTIVE.contains(name) || CONDITIONS.contains(name)
 }
 
 /// Checks whether a header with this name (case-insensitive) makes a request selective ([`is_selective`]).
@@ -295,23 +307,33 @@ pub fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Appends `member` to the comma-separated list `name`, merged into one header.
-pub(crate) fn append_to_list(headers: &mut HeaderMap, name: HeaderName, member: String) {
-    let mut list: Vec<u8> = Vec::new();
-    for value in headers.get_all(&name) {
-        list.extend_from_slice(value.as_bytes());
-        list.extend_from_slice(b", ");
+/// Appends the parts of a `member` to the comma-separated list `name`, merged into one header in `buffer`.
+fn append_to_list(
+    headers: &mut HeaderMap,
+    name: HeaderName,
+    member: &[&str],
+    buffer: &mut BytesMut,
+) {
+    let entry = headers.entry(name);
+    if let Entry::Occupied(lines) = &entry {
+        for line in lines {
+            buffer.extend_from_slice(line.as_bytes());
+            buffer.extend_from_slice(b", ");
+        }
     }
-    // Usually the header is not present yet.
-    let list = if list.is_empty() {
-        member.into_bytes()
-    } else {
-        list.extend_from_slice(member.as_bytes());
-        list
-    };
-    if let Ok(value) = HeaderValue::try_from(list) {
-        headers.insert(name, value);
+    match (entry, take_value(buffer, member)) {
+        (Entry::Occupied(mut lines), Some(value)) => _ = lines.insert(value),
+        (Entry::Vacant(slot), Some(value)) => _ = slot.insert(value),
+        (_, None) => {}
     }
+}
+
+/// Appends `parts` to `buffer`, and takes its content as a header value.
+fn take_value(buffer: &mut BytesMut, parts: &[&str]) -> Option<HeaderValue> {
+    for part in parts {
+        buffer.extend_from_slice(part.as_bytes());
+    }
+    HeaderValue::from_maybe_shared(buffer.split().freeze()).ok()
 }
 
 /// Returns the members of all comma-separated list headers called `name`.
@@ -492,5 +514,12 @@ mod tests {
         assert!(is_loop(&headers, &me));
         assert!(!is_loop(&headers, &"edge-2".parse().unwrap()));
         assert!(!is_loop(&HeaderMap::new(), &me));
+    }
+
+    #[test]
+    fn every_listed_header_counts_as_a_proxy_header() {
+        for name in [TARGET_HEADERS, ADDRESS_HEADERS, ADDRESS_LISTS].concat() {
+            assert!(is_from_proxy(name), "{name}");
+        }
     }
 }

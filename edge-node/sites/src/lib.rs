@@ -5,6 +5,7 @@
 
 pub mod forward;
 mod loopback_twins;
+pub mod plan;
 pub mod public_endpoints;
 pub mod rules;
 

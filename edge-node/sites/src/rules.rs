@@ -73,6 +73,9 @@ pub struct CompiledSite {
     pub purges_pages: bool,
     /// Whether the origin may get another path than the visitor's, to which other access rules apply.
     pub protects_substitutes: bool,
+    /// Whether a rule changes request headers, which the cache key or `Vary` may name.
+    pub edits_requests: bool,
+    has_rewrites: bool,
     /// What the traffic has shown.
     pub observations: observations::Observations,
     /// The names of the request headers that rules read, besides those in `bypass.headers`.
@@ -105,6 +108,9 @@ impl CompiledSite {
         let purges_pages = by_path
             .all()
             .any(|rule| rule.written.purge_on_write == Some(true));
+        let edits_requests = by_path
+            .all()
+            .any(|rule| !rule.written.request_headers.is_empty());
         let has_target = |rule: &CompiledRule| {
             let rule = &rule.written;
             rule.rewrite.is_some() || rule.index.is_some() || rule.fallback.is_some()
@@ -112,6 +118,9 @@ impl CompiledSite {
         Self {
             protects_substitutes: site.access.iter().any(|rule| !rule.paths.is_empty())
                 && (site.redirects.is_some() || by_path.all().any(has_target)),
+            edits_requests,
+            has_rewrites: site.redirects.is_some()
+                || by_path.all().any(|rule| rule.written.rewrite.is_some()),
             is_plain: fast_path::is_plain(&site),
             whole_key: key.splits().then(|| key.unsplit()),
             takedowns: Takedowns::new(&site, &key),
@@ -175,7 +184,7 @@ impl CompiledSite {
 
     /// Decides whether a request is served. `country` is called only if a rule needs it, and returns `None` for an
     /// unknown country.
-    pub fn check_access<'a>(
+    pub(crate) fn check_access<'a>(
         &self,
         visit: AccessRequest<'_>,
         country: impl Fn(IpAddr) -> Option<&'a str>,
@@ -241,7 +250,12 @@ impl CompiledSite {
 
     /// Removes the cookies that the origin must not get under the `rules` of a request's path. `may_be_stored` tells
     /// whether the request goes through the cache.
-    pub fn remove_cookies(&self, rules: &Rules, may_be_stored: bool, headers: &mut HeaderMap) {
+    pub(crate) fn remove_cookies(
+        &self,
+        rules: &Rules,
+        may_be_stored: bool,
+        headers: &mut HeaderMap,
+    ) {
         if rules.strip_cookies {
             policy::headers::remove(headers, |name| name == header::COOKIE);
         } else if rules.withhold_cookies && may_be_stored {
@@ -300,7 +314,7 @@ impl CompiledSite {
 
     /// Returns the rule that makes a request bypass the cache, if any. `rules` are those of its path. The headers
     /// that its `checks` may copy count as present.
-    pub fn bypass(
+    pub(crate) fn bypass(
         &self,
         path: &PathForms<'_>,
         rules: &Rules,
@@ -357,6 +371,8 @@ pub enum Bypass<'a> {
     Cookie(&'a Pattern),
     /// The preset's rule for a request that accepts a format that browsers do not.
     Format,
+    /// Development mode.
+    Development,
 }
 
 impl fmt::Display for Bypass<'_> {
@@ -365,6 +381,7 @@ impl fmt::Display for Bypass<'_> {
             Self::Path(path) => write!(f, "bypass.paths has {path}"),
             Self::Header(name) => write!(f, "bypass.headers has {name}"),
             Self::Cookie(name) => write!(f, "bypass.cookies has {name}"),
+            Self::Development => f.write_str("the site is in development mode"),
             Self::Format => f.write_str("Accept has a format that browsers do not request"),
         }
     }

@@ -28,20 +28,18 @@ use cluster::{
     membership::node::NodeId,
     object::{key::Key, manifest::hash_in_hex},
     purge::{Hit, Position, Verdict},
-    site::{hidden::HIDDEN, https::PlainHttp, redirects::RequestUrl, takedown::Takedown},
+    site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
 };
 use fetch::{SiteUrl, ValidityCheck, wanted_slices};
 use serde::Serialize;
 use serve::visitor::{Scheme, Visitor};
 use sites::{
-    ResolvedSite, Sites,
-    public_endpoints::{PublicEndpoints, SchemeDecision},
-    rules::{
-        CompiledSite,
-        access::{self, AccessRequest, Checks},
-        headers::Variables,
-        path::PathForms,
+    plan::{
+        Arrival, Plan,
+        request::{PreviousHop, RequestHead, Sender},
     },
+    public_endpoints::PublicEndpoints,
+    rules::{CompiledSite, access},
 };
 use state::purges::{PurgeSubject, Purges, tags::tag_names};
 use upstream::{
@@ -72,6 +70,8 @@ struct Explanation {
     /// Peers that get fewer requests than others, and why.
     avoided: Vec<AvoidedPeer>,
     origins: Vec<OriginReport>,
+    /// The action of the request's plan.
+    action: &'static str,
     /// Whether responses to this request are never stored.
     is_never_stored: bool,
     then: String,
@@ -139,8 +139,6 @@ struct ExplainRequest {
     target: Uri,
     method: Method,
     headers: HeaderMap,
-    /// The headers before the site's rules changed them.
-    sent_headers: HeaderMap,
     client: Option<IpAddr>,
 }
 
@@ -189,55 +187,9 @@ impl ExplainRequest {
             host,
             target,
             method,
-            sent_headers: headers.clone(),
             headers,
             client,
         })
-    }
-
-    /// Changes the request as the site's rules do before the cache lookup. Returns the decision of the access rules.
-    fn apply_rules(
-        &mut self,
-        admin: &Admin,
-        sites: &Sites,
-        ResolvedSite { site, host }: &ResolvedSite,
-    ) -> (access::Verdict, Checks) {
-        let target = self
-            .target
-            .path_and_query()
-            .map_or("/", |target| target.as_str());
-        if let Some((rest, _)) = site.split_link(target) {
-            let url = format!(
-                "{}://{}{rest}",
-                self.target.scheme_str().unwrap_or("http"),
-                self.host
-            );
-            self.target = url.parse().unwrap_or_else(|_| self.target.clone());
-        }
-        let path = site.path_forms(self.target.path().as_bytes());
-        let settings = site.settings(&path);
-        let visitor = self.visitor(&admin.public_endpoints, site.config.http);
-        let variables = Variables::new(&site.config, &visitor, sites.country(visitor.address), "");
-        let visit = AccessRequest {
-            path: &path,
-            method: &self.method,
-            url: RequestUrl {
-                is_https: visitor.scheme == Scheme::Https,
-                host,
-                path: self.target.path(),
-            },
-            query: self.target.query(),
-            headers: &self.headers,
-            client: self.client,
-        };
-        let country = |address| sites.country(address);
-        let (verdict, checks) = site.check_access(visit, country);
-        let bypass = site.bypass(&path, &settings.rules, &self.headers, checks);
-        site.remove_cookies(&settings.rules, bypass.is_none(), &mut self.headers);
-        settings
-            .headers
-            .edit_request(&mut self.headers, &variables, false);
-        (verdict, checks)
     }
 
     /// Returns the visitor that this node would see for the URL.
@@ -262,7 +214,7 @@ pub(super) async fn explain(
     Query(parameters): Query<Vec<(String, String)>>,
     headers: HeaderMap,
 ) -> Response {
-    let mut request = match ExplainRequest::parse(parameters, headers) {
+    let request = match ExplainRequest::parse(parameters, headers) {
         Ok(request) => request,
         Err((field, error)) => return error_response(StatusCode::BAD_REQUEST, error, Some(field)),
     };
@@ -271,46 +223,39 @@ pub(super) async fn explain(
         let error = "no site matches this host";
         return error_response(StatusCode::NOT_FOUND, error, Some("url"));
     };
-    let access = request.apply_rules(&admin, &sites, &selected);
-    Json(build_explanation(&admin, &request, &selected, access).await).into_response()
-}
-
-/// Explains a request for the site `selected`.
-async fn build_explanation(
-    admin: &Admin,
-    explain_request: &ExplainRequest,
-    selected: &ResolvedSite,
-    (verdict, checks): (access::Verdict, Checks),
-) -> Explanation {
     let site = &*selected.site;
     let host = &selected.host;
-    let target = explain_request.target.path_and_query();
-    let target = target.map_or("/", |pq| pq.as_str());
-    let visitor = explain_request.visitor(&admin.public_endpoints, site.config.http);
-    let foreign_port = admin.public_endpoints.foreign_port(&visitor);
-    let key = selected.key(
-        visitor.scheme,
-        foreign_port,
-        target,
-        &explain_request.headers,
-    );
-    let decision = admin
-        .public_endpoints
-        .decide(visitor.scheme, &visitor.host, site.config.http);
-    let path = site.path_forms(explain_request.target.path().as_bytes());
-    let url = SiteUrl { site, host, target };
-    let settings = site.settings(&path);
-    let request = KeyedRequest {
-        admin,
-        request: explain_request,
+    let endpoints = &admin.public_endpoints;
+    let visitor = &request.visitor(endpoints, site.config.http);
+    let arrival = Arrival {
+        sites: &sites,
         site,
-        rules: &settings.rules,
-        path: &path,
-        verdict,
-        checks,
-        cache_control: CacheControl::of_request(&explain_request.headers),
-        key,
-        url,
+        host,
+        visitor,
+        scheme: endpoints.decide(visitor.scheme, &visitor.host, site.config.http),
+        now_ms: admin.clock.unix_ms(),
+    };
+    let sender = Sender {
+        request_id: Some(""),
+        previous_hop: &PreviousHop::default(),
+        foreign_port: endpoints.foreign_port(visitor),
+    };
+    let mut head = RequestHead {
+        method: request.method.clone(),
+        ..RequestHead::get(request.target.clone(), request.headers.clone())
+    };
+    let (plan, prepared) = arrival.prepare(&mut head, sender);
+    let target = head.target();
+    let keyed = KeyedRequest {
+        admin: &admin,
+        request: &head,
+        arrival,
+        site,
+        rules: &plan.settings.rules,
+        plan: &plan,
+        cache_control: CacheControl::of_request(&head.headers),
+        key: prepared.key,
+        url: SiteUrl { site, host, target },
         spelled: SpelledUrl {
             scheme: visitor.scheme,
             host: &visitor.host,
@@ -318,11 +263,11 @@ async fn build_explanation(
             rules: &site.key,
         },
     };
-    explain_keyed(&request, decision).await
+    Json(explain_keyed(&keyed, &request.url).await).into_response()
 }
 
 /// Explains a request whose cache key and rules are known.
-async fn explain_keyed(request: &KeyedRequest<'_>, decision: SchemeDecision) -> Explanation {
+async fn explain_keyed(request: &KeyedRequest<'_>, sent_url: &str) -> Explanation {
     let admin = request.admin;
     let site = request.site;
     let key = request.key;
@@ -330,15 +275,12 @@ async fn explain_keyed(request: &KeyedRequest<'_>, decision: SchemeDecision) -> 
     let sources = request.sources().await;
     let stored = sources.stored.as_deref();
     let now_ms = admin.clock.unix_ms();
-    let reasons = match decision {
-        SchemeDecision::Serve => {
-            let reasons = request.reasons(&sources, now_ms);
-            let reasons = reasons.with_trust(admin, key, stored, now_ms);
-            request.with_rules(reasons, now_ms)
-        }
-        SchemeDecision::Redirect | SchemeDecision::Refuse => without_tls(decision),
-    };
+    let reasons = request
+        .reasons(&sources, now_ms)
+        .with_trust(admin, key, stored, now_ms);
+    let reasons = request.with_plan(reasons);
     Explanation {
+        action: request.plan.action.label(),
         is_never_stored: reasons.is_never_stored,
         then: reasons.then,
         why: reasons.why,
@@ -354,19 +296,18 @@ async fn explain_keyed(request: &KeyedRequest<'_>, decision: SchemeDecision) -> 
         order: sources.order,
         avoided: admin.upstream.peers.avoided(),
         origins: admin.upstream.origins.report(&request.origin_site(), key),
-        url: request.request.url.clone(),
+        url: sent_url.to_owned(),
     }
 }
 
 /// A request, with its cache rules and cache key.
 struct KeyedRequest<'a> {
     admin: &'a Admin,
-    request: &'a ExplainRequest,
+    request: &'a RequestHead,
+    arrival: Arrival<'a>,
     site: &'a CompiledSite,
     rules: &'a Rules,
-    path: &'a PathForms<'a>,
-    verdict: access::Verdict,
-    checks: Checks,
+    plan: &'a Plan<'a>,
     cache_control: CacheControl,
     key: Key,
     url: SiteUrl<'a>,
@@ -501,7 +442,7 @@ impl KeyedRequest<'_> {
             headers: &self.request.headers,
             cache_control: &self.cache_control,
             is_authorized: self.is_authorized(),
-            target: self.request.target.path(),
+            target: self.request.uri.path(),
             fills_whole: rules.fill_whole,
         };
         let wanted =
@@ -545,7 +486,7 @@ impl KeyedRequest<'_> {
     fn reasons(&self, sources: &ObjectSources, now_ms: u64) -> Reasons {
         let stored = sources.stored.as_deref();
         let slices = &sources.slices;
-        let taken_down = describe_takedown(self.site, self.verdict, stored);
+        let taken_down = describe_takedown(self.site, self.plan.decisions.verdict, stored);
         let refusal = self.admin.refusals.find(self.key);
         let holder = sources.holders.first();
         let shield = sources.shields.asked.first();
@@ -553,19 +494,14 @@ impl KeyedRequest<'_> {
             site: self.site,
             rules: self.rules,
             url: self.spelled,
-            verdict: self.verdict,
+            verdict: self.plan.decisions.verdict,
             taken_down: taken_down.as_deref(),
-            client: self.request.client,
+            client: self.arrival.visitor.known_address(),
             method: &self.request.method,
             headers: &self.request.headers,
             cache_control: &self.cache_control,
             is_authorized: self.is_authorized(),
-            bypass: self.site.bypass(
-                self.path,
-                self.rules,
-                &self.request.sent_headers,
-                self.checks,
-            ),
+            bypass: self.plan.bypass,
             stored: stored
                 .filter(|_| sources.validity != Validity::Gone)
                 .map(|entry| &entry.head),
@@ -588,25 +524,6 @@ impl KeyedRequest<'_> {
             then: why::outcome(&case),
             why: why::reasons(&case),
         }
-    }
-}
-
-/// Explains why a plain HTTP request is refused or redirected.
-fn without_tls(decision: SchemeDecision) -> Reasons {
-    let (then, why) = match decision {
-        SchemeDecision::Refuse => (
-            "403",
-            "the site refuses plain HTTP (http = \"refuse\"); use the https:// URL",
-        ),
-        _ => (
-            "redirect to HTTPS",
-            "plain HTTP is redirected before the cache lookup; use the https:// URL",
-        ),
-    };
-    Reasons {
-        is_never_stored: true,
-        then: then.to_owned(),
-        why: vec![why.to_owned()],
     }
 }
 

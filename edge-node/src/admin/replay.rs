@@ -1,4 +1,4 @@
-//! Applies the rules of a set of sites to a sampled request, in the order of the proxy and of `/explain`. No I/O.
+//! The [plan](sites::plan) of a set of sites for a sampled request. No I/O.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -6,20 +6,24 @@ use cache::{
     key::spelling::SpelledUrl,
     policy::{self, CacheControl, Freshness, RequestFacts, UnstorableReason, credentials},
 };
-use cluster::site::{access::Action, redirects::RequestUrl};
+use cluster::site::access::Action;
 use http::{HeaderMap, Method, StatusCode, header};
-use serve::visitor::{Scheme, Visitor};
+use serve::visitor::Visitor;
 use sites::{
     ResolvedSite, Sites, forward,
-    public_endpoints::{PublicEndpoints, SchemeDecision},
+    plan::{
+        self, Arrival, Plan, RuleInput,
+        request::{PreviousHop, Sender},
+    },
+    public_endpoints::PublicEndpoints,
     rules::{
         CompiledSite,
-        access::{AccessRequest, Checks, Verdict},
+        access::{Checks, Verdict},
         by_path::PathSettings,
-        headers::Variables,
         origin_plan::OriginPlan,
     },
 };
+use upstream::origin::wants_event_stream;
 
 use crate::telemetry::records::recent::Sample;
 
@@ -112,44 +116,38 @@ impl Handling {
     ) -> Option<Self> {
         let sample = &*exchange.sample;
         let ResolvedSite { site, host } = sites.select(&sample.host)?;
-        let path = site.path_forms(sample.path().as_bytes());
-        let url = RequestUrl {
-            is_https: sample.scheme == Scheme::Https,
+        let arrival = Arrival {
+            sites,
+            site: &site,
             host: &host,
-            path: sample.path(),
+            visitor: &exchange.visitor(),
+            scheme: endpoints.decide(sample.scheme, &sample.host, site.config.http),
+            // Development mode ends by itself, so it must not hide the effects of a change.
+            now_ms: u64::MAX,
         };
-        let visit = AccessRequest {
-            path: &path,
+        let plan = arrival.plan(RuleInput {
             method: &exchange.method,
-            url,
+            path: sample.path(),
             query: exchange.query.as_deref(),
             headers: &exchange.headers,
-            client: sample.address,
+            wants_event_stream: wants_event_stream(&exchange.headers),
+        });
+        let sender = Sender {
+            request_id: Some(""),
+            previous_hop: &PreviousHop::default(),
+            foreign_port: None,
         };
-        let country = |address| sites.country(address);
-        let (verdict, checks) = site.check_access(visit, country);
-        let decision = match endpoints.decide(sample.scheme, &sample.host, site.config.http) {
-            SchemeDecision::Refuse => refuse(403, "because plain HTTP is refused"),
-            SchemeDecision::Redirect => Decision::ToHttps,
-            SchemeDecision::Serve => decide(&site, verdict, url, sample.query()),
-        };
-        let settings = site.settings(&path).into_owned();
-        let bypass = site.bypass(&path, &settings.rules, &exchange.headers, checks);
-        let bypass = bypass.map(|bypass| bypass.to_string());
         let mut forwarded = exchange.headers.clone();
-        let may_be_stored = sample.is_read() && bypass.is_none();
-        site.remove_cookies(&settings.rules, may_be_stored, &mut forwarded);
-        let variables = Variables::new(&site.config, &exchange.visitor(), None, "");
-        (settings.headers).edit_request(&mut forwarded, &variables, false);
+        arrival.edit_headers(&plan, &exchange.method, &mut forwarded, sender);
         forward::conceal(&mut forwarded, &site.config.privacy);
         Some(Self {
+            decision: describe(&plan, arrival, sample),
+            checks: plan.decisions.checks,
+            bypass: plan.bypass.map(|bypass| bypass.to_string()),
+            settings: plan.settings.into_owned(),
+            forwarded,
             site,
             host,
-            settings,
-            decision,
-            checks,
-            bypass,
-            forwarded,
         })
     }
 
@@ -196,32 +194,30 @@ impl Handling {
     }
 }
 
-fn decide(
-    site: &CompiledSite,
-    verdict: Verdict,
-    url: RequestUrl<'_>,
-    query: Option<&str>,
-) -> Decision {
-    match verdict {
-        Verdict::TooLong => refuse(414, "because the path is too long"),
-        Verdict::TakenDown { .. } => refuse(451, "from a takedown"),
-        Verdict::Maintenance => refuse(503, "because the site is in maintenance"),
-        Verdict::Deny { status, rule } => Decision::Refuse {
+fn describe(plan: &Plan<'_>, arrival: Arrival<'_>, sample: &Sample) -> Decision {
+    match (&plan.action, plan.decisions.verdict) {
+        (plan::Action::RefusePlainHttp, _) => refuse(403, "because plain HTTP is refused"),
+        (plan::Action::RedirectToHttps, _) => Decision::ToHttps,
+        (_, Verdict::TooLong) => refuse(414, "because the path is too long"),
+        (_, Verdict::TakenDown { .. }) => refuse(451, "from a takedown"),
+        (_, Verdict::Maintenance) => refuse(503, "because the site is in maintenance"),
+        (_, Verdict::Deny { status, rule }) => Decision::Refuse {
             status,
             cause: format!("from access rule {}", rule + 1),
             rule: Some(rule),
         },
-        Verdict::Serve => match site.redirects.find_redirect(url) {
-            Some(line) => Decision::Redirect {
-                status: line.status,
-                location: line.target(query),
-                template: line.template,
-            },
-            None => site.origin_plan(url, query).map_or_else(
+        (plan::Action::Redirect(line), _) => Decision::Redirect {
+            status: line.status,
+            location: line.target(sample.query()),
+            template: line.template.clone(),
+        },
+        _ => arrival
+            .site
+            .origin_plan(arrival.url(sample.path()), sample.query())
+            .map_or_else(
                 || refuse(400, "because the path is ambiguous under the rules"),
                 |plan| Decision::Serve(Box::new(plan)),
             ),
-        },
     }
 }
 

@@ -159,6 +159,7 @@ fn describe_bypass(bypass: Bypass<'_>, site: &str) -> String {
         Bypass::Path(path) => (format!("with the path prefix {path}"), "paths"),
         Bypass::Header(name) => (format!("with a header {name}"), "headers"),
         Bypass::Cookie(name) => (format!("with a cookie {name}"), "cookies"),
+        Bypass::Development => return bypass.to_string(),
         Bypass::Format => {
             return format!("{bypass}, so the preset of site {site} bypasses the cache");
         }
@@ -397,13 +398,13 @@ mod tests {
     use cache::policy::{Freshness, checked};
     use cluster::site::Site;
     use http::StatusCode;
-    use serve::visitor::Scheme;
+    use serve::visitor::{Scheme, Visitor};
+    use sites::{
+        plan::{Arrival, RuleInput},
+        public_endpoints::SchemeDecision,
+    };
 
     use super::*;
-    use sites::rules::{
-        access::{AccessRequest, Checks},
-        path::PathForms,
-    };
 
     const STORED_MS: u64 = 784_111_777_000;
     const NOW_MS: u64 = STORED_MS + 12_000;
@@ -427,23 +428,24 @@ mod tests {
         let site: Site = toml::from_str(&format!("{base}{rules}")).unwrap();
         let compiled_site = CompiledSite::new(Arc::new(site), Default::default());
         let (method, path, fields) = request;
-        let url = cluster::site::redirects::RequestUrl {
-            is_https: false,
-            host: "a.test",
-            path,
-        };
         let method = method.parse().unwrap();
-        let path = PathForms::of(path.as_bytes());
         let headers = map(fields);
-        let visit = AccessRequest {
-            path: &path,
+        let arrival = Arrival {
+            sites: &Default::default(),
+            site: &compiled_site,
+            host: "a.test",
+            visitor: &Visitor::new([0, 0, 0, 0].into(), Scheme::Http, "a.test"),
+            scheme: SchemeDecision::Serve,
+            now_ms: NOW_MS,
+        };
+        let plan = arrival.plan(RuleInput {
             method: &method,
-            url,
+            path,
             query: None,
             headers: &headers,
-            client: None,
-        };
-        let rules = &compiled_site.settings(&path).rules;
+            wants_event_stream: false,
+        });
+        let rules = &plan.settings.rules;
         let head = stored.map(|(status, fields)| {
             let status = StatusCode::from_u16(status).unwrap();
             let mut headers = map(fields);
@@ -471,14 +473,14 @@ mod tests {
                 target: "/",
                 rules: &compiled_site.key,
             },
-            verdict: compiled_site.check_access(visit, |_| None).0,
+            verdict: plan.decisions.verdict,
             taken_down: None,
             client: None,
             method: &method,
             headers: &headers,
             cache_control: &CacheControl::of_request(&headers),
             is_authorized: headers.contains_key(header::AUTHORIZATION),
-            bypass: compiled_site.bypass(&path, rules, &headers, Checks::default()),
+            bypass: plan.bypass,
             stored: head.as_ref(),
             validity: Validity::Good,
             has_requested_bytes: true,

@@ -16,10 +16,7 @@ use cluster::{
 };
 use futures_util::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
-use hyper::{
-    body::Incoming,
-    service::{Service, service_fn},
-};
+use hyper::service::{Service, service_fn};
 use hyper_util::service::TowerToHyperService;
 use runtime::{
     clock::Clock,
@@ -282,15 +279,14 @@ impl Listeners {
             None,
             move |connection| {
                 let proxy = proxy.clone();
-                service_fn(move |request: Request<Incoming>| {
-                    connection.note_call();
+                service_fn(move |request: Request<RequestBody>| {
                     let proxy = proxy.clone();
                     let connection = connection.clone();
-                    async move {
+                    Box::pin(async move {
                         let version = request.version();
-                        let response = proxy.handle(request.map(Into::into), &connection).await;
+                        let response = proxy.handle(request, &connection).await;
                         Ok::<_, Infallible>(close_after(response, version))
-                    }
+                    })
                 })
             },
         ));
@@ -305,6 +301,7 @@ impl Listeners {
     ) {
         let limits = ConnectionLimits {
             handover: Some(handover),
+            windows: api.windows.clone(),
             ..ConnectionLimits::peer()
         };
         let api = Arc::new(api);
@@ -323,7 +320,7 @@ impl Listeners {
                 service_fn(move |request| {
                     let api = api.clone();
                     let connection = connection.clone();
-                    async move { api.handle(request, &connection).await }
+                    Box::pin(async move { api.handle(request, &connection).await })
                 })
             },
         ));
@@ -352,42 +349,44 @@ impl Listeners {
 }
 
 /// Returns the service that handles the requests of one connection.
-fn request_service<B>(
+fn request_service(
     proxy: Proxy,
     connection: Arc<Connection>,
-) -> impl Service<Request<B>, Response = Response<Payload>, Error = Infallible, Future: Send + 'static>
-+ Send
+) -> impl Service<
+    Request<RequestBody>,
+    Response = Response<Payload>,
+    Error = Infallible,
+    Future: Send + Unpin + 'static,
+> + Send
 + Sync
-+ 'static
-where
-    B: http_body::Body + Into<RequestBody> + Send + 'static,
-{
++ 'static {
     let fast = FastProxy::new(proxy.clone());
     let last = LastSite::default();
-    service_fn(move |request: Request<B>| {
-        connection.note_call();
+    service_fn(move |request: Request<RequestBody>| {
         // A fast-path response must not allocate the full path's state.
         if let Some(response) = fast.multiplexed_hit(&request, &connection, &last) {
             return Either::Left(std::future::ready(Ok(response)));
         }
         let proxy = proxy.clone();
         let connection = connection.clone();
-        // hyper drops the response future when the client disconnects, and purge plugins often do not wait for the
+        // The response future is dropped when the client disconnects, and purge plugins often do not wait for the
         // response.
         Either::Right(if is_purge(&request) {
-            Either::Left(outcome(runtime::spawn(respond(proxy, connection, request))))
+            Either::Left(Box::pin(outcome(runtime::spawn(respond(
+                proxy, connection, request,
+            )))))
         } else {
             Either::Right(Box::pin(respond(proxy, connection, request)))
         })
     })
 }
 
-async fn respond<B: Into<RequestBody>>(
+async fn respond(
     proxy: Proxy,
     connection: Arc<Connection>,
-    request: Request<B>,
+    request: Request<RequestBody>,
 ) -> Result<Response<Payload>, Infallible> {
-    Ok(proxy.handle(request.map(Into::into), &connection).await)
+    Ok(proxy.handle(request, &connection).await)
 }
 
 /// Returns the result of a task that keeps running even if this future is dropped.

@@ -3,8 +3,7 @@
 
 use cluster::wire::{AUDIT_BYTES_MAX, AuditTarget};
 use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
-use serve::Connection;
+use serve::{Connection, body::RequestBody};
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with, signed_body};
 
@@ -16,7 +15,7 @@ impl PeerApi {
     pub(super) async fn audit(
         &self,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         // Other edges must not be able to make this node send origin requests.
         if self.control_plane(connection).is_none() {

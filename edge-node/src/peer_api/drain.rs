@@ -4,8 +4,7 @@
 
 use cluster::wire::Drain;
 use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
-use serve::Connection;
+use serve::{Connection, body::RequestBody};
 use tracing::info;
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with, signed_body};
@@ -18,7 +17,7 @@ impl PeerApi {
     pub(super) async fn drain(
         &self,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let Some(from) = self.control_plane(connection) else {
             return response_with(StatusCode::FORBIDDEN, PeerBody::Empty);

@@ -13,7 +13,6 @@ use cluster::{
 };
 use fetch::SwarmBody;
 use http::{HeaderMap, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
 use tokio::time::timeout;
 use upstream::{
     peers::{self, WantedPieces},
@@ -27,7 +26,7 @@ impl PeerApi {
         &self,
         key: Key,
         from: &NodeId,
-        request: &Request<Incoming>,
+        request: &Request<()>,
     ) -> Response<PeerBody> {
         let cache = &self.cache;
         let service = &self.service;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cluster::wire::PADDING_BYTES_MAX;
 use http::{Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, Limited};
-use hyper::body::Incoming;
+use serve::body::RequestBody;
 use tokio::time::timeout;
 use upstream::shield::protocol::PADDED_WAIT_FRAME;
 
@@ -19,7 +19,7 @@ pub(super) fn send(query: Option<&str>, uploads: &Uploads) -> Response<PeerBody>
 }
 
 /// Reads and discards a peer's padding.
-pub(super) async fn discard(body: Incoming) -> Response<PeerBody> {
+pub(super) async fn discard(body: RequestBody) -> Response<PeerBody> {
     let mut body = Limited::new(body, PADDING_BYTES_MAX);
     let reading = async { while let Some(Ok(_)) = body.frame().await {} };
     let _ = timeout(BATCH_TIMEOUT, reading).await;

@@ -13,9 +13,8 @@ use cluster::{
     wire::{ErrorResponse, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgeApplied, PurgePush},
 };
 use http::{HeaderMap, Request, Response, StatusCode};
-use hyper::body::Incoming;
 use serde::Serialize;
-use serve::Connection;
+use serve::{Connection, body::RequestBody};
 use state::purges::ApplyError;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -37,7 +36,7 @@ impl PeerApi {
         &self,
         from: &NodeId,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let handling = match &self.trust {
             Some(trust) => trust.purges_from(from, connection.node.as_ref()),

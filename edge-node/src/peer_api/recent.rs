@@ -3,10 +3,9 @@
 
 use cluster::wire::{DRAFT_BYTES_MAX, SAMPLE_QUERY_BYTES_MAX};
 use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
 use runtime::task::spawn_blocking;
 use serde::de::DeserializeOwned;
-use serve::Connection;
+use serve::{Connection, body::RequestBody};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
@@ -27,7 +26,7 @@ impl PeerApi {
     pub(super) async fn requests(
         &self,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let responding = async {
             let (admin, _slot, query) = self
@@ -50,7 +49,7 @@ impl PeerApi {
     pub(super) async fn preview(
         &self,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let responding = async {
             let (admin, _slot, draft) = self.accept(connection, request, DRAFT_BYTES_MAX).await?;
@@ -68,7 +67,7 @@ impl PeerApi {
     async fn accept<T: DeserializeOwned + Send + 'static>(
         &self,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         bytes_max: usize,
     ) -> Result<(Admin, OwnedSemaphorePermit, T), Refusal> {
         if self.control_plane(connection).is_none() {

@@ -4,8 +4,7 @@
 use bytes::Bytes;
 use cluster::{crypto::secret::NewSecret, link::LinkPeer, membership::node::NodeId};
 use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
-use serve::Connection;
+use serve::{Connection, body::RequestBody};
 use tracing::{info, warn};
 
 use super::{PeerApi, PeerBody, purges::json_response, response_with, signed_body};
@@ -30,7 +29,7 @@ impl PeerApi {
         &self,
         from: &NodeId,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let Some(peer) = self.control_plane(connection) else {
             warn!(%from, "new cluster secret rejected: it must come from a control plane, over TLS");
@@ -68,7 +67,7 @@ impl PeerApi {
     pub(super) async fn adopt(
         &self,
         connection: &Connection,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
     ) -> Response<PeerBody> {
         let body = signed_body(request, BODY_BYTES_MAX).await.ok();
         let new = body.and_then(|body| serde_json::from_slice(&body).ok());

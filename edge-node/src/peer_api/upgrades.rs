@@ -2,10 +2,9 @@
 
 use cluster::wire;
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use runtime::net::BoxStream;
-use serve::Connection;
+use serve::{Connection, body::RequestBody};
 
 use super::{PeerApi, body::PeerBody, response_with};
 
@@ -13,7 +12,7 @@ impl PeerApi {
     /// Upgrades the connection to a session of the tunnel in the request's path.
     pub(super) fn lend(
         &self,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         connection: &Connection,
     ) -> Response<PeerBody> {
         let path = request.uri().path();
@@ -29,7 +28,7 @@ impl PeerApi {
     /// Upgrades the connection to a link to the queues that this edge owns.
     pub(super) fn share_queues(
         &self,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         connection: &Connection,
     ) -> Response<PeerBody> {
         let origins = self.fetcher.services().upstream.origins.clone();
@@ -40,7 +39,7 @@ impl PeerApi {
 
 /// Accepts the upgrade to `protocol`, and runs `session` in a task.
 fn upgrade<F: Future<Output = ()> + Send>(
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     connection: &Connection,
     protocol: &'static str,
     session: impl FnOnce(BoxStream) -> F + Send + 'static,

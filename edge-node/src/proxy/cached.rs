@@ -94,16 +94,18 @@ impl Proxy {
         if may_skip_ahead && request.is_range_out_of_reach(entry) {
             // The origin gets the visitor's headers if the holders fail.
             self.check_miss(request, &mut None).await?;
-            if let Some(response) = self.serve_from_holders(request).await? {
+            if let Some(response) = Box::pin(self.serve_from_holders(request)).await? {
                 return Ok(Some(response));
             }
             let sliced = self.serve_from_slices(request, Some(entry), Fwd::Partial);
-            if let Some(response) = sliced.await? {
+            if let Some(response) = Box::pin(sliced).await? {
                 return Ok(Some(response));
             }
         }
         if may_skip_ahead && request.is_far_ahead(entry) {
-            return self.pass(request, None, Fwd::Request).await.map(Some);
+            return Box::pin(self.pass(request, None, Fwd::Request))
+                .await
+                .map(Some);
         }
         if !request.is_satisfied_by(entry) {
             // Until the fill of another range has ended, each lookup would only join it again.

@@ -66,10 +66,9 @@ impl Proxy {
         {
             // The conditional and range headers of a POST do not apply to its response.
             let plain = HeaderMap::new();
-            self.store_and_deliver(request, response, moment, Fwd::Method, &plain)
-                .await?
+            Box::pin(self.store_and_deliver(request, response, moment, Fwd::Method, &plain)).await?
         } else if let Some(Ok(_)) = storable {
-            self.store_and_deliver(request, response, moment, fwd, &request.head.headers)
+            Box::pin(self.store_and_deliver(request, response, moment, fwd, &request.head.headers))
                 .await?
         } else {
             self.pass_response(request, response, fwd)

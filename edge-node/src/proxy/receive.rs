@@ -53,6 +53,7 @@ impl Proxy {
             return Err(ServeError::new(Kind::Loop, ""));
         }
         let previous_hop = PreviousHop::of(request.headers(), !visitors.has_one_visitor());
+        let interim = connection.interim(&mut request);
         let upgrade = tunnel::requested(&mut request);
         let (mut parts, body) = request.into_parts();
         let takes_trailers = forward::accepts_trailers(&parts.headers);
@@ -91,7 +92,7 @@ impl Proxy {
                     .cloned()
                     .unwrap_or_else(|| Identity::of(&parts.headers, !visitors.has_one_visitor())),
             ),
-            interim: connection.interim(parts.version, &mut parts.extensions),
+            interim,
             metrics: self.services().metrics.site(&site.name),
             previous_hop,
         };

@@ -141,9 +141,9 @@ impl Proxy {
         let filled_from = delivery.filled.then(|| entry.from.to_string());
         let failed = delivery.origin_error.as_ref().map(|error| error.token());
         // `Cache-Status` includes the cache key only for forwarded requests, where it helps to explain the miss.
-        let key = delivery.fwd.map(|_| request.object.key.to_string());
+        let key = delivery.fwd.map(|_| request.object.key.digits());
         CacheStatus {
-            key: key.as_deref(),
+            key: key.as_ref().map(|digits| digits.as_str()),
             detail: failed.or(filled_from.as_deref()),
             ..self.cached_status(delivery, freshness, now_ms)
         }
@@ -236,7 +236,7 @@ impl Proxy {
             collapsed: false,
         };
         CacheStatus {
-            key: Some(&request.object.key.to_string()),
+            key: Some(request.object.key.digits().as_str()),
             detail: Some(detail),
             ..self.cache_status(handled)
         }

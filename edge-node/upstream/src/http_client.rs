@@ -8,6 +8,7 @@
 mod checkout;
 mod connect;
 pub(crate) mod dial;
+mod driver;
 mod early_response;
 mod error;
 pub mod grpc;
@@ -25,14 +26,14 @@ mod sweeper;
 #[cfg(test)]
 mod tests;
 mod upload;
-mod upload_window;
 mod warm;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use cluster::{link::Links, tls::client::Connector};
 use http::{HeaderMap, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
+use http_body::Body as _;
 use http_body_util::{BodyExt as _, Empty, combinators::UnsyncBoxBody};
 use runtime::{
     net::Net,
@@ -44,7 +45,7 @@ use self::{
     checkout::Checkout,
     connect::Destination,
     error::classify,
-    idle::IdlePool,
+    idle::{IdlePool, Lease},
     login::Login,
     opener::{Link, Opener, Tls},
     shared::MultiplexedPool,
@@ -52,7 +53,6 @@ use self::{
 };
 pub use self::{
     error::Fault, http2::tenant::CallClient, idle_timeout::with_idle_timeout, upload::OnInterim,
-    upload_window::UploadWindow,
 };
 pub(crate) use self::{
     error::{SendError, body_fault, error_chain},
@@ -337,18 +337,24 @@ impl Pool {
             } else {
                 let shares = login.is_none() && self.can_multiplex(&request, &to, reuse);
                 let is_new = login.is_some() || reuse == Reuse::Never;
-                let checkout = self.check_out(&to, shares, is_new, deadline).await;
+                let checkout = Box::pin(self.check_out(&to, shares, is_new, deadline)).await;
                 checkout.unwrap_or_else(|_| Err(timeouts.connect_timeout_error()))?
             };
             let mut connection = match checkout {
                 Checkout::Dedicated(link) => link,
-                Checkout::Shared(stream) => match stream.send_to_node(&request, timeouts).await {
-                    Some(sent) => return sent,
-                    None => continue,
-                },
+                Checkout::Shared(stream) => {
+                    match Box::pin(stream.send_to_node(&request, timeouts)).await {
+                        Some(sent) => return sent,
+                        None => continue,
+                    }
+                }
             };
             let sent_at = Instant::now();
-            let sending = pin!(connection.sender.try_send_request(request));
+            let mut response = pin!(connection.sender.try_send_request(request));
+            let sending = poll_fn(|context| {
+                connection.driver.poll(context);
+                response.as_mut().poll(context)
+            });
             let sent = tokio::select! {
                 biased;
                 sent = sending => sent,
@@ -365,9 +371,16 @@ impl Pool {
                 }
                 Ok(response) => {
                     let round_trip = Some(sent_at.elapsed());
-                    self.release(to, connection, login, response.headers());
+                    let lease = self.release(to, connection, login, response.headers());
+                    // An upload must continue while the response is not read. A node's pieces are decrypted while
+                    // earlier ones are verified.
+                    let lease = lease.filter(|_| {
+                        upload.is_end_stream()
+                            && !response.body().is_end_stream()
+                            && self.opener.links.is_none()
+                    });
                     return Ok(TimedResponse {
-                        response: response.map(IncomingBody::Stream),
+                        response: response.map(|body| IncomingBody::Stream(body, lease)),
                         round_trip,
                         withheld: upload.withhold(),
                     });
@@ -402,11 +415,18 @@ impl Pool {
     }
 
     /// Keeps a connection for reuse after a response with these headers.
-    fn release(&self, to: Destination, link: Link, login: Option<&Login>, headers: &HeaderMap) {
+    fn release(
+        &self,
+        to: Destination,
+        link: Link,
+        login: Option<&Login>,
+        headers: &HeaderMap,
+    ) -> Option<Box<Lease>> {
         // Gossip may have revealed that the node runs an older version while the connection was being opened.
-        if to.key.starts_with(PLAINTEXT_KEY_PREFIX) == self.is_plaintext(&to) {
-            self.put_back(to, link, login, headers);
+        if to.key.starts_with(PLAINTEXT_KEY_PREFIX) != self.is_plaintext(&to) {
+            return None;
         }
+        self.put_back(to, link, login, headers)
     }
 
     /// Sends the request that `request` builds, which must be safe to repeat. If a reused connection closes before any

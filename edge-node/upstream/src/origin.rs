@@ -572,13 +572,13 @@ impl Origins {
         }
         let uri = uri_at(&origin.url, parts.uri.path_and_query())
             .map_err(|e| unusable(format!("not a base URL: {e}")))?;
+        parts.headers.insert(HOST, host);
         let build = |body| {
             let mut request = Request::new(body);
             *request.method_mut() = parts.method.clone();
             *request.uri_mut() = uri.clone();
             *request.headers_mut() = parts.headers.clone();
             *request.extensions_mut() = parts.extensions.clone();
-            request.headers_mut().insert(HOST, host.clone());
             request
         };
         let reuse = if repeatable {

@@ -1,6 +1,9 @@
 //! The codecs. The only file that uses brotli and, for encoding, flate2 and zstd.
 
-use std::io::{self, Read as _, Write as _};
+use std::{
+    io::{self, Read as _, Write as _},
+    sync::{Arc, Mutex},
+};
 
 use brotli::enc::BrotliEncoderParams;
 use bytes::Bytes;
@@ -9,7 +12,7 @@ use cluster::{
     site::compression::Coding,
 };
 use flate2::{read::GzDecoder, write::GzEncoder};
-use runtime::worded;
+use runtime::{sync::locked, worded};
 
 use crate::memory::budget::{Budget, Reservation};
 
@@ -25,8 +28,14 @@ const MEMORY_PER_WINDOW_BYTE: u64 = 7;
 /// Brotli quality for cached bodies, by maximum body length. A visitor waits for a small body. A larger one is
 /// compressed in the background, where saving another 5 % is worth four times the work, unless that takes minutes.
 const BROTLI_CACHED: [(u64, i32); 3] = [(128 << 10, 6), (4 << 20, 9), (u64::MAX, 5)];
-/// Brotli quality for bodies that are compressed on the fly.
+/// Brotli quality and zstd level for bodies that are compressed on the fly.
 const BROTLI_ON_THE_FLY: i32 = 4;
+const ZSTD_ON_THE_FLY: i32 = 3;
+
+/// Maximum size of a response that zstd compresses in one step: its block size, which a stream would collect too.
+const ONE_STEP_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of unused zstd contexts, of up to 1.3 MiB each. A thread needs one only while it compresses.
+const IDLE_CONTEXTS_MAX: usize = 4;
 
 /// Maximum number of bytes preallocated for a decompressed body.
 const DECODED_CAPACITY: usize = 4 << 20;
@@ -68,7 +77,7 @@ impl Parameters {
             (Coding::Gzip, true) => 9,
             (Coding::Gzip, false) => 8,
             (Coding::Zstd, true) => 12,
-            (Coding::Zstd, false) => 3,
+            (Coding::Zstd, false) => ZSTD_ON_THE_FLY,
         };
         let window = MEMORY_PER_WINDOW_BYTE * window_bytes;
         let memory_bytes = match (coding, level) {
@@ -77,6 +86,7 @@ impl Parameters {
             (Coding::Br, 5..) => (3 << 20) + window,
             (Coding::Zstd, 12) => (512 << 10) + 2 * window,
             (Coding::Br, _) => (1_400 << 10) + window,
+            (Coding::Zstd, _) if length <= ONE_STEP_BYTES_MAX as u64 => 2 * length,
             (Coding::Zstd, _) => (768 << 10) + window,
         };
         Self {
@@ -98,6 +108,61 @@ enum Codec {
     Brotli(Box<brotli::CompressorWriter<Vec<u8>>>),
     Gzip(GzEncoder<Vec<u8>>),
     Zstd(zstd::stream::write::Encoder<'static, Vec<u8>>),
+    /// The start of a body for zstd, which may still end before it needs a stream.
+    Collecting {
+        input: Vec<u8>,
+        parameters: Parameters,
+        length: Option<u64>,
+        contexts: ZstdContexts,
+    },
+}
+
+impl Codec {
+    fn zstd(parameters: Parameters, length: Option<u64>) -> io::Result<Self> {
+        let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), parameters.level)?;
+        encoder.window_log(parameters.window_bits)?;
+        encoder.set_pledged_src_size(length)?;
+        Ok(Self::Zstd(encoder))
+    }
+
+    /// Returns the stream's input, after starting the stream if necessary.
+    fn stream(&mut self) -> io::Result<&mut dyn io::Write> {
+        match self {
+            Self::Brotli(writer) => Ok(writer),
+            Self::Gzip(writer) => Ok(writer),
+            Self::Zstd(writer) => Ok(writer),
+            Self::Collecting {
+                input,
+                parameters,
+                length,
+                ..
+            } => {
+                let input = std::mem::take(input);
+                *self = Self::zstd(*parameters, *length)?;
+                let stream = self.stream()?;
+                stream.write_all(&input)?;
+                Ok(stream)
+            }
+        }
+    }
+}
+
+/// The zstd contexts for bodies that are compressed in one step. Clones share them.
+#[derive(Clone, Default)]
+pub struct ZstdContexts(Arc<Mutex<Vec<zstd::bulk::Compressor<'static>>>>);
+
+impl ZstdContexts {
+    fn compress(&self, input: &[u8]) -> io::Result<Vec<u8>> {
+        let idle = locked(&self.0).pop();
+        let mut context = idle.map_or_else(|| zstd::bulk::Compressor::new(ZSTD_ON_THE_FLY), Ok)?;
+        let mut output = context.compress(input)?;
+        output.shrink_to_fit();
+        let mut idle = locked(&self.0);
+        if idle.len() < IDLE_CONTEXTS_MAX {
+            idle.push(context);
+        }
+        Ok(output)
+    }
 }
 
 impl Encoder {
@@ -108,6 +173,7 @@ impl Encoder {
         effort: Effort,
         length: Option<u64>,
         budget: &Budget,
+        contexts: &ZstdContexts,
     ) -> Option<Self> {
         let share = match effort {
             Effort::Cached => &budget.cached_encoders,
@@ -133,13 +199,15 @@ impl Encoder {
                 let level = flate2::Compression::new(parameters.level.cast_unsigned());
                 Codec::Gzip(GzEncoder::new(Vec::new(), level))
             }
-            Coding::Zstd => {
-                let encoder = zstd::stream::write::Encoder::new(Vec::new(), parameters.level);
-                let mut encoder = encoder.ok()?;
-                encoder.window_log(parameters.window_bits).ok()?;
-                encoder.set_pledged_src_size(length).ok()?;
-                Codec::Zstd(encoder)
-            }
+            Coding::Zstd if parameters.level == ZSTD_ON_THE_FLY => Codec::Collecting {
+                input: Vec::with_capacity(
+                    length.unwrap_or(0).min(ONE_STEP_BYTES_MAX as u64) as usize
+                ),
+                parameters,
+                length,
+                contexts: contexts.clone(),
+            },
+            Coding::Zstd => Codec::zstd(parameters, length).ok()?,
         };
         Some(Self {
             codec,
@@ -164,9 +232,10 @@ impl Encoder {
     /// The codec could not allocate memory.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.codec {
-            Codec::Brotli(writer) => writer.write_all(bytes),
-            Codec::Gzip(writer) => writer.write_all(bytes),
-            Codec::Zstd(writer) => writer.write_all(bytes),
+            Codec::Collecting { input, .. } if input.len() + bytes.len() <= ONE_STEP_BYTES_MAX => {
+                input.write_all(bytes)
+            }
+            codec => codec.stream()?.write_all(bytes),
         }
     }
 
@@ -176,11 +245,7 @@ impl Encoder {
     ///
     /// As [`Encoder::write`].
     pub fn flush(&mut self) -> io::Result<()> {
-        match &mut self.codec {
-            Codec::Brotli(writer) => writer.flush(),
-            Codec::Gzip(writer) => writer.flush(),
-            Codec::Zstd(writer) => writer.flush(),
-        }
+        self.codec.stream()?.flush()
     }
 
     /// Returns how many compressed bytes are ready to [take](Encoder::take).
@@ -189,6 +254,7 @@ impl Encoder {
             Codec::Brotli(writer) => writer.get_ref().len(),
             Codec::Gzip(writer) => writer.get_ref().len(),
             Codec::Zstd(writer) => writer.get_ref().len(),
+            Codec::Collecting { .. } => 0,
         }
     }
 
@@ -198,6 +264,7 @@ impl Encoder {
             Codec::Brotli(writer) => std::mem::take(writer.get_mut()),
             Codec::Gzip(writer) => std::mem::take(writer.get_mut()),
             Codec::Zstd(writer) => std::mem::take(writer.get_mut()),
+            Codec::Collecting { .. } => Vec::new(),
         };
         ready.into()
     }
@@ -212,6 +279,9 @@ impl Encoder {
             Codec::Brotli(writer) => writer.into_inner(),
             Codec::Gzip(writer) => writer.finish()?,
             Codec::Zstd(writer) => writer.finish()?,
+            Codec::Collecting {
+                input, contexts, ..
+            } => contexts.compress(&input)?,
         }
         .into())
     }
@@ -274,7 +344,7 @@ mod tests {
     fn encode(bytes: &[u8], coding: Coding, effort: Effort) -> io::Result<Bytes> {
         let length = Some(bytes.len() as u64);
         let budget = Budget::new(1 << 30);
-        Encoder::new(coding, effort, length, &budget)
+        Encoder::new(coding, effort, length, &budget, &ZstdContexts::default())
             .unwrap()
             .encode(bytes)
     }
@@ -290,8 +360,14 @@ mod tests {
                     let parameters = Parameters::of(coding, effort, Some(length));
                     let budget = Budget::new(1 << 30);
                     let used = allocation_counter::measure(|| {
-                        let mut encoder =
-                            Encoder::new(coding, effort, Some(length), &budget).unwrap();
+                        let mut encoder = Encoder::new(
+                            coding,
+                            effort,
+                            Some(length),
+                            &budget,
+                            &ZstdContexts::default(),
+                        )
+                        .unwrap();
                         for step in text.as_bytes()[..length as usize].chunks(16 << 10) {
                             encoder.write(step).unwrap();
                             encoder.take();
@@ -311,7 +387,15 @@ mod tests {
     #[test]
     fn a_small_budget_lowers_the_effort_and_then_refuses() {
         let budget = Budget::new(0);
-        let new = || Encoder::new(Coding::Br, Effort::Cached, Some(1 << 20), &budget);
+        let new = || {
+            Encoder::new(
+                Coding::Br,
+                Effort::Cached,
+                Some(1 << 20),
+                &budget,
+                &ZstdContexts::default(),
+            )
+        };
         let first = new().unwrap();
         assert!(new().is_none());
         let compressed = first.encode(&[b'a'; 1 << 20]).unwrap();
@@ -340,5 +424,26 @@ mod tests {
                 assert_eq!(decode(&empty, coding), b"", "{coding}");
             }
         }
+    }
+
+    #[test]
+    fn many_pages_fit_into_the_smallest_budget_and_share_a_context() {
+        let budget = Budget::new(0);
+        let contexts = ZstdContexts::default();
+        let new = |_| {
+            Encoder::new(
+                Coding::Zstd,
+                Effort::OnTheFly,
+                Some(30 << 10),
+                &budget,
+                &contexts,
+            )
+            .unwrap()
+        };
+        for (number, encoder) in (0..).zip(Vec::from_iter((0..64).map(new))) {
+            let page = vec![number; 30 << 10];
+            assert_eq!(decode(&encoder.encode(&page).unwrap(), Coding::Zstd), page);
+        }
+        assert_eq!(locked(&contexts.0).len(), 1);
     }
 }

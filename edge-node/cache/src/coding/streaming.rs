@@ -119,7 +119,14 @@ mod tests {
     use crate::memory::budget::Budget;
 
     fn encoder(coding: Coding) -> Encoder {
-        Encoder::new(coding, Effort::OnTheFly, None, &Budget::new(0)).unwrap()
+        Encoder::new(
+            coding,
+            Effort::OnTheFly,
+            None,
+            &Budget::new(0),
+            &Default::default(),
+        )
+        .unwrap()
     }
 
     #[tokio::test(start_paused = true)]

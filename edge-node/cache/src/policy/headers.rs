@@ -48,11 +48,13 @@ pub fn is_named_by_connection(headers: &HeaderMap, name: &HeaderName) -> bool {
     named_by_connection(headers).contains(name)
 }
 
+/// Returns the headers that `Connection` names, except `Keep-Alive`, which is hop-by-hop anyway.
 fn named_by_connection(headers: &HeaderMap) -> Vec<HeaderName> {
     headers
         .get_all(header::CONNECTION)
         .iter()
         .flat_map(|line| members(line.as_bytes()))
+        .filter(|option| !option.eq_ignore_ascii_case(b"keep-alive"))
         .filter_map(|option| HeaderName::from_bytes(option).ok())
         .collect()
 }

@@ -1,7 +1,6 @@
 //! Why responses were not stored, kept for diagnosis. Written when a response is refused, never read by a request.
 
 use std::{
-    collections::{BTreeMap, HashMap},
     fmt::Display,
     sync::{Arc, Mutex},
 };
@@ -15,10 +14,10 @@ use http::{HeaderMap, HeaderName, StatusCode, header};
 use settings::quantity::Bytes;
 
 use super::{Rules, UnstorableReason, rules::CDN_CACHE_CONTROL, targeted::GoverningDirectives};
-use crate::{locked, vary::VARY_HEADERS_MAX};
+use crate::{key::recent::RecentMap, locked, vary::VARY_HEADERS_MAX};
 
 /// Maximum number of keys with a recorded reason. The oldest are dropped first. About 200 bytes each.
-const REFUSALS_MAX: usize = 16_384;
+const REFUSALS_MAX: usize = 14_000;
 /// Maximum number of characters of request header names in a reason.
 const NAMES_CHARS_MAX: usize = 100;
 /// The explanation of [`UnstorableReason::Credentials`].
@@ -31,16 +30,7 @@ const NO_LIFETIME: &str = "ttl_max is 0 for this path, as the preset app sets it
 /// The reasons why responses were not stored, by cache key. A clone-able handle.
 #[derive(Clone, Debug, Default)]
 pub struct Refusals {
-    shared: Arc<Mutex<RefusalLog>>,
-}
-
-#[derive(Debug, Default)]
-struct RefusalLog {
-    /// The last refusal of each key, and its sequence number.
-    by_key: HashMap<Key, (u64, Refusal)>,
-    /// The keys by sequence number, oldest first.
-    order: BTreeMap<u64, Key>,
-    next_number: u64,
+    shared: Arc<Mutex<RecentMap<Refusal, { REFUSALS_MAX / 2 }>>>,
 }
 
 /// The reason why a response was not stored.
@@ -55,24 +45,12 @@ pub struct Refusal {
 impl Refusals {
     /// Records why the response for `key` was not stored.
     pub fn record(&self, key: Key, refusal: Refusal) {
-        let mut log = locked(&self.shared);
-        let number = log.next_number;
-        log.next_number += 1;
-        if let Some((before, _)) = log.by_key.insert(key, (number, refusal)) {
-            log.order.remove(&before);
-        }
-        log.order.insert(number, key);
-        if log.order.len() > REFUSALS_MAX
-            && let Some((_, oldest)) = log.order.pop_first()
-        {
-            log.by_key.remove(&oldest);
-        }
+        locked(&self.shared).insert(key, refusal);
     }
 
     /// Returns the last recorded refusal for `key`.
     pub fn find(&self, key: Key) -> Option<Refusal> {
-        let log = locked(&self.shared);
-        log.by_key.get(&key).map(|(_, refusal)| refusal.clone())
+        locked(&self.shared).get(key).cloned()
     }
 }
 
@@ -346,23 +324,6 @@ mod tests {
         );
     }
 
-    #[test]
-    fn the_oldest_refusals_are_forgotten_first() {
-        let refusals = Refusals::default();
-        let refusal = |at_ms| Refusal {
-            reason: String::new(),
-            at_ms,
-        };
-        for n in 0..=REFUSALS_MAX as u64 {
-            refusals.record(Key(n.into()), refusal(n));
-            refusals.record(Key(n.into()), refusal(n + 1));
-        }
-        assert_eq!(refusals.find(Key(0)), None);
-        assert_eq!(refusals.find(Key(1)), Some(refusal(2)));
-        assert_eq!(locked(&refusals.shared).order.len(), REFUSALS_MAX);
-        assert_eq!(locked(&refusals.shared).by_key.len(), REFUSALS_MAX);
-    }
-
     /// Regression test: a key that was refused again kept its old position, and was dropped too early.
     #[test]
     fn a_repeated_refusal_moves_the_key_to_the_newest_position() {
@@ -371,7 +332,7 @@ mod tests {
         (0..REFUSALS_MAX).for_each(refuse);
         refuse(0);
         refuse(REFUSALS_MAX);
-        let is_known = [0, 1, 2].map(|n| refusals.find(Key(n)).is_some());
+        let is_known = [0, 1, REFUSALS_MAX as u128].map(|n| refusals.find(Key(n)).is_some());
         assert_eq!(is_known, [true, false, true]);
     }
 }

@@ -276,3 +276,14 @@ async fn shield_level_of_a_fill_only_decreases() {
         assert_eq!(filler.follow().reach().await, Some(expected));
     }
 }
+
+#[tokio::test]
+async fn a_private_response_for_a_new_key_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let cache = open(dir.path(), 1 << 30);
+    let filler = filler(&cache).await;
+    let before = cache.disk_stats().disk_bytes;
+    // A removal would wait for the disk's thread.
+    assert!(futures_util::FutureExt::now_or_never(filler.forget_stored()).is_some());
+    assert_eq!(cache.disk_stats().disk_bytes, before);
+}

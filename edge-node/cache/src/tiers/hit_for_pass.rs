@@ -2,42 +2,32 @@
 
 use std::time::Duration;
 
-use cluster::object::key::{Key, KeyMap};
+use cluster::object::key::Key;
 use tokio::time::Instant;
+
+use crate::key::recent::RecentMap;
 
 /// How long a key stays hit-for-pass after a response that could not be shared.
 pub(crate) const HIT_FOR_PASS_TTL: Duration = Duration::from_secs(10);
-/// Maximum number of hit-for-pass keys; further keys are not recorded.
-const KEYS_MAX: usize = 65_536;
+/// The number of later keys after which a key may be dropped early.
+const KEYS_KEPT: usize = 28_000;
 
 /// The keys that are hit-for-pass, each for [`HIT_FOR_PASS_TTL`].
 #[derive(Default)]
 pub(crate) struct HitForPass {
-    until: KeyMap<Instant>,
+    until: RecentMap<Instant, KEYS_KEPT>,
 }
 
 impl HitForPass {
-    pub(crate) fn is_passing(&mut self, key: Key, now: Instant) -> bool {
-        match self.until.get(&key) {
-            Some(until) if *until > now => true,
-            Some(_) => {
-                self.until.remove(&key);
-                false
-            }
-            None => false,
-        }
+    pub(crate) fn is_passing(&self, key: Key, now: Instant) -> bool {
+        self.until.get(key).is_some_and(|until| *until > now)
     }
 
     pub(crate) fn add(&mut self, key: Key, now: Instant) {
-        if self.until.len() >= KEYS_MAX {
-            self.until.retain(|_, until| *until > now);
-        }
-        if self.until.len() < KEYS_MAX {
-            self.until.insert(key, now + HIT_FOR_PASS_TTL);
-        }
+        self.until.insert(key, now + HIT_FOR_PASS_TTL);
     }
 
     pub(super) fn stop(&mut self, key: Key) {
-        self.until.remove(&key);
+        self.until.remove(key);
     }
 }

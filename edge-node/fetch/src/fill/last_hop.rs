@@ -55,20 +55,44 @@ async fn fetch_by_rules(
     request: Request<Body>,
     slot: OriginSlot,
 ) -> Result<Response<OriginBody>, OriginError> {
-    let (parts, body) = request.into_parts();
+    let uri = request.uri().clone();
     let url = RequestUrl {
-        is_https: (parts.headers.get(forward::X_FORWARDED_PROTO))
+        is_https: (request.headers().get(forward::X_FORWARDED_PROTO))
             .is_some_and(|scheme| scheme == "https"),
         host: &normal_host(host),
-        path: parts.uri.path(),
+        path: uri.path(),
     };
-    let mut plan = (site.origin_plan(url, parts.uri.query()))
+    let plan = (site.origin_plan(url, uri.query()))
         .ok_or_else(|| invalid("the path is ambiguous under the site's rules"))?;
     let object = SiteObject {
         site: &*plan.site.clone(),
         key,
         host,
     };
+    let reverse = |response| reverse_locations(site, url, response);
+    if plan.has_substitutes() {
+        // Boxed, because this future is large, and most requests do not need it.
+        return Box::pin(fetch_with_substitutes(
+            origins, object, plan, request, slot, reverse,
+        ))
+        .await;
+    }
+    origins
+        .fetch(object.site, key, host, request, slot)
+        .await
+        .map(reverse)
+}
+
+/// Requests the targets of `plan` in turn, with copies of `request`. `reverse` gets the response to the first.
+async fn fetch_with_substitutes(
+    origins: &Origins,
+    object: SiteObject<'_>,
+    mut plan: OriginPlan,
+    request: Request<Body>,
+    slot: OriginSlot,
+    reverse: impl Fn(Response<OriginBody>) -> Response<OriginBody>,
+) -> Result<Response<OriginBody>, OriginError> {
+    let (parts, body) = request.into_parts();
     let hop = LastHop {
         origins,
         object,
@@ -83,7 +107,6 @@ async fn fetch_by_rules(
         (plan.index_directory.take()).or_else(|| hop.directory_of(plan.target.as_ref()?));
     let mut response = hop.send(request, plan.target.take(), slot).await?;
     if let Some(directory) = directory.filter(|_| is_repeatable) {
-        // The rare steps are boxed, because every request copies this future.
         response = Box::pin(hop.replace_index(directory, tries_own_index, response)).await?;
     }
     if response.status() == StatusCode::NOT_FOUND {
@@ -94,6 +117,15 @@ async fn fetch_by_rules(
         }
         return Box::pin(hop.replace_not_found(plan, response)).await;
     }
+    Ok(reverse(response))
+}
+
+/// Undoes the rewrite of `url` in the locations that `response` names.
+fn reverse_locations(
+    site: &CompiledSite,
+    url: RequestUrl<'_>,
+    mut response: Response<OriginBody>,
+) -> Response<OriginBody> {
     for name in [header::LOCATION, header::CONTENT_LOCATION] {
         let location = response
             .headers()
@@ -104,7 +136,7 @@ async fn fetch_by_rules(
             response.headers_mut().insert(name, reversed);
         }
     }
-    Ok(response)
+    response
 }
 
 /// A visitor's request, and the origins of its path.

@@ -1,7 +1,7 @@
 //! Builds and sends the origin request for a client's request. Hop-by-hop headers are not forwarded, the request waits
 //! for an origin slot, and interim responses are passed back to the client.
 
-use std::{convert::Infallible, future::pending, sync::atomic::Ordering};
+use std::{convert::Infallible, future::pending, pin::pin, sync::atomic::Ordering};
 
 use cache::{Filler, entry::Entry, policy};
 use cluster::wire::VisitorTag;
@@ -264,7 +264,8 @@ impl Fetcher {
         method: Method,
         headers: HeaderMap,
     ) -> Result<(Response<OriginBody>, Moment), ServeError> {
-        let result = self.queue_and_send(filler, request, method, headers);
+        // Pinned, because each move would copy several kilobytes.
+        let result = pin!(self.queue_and_send(filler, request, method, headers));
         let has_deadline =
             filler.is_some() && !request.progress.is_unshareable.load(Ordering::Relaxed);
         match request.progress.deadline.get().filter(|_| has_deadline) {
@@ -299,7 +300,7 @@ impl Fetcher {
         let mut request = site_request.to_origin(method, headers, http_client::empty());
         let watching = watch_waiters(filler, &mut request);
         let is_likely_private = &site_request.progress.is_likely_private;
-        let sending = async {
+        let sending = pin!(async {
             if is_likely_private.swap(false, Ordering::Relaxed) {
                 Box::pin(self.send_by_fastest_route(site_request, request, slot)).await
             } else {
@@ -307,7 +308,7 @@ impl Fetcher {
                 self.send_to_origin(site_request, &host, request, slot)
                     .await
             }
-        };
+        });
         let result = tokio::select! {
             result = sending => result,
             never = watching => match never {},

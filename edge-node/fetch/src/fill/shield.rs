@@ -109,9 +109,6 @@ impl Fetcher {
         stored: Option<&Entry>,
         mut leader: LeaderSender,
     ) -> Option<(Filler, LeaderSender)> {
-        if route.is_empty() {
-            return Some((filler, leader));
-        }
         let deadline = request.deadline();
         let headers = self.shield_headers(request);
         let on_interim = request.on_interim();

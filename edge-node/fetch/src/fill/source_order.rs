@@ -117,18 +117,20 @@ impl Fetcher {
             peers.record_order(site, order);
             match order {
                 Order::OriginFirst => rescued = Some(filler.rescue()),
-                Order::PeersFirst => match self.fill_from_peers(filler, request, &holders).await {
-                    Ok(()) => return,
-                    Err(unfilled) => filler = unfilled,
-                },
+                Order::PeersFirst => {
+                    match Box::pin(self.fill_from_peers(filler, request, &holders)).await {
+                        Ok(()) => return,
+                        Err(unfilled) => filler = unfilled,
+                    }
+                }
             }
         }
         let started = Instant::now();
-        // Boxed to keep this future small for fills that a peer serves.
-        Box::pin(self.fill_from_upstream(filler, request, stored, method, route, leader)).await;
+        self.fill_from_upstream(filler, request, stored, method, route, leader)
+            .await;
         if let Some((filler, error)) = rescued.and_then(|mut rescued| rescued.try_recv().ok()) {
             debug!(uri = %request.head.uri, detail = error.detail, "origin failed; trying holders");
-            let filled = self.fill_from_peers(filler, request, &holders).await;
+            let filled = Box::pin(self.fill_from_peers(filler, request, &holders)).await;
             return end_rescue(request, filled, error);
         }
         if let Some((Outcome::Shared(entry), headers_at)) =
@@ -165,16 +167,21 @@ impl Fetcher {
             part => (None, part),
         };
         let stored = stale.as_deref();
-        let Some((filler, leader)) = self
-            .fill_from_shields(filler, request, &route, stored, leader)
-            .await
-        else {
+        // The other sources are boxed, so that a private response does not pay for their futures.
+        let unfilled = if route.is_empty() {
+            Some((filler, leader))
+        } else {
+            Box::pin(self.fill_from_shields(filler, request, &route, stored, leader)).await
+        };
+        let Some((filler, leader)) = unfilled else {
             return;
         };
         filler.set_reach(Level::Origin as u8);
         match (stale, part) {
-            (Some(stale), _) => self.validate(filler, request, &stale, method, leader).await,
-            (None, Some(part)) => self.fetch_rest(filler, request, &part, leader).await,
+            (Some(stale), _) => {
+                Box::pin(self.validate(filler, request, &stale, method, leader)).await
+            }
+            (None, Some(part)) => Box::pin(self.fetch_rest(filler, request, &part, leader)).await,
             (None, None) => self.fetch(filler, request, leader).await,
         }
     }

@@ -36,13 +36,13 @@ impl Invalidation {
         {
             let moment = self.services.moment();
             let informed_node = request.requester.node.as_ref();
-            self.remove_copies(
+            Box::pin(self.remove_copies(
                 request,
                 Withdrawal::Forbidden,
                 moment,
                 Some(filler),
                 informed_node,
-            )
+            ))
             .await;
         }
         filler.forget_stored().await;
@@ -60,8 +60,7 @@ impl Invalidation {
         informed_node: Option<&NodeId>,
     ) {
         if let Some(withdrawn) = withdrawal(status) {
-            self.remove_copies(request, withdrawn, moment, filler, informed_node)
-                .await;
+            Box::pin(self.remove_copies(request, withdrawn, moment, filler, informed_node)).await;
         }
     }
 

@@ -156,8 +156,13 @@ impl SiteRequest {
         self.credential_names().next().is_some()
     }
 
-    fn credential_names(&self) -> impl Iterator<Item = &str> {
-        credentials::in_request(&self.head.headers, &self.site.key, &self.rules)
+    pub(super) fn credential_names(&self) -> impl Iterator<Item = &str> {
+        let find = || self.site.credentials(&self.rules, &self.head.headers);
+        self.progress
+            .credentials
+            .get_or_init(find)
+            .iter()
+            .map(String::as_str)
     }
 
     /// Starts hit-for-pass for the request's group, if the `reason` for not storing a response concerns only that
@@ -187,8 +192,8 @@ impl SiteRequest {
     /// Checks whether the request belongs to a group for which its key is hit-for-pass.
     pub(crate) fn is_in_passing_group(&self, cache: &Cache) -> bool {
         let passes = |group| cache.is_hit_for_pass(self.marker(group));
-        self.has_credentials() && passes(Group::Credentials)
-            || !self.spelled_url().is_normal() && passes(Group::OtherSpellings)
+        passes(Group::Credentials) && self.has_credentials()
+            || passes(Group::OtherSpellings) && !self.spelled_url().is_normal()
     }
 
     /// Checks whether a request in a passing group should still look for a guest's copy at other edges.

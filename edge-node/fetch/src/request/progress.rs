@@ -54,6 +54,8 @@ pub struct RequestProgress {
     pub(crate) has_prepared_page: AtomicBool,
     /// Whether the request is for a segment that a playlist lists as a byte range, and slices may serve it.
     pub(crate) is_listed_range: AtomicBool,
+    /// The names of the request's credentials, determined on first use.
+    pub(super) credentials: OnceLock<Vec<String>>,
     /// The request ID and trace context, created on first use.
     pub(crate) identity: OnceLock<Identity>,
     /// The validators of the stored version that a recent purge invalidated. The inner `None` means that it had none.

@@ -10,7 +10,7 @@
 //! - has no byte of the final response before the service has returned it; and the service returns it after
 //!   [`InterimSender::end`], when the queue is empty.
 //!
-//! HTTP/2 has [its own queue](crate::body::interim_frames), and HTTP/3 a channel. HTTP/1.0 has no interim responses (§15.2).
+//! HTTP/2 has [its own queue](crate::body::interim_queue), and HTTP/3 a channel. HTTP/1.0 has no interim responses (§15.2).
 
 use std::{
     future::poll_fn,
@@ -26,7 +26,7 @@ use http::{HeaderMap, Response, StatusCode};
 use runtime::sync::locked;
 use tokio::sync::mpsc;
 
-use crate::body::interim_frames::FrameSender;
+use crate::body::interim_queue::StreamInterimQueue;
 
 /// Maximum bytes of interim responses queued for a client that is not reading: several times what a page of early hints
 /// needs. A response that does not fit is dropped, because interim responses are only advisory.
@@ -41,7 +41,7 @@ pub struct InterimSender(pub(crate) Channel);
 pub(crate) enum Channel {
     /// The connection's queue, and the number of the request.
     Http1(Arc<InterimQueue>, u64),
-    Http2(FrameSender),
+    Http2(StreamInterimQueue),
     Http3(mpsc::Sender<Box<Response<()>>>),
 }
 
@@ -81,7 +81,7 @@ impl InterimSender {
     pub fn send(&self, status: StatusCode, headers: &HeaderMap) {
         match &self.0 {
             Channel::Http1(queue, request) => queue.push(*request, &encode(status, headers)),
-            Channel::Http2(frames) => frames.send(status, headers),
+            Channel::Http2(queue) => queue.push(status, headers),
             Channel::Http3(responses) => {
                 let mut response = Box::new(Response::new(()));
                 *response.status_mut() = status;
@@ -94,10 +94,8 @@ impl InterimSender {
     /// Waits until all interim responses are written (a proxy must forward them, §15.2). The service must call this
     /// before it returns the final response. The stream's write timeout ends the wait if the client reads nothing.
     pub async fn end(&self) {
-        match &self.0 {
-            Channel::Http1(queue, _) => queue.close().await,
-            Channel::Http2(frames) => frames.flush().await,
-            Channel::Http3(_) => {}
+        if let Channel::Http1(queue, _) = &self.0 {
+            queue.close().await;
         }
     }
 }

@@ -1,20 +1,11 @@
 //! Header rules that are specific to HTTP/3 or that `h3` does not check. No I/O.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode,
-    header::{CONNECTION, CONTENT_LENGTH, DATE, TE, TRANSFER_ENCODING, UPGRADE},
+    HeaderMap, Method, Request, StatusCode,
+    header::{CONTENT_LENGTH, TE},
 };
 
-/// Connection-specific headers, which HTTP/3 forbids (RFC 9114 §4.2).
-const CONNECTION_HEADERS: [HeaderName; 5] = [
-    CONNECTION,
-    TRANSFER_ENCODING,
-    UPGRADE,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-];
+use crate::connection::response_headers::{self, is_connection_specific};
 
 /// Checks for malformed requests (RFC 9114 §4.1.2) that `h3` accepts.
 ///
@@ -29,10 +20,7 @@ pub(super) fn check(request: &Request<()>) -> Result<(), &'static str> {
     {
         return Err("missing :scheme or :path");
     }
-    if CONNECTION_HEADERS
-        .iter()
-        .any(|name| headers.contains_key(name))
-    {
+    if headers.keys().any(is_connection_specific) {
         return Err("connection-specific header");
     }
     let mut codings = headers.get_all(TE).iter();
@@ -73,24 +61,15 @@ pub(super) fn finish(
     length: Option<u64>,
     now_ms: u64,
 ) {
-    for name in &CONNECTION_HEADERS {
-        headers.remove(name);
-    }
-    if !headers.contains_key(DATE) {
-        let now = UNIX_EPOCH + Duration::from_millis(now_ms);
-        if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(now)) {
-            headers.insert(DATE, date);
-        }
-    }
     let has_content = *method != Method::HEAD
         && !matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    if let Some(length) = length.filter(|_| has_content && !headers.contains_key(CONTENT_LENGTH)) {
-        headers.insert(CONTENT_LENGTH, length.into());
-    }
+    response_headers::finish(headers, length.filter(|_| has_content), || now_ms);
 }
 
 #[cfg(test)]
 mod tests {
+    use http::{HeaderName, HeaderValue};
+
     use super::*;
 
     fn fields(lines: &[(&'static str, &'static str)]) -> HeaderMap {

@@ -1,4 +1,4 @@
-//! Batching of an HTTP/2 connection's small writes. hyper writes and flushes each frame, which would cost a system call
+//! Batching of an HTTP/2 connection's small writes. h2 writes and flushes each frame, which would cost a system call
 //! each.
 
 use std::{
@@ -35,9 +35,9 @@ pub(super) struct FrameBatch {
     buffer: Vec<u8>,
     /// The start of the unwritten frames in `buffer`.
     start: usize,
-    /// The poll (turn) of the connection's task in which hyper flushed the batch; it is written in the next poll.
+    /// The poll (turn) of the connection's task in which h2 flushed the batch; it is written in the next poll.
     flushed: Option<u64>,
-    /// Whether a frame is partly written, and hyper has the rest.
+    /// Whether a frame is partly written, and h2 has the rest.
     is_mid_frame: bool,
 }
 
@@ -119,7 +119,7 @@ impl FrameBatch {
         !self.unwritten().is_empty()
     }
 
-    /// Checks whether hyper flushed the batch in an earlier poll of the connection's task, so that it must be written
+    /// Checks whether h2 flushed the batch in an earlier poll of the connection's task, so that it must be written
     /// now.
     pub(super) fn is_due(&self, turn: u64) -> bool {
         self.flushed.is_some_and(|flushed| flushed != turn)

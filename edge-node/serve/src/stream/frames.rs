@@ -1,5 +1,5 @@
 //! Tracking of the frames that an HTTP/2 client sends (RFC 9113 §4.1), with limits on those that cost this node more
-//! than the client. h2 (0.4.20) limits streams that are reset before hyper has seen them, CONTINUATION frames, and
+//! than the client. h2 (0.4.20) limits streams that are reset before the service has seen them, CONTINUATION frames, and
 //! small DATA frames. It acknowledges any number of SETTINGS and PING frames, and accepts any number of other resets
 //! and of WINDOW_UPDATE frames. No I/O.
 //!
@@ -19,12 +19,10 @@ use crate::{connection::priority::Priority, floods::Flood, protection::FrameLimi
 const HEAD_BYTES: usize = 9;
 /// Length of the client's connection preface (§3.4).
 const PREFACE_BYTES: u64 = 24;
-/// Maximum payload size that h2 accepts, as hyper configures it.
+/// Maximum payload size that h2 accepts.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The flag on the last frame of a header block.
 const END_HEADERS: u8 = 4;
-/// Maximum number of requests whose stream IDs are kept until the service has them.
-const STREAMS_MAX: usize = 256;
 /// The window over which rates are measured, so that a client may send a burst and then pause.
 pub(crate) const WINDOW_S: u32 = 10;
 pub(crate) const WINDOW: Duration = Duration::from_secs(WINDOW_S as u64);
@@ -46,9 +44,6 @@ const CONTINUATION: u8 = 9;
 const PRIORITY_UPDATE: u8 = 16;
 const PRIORITY_UPDATE_BYTES_MAX: u64 = 64;
 
-/// The identifier of `SETTINGS_HEADER_TABLE_SIZE` (§6.5.2).
-const HEADER_TABLE_SIZE: u16 = 1;
-
 /// The frame tracker for one client.
 #[derive(Debug)]
 pub(super) struct FrameTracker {
@@ -68,16 +63,10 @@ pub(super) struct FrameTracker {
     /// Number of requests that the client has started, and the stream of the last one.
     requests: u64,
     last_request: u32,
-    /// The newest requests: their number, and their stream.
-    streams: Vec<(u64, u32)>,
-    /// The bytes received so far of one setting (§6.5.1), within a SETTINGS frame.
-    setting: Option<Vec<u8>>,
     /// The payload received so far, within a PRIORITY_UPDATE frame.
     priority_update: Option<Vec<u8>>,
-    /// The priority changes in the last bytes scanned, each with the number of its request.
+    /// The priority changes in the last bytes scanned, each with its stream ID.
     priority_updates: Vec<(u64, Priority)>,
-    /// The client's `SETTINGS_HEADER_TABLE_SIZE`.
-    table_bytes: Option<u32>,
     /// Counts of the rate-limited frame types in the current window.
     counts: [u32; 5],
     /// Streams opened in the current window.
@@ -105,11 +94,8 @@ impl FrameTracker {
             last_stream: 0,
             requests: 0,
             last_request: 0,
-            streams: Vec::new(),
-            setting: None,
             priority_update: None,
             priority_updates: Vec::new(),
-            table_bytes: None,
             counts: [0; 5],
             opened: 0,
             bytes_sent: 0,
@@ -146,20 +132,6 @@ impl FrameTracker {
         self.requests > 0 && self.is_within_head()
     }
 
-    /// Removes and returns the number and stream of each request whose headers are complete.
-    pub(super) fn take_streams(&mut self) -> impl Iterator<Item = (u64, u32)> {
-        let requests = self.requests();
-        let complete = self
-            .streams
-            .partition_point(|(number, _)| *number <= requests);
-        self.streams.drain(..complete)
-    }
-
-    /// Returns the client's `SETTINGS_HEADER_TABLE_SIZE`, if it has sent one.
-    pub(super) fn table_bytes(&self) -> Option<u32> {
-        self.table_bytes
-    }
-
     /// Sets the total number of bytes sent to the client.
     pub(super) fn set_bytes_sent(&mut self, bytes: u64) {
         self.bytes_sent = bytes;
@@ -171,7 +143,6 @@ impl FrameTracker {
             let skipped = usize::try_from(self.skips).unwrap_or(usize::MAX);
             let skipped = skipped.min(bytes.len());
             self.skips -= skipped as u64;
-            self.read_settings(&bytes[..skipped]);
             self.read_priority_update(&bytes[..skipped]);
             bytes = &bytes[skipped..];
             if bytes.is_empty() {
@@ -189,22 +160,6 @@ impl FrameTracker {
         }
     }
 
-    /// Looks for the HPACK table size in a part of the current payload, if that belongs to a SETTINGS frame.
-    fn read_settings(&mut self, payload: &[u8]) {
-        let Some(setting) = &mut self.setting else {
-            return;
-        };
-        for byte in payload {
-            setting.push(*byte);
-            if let [high, low, a, b, c, d] = setting[..] {
-                if u16::from_be_bytes([high, low]) == HEADER_TABLE_SIZE {
-                    self.table_bytes = Some(u32::from_be_bytes([a, b, c, d]));
-                }
-                setting.clear();
-            }
-        }
-    }
-
     /// Collects a part of the current payload, if that belongs to a PRIORITY_UPDATE frame.
     fn read_priority_update(&mut self, part: &[u8]) {
         let Some(payload) = &mut self.priority_update else {
@@ -214,16 +169,13 @@ impl FrameTracker {
         if let Some(payload) = self.priority_update.take_if(|_| self.skips == 0)
             && let Some((stream, value)) = payload.split_first_chunk()
         {
-            // Clients number their streams 1, 3, 5 and so on. One that skips numbers changes the wrong response.
-            let stream = i64::from(u32::from_be_bytes(*stream));
-            let later = (stream - i64::from(self.last_request) + 1).div_euclid(2);
-            let request = self.requests.saturating_add_signed(later);
+            let stream = u32::from_be_bytes(*stream) & (u32::MAX >> 1);
             self.priority_updates
-                .push((request, Priority::DEFAULT.with(value)));
+                .push((stream.into(), Priority::DEFAULT.with(value)));
         }
     }
 
-    /// Removes and returns the priority changes, each with the number of its request.
+    /// Removes and returns the priority changes, each with its stream ID.
     pub(super) fn take_priority_updates(&mut self) -> impl Iterator<Item = (u64, Priority)> {
         self.priority_updates.drain(..)
     }
@@ -232,7 +184,6 @@ impl FrameTracker {
     fn begin(&mut self, now: &impl Fn() -> Instant) -> Option<Flood> {
         let [a, b, c, kind, flags, stream @ ..] = self.head;
         self.skips = u32::from_be_bytes([0, a, b, c]).into();
-        self.setting = (kind == SETTINGS).then(Vec::new);
         let is_update = kind == PRIORITY_UPDATE && self.skips <= PRIORITY_UPDATE_BYTES_MAX;
         self.priority_update = is_update.then(Vec::new);
         self.skips_head = matches!(kind, HEADERS | CONTINUATION);
@@ -249,9 +200,6 @@ impl FrameTracker {
                 if self.last_stream > self.last_request {
                     self.last_request = self.last_stream;
                     self.requests += 1;
-                    if self.streams.len() < STREAMS_MAX {
-                        self.streams.push((self.requests, self.last_stream));
-                    }
                 }
                 None
             }
@@ -542,6 +490,6 @@ mod tests {
         let updates: Vec<_> = updates
             .map(|(request, priority)| (request, priority.urgency))
             .collect();
-        assert_eq!(updates, [(1, 0), (1, 1), (3, 2)]);
+        assert_eq!(updates, [(1, 0), (1, 1), (5, 2)]);
     }
 }

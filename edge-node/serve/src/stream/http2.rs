@@ -1,5 +1,5 @@
 //! The stream's HTTP/2 handling: it counts the client's frames, and closes the connection if there are too many. It
-//! also reports requests that h2 does not pass to hyper, and sends interim responses.
+//! also reports requests that h2 does not pass to the service.
 
 use std::{
     io,
@@ -8,12 +8,28 @@ use std::{
 };
 
 use http::Version;
-use tokio::time::Instant;
+use tokio::{io::ReadBuf, time::Instant};
 
 use super::{ConnectionStream, frame_batch::FrameBatch, frames::FrameTracker};
-use crate::body::interim_frames;
+
+/// The start of an HTTP/2 connection (RFC 9113 §3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 impl ConnectionStream {
+    /// Checks whether the client speaks HTTP/2, without consuming its bytes. The fast path serves requests meanwhile.
+    pub(crate) fn poll_is_http2(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        while self.peeked.len() < PREFACE.len() && PREFACE.starts_with(&self.peeked) {
+            let mut space = [0; PREFACE.len()];
+            let mut read = ReadBuf::new(&mut space[self.peeked.len()..]);
+            ready!(self.poll_receive(context, &mut read))?;
+            if read.filled().is_empty() {
+                break;
+            }
+            self.peeked.extend_from_slice(read.filled());
+        }
+        Poll::Ready(Ok(self.peeked == PREFACE))
+    }
+
     /// Switches the stream to HTTP/2.
     pub(super) fn begin_http2(&mut self) {
         self.frames = Some(FrameBatch::default());
@@ -36,9 +52,8 @@ impl ConnectionStream {
         frames.set_bytes_sent(self.connection.bytes_sent());
         frames.scan(bytes, Instant::now);
         if let Some(scheduler) = self.connection.scheduler.get() {
-            let refused = self.rejected_requests.settled();
-            for (number, priority) in frames.take_priority_updates() {
-                scheduler.update(number.saturating_sub(refused), priority);
+            for (stream, priority) in frames.take_priority_updates() {
+                scheduler.update(stream, priority);
             }
         }
         let now = open_head(frames);
@@ -81,28 +96,6 @@ impl ConnectionStream {
         Poll::Ready(Ok(written))
     }
 
-    /// Adds the interim responses that are due to the batch. Call it when h2 flushes: it is between frames then.
-    pub(super) fn write_interim_frames(&mut self, context: &Context<'_>) {
-        let (Some(frames), Some(batch)) = (&mut self.client_frames, &mut self.frames) else {
-            return;
-        };
-        // Requests are matched to streams by counting, which works only while every request is accounted for.
-        let missing = (self.rejected_requests).missing(frames.requests(), self.connection.calls());
-        let refused = self.rejected_requests.settled();
-        let table_bytes = frames.table_bytes();
-        let streams = (missing == 0)
-            .then(|| frames.take_streams())
-            .into_iter()
-            .flatten();
-        let streams = streams.map(|(number, stream)| (number.saturating_sub(refused), stream));
-        self.connection
-            .interim_frames
-            .write_due(streams, context.waker(), |stream, block| {
-                let frame = interim_frames::frame(stream, block, table_bytes);
-                batch.add(&[io::IoSlice::new(&frame)]).is_some()
-            });
-    }
-
     fn scan_for_rejections(&mut self, frames: &[u8]) {
         let (sent, served) = self.requests();
         if self.rejected_requests.missing(sent, served) > 0 {
@@ -122,13 +115,6 @@ impl ConnectionStream {
     /// Reports the requests that h2 has rejected.
     pub(super) fn report_rejected_requests(&mut self) {
         let (sent, served) = self.requests();
-        if self.rejected_requests.missing(sent, served) > 0
-            && let Some(frames) = &mut self.client_frames
-        {
-            // After h2 has rejected a request, pending ones cannot be matched to their streams. They get no interim
-            // responses, and a client that expects `100 Continue` sends its body after a timeout.
-            drop(frames.take_streams());
-        }
         let refused = self.rejected_requests.settle(sent, served);
         if let Some(unserved) = &self.unserved {
             for kind in refused {
@@ -138,7 +124,7 @@ impl ConnectionStream {
         }
     }
 
-    /// Reports requests whose client disconnected before h2 passed them to hyper. Those sent on a closing connection
+    /// Reports requests whose client disconnected before h2 passed them on. Those sent on a closing connection
     /// are skipped, because the client retries them.
     pub(super) fn report_abandoned_requests(&self) {
         let connection = &self.connection;

@@ -137,7 +137,6 @@ impl AsyncWrite for ConnectionStream {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         ready!(this.poll_interim(context))?;
-        this.write_interim_frames(context);
         let turn = this.connection.turn();
         if let Some(frames) = &mut this.frames
             && frames.flush(turn, context)

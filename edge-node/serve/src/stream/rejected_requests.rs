@@ -1,6 +1,6 @@
 //! Detection of the requests that h2 (0.4.20) rejects by itself. It resets the stream if the headers are malformed,
-//! responds with 431 if they are too large, and closes the connection if it cannot continue after them. hyper sees none
-//! of these requests.
+//! responds with 431 if they are too large, and closes the connection if it cannot continue after them. The service sees
+//! none of these requests.
 //!
 //! h2's output shows that it has rejected something. That could also be the body of a request that the service has, so
 //! a rejection counts only if the service is also missing a request. No I/O.
@@ -59,11 +59,6 @@ impl RejectedRequests {
     /// Returns how many requests are unaccounted for, if the service has received `served` of `sent`.
     pub(super) fn missing(&self, sent: u64, served: u64) -> u64 {
         sent.saturating_sub(served.saturating_add(self.settled))
-    }
-
-    /// Returns how many requests the service will never get.
-    pub(super) fn settled(&self) -> u64 {
-        self.settled
     }
 
     /// Scans h2's outgoing frames for rejections. Call it only while the service is missing requests.

@@ -15,11 +15,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt, Empty, Full};
-use hyper::{
-    body::Incoming,
-    server::conn::{http1, http2},
-    service::service_fn,
-};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use proptest::prelude::*;
 use runtime::request_error::Kind;
@@ -31,10 +27,11 @@ use tokio::{
 
 use super::{response_writer::TURN_BYTES_MAX, *};
 use crate::{
+    body::RequestBody,
     config::LimitsSection,
     connection::{ConnectionInfo, framing::Flaw},
     fast_path::{Body, Chunks, FastResponse, PlainRequest},
-    server::StreamExecutor,
+    server::http2,
 };
 
 /// Different encodings of a request, and the filler allowed between two requests.
@@ -108,9 +105,8 @@ async fn an_interim_response_waits_for_the_response_before_it() {
     let second = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
         let _ = connection.next_flaw();
-        let interim = connection
-            .interim(request.version(), &mut Default::default())
-            .expect("HTTP/1.1");
+        let mut request = request.map(Into::into);
+        let interim = connection.interim(&mut request).expect("HTTP/1.1");
         let first = &first;
         let second = &second;
         async move {
@@ -193,21 +189,18 @@ async fn http2_responses_are_written_in_batches() {
     let writes = Arc::new(AtomicUsize::new(0));
     let counting = CountingStream(server, writes.clone());
     let limits = ConnectionLimits::public(&LimitsSection::default());
-    let stream = stream_over(counting, &limits, &connection, None);
-    let service = service_fn(|_: Request<Incoming>| async {
+    let mut stream = stream_over(counting, &limits, &connection, None);
+    let service = service_fn(|_: Request<RequestBody>| {
         let body = Full::new(Bytes::from(vec![b'x'; 1 << 10]));
-        Ok::<_, Infallible>(Response::new(body))
+        std::future::ready(Ok::<_, Infallible>(Response::new(body)))
     });
-    let serve = http2::Builder::new(StreamExecutor).serve_connection(TokioIo::new(stream), service);
-    let mut serve = Box::pin(serve);
-    runtime::spawn(poll_fn(move |context| {
-        connection.begin_turn();
-        serve.as_mut().poll(context)
-    }));
-    let (sender, driver) =
-        hyper::client::conn::http2::handshake(StreamExecutor, TokioIo::new(client))
-            .await
-            .unwrap();
+    runtime::spawn(async move { http2::serve(&mut stream, service, &connection, &limits).await });
+    let (sender, driver) = hyper::client::conn::http2::handshake(
+        hyper_util::rt::TokioExecutor::new(),
+        TokioIo::new(client),
+    )
+    .await
+    .unwrap();
     runtime::spawn(driver);
     let requests = (0..RESPONSES).map(|_| {
         let mut sender = sender.clone();
@@ -263,10 +256,8 @@ async fn http2_request_is_reported_if_the_client_disconnects_immediately() {
         idle: 0,
         head_bytes_max: limits.head_bytes_max,
     });
-    let served = connection.clone();
-    let service = service_fn(move |_: Request<Incoming>| {
-        served.note_call();
-        async { Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new())) }
+    let service = service_fn(|_: Request<RequestBody>| {
+        std::future::ready(Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new())))
     });
     let settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     // A HEADERS frame for `GET http://a/`, encoded with the HPACK static table (RFC 7541 Appendix A).
@@ -274,8 +265,8 @@ async fn http2_request_is_reported_if_the_client_disconnects_immediately() {
     let sent = [&settings[..], get].concat();
     client.write_all(&sent).await.unwrap();
     client.shutdown().await.unwrap();
-    let serve = http2::Builder::new(StreamExecutor).serve_connection(TokioIo::new(stream), service);
-    let _ = serve.await;
+    let _ = http2::serve(&mut stream, service, &connection, &limits).await;
+    drop(stream);
     let reported = reported.0.lock().unwrap();
     assert_eq!(connection.calls() + reported.len() as u64, 1);
     assert!(

@@ -273,6 +273,17 @@ impl AccessList {
             .filter(move |(index, _)| checks.rules >> index & 1 == 1)
     }
 
+    /// Returns the rate limits among `checks`.
+    pub(crate) fn limits_among(&self, checks: Checks) -> Checks {
+        let limits = self
+            .selected(checks)
+            .filter(|(_, rule)| rule.written.action == Action::Limit);
+        Checks {
+            rules: limits.fold(0, |rules, (index, _)| rules | 1 << index),
+            ..checks
+        }
+    }
+
     /// Returns the firewalls among all rules.
     pub(super) fn firewalls(&self) -> Checks {
         Checks {

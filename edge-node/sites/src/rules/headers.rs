@@ -151,13 +151,13 @@ impl HeaderRules {
 
     /// Returns the headers of the response to a CORS preflight, or `None` if the edge does not respond itself.
     pub fn preflight(&self, method: &Method, request: &HeaderMap) -> Option<HeaderMap> {
-        let wanted = request.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
         if self.cors.is_empty()
             || method != Method::OPTIONS
             || !request.contains_key(header::ORIGIN)
         {
             return None;
         }
+        let wanted = request.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, wanted.clone());
         for names in request.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS) {

@@ -147,6 +147,20 @@ impl CompiledSite {
         })
     }
 
+    /// Checks whether a URL has an [origin plan](Self::origin_plan). Without rewrites, that need not be built.
+    pub(crate) fn has_origin_plan(
+        &self,
+        path: &PathForms<'_>,
+        url: RequestUrl<'_>,
+        query: Option<&str>,
+    ) -> bool {
+        if self.has_rewrites {
+            self.origin_plan(url, query).is_some()
+        } else {
+            !self.is_ambiguous(path)
+        }
+    }
+
     /// Checks whether an access rule tells `path` from its HTML file.
     fn restricts_page(&self, path: &str) -> bool {
         let page = format!("{path}.html");
@@ -169,7 +183,7 @@ impl CompiledSite {
     }
 
     /// Applies the access rules to the target that `choose` takes from a request's plan, if there is one.
-    pub fn check_substitute<'a>(
+    pub(crate) fn check_substitute<'a>(
         &self,
         visit: AccessRequest<'_>,
         choose: fn(OriginPlan) -> Option<OriginTarget>,
@@ -195,6 +209,20 @@ impl CompiledSite {
         };
         let visit = AccessRequest { path, ..visit };
         Some(self.access.evaluate(visit, Some(&substitute), country))
+    }
+}
+
+impl OriginPlan {
+    /// Checks whether anything but the visitor's own target may be requested or returned.
+    pub fn has_substitutes(&self) -> bool {
+        let targets = [
+            &self.target,
+            &self.index_directory,
+            &self.page,
+            &self.directory,
+            &self.fallback,
+        ];
+        self.redirect.is_some() || targets.into_iter().any(Option::is_some)
     }
 }
 

@@ -18,23 +18,24 @@ use cache::{
     sharing::{self, Occasion, Permit, Recipient},
     tiers::body_reader::BodyReader,
 };
-use cluster::{object::key::Key, site::redirects::RequestUrl};
+use cluster::object::key::Key;
 use fetch::{SiteUrl, ValidityCheck};
 use futures_util::TryStreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::forwarded::HeaderSource;
 use serve::{
     fast_path::{self, Chunks},
-    visitor::{Scheme, Visitor},
+    visitor::Visitor,
 };
-use sites::rules::{
-    access::{AccessRequest, Checks, Verdict},
-    by_path::PathSettings,
-    headers::Variables,
-    origin_plan::FALLBACK,
-    response_edits::controls_caches,
+use sites::{
+    plan::{Action, Arrival, Plan, RuleInput},
+    rules::{
+        access::Checks, by_path::PathSettings, headers::Variables, origin_plan::FALLBACK,
+        response_edits::controls_caches,
+    },
 };
 use state::pages::Delivery;
+use upstream::origin::wants_event_stream;
 
 use super::{FastProxy, host_context::HostContext};
 use crate::proxy::access::{CheckedRequest, evidence::Content, visitors::Visit};
@@ -92,42 +93,35 @@ impl HostContext {
         }
     }
 
-    /// Returns the settings and the remaining access rules for a request, or `None` if it needs the full path.
-    fn settings(&self, request: &HitRequest<'_>) -> Option<(Cow<'_, Arc<PathSettings>>, Checks)> {
-        let site = &*self.site;
-        let host = &*self.host;
-        if site.is_plain {
-            return Some((Cow::Borrowed(site.default_settings()), Checks::default()));
-        }
+    /// Returns the plan for a request, or `None` if it needs the full path.
+    fn plan<'a>(
+        &'a self,
+        request: &HitRequest<'a>,
+        all_headers: &impl HeaderSource,
+    ) -> Option<Plan<'a>> {
         let (path, query) = match request.target.split_once('?') {
             Some((path, query)) => (path, Some(query)),
             None => (request.target, None),
         };
-        let forms = site.path_forms(path.as_bytes());
-        let is_https = self.scheme == Scheme::Https;
-        let url = RequestUrl {
-            is_https,
-            host,
-            path,
+        let arrival = Arrival {
+            sites: &self.sites,
+            site: &self.site,
+            host: &self.host,
+            visitor: request.visitor,
+            scheme: self.decision,
+            now_ms: request.now_ms,
         };
-        let visit = AccessRequest {
-            path: &forms,
+        let plan = arrival.plan(RuleInput {
             method: request.method,
-            url,
+            path,
             query,
             headers: request.headers,
-            client: request.visitor.known_address(),
-        };
-        let (verdict, checks) = site.check_access(visit, |address| self.sites.country(address));
-        let settings = site.settings(&forms);
-        let is_served = verdict == Verdict::Serve
-            && site.redirects.find_redirect(url).is_none()
-            && site.bypass(&forms, &settings.rules, request.headers, checks).is_none()
-            && !site.is_in_development(request.now_ms)
-            // Only the full path gives every request an ID, and takes tokens out of the target.
-            && !settings.headers.shows_request_id
-            && site.split_link(request.target).is_none();
-        is_served.then_some((settings, checks))
+            wants_event_stream: wants_event_stream(all_headers),
+        });
+        // Only the full path gives every request an ID, and takes tokens out of the target.
+        let needs_full_path = plan.settings.headers.shows_request_id
+            || self.site.split_link(request.target).is_some();
+        (matches!(plan.action, Action::LookUp) && !needs_full_path).then_some(plan)
     }
 
     fn variables(&self, visitor: &Visitor<'_>) -> Variables<'_> {
@@ -153,8 +147,8 @@ impl FastProxy {
         let services = self.services();
         let target = request.target;
         let now_ms = request.now_ms;
-        let (settings, checks) = context.settings(&request)?;
-        let entry = self.find(context, &settings, &request, vary_headers)?;
+        let (entry, plan) = self.find(context, &request, all_headers, vary_headers)?;
+        let settings = plan.settings;
         let host = &context.host;
         let url = SiteUrl { site, host, target };
         let check = ValidityCheck {
@@ -204,7 +198,7 @@ impl FastProxy {
             entry,
             permit,
             settings,
-            checks,
+            checks: plan.decisions.checks,
             headers: request.headers,
             is_head: request.method == Method::HEAD,
             body,
@@ -213,22 +207,27 @@ impl FastProxy {
     }
 
     /// Looks a request up in memory, with the request headers that the site sets.
-    fn find(
+    fn find<'a>(
         &self,
-        context: &HostContext,
-        settings: &PathSettings,
-        request: &HitRequest<'_>,
+        context: &'a HostContext,
+        request: &HitRequest<'a>,
+        all_headers: &impl HeaderSource,
         vary_headers: impl Fn(&[HeaderName]) -> HeaderMap,
-    ) -> Option<Arc<Entry>> {
+    ) -> Option<(Arc<Entry>, Plan<'a>)> {
         let cache = &self.services().cache;
         let now_ms = request.now_ms;
-        if !settings.headers.edits_requests() {
-            return cache.find_nonblocking(request.key, vary_headers, now_ms);
+        if !context.site.edits_requests {
+            // The lookup comes first, so that a miss is planned only once.
+            let entry = cache.find_nonblocking(request.key, vary_headers, now_ms)?;
+            return Some((entry, context.plan(request, all_headers)?));
         }
+        let plan = context.plan(request, all_headers)?;
         let edited = |mut headers| {
-            settings
-                .headers
-                .edit_request(&mut headers, &context.variables(request.visitor), false);
+            plan.settings.headers.edit_request(
+                &mut headers,
+                &context.variables(request.visitor),
+                false,
+            );
             headers
         };
         let key = if context.site.key.splits() {
@@ -236,11 +235,12 @@ impl FastProxy {
         } else {
             request.key
         };
-        cache.find_nonblocking(
+        let entry = cache.find_nonblocking(
             key,
             |names: &[HeaderName]| edited(vary_headers(names)),
             now_ms,
-        )
+        )?;
+        Some((entry, plan))
     }
 
     /// Applies the remaining access rules to a hit, as the last step, because it counts for rate limits. If this fails,

@@ -1,5 +1,4 @@
-//! The steps of a site's rules that come before the cache, in their fixed order: HTTPS, takedowns, maintenance, access
-//! rules, CORS preflights, redirects.
+//! The steps of a plan that come before the cache: access checks, and this node's own responses.
 
 use std::{
     borrow::Cow,
@@ -13,13 +12,14 @@ use cache::{
 use cluster::site::{
     access::{Action, Count},
     normal_host,
+    redirects::Redirect,
 };
 use fetch::SiteRequest;
 use http::{HeaderMap, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
 use sites::{
-    public_endpoints::SchemeDecision,
+    plan::RuleDecisions,
     rules::{
         access::{Checks, Refusal, Verdict},
         origin_plan::redirect_headers,
@@ -38,77 +38,60 @@ use crate::proxy::{
 };
 
 impl Proxy {
-    /// Returns this node's own response to a request, or `None` if the request continues to the cache.
+    /// Applies the access rules that the plan has selected, and adds the identity that access services supply.
     ///
     /// # Errors
     ///
     /// A rule refuses the request.
-    pub(in crate::proxy) async fn apply_rules(
+    pub(in crate::proxy) async fn authorize(
         &self,
         request: &mut Arc<SiteRequest>,
         body: &mut Option<RequestBody>,
-    ) -> Result<Option<Response<Payload>>, ServeError> {
-        match request.decisions.scheme {
-            SchemeDecision::Serve => {}
-            SchemeDecision::Refuse => return Err(ServeError::new(Kind::PlainHttp, "")),
-            SchemeDecision::Redirect => {
-                let (status, headers) = https_redirect(request)?;
-                return Ok(Some(
-                    self.own_response(request, status, headers, "to-https"),
-                ));
-            }
+    ) -> Result<(), ServeError> {
+        let RuleDecisions {
+            verdict, checks, ..
+        } = request.decisions;
+        if checks.is_empty() {
+            return self.fetcher().check_verdict(request, verdict);
         }
-        let site = &request.site;
-        let head = &request.head;
-        if site.is_plain {
-            return Ok(None);
-        }
-        let preflight = request
-            .settings
-            .headers
-            .preflight(&head.method, &head.headers);
-        let verdict = request.decisions.verdict;
-        let checks = request.decisions.checks;
-        let identity =
-            (self.check_access(request, verdict, checks, preflight.is_some(), body)).await?;
+        let identity = Box::pin(self.check_access(request, verdict, checks, body)).await?;
         if !identity.is_empty() {
             let shared = || ServeError::new(Kind::Internal, "the request is already in use");
             Arc::get_mut(request)
                 .ok_or_else(shared)?
                 .set_identity(identity);
         }
-        let site = &request.site;
-        let head = &request.head;
-        if let Some(headers) = preflight {
-            return Ok(Some(self.own_response(
-                request,
-                StatusCode::NO_CONTENT,
-                headers,
-                "preflight",
-            )));
-        }
-        if let Some(line) = site.redirects.find_redirect(request.redirect_url()) {
-            // The token of a signed link must stay with the site.
-            let is_own =
-                |host: String| host == request.object.host || site.config.hosts.contains(&host);
-            let next = line.next(request.redirect_url());
-            let target = if next.is_some_and(|next| is_own(normal_host(next.host))) {
-                request.sent_target()
-            } else {
-                request.target()
-            };
-            let query = target.split_once('?').map(|(_, query)| query);
-            let status = StatusCode::from_u16(line.status).unwrap_or(StatusCode::FOUND);
-            let headers = redirect_headers(status, line.target(query));
-            let headers = headers.ok_or_else(|| ServeError::new(Kind::BadTarget, ""))?;
-            return Ok(Some(
-                self.own_response(request, status, headers, "redirect"),
-            ));
-        }
-        match site.origin_plan(request.redirect_url(), head.uri.query()) {
-            Some(_) => Ok(None),
-            None => Err(ServeError::new(Kind::AmbiguousPath, "")),
-        }
+        Ok(())
+    }
+
+    pub(in crate::proxy) fn redirect_to_https(
+        &self,
+        request: &SiteRequest,
+    ) -> Result<Response<Payload>, ServeError> {
+        let (status, headers) = https_redirect(request)?;
+        Ok(self.own_response(request, status, headers, "to-https"))
+    }
+
+    /// Responds with a `line` of the site's redirects.
+    pub(in crate::proxy) fn redirect(
+        &self,
+        request: &SiteRequest,
+        line: &Redirect,
+    ) -> Result<Response<Payload>, ServeError> {
+        // The token of a signed link must stay with the site.
+        let is_own =
+            |host: String| host == request.object.host || request.site().hosts.contains(&host);
+        let next = line.next(request.redirect_url());
+        let target = if next.is_some_and(|next| is_own(normal_host(next.host))) {
+            request.sent_target()
+        } else {
+            request.target()
+        };
+        let query = target.split_once('?').map(|(_, query)| query);
+        let status = StatusCode::from_u16(line.status).unwrap_or(StatusCode::FOUND);
+        let headers = redirect_headers(status, line.target(query));
+        let headers = headers.ok_or_else(|| ServeError::new(Kind::BadTarget, ""))?;
+        Ok(self.own_response(request, status, headers, "redirect"))
     }
 
     /// Applies a decision of the access rules. Returns the headers that access services have supplied for the origin.
@@ -121,7 +104,7 @@ impl Proxy {
         request: &SiteRequest,
         verdict: Verdict,
         checks: Checks,
-        is_preflight: bool,
+
         body: &mut Option<RequestBody>,
     ) -> Result<HeaderMap, ServeError> {
         let credentials = &request.credentials;
@@ -131,10 +114,6 @@ impl Proxy {
         let mut headers = Cow::Borrowed(checked.headers);
         let mut identity = HeaderMap::new();
         for (index, rule) in request.site.access.selected(checks) {
-            // Browsers send a preflight without credentials, and it never reaches the origin.
-            if is_preflight && rule.written.action != Action::Limit {
-                continue;
-            }
             let refused = |refusal| refuse(request, index, refusal);
             if rule.written.action == Action::Check && !rule.written.is_for_misses() {
                 let checking = Box::pin(self.check_with_service(rule, request, &headers, body));
@@ -206,7 +185,7 @@ impl Proxy {
         verdict: Verdict,
         checks: Checks,
     ) -> Result<(), ServeError> {
-        self.check_access(request, verdict, checks, false, &mut None)
+        self.check_access(request, verdict, checks, &mut None)
             .await?;
         for (index, rule) in request.site.access.selected(checks) {
             if rule.written.service.is_some()
@@ -224,7 +203,7 @@ impl Proxy {
     }
 
     /// Builds a response without a body. `detail` goes into `Cache-Status`.
-    fn own_response(
+    pub(in crate::proxy) fn own_response(
         &self,
         request: &SiteRequest,
         status: StatusCode,

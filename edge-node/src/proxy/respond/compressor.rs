@@ -9,7 +9,7 @@ use cache::{
     BodyWriter, Cache,
     coding::{
         choice,
-        encoder::{self, Effort, Encoder},
+        encoder::{self, Effort, Encoder, ZstdContexts},
         etag,
     },
     entry::{self, Body, CompressionResult, Entry, Head, Provenance, growing::BodyError},
@@ -42,6 +42,8 @@ const BACKGROUND_MAX: usize = 64;
 const WAIT_MAX: Duration = Duration::from_millis(100);
 /// Approximate compression throughput of one CPU. If a peer can send its compressed copy sooner, that copy is used.
 const BYTES_PER_S: f64 = 20e6;
+/// The default order for a response that is sent once. zstd takes half the time of Brotli, for 8 % more bytes.
+const UNCACHED_CODINGS: [Coding; 3] = [Coding::Zstd, Coding::Br, Coding::Gzip];
 
 /// The compressor for cached objects and responses, with limits on concurrency. Clones share their state.
 #[derive(Clone)]
@@ -49,6 +51,7 @@ pub(in crate::proxy) struct Compressor {
     services: Arc<Services>,
     cpu_slots: Arc<Semaphore>,
     background_slots: Arc<Semaphore>,
+    contexts: ZstdContexts,
 }
 
 /// The encoding in which a visitor gets an entry.
@@ -63,7 +66,7 @@ pub(super) enum Encoding {
 
 /// Returns the content coding to apply to an uncompressed response to `request`. `headers` are the request
 /// headers whose range and conditions apply to the response.
-fn coding_for(request: &SiteRequest, headers: &HeaderMap) -> Option<Coding> {
+fn coding_for(request: &SiteRequest, headers: &HeaderMap, offered: &[Coding]) -> Option<Coding> {
     // HEAD reports the length that ranges refer to, whether or not a compressed copy exists. `If-Match` needs the
     // strong ETag, which only the uncompressed body has.
     if request.head.method == Method::HEAD
@@ -75,7 +78,7 @@ fn coding_for(request: &SiteRequest, headers: &HeaderMap) -> Option<Coding> {
     }
     let accepted = request.head.headers.get_all(header::ACCEPT_ENCODING).iter();
     let accepted = accepted.map(HeaderValue::as_bytes);
-    choice::coding_for(accepted, request.rules.compression.codings())
+    choice::coding_for(accepted, offered)
 }
 
 impl Compressor {
@@ -85,6 +88,7 @@ impl Compressor {
             services,
             cpu_slots: Arc::new(Semaphore::new(cpus)),
             background_slots: Arc::new(Semaphore::new(BACKGROUND_MAX)),
+            contexts: ZstdContexts::default(),
         }
     }
 
@@ -100,7 +104,7 @@ impl Compressor {
         if !choice::is_compressible(compression, head.status, &*head.headers, entry.length()) {
             return (Encoding::Identity, false);
         }
-        let Some(coding) = coding_for(request, headers) else {
+        let Some(coding) = coding_for(request, headers, compression.codings()) else {
             return (Encoding::Identity, true);
         };
         let encoding = match entry.codings.of(coding) {
@@ -234,7 +238,13 @@ impl Compressor {
     }
 
     fn encoder(&self, coding: Coding, effort: Effort, length: Option<u64>) -> Option<Encoder> {
-        Encoder::new(coding, effort, length, self.services.cache.budget())
+        Encoder::new(
+            coding,
+            effort,
+            length,
+            self.services.cache.budget(),
+            &self.contexts,
+        )
     }
 
     /// Fetches the compressed copy from a peer, if that is faster than compressing. The copy is used only if it decodes
@@ -302,7 +312,8 @@ impl Compressor {
             return;
         }
         choice::vary(response.headers_mut());
-        if let Some(coding) = coding_for(request, &HeaderMap::new()) {
+        let offered = compression.codings.as_deref().unwrap_or(&UNCACHED_CODINGS);
+        if let Some(coding) = coding_for(request, &HeaderMap::new(), offered) {
             self.encode_response(response, coding);
         }
     }

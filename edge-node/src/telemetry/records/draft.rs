@@ -22,6 +22,8 @@ use super::{Completion, FIELDS, IDENTITIES, MESSAGES, Record, Records};
 pub(super) const FIELDS_MAX: usize = 8;
 /// Maximum memory that a connection keeps for the next record.
 const KEPT_BYTES_MAX: usize = 4 << 10;
+/// The initial size of a draft's buffers, so that they rarely grow.
+const USUAL_BYTES: usize = 256;
 
 /// The request line and headers, as input for a record.
 pub(crate) struct Head<'a, F> {
@@ -121,6 +123,7 @@ impl Draft {
             self.copy_request_headers(head.headers);
         }
         self.words.clear();
+        self.words.reserve(USUAL_BYTES);
         self.word(0, head.method);
         self.word(1, &without_token(head.target));
         if let Some(identity) = &self.identity {
@@ -133,6 +136,7 @@ impl Draft {
         self.word(3, "");
         self.words.push_str(head.host);
         self.fields.clear();
+        self.fields.reserve(USUAL_BYTES);
         self.field(0, head.headers, "referer");
         self.field(1, head.headers, "user-agent");
         if wanted & FIELDS != 0

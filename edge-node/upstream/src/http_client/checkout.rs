@@ -14,6 +14,7 @@ use super::{
     Pool, RequestTimeouts, Reuse, SendError,
     connect::Destination,
     http2::tenant::Tenant,
+    idle::Lease,
     login::{self, Login},
     opener::Link,
     shared::Stream,
@@ -61,8 +62,8 @@ impl Pool {
             return (reuse != Reuse::Never).then(take).flatten();
         };
         let mut link = login.take(&to.key)?;
-        let ready = timeout(timeouts.head, link.sender.ready()).await;
-        matches!(ready, Ok(Ok(()))).then_some(link)
+        let ready = timeout(timeouts.head, link.ready()).await;
+        matches!(ready, Ok(true)).then_some(link)
     }
 
     /// Keeps a connection for reuse: reserved for the visitor after an NTLM or Negotiate login, or else in the idle
@@ -73,15 +74,17 @@ impl Pool {
         mut link: Link,
         login: Option<&Login>,
         response_headers: &HeaderMap,
-    ) {
+    ) -> Option<Box<Lease>> {
         match login {
             Some(login) if login.has_begun() => {
                 link.idled = Some((Duration::ZERO, true));
+                link.driver.detach();
                 login.keep(to.key, link);
+                None
             }
             // Close the connection: it may be logged in, and its next request might belong to another visitor.
-            Some(_) => {}
-            None if login::is_offered(response_headers) => {}
+            Some(_) => None,
+            None if login::is_offered(response_headers) => None,
             None => self.idle.put_back(to, link, response_headers),
         }
     }
@@ -114,7 +117,7 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Result<Checkout, SendError>, Elapsed> {
         if !is_new {
-            // A connection becomes free only when its task runs. Let it run, in case a response was just read.
+            // Let the other tasks run, in case one is about to free its connection.
             yield_now().await;
             if let Some(free) = self.idle.take(&to.key, true) {
                 return Ok(Ok(Checkout::Dedicated(free)));

@@ -23,7 +23,7 @@ impl Destination {
         Some(Self {
             is_tls,
             host: host.trim_matches(['[', ']']).to_owned(),
-            key: format!("{}{address}", if is_tls { "s" } else { "" }),
+            key: [if is_tls { "s" } else { "" }, &address].concat(),
             address,
         })
     }

@@ -6,12 +6,14 @@ use std::{
     net::SocketAddr,
     pin::pin,
     sync::{Arc, Mutex},
+    task::Context,
     time::Duration,
 };
 
 use cluster::object::key::KeyHashes;
 use http::{HeaderMap, HeaderName};
 use tokio::{
+    runtime::Handle,
     sync::Notify,
     time::{Instant, timeout},
 };
@@ -34,6 +36,9 @@ const SPARES: usize = 2;
 pub(super) const DISTANT_OPENING: Duration = Duration::from_millis(5);
 /// Minimum time between two rounds of opening spares or resolving the name, and the timeout for each.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A connection that has been idle for this long is checked before it is used, so that its timeout is observed.
+const REFRESH_AFTER: Duration = Duration::from_millis(50);
 
 /// Site owners control the origin host names, so hash them with a secret key against collision attacks.
 type ByDestination = HashMap<String, Server, KeyHashes>;
@@ -102,6 +107,7 @@ impl Server {
     fn sweep(&mut self, limits: KeepAliveLimits, now: Instant) {
         for one in &mut self.idle {
             let timeout = &mut self.timeouts[usize::from(one.has_responded)];
+            one.link.refresh();
             if one.link.sender.is_closed() {
                 timeout.record_close(one.open_after)
             } else {
@@ -146,7 +152,10 @@ impl IdlePool {
         let now = Instant::now();
         let mut servers = locked(&self.servers);
         let Server { idle, timeouts, .. } = servers.get_mut(to)?;
-        let at = idle.iter().rposition(|one| {
+        let at = idle.iter_mut().rposition(|one| {
+            if now - one.since > REFRESH_AFTER {
+                one.link.refresh();
+            }
             let timeout = timeouts[usize::from(one.has_responded)];
             one.is_usable(now)
                 && one.link.sender.is_ready()
@@ -191,25 +200,29 @@ impl IdlePool {
         }
     }
 
-    /// Returns a connection to the pool once the response with these headers has been read, unless it closes.
-    pub(super) fn put_back(self: &Arc<Self>, to: Destination, mut link: Link, headers: &HeaderMap) {
+    /// Keeps a connection after a response with these headers. Returns its lease while that response is being read.
+    pub(super) fn put_back(
+        self: &Arc<Self>,
+        to: Destination,
+        mut link: Link,
+        headers: &HeaderMap,
+    ) -> Option<Box<Lease>> {
         let announced = headers.get(KEEP_ALIVE);
         let announced = announced.and_then(|value| announced_idle_timeout(value.as_bytes()));
         link.idle_max = announced.unwrap_or(link.idle_max);
         if link.idle_max.is_zero() {
-            return;
+            return None;
         }
         if link.sender.is_ready() {
-            // Return the connection to the pool directly, because spawning a task would wake another thread.
-            return self.insert(to, link);
+            self.insert(to, link);
+            return None;
         }
-        let idle = self.clone();
-        tokio::spawn(async move { idle.insert_when_ready(to, link).await });
+        Some(Box::new(Lease(Some((self.clone(), to, link)))))
     }
 
     /// Adds a connection to the pool as soon as it can take a request.
     pub(super) async fn insert_when_ready(self: &Arc<Self>, to: Destination, mut link: Link) {
-        if link.sender.ready().await.is_ok() {
+        if link.ready().await {
             self.insert(to, link);
         }
     }
@@ -291,6 +304,39 @@ impl IdlePool {
     async fn open_spare(self: Arc<Self>, to: Destination) {
         if let Ok(Ok(link)) = timeout(UPKEEP_INTERVAL, self.opener.open(&to, None)).await {
             self.insert_when_ready(to, link).await;
+        }
+    }
+}
+
+/// A connection that its response body drives. Dropping the lease returns the connection to the pool; if that is still
+/// busy, a task drives it first.
+pub(crate) struct Lease(Option<(Arc<IdlePool>, Destination, Link)>);
+
+runtime::debug_by_name!(Lease);
+
+impl Lease {
+    /// Drives the connection, and returns whether it has read the whole response.
+    pub(super) fn poll_is_done(&mut self, context: &mut Context<'_>) -> bool {
+        self.0.as_mut().is_none_or(|(.., link)| {
+            link.driver.poll(context);
+            link.sender.is_ready()
+        })
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let (Some((pool, to, mut link)), Ok(runtime)) = (self.0.take(), Handle::try_current())
+        else {
+            return;
+        };
+        if !link.sender.is_ready() {
+            link.refresh();
+        }
+        if link.sender.is_ready() {
+            pool.insert(to, link);
+        } else if !link.sender.is_closed() {
+            runtime.spawn(async move { pool.insert_when_ready(to, link).await });
         }
     }
 }

@@ -1,20 +1,22 @@
 //! Opens connections: TCP, then TLS or a link, then HTTP/1.1.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::poll_fn, net::SocketAddr, sync::Arc, task::Poll, time::Duration};
 
 use async_trait::async_trait;
 use cluster::{link::Links, tls::client::Connector};
+use futures_util::FutureExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use runtime::{
     net::{BoxStream, CountingStream, Net, ReadCounter},
     receive_window::WindowBudget,
 };
-use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+use tokio::{sync::OwnedSemaphorePermit, task::unconstrained, time::Instant};
 
 use super::{
     HEAD_READ_MAX, HEADER_COUNT_MAX,
     connect::Destination,
+    driver::Driver,
     early_response::EarlyResponseStream,
     error::{Fault, SendError, error_chain, fault_of},
     keep_alive::KeepAliveLimits,
@@ -58,6 +60,7 @@ pub(crate) trait TlsSettings: Send + Sync {
 /// A connection for one request at a time.
 pub(super) struct Link {
     pub(super) sender: SendRequest<Upload>,
+    pub(super) driver: Driver,
     pub(super) counter: Arc<ReadCounter>,
     /// The remote address, if it is known.
     pub(super) address: Option<SocketAddr>,
@@ -76,6 +79,25 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// Drives the connection until it can take a request. Returns false if it has closed.
+    pub(super) async fn ready(&mut self) -> bool {
+        let ready = poll_fn(|context| {
+            self.driver.poll(context);
+            self.sender.poll_ready(context)
+        });
+        ready.await.is_ok()
+    }
+
+    /// Processes what has arrived while no task drove the connection, such as the server's close.
+    pub(super) fn refresh(&mut self) {
+        let once = poll_fn(|context| {
+            self.driver.poll(context);
+            Poll::Ready(())
+        });
+        // A sweep checks more connections than the budget of its task allows.
+        unconstrained(once).now_or_never();
+    }
+
     /// Checks whether the current request is the first on a connection that was opened earlier.
     pub(super) fn was_spare(&self) -> bool {
         matches!(self.idled, Some((_, false)))
@@ -164,9 +186,9 @@ impl Opener {
         let handshake = builder.handshake(TokioIo::new(stream)).await;
         let (sender, connection) =
             handshake.map_err(|error| SendError::new(fault_of(&error), error_chain(&error)))?;
-        tokio::spawn(connection.with_upgrades());
         Ok(Link {
             sender,
+            driver: Driver::new(Box::pin(connection.with_upgrades())),
             counter,
             address,
             opened,

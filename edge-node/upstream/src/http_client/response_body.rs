@@ -13,13 +13,13 @@ use hyper::body::Incoming;
 use tokio::sync::mpsc;
 
 pub(super) use self::http2::{Http2Body, StreamCounts, StreamSlot};
-use super::error::BodyError;
+use super::{error::BodyError, idle::Lease};
 
 /// A response body.
 #[derive(Debug)]
 pub(crate) enum IncomingBody {
-    /// A body streamed from a dedicated connection.
-    Stream(Incoming),
+    /// A body streamed from a dedicated connection, and that connection unless a task drives it.
+    Stream(Incoming, Option<Box<Lease>>),
     /// A body streamed from an HTTP/2 connection. Dropping it frees a slot for another request.
     Http2(Box<Http2Body>),
     /// The whole body; empty once it was taken.
@@ -52,7 +52,12 @@ impl Body for IncomingBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut *self {
-            Self::Stream(incoming) => Pin::new(incoming).poll_frame(cx).map_err(Into::into),
+            Self::Stream(incoming, lease) => {
+                lease.take_if(|lease| lease.poll_is_done(cx));
+                let frame = Pin::new(&mut *incoming).poll_frame(cx);
+                lease.take_if(|_| incoming.is_end_stream());
+                frame.map_err(Into::into)
+            }
             Self::Http2(body) => body.poll_frame(cx).map_err(Into::into),
             Self::Parts(parts) => parts.poll_recv(cx).map(|part| Some(Ok(Frame::data(part?)))),
             Self::Whole(bytes) => {
@@ -64,7 +69,7 @@ impl Body for IncomingBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Stream(incoming) => incoming.is_end_stream(),
+            Self::Stream(incoming, _) => incoming.is_end_stream(),
             Self::Http2(body) => body.is_end_stream(),
             Self::Whole(bytes) => bytes.is_empty(),
             Self::Parts(_) => false,
@@ -73,7 +78,7 @@ impl Body for IncomingBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Stream(incoming) => incoming.size_hint(),
+            Self::Stream(incoming, _) => incoming.size_hint(),
             Self::Http2(body) => body.size_hint(),
             Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Self::Parts(_) => SizeHint::default(),

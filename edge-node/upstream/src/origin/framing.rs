@@ -2,8 +2,9 @@
 
 use http::{
     HeaderMap, HeaderName, HeaderValue,
-    header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
+    header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
 };
+use runtime::forwarded::HeaderSource;
 
 /// The media type of server-sent events.
 const EVENT_STREAM: &[u8] = b"text/event-stream";
@@ -53,7 +54,10 @@ pub(super) fn normalize_framing(headers: &mut HeaderMap) -> Result<Option<u64>, 
     let length = number
         .and_then(|number| number.parse::<u64>().ok())
         .ok_or("invalid Content-Length")?;
-    headers.insert(CONTENT_LENGTH, length.into());
+    let is_normal = headers.get_all(CONTENT_LENGTH).iter().eq([first]) && !first.starts_with(b"0");
+    if !is_normal {
+        headers.insert(CONTENT_LENGTH, length.into());
+    }
     headers.remove(TRANSFER_ENCODING);
     Ok(coded.then_some(length))
 }
@@ -77,7 +81,8 @@ pub fn is_endless(headers: &HeaderMap) -> bool {
 }
 
 /// Checks whether a client requests server-sent events, as `EventSource` in browsers does.
-pub fn wants_event_stream(headers: &HeaderMap) -> bool {
-    let mut accepted = headers.get_all(ACCEPT).iter();
-    accepted.any(|value| value.as_bytes().eq_ignore_ascii_case(EVENT_STREAM))
+pub fn wants_event_stream(headers: &impl HeaderSource) -> bool {
+    headers
+        .values("accept")
+        .any(|value| value.eq_ignore_ascii_case(EVENT_STREAM))
 }

@@ -14,15 +14,13 @@
 mod replay;
 pub mod tunnel;
 
-use std::{future::pending, pin::Pin, time::Duration};
+use std::{future::pending, time::Duration};
 
 use cluster::{membership::node::NodeId, object::key::Key, site::Site, wire};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use http_body::Body as _;
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
-use hyper::body::Incoming;
-use runtime::receive_window::WindowBudget;
+use http_body_util::BodyStream;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -33,8 +31,8 @@ use super::{
 };
 use crate::{
     http_client::{
-        self, Body, Fault, OnInterim, RequestTimeouts, UploadWindow, WarmStream, error_chain,
-        expects_continue, header_case,
+        self, Body, Fault, OnInterim, RequestTimeouts, WarmStream, error_chain, expects_continue,
+        header_case,
         login::{self, Login},
     },
     origin::{
@@ -333,9 +331,8 @@ pub struct PassedRequest {
 
 impl PassedRequest {
     /// Reads the request to the origin from a node's `request`. Returns `None` if it is malformed.
-    pub fn unpack(request: Request<Incoming>, windows: &WindowBudget) -> Option<Self> {
-        let (mut parts, body) = request.into_parts();
-        let window = UploadWindow::take(&mut parts.extensions, windows);
+    pub fn unpack(request: Request<Body>) -> Option<Self> {
+        let (parts, body) = request.into_parts();
         let key = parts
             .uri
             .path()
@@ -343,11 +340,6 @@ impl PassedRequest {
             .strip_prefix('/')?;
         let text = |name| Some(parts.headers.get(name)?.to_str().ok()?.to_owned());
         let (method, target) = protocol::split(parts.headers.get(REQUEST_HEADER)?, b' ')?;
-        let body = match window {
-            Some(window) => with_window(body, window),
-            None if body.is_end_stream() => http_client::empty(),
-            None => body.map_err(Into::into).boxed_unsync(),
-        };
         let request = Request::builder().method(method).uri(target.as_bytes());
         let mut request = request
             .body(body)
@@ -362,13 +354,4 @@ impl PassedRequest {
             request,
         })
     }
-}
-
-fn with_window(mut body: Incoming, mut window: UploadWindow) -> Body {
-    let frames = stream::poll_fn(move |context| {
-        let polled = Pin::new(&mut body).poll_frame(context);
-        window.record(&polled);
-        polled.map_err(Into::into)
-    });
-    StreamBody::new(frames).boxed_unsync()
 }

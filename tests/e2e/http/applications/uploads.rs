@@ -95,7 +95,8 @@ async fn continue_reaches_the_stream_that_expects_it() {
         .await
         .unwrap();
     let (stream, block) = next(&mut client, HEADERS).await;
-    assert_eq!((stream, &block[..]), (7, &b"\x20\x08\x03100"[..]));
+    // A table size of 0, and then `:status` with "100" in Huffman code.
+    assert_eq!((stream, &block[..]), (7, &b"\x20\x08\x82\x08\x01"[..]));
     client
         .send(frame(DATA, END_STREAM, 7, b"hello"))
         .await

@@ -7,9 +7,11 @@
 //! - scenario: the visitors and their requests; spelling: the ways to write a URL, and how servers read them;
 //! - application: the origin; services: a sign-on service and a firewall;
 //! - servers: runs those models; testbed: the cluster; runner: runs a scenario, with a client for each visitor;
-//! - history: what was sent and received; oracle: finds the violations in it; policy: which requests must be refused.
+//! - history: what was sent and received; oracle: finds the violations in it; policy: which requests must be refused;
+//! - agreement: uses the same sites to compare `/explain` and previews with the proxy.
 
 mod access;
+mod agreement;
 mod application;
 mod client;
 mod environment;

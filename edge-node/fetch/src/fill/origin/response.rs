@@ -84,7 +84,7 @@ impl Fetcher {
         let mut writing = filler.share(head, from);
         writing.store_at_most(request.stored_bytes_max());
         match pump(&mut writing, stream::iter(start).chain(frames), expected).await {
-            Ok(()) => writing.commit().await,
+            Ok(()) => Box::pin(writing.commit()).await,
             Err(BodyError::Source(error))
                 if can_resume(&writing.entry().head) && !is_digest_mismatch(&error) =>
             {

@@ -18,7 +18,7 @@ const UNSCHEDULED_BYTES_MAX: u64 = 2 << 10;
 /// A request's place in the scheduler of its connection.
 pub(crate) struct Ticket {
     pub scheduler: Arc<Scheduler>,
-    /// The number of the request on its connection.
+    /// The request's stream ID.
     pub request: u64,
     pub requested: Option<Priority>,
 }
@@ -26,7 +26,7 @@ pub(crate) struct Ticket {
 /// A response body, with its scheduling state unless it is sent at once.
 pub(crate) struct ScheduledBody<B> {
     body: B,
-    schedule: Option<Box<Schedule>>,
+    schedule: Option<Schedule>,
 }
 
 struct Schedule {
@@ -41,12 +41,10 @@ impl<B: Body> ScheduledBody<B> {
     pub(crate) fn wrap(response: Response<B>, ticket: Option<Ticket>) -> Response<Self> {
         let length = response.body().size_hint().exact();
         let ticket = ticket.filter(|_| length.is_none_or(|length| length > UNSCHEDULED_BYTES_MAX));
-        let schedule = ticket.map(|ticket| {
-            Box::new(Schedule {
-                priority: Priority::of_response(ticket.requested, response.headers()),
-                ticket,
-                unsent: Bytes::new(),
-            })
+        let schedule = ticket.map(|ticket| Schedule {
+            priority: Priority::of_response(ticket.requested, response.headers()),
+            ticket,
+            unsent: Bytes::new(),
         });
         response.map(|body| Self { body, schedule })
     }
@@ -71,7 +69,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ScheduledBody<B> {
             ticket,
             priority,
             unsent,
-        }) = schedule.as_deref_mut()
+        }) = schedule.as_mut()
         else {
             return Pin::new(body).poll_frame(context);
         };

@@ -22,7 +22,7 @@ const FAIR_ROUND_EVERY: u32 = 16;
 /// Maximum number of PRIORITY_UPDATE frames remembered: the default limit of concurrent streams.
 const UPDATES_MAX: usize = 256;
 
-/// The scheduler of one connection. Responses are identified by the number of their request on the connection.
+/// The scheduler of one connection. Responses are identified by their stream ID.
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler(Mutex<State>);
 

@@ -76,7 +76,7 @@ const CONTENT_TYPES: [&str; 7] = [
     "application/grpc-web",
 ];
 /// Paths that only a rule of the site gives a meaning.
-const OTHER_PATHS: [&str; 5] = [
+pub(super) const OTHER_PATHS: [&str; 5] = [
     "/docs/report",
     "/docs/",
     "/missing",

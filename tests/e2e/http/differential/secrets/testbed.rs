@@ -38,7 +38,7 @@ pub(super) struct Testbed {
     /// The HTTPS listeners of the edges that have one.
     https: Vec<SocketAddr>,
     _connector: Option<Process>,
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
 }
 
 impl Testbed {

@@ -1,0 +1,132 @@
+//! Allocation budgets for a browser's requests over HTTP/2, to a site with a preset and an access log.
+
+use bytes::Bytes;
+use cluster::site::{Site, preset::Preset};
+use h2::client::SendRequest;
+use harness::doubles::origin::{MockResponse, Origin};
+use http::Request;
+use tokio::{net::TcpStream, runtime::Builder};
+
+use super::measurement::{REQUESTS, config, edge, fewest_allocations_of};
+
+const HEADERS: [(&str, &str); 9] = [
+    (
+        "user-agent",
+        "Mozilla/5.0 (X11; Linux x86_64) Chrome/150.0.0.0",
+    ),
+    ("accept", "image/avif,image/webp,*/*;q=0.8"),
+    ("accept-encoding", "gzip, deflate, br, zstd"),
+    ("accept-language", "en-GB,en;q=0.9"),
+    ("sec-fetch-site", "same-origin"),
+    ("sec-fetch-dest", "image"),
+    ("referer", "http://a.test/articles/one/"),
+    ("priority", "i"),
+    ("cookie", "session=1"),
+];
+
+/// A kind of request, and its allocation budget.
+struct Kind {
+    cache_control: &'static str,
+    has_new_urls: bool,
+    /// A part of `Cache-Status`, which proves that the intended path was measured.
+    status: &'static str,
+    /// Allocations per request. Raising a budget needs a comment that explains why.
+    budget: usize,
+}
+
+#[test]
+fn a_hit_stays_within_its_budget() {
+    check(&Kind {
+        cache_control: "max-age=3600",
+        has_new_urls: false,
+        status: "hit",
+        budget: 14,
+    });
+}
+
+#[test]
+fn a_pass_stays_within_its_budget() {
+    check(&Kind {
+        cache_control: "private",
+        has_new_urls: false,
+        status: "fwd=",
+        budget: 95,
+    });
+}
+
+#[test]
+fn a_new_private_url_stays_within_its_budget() {
+    check(&Kind {
+        cache_control: "private",
+        has_new_urls: true,
+        status: "fwd=",
+        budget: 101,
+    });
+}
+
+#[test]
+fn a_miss_stays_within_its_budget() {
+    check(&Kind {
+        cache_control: "max-age=3600",
+        has_new_urls: true,
+        status: "stored",
+        budget: 140,
+    });
+}
+
+fn check(kind: &Kind) {
+    // The client's thread runs the origin too, so that neither is counted.
+    let [runtime, others] =
+        [(); 2].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
+    let origin = others.block_on(Origin::start()).unwrap();
+    let picture = MockResponse::bytes(vec![0; 4 << 10]).header("content-type", "image/jpeg");
+    origin.route(
+        "/a.jpg",
+        picture.header("cache-control", kind.cache_control),
+    );
+    let site = Site {
+        preset: Some(Preset::Static),
+        ..Site::new("a", &["a.test"], &[&origin.url()])
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let (address, _) = edge(&runtime, config(dir.path(), &[site], Some("/dev/null")));
+    let stream = others.block_on(TcpStream::connect(address)).unwrap();
+    stream.set_nodelay(true).unwrap();
+    let (client, connection) = others.block_on(h2::client::handshake(stream)).unwrap();
+    others.spawn(connection);
+
+    let budget = (kind.budget * REQUESTS) as u64;
+    let mut sent = 0;
+    let fewest = fewest_allocations_of(&runtime, budget, || {
+        let status = others.block_on(get(
+            client.clone(),
+            if kind.has_new_urls { sent } else { 0 },
+        ));
+        assert!(sent < REQUESTS || status.contains(kind.status), "{status}");
+        sent += 1;
+    });
+    println!("{fewest} allocations in {REQUESTS} requests");
+    assert!(fewest <= budget, "the budget is {budget}");
+}
+
+/// Requests the picture with this number, and returns the `Cache-Status`.
+async fn get(client: SendRequest<Bytes>, number: usize) -> String {
+    let mut request = Request::get(format!("http://a.test/a.jpg?id={number}"));
+    for (name, value) in HEADERS {
+        request = request.header(name, value);
+    }
+    let (response, _) = client
+        .ready()
+        .await
+        .unwrap()
+        .send_request(request.body(()).unwrap(), true)
+        .unwrap();
+    let (head, mut body) = response.await.unwrap().into_parts();
+    assert_eq!(head.status, 200);
+    while let Some(data) = body.data().await {
+        body.flow_control()
+            .release_capacity(data.unwrap().len())
+            .unwrap();
+    }
+    head.headers["cache-status"].to_str().unwrap().to_owned()
+}
