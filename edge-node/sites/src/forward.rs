@@ -182,6 +182,35 @@ pub fn forwards_left(method: &Method, headers: &HeaderMap) -> Option<u64> {
     number(policy::validator::single_value(headers, &header::MAX_FORWARDS)?.as_bytes())
 }
 
+/// Checks whether an HTTP/1.1 request asks for a protocol upgrade that is passed on (RFC 9110 §7.8).
+pub fn is_upgrade(method: &Method, headers: &HeaderMap) -> bool {
+    let names = |field: HeaderName, token: &[u8]| {
+        let values = headers.get_all(field).into_iter();
+        let mut tokens = values.flat_map(|value| value.as_bytes().split(|&b| b == b','));
+        tokens.any(|other| other.trim_ascii().eq_ignore_ascii_case(token))
+    };
+    // The request must have no content, which could not be told apart from the new protocol's bytes. It must be a GET,
+    // as for WebSocket; unsafe requests get an ordinary HTTP response.
+    headers.contains_key(header::UPGRADE)
+        && method == Method::GET
+        && !headers.contains_key(header::CONTENT_LENGTH)
+        && !headers.contains_key(header::TRANSFER_ENCODING)
+        && names(header::CONNECTION, b"upgrade")
+        // h2c applies to one hop only, and tunnelling it would bypass all of this node's rules.
+        && !names(header::UPGRADE, b"h2c")
+}
+
+/// Removes the hop-by-hop headers of a request, but keeps an upgrade. This comes before the site's rules, so that
+/// `Connection` cannot remove a header that they add.
+pub fn strip_hop_by_hop(headers: &mut HeaderMap, is_upgrade: bool) {
+    let protocol = is_upgrade.then(|| headers.get(header::UPGRADE).cloned());
+    policy::strip_hop_by_hop(headers);
+    if let Some(protocol) = protocol.flatten() {
+        headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(header::UPGRADE, protocol);
+    }
+}
+
 /// Checks whether the sender of this request accepts trailers (RFC 9110 §10.1.4).
 pub fn accepts_trailers(headers: &HeaderMap) -> bool {
     members(headers, &header::TE).any(|member| member.eq_ignore_ascii_case("trailers"))

@@ -7,7 +7,10 @@ pub mod request;
 
 use std::{borrow::Cow, sync::Arc};
 
-use cluster::site::redirects::{Redirect, RequestUrl};
+use cluster::{
+    certificate::acme::acme_challenge_token,
+    site::redirects::{Redirect, RequestUrl},
+};
 use http::{HeaderMap, Method, header};
 use serve::visitor::{Scheme, Visitor};
 
@@ -118,6 +121,10 @@ impl<'a> Arrival<'a> {
             bypasses: false,
             scheme: self.scheme,
         };
+        // A CA sends its challenge over plain HTTP, and the origin's own ACME client must receive it.
+        if request.method == Method::GET && acme_challenge_token(request.path).is_some() {
+            decisions.scheme = SchemeDecision::Serve;
+        }
         let mut bypass = None;
         if !site.is_plain {
             let visit = AccessRequest {
@@ -145,9 +152,9 @@ impl<'a> Arrival<'a> {
             decisions.bypasses = bypass.is_some();
         }
         let may_be_stored = !decisions.bypasses && request.may_use_cache();
-        let action = if self.scheme == SchemeDecision::Refuse {
+        let action = if decisions.scheme == SchemeDecision::Refuse {
             Action::RefusePlainHttp
-        } else if self.scheme == SchemeDecision::Redirect {
+        } else if decisions.scheme == SchemeDecision::Redirect {
             Action::RedirectToHttps
         } else if decisions.verdict != Verdict::Serve {
             Action::Refuse

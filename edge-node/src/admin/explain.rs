@@ -34,6 +34,7 @@ use fetch::{SiteUrl, ValidityCheck, wanted_slices};
 use serde::Serialize;
 use serve::visitor::{Scheme, Visitor};
 use sites::{
+    forward,
     plan::{
         Arrival, Plan,
         request::{PreviousHop, RequestHead, Sender},
@@ -178,6 +179,8 @@ impl ExplainRequest {
             }
         }
         headers.extend(extra_headers);
+        let is_upgrade = forward::is_upgrade(&method, &headers);
+        forward::strip_hop_by_hop(&mut headers, is_upgrade);
         let url = url.ok_or(("url", "needs ?url=http://host/path"))?;
         let invalid = ("url", "not a URL with scheme, host and path");
         let target: Uri = url.parse().map_err(|_| invalid)?;

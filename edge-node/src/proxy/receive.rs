@@ -14,8 +14,6 @@ mod standing;
 mod untrusted;
 mod visit;
 
-use cache::policy;
-use cluster::{certificate::acme::acme_challenge_token, site::https::PlainHttp};
 use fetch::{Caller, PreviousHop, RequestHead, SiteRequest};
 use http::{Method, Request, Version};
 use runtime::request_error::{Kind, ServeError};
@@ -29,7 +27,7 @@ use serve::{
 use sites::{Sites, forward};
 use upstream::http_client::{CallClient, grpc};
 
-use super::{Proxy, access::CheckedRequest, pass::tunnel};
+use super::{Proxy, access::CheckedRequest};
 
 impl Proxy {
     /// Validates a request and resolves its site and cache key. `identity` is that of its access record, if any.
@@ -54,22 +52,18 @@ impl Proxy {
         }
         let previous_hop = PreviousHop::of(request.headers(), !visitors.has_one_visitor());
         let interim = connection.interim(&mut request);
-        let upgrade = tunnel::requested(&mut request);
+        let takes_trailers = forward::accepts_trailers(request.headers());
+        // RFC 9113 §8.2.2: HTTP/2 has no Upgrade.
+        let is_upgrade = request.version() == Version::HTTP_11
+            && forward::is_upgrade(request.method(), request.headers());
+        let upgrade = is_upgrade.then(|| hyper::upgrade::on(&mut request));
         let (mut parts, body) = request.into_parts();
-        let takes_trailers = forward::accepts_trailers(&parts.headers);
-        match upgrade {
-            Some(_) => tunnel::strip_hop_by_hop(&mut parts.headers),
-            None => policy::strip_hop_by_hop(&mut parts.headers),
-        }
+        forward::strip_hop_by_hop(&mut parts.headers, is_upgrade);
         if parts.version >= Version::HTTP_2 {
             forward::join_cookies(&mut parts.headers);
         }
         let endpoints = &self.services().endpoints;
         let site = &selected.site.config;
-        // A CA sends its challenge over plain HTTP, and the origin's own ACME client must receive it.
-        let is_acme_challenge =
-            parts.method == Method::GET && acme_challenge_token(parts.uri.path()).is_some();
-        let http_policy = is_acme_challenge.then_some(PlainHttp::Allow).or(site.http);
         if grpc::is_grpc(&parts.headers) {
             parts.extensions.insert(CallClient {
                 connection: connection.arrival.from,
@@ -85,7 +79,7 @@ impl Proxy {
         let claim = self.claim(sent, &parts);
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),
-            decision: endpoints.decide(visitor.scheme, &visitor.host, http_policy),
+            decision: endpoints.decide(visitor.scheme, &visitor.host, site.http),
             visitor,
             identity: Some(
                 identity

@@ -85,7 +85,7 @@ impl KeyedRequest<'_> {
             ),
             Action::Pass if !cached.is_never_stored => own(
                 "sent to the origin, and the response is not stored",
-                "the request is for an event stream",
+                "the request is for an event stream or a protocol upgrade",
             ),
             Action::Pass | Action::LookUp => Reasons {
                 why: [

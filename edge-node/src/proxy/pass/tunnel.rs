@@ -12,14 +12,10 @@ use std::{
 
 use cache::{Source, deliver::cache_status::Fwd, policy};
 use fetch::{SiteRequest, origin_error};
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
-};
-use http_body::Body as _;
+use http::{HeaderName, Response, StatusCode, Uri, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use runtime::{net::BoxStream, request_error::ServeError};
-use serve::body::RequestBody;
 use state::metrics::Outcome;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -40,38 +36,6 @@ use crate::proxy::{
 const UPGRADE_HEADERS: [HeaderName; 2] = [header::CONNECTION, header::UPGRADE];
 /// How long a shutdown waits for tunnels to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the handle for taking over the connection, if the request asks for a protocol upgrade.
-pub(in crate::proxy) fn requested(request: &mut Request<RequestBody>) -> Option<OnUpgrade> {
-    // RFC 9113 §8.2.2: HTTP/2 has no Upgrade. h2c applies to one hop only, and tunnelling it would bypass all of this
-    // node's rules.
-    let headers = request.headers();
-    let names = |field: HeaderName, token: &[u8]| {
-        let values = headers.get_all(field).into_iter();
-        let mut tokens = values.flat_map(|value| value.as_bytes().split(|&b| b == b','));
-        tokens.any(|other| other.trim_ascii().eq_ignore_ascii_case(token))
-    };
-    // The request must have no content, which could not be told apart from the new protocol's bytes. It must be a GET,
-    // as for WebSocket; unsafe requests get an ordinary HTTP response.
-    let fits = headers.contains_key(header::UPGRADE)
-        && request.version() == Version::HTTP_11
-        && request.method() == Method::GET
-        && request.body().is_end_stream()
-        && !headers.contains_key(header::CONTENT_LENGTH)
-        && !headers.contains_key(header::TRANSFER_ENCODING)
-        && names(header::CONNECTION, b"upgrade")
-        && !names(header::UPGRADE, b"h2c");
-    fits.then(|| hyper::upgrade::on(request))
-}
-
-/// Removes the hop-by-hop headers of a request for an upgrade, and keeps the upgrade. This comes before the site's
-/// rules, so that `Connection` cannot remove a header that they add.
-pub(in crate::proxy) fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    let protocol = headers.get(header::UPGRADE).cloned();
-    policy::strip_hop_by_hop(headers);
-    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.extend(protocol.map(|protocol| (header::UPGRADE, protocol)));
-}
 
 impl Proxy {
     pub(in crate::proxy) async fn tunnel(

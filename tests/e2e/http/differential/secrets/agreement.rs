@@ -145,6 +145,7 @@ async fn a_preview_predicts_the_refusals_and_redirects() {
     let mut drafts = Vec::from_iter(scenarios.into_iter().map(|scenario| scenario.site));
     for site in &mut drafts {
         // Passwords, services and files are not part of a draft's decisions.
+        site.origin_header = None;
         site.access.retain(|rule| {
             matches!(rule.action, Action::Allow | Action::Deny) && rule.addresses_file.is_none()
         });
