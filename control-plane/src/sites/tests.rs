@@ -45,7 +45,7 @@ impl Fixture {
             private: None,
             secret: ClusterSecret::from_bytes(b"0123456789abcdef").unwrap(),
             version_before: 0,
-            clock: Clock::tokio(UNIX_EPOCH + Duration::from_millis(self.now_ms)),
+            clock: Clock::fixed(UNIX_EPOCH + Duration::from_millis(self.now_ms)),
         }
     }
 

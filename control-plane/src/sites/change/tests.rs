@@ -50,7 +50,7 @@ fn only_real_changes_get_a_new_version() {
     let one = with(std::slice::from_ref(&a));
     assert_eq!(
         (one.version(), one.record("a").unwrap().version),
-        (NOW_MS / 1000, NOW_MS / 1000)
+        (NOW_MS, NOW_MS)
     );
     let again = planned(&one, &put(a), &Precondition::Anything).unwrap();
     assert!(again.changed.is_empty() && again.after.version() == one.version());
