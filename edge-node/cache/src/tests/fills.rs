@@ -225,8 +225,8 @@ async fn requests_for_a_key_that_cannot_be_shared_do_not_wait_for_each_other() {
         lookup(&cache, &HeaderMap::new()).await,
         Lookup::Pass
     ));
-    let later = Instant::now() + HIT_FOR_PASS_TTL;
-    assert!(!cache.hit_for_pass().is_passing(KEY, later));
+    tokio::time::pause();
+    tokio::time::advance(HIT_FOR_PASS_TTL).await;
     assert!(matches!(
         lookup(&cache, &HeaderMap::new()).await,
         Lookup::Absent(_)
