@@ -491,6 +491,9 @@ pub(super) fn sites_table(response: &SitesResponse) -> String {
 }
 
 fn history_table(history: &SiteHistory) -> String {
+    // Versions are arguments of other commands, so a name is cut instead.
+    let has_rollback = (history.versions.iter())
+        .any(|version| matches!(version.action, SiteAction::Rollback { .. }));
     let rows = history.versions.iter().map(|version| {
         [
             version.version.to_string(),
@@ -508,7 +511,7 @@ fn history_table(history: &SiteHistory) -> String {
     let table = table(
         ["VERSION", "WHEN (UTC)", "ACTION", "BY", ""],
         rows,
-        [10, 19, 18, 21, 6],
+        [13, 19, 21, if has_rollback { 17 } else { 21 }, 6],
     );
     match &history.in_file_of {
         Some(file) => {
@@ -594,13 +597,15 @@ mod tests {
             site: "www".into(),
             in_file_of: Some("cp".into()),
             versions: vec![
-                version(SiteAction::Rollback { to: 1_790_000_000 }),
+                version(SiteAction::Rollback {
+                    to: 1_790_000_000_000,
+                }),
                 version(SiteAction::File),
             ],
         });
         assert_fits(&table);
         assert!(
-            table.contains("2026-09-21 14:13:20 back to 1790000000"),
+            table.contains("2026-09-21 14:13:20 back to 1790000000000 "),
             "{table}"
         );
     }

@@ -36,7 +36,7 @@ pub(super) fn nodes_table(response: &NodesResponse) -> String {
             "NODE", "ROLE", "STATE", "REGION", "LOCATION", "REQS", "RATE", "SITES",
         ],
         rows,
-        [14, 7, 8, 8, 14, 5, 6, 10],
+        [14, 7, 8, 7, 14, 5, 5, 13],
     );
     text += &notes_on_nodes(response);
     text
@@ -274,7 +274,7 @@ mod tests {
         node.region = "eu\x1b[31m-central-1-and-more".into();
         node.phase = Phase::Draining;
         node.location = cluster::geo::GeoPoint::new(-50.111_111, -108.682_222);
-        node.sites_version = 1_780_000_000;
+        node.sites_version = 1_780_000_000_000;
         node.load = Load {
             in_flight: 12_345,
             bytes_per_s: 999_000_000,
@@ -303,9 +303,10 @@ mod tests {
         });
         assert_fits(&nodes);
         assert!(
-            nodes.contains("xxxxxxxxxxxxx… control draining eu?[31m… "),
+            nodes.contains("xxxxxxxxxxxxx… control draining eu?[31… "),
             "{nodes}"
         );
+        assert!(nodes.contains(" 1780000000000\n"), "{nodes}");
         assert!(nodes.contains("clear: these nodes connect"), "{nodes}");
         for expected in [
             "edge-1 is the id of several nodes",

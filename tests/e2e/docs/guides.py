@@ -29,7 +29,7 @@ LISTEN = '[listen]\nhttp = ":80"\nhttps = ":443"\n'
 STEP_TIMEOUT_S = 300
 RETRY_TIMEOUT_S = 90
 # Values that differ between runs: TTLs, cache keys, purge numbers, times, and the load and site version in `nodes`.
-VARYING = re.compile(r'(?<=ttl=)\d+|(?<=key=")\w+|(?<=^purge )\d+|\d+(?= ms$)|(?<=acknowledged )\d+$|\S+ \S+B \d{10}$')
+VARYING = re.compile(r'(?<=ttl=)\d+|(?<=key=")\w+|(?<=^purge )\d+|\d+(?= ms$)|(?<=acknowledged )\d+$|\S+ \S+B \d{13}$')
 
 
 def tutorial(directory):

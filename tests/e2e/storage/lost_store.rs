@@ -495,7 +495,7 @@ async fn a_rule_on_an_edge_of_the_last_release_wins_over_an_older_backup() {
     add_site(control, &origin, "shop", None).await;
     assert_eq!(command(control, &["backup", text(&file)], None).await.0, 0);
     close_shop(control, &origin).await;
-    wait_for_file(edge, "sites.json", "\"action\":\"deny\"").await;
+    wait_for_file(edge, "sites.json", "\"deny\"").await;
 
     lose_disk(control).await;
     control.start().await.unwrap();
