@@ -73,9 +73,9 @@ fn is_same_version(one: &Entry, other: &Entry) -> bool {
         && length(one) == length(other)
 }
 
-/// Checks whether a slice's bytes come from upstream, fetched for this request or for another.
-fn is_fetched(slice: &Entry, delivery: &DeliveryInfo) -> bool {
-    delivery.is_fetched() || matches!(slice.body, Body::Growing(_))
+/// Returns the upstream source of a slice's bytes, if they were fetched for this request or for another.
+fn fetched_from(slice: &Entry, delivery: &DeliveryInfo) -> Option<Source> {
+    (delivery.is_fetched() || matches!(slice.body, Body::Growing(_))).then(|| slice.from.source())
 }
 
 /// Builds a bodiless entry for the whole object, `length` bytes long, from the headers of one of its slices.
@@ -142,8 +142,8 @@ pub struct SlicedResponse {
 pub struct SlicedBody {
     object: Entry,
     range: Range<u64>,
-    /// Whether the bytes of the first slice come from upstream.
-    is_fetched: bool,
+    /// The source of the first slice, if its bytes come from upstream.
+    fetched_from: Option<Source>,
 }
 
 /// Bytes of one body, by where they came from.
@@ -278,12 +278,8 @@ impl Fetcher {
             self.disable_slicing(request.object.key);
             return None;
         }
-        let is_fetched = is_fetched(&first, &delivery);
-        let source = if is_fetched {
-            first.from.source()
-        } else {
-            first.source
-        };
+        let fetched_from = fetched_from(&first, &delivery);
+        let source = fetched_from.unwrap_or(first.source);
         Some(SlicedResponse {
             status: head.status,
             headers: head.headers,
@@ -294,7 +290,7 @@ impl Fetcher {
             body: range.map(|range| SlicedBody {
                 object,
                 range,
-                is_fetched,
+                fetched_from,
             }),
         })
     }
@@ -319,7 +315,7 @@ impl Fetcher {
             from_disk,
             fetched,
         };
-        let Ok(current) = wanted.open(first, pieces.start, body.is_fetched) else {
+        let Ok(current) = wanted.open(first, pieces.start, body.fetched_from) else {
             self.services.cache.forget(first.key).await;
             return None;
         };
@@ -374,15 +370,18 @@ impl Fetcher {
         if pieces.start != at {
             return self.slice(request, pieces.start).await;
         }
-        if is_fetched(first, delivery) || pieces.len() <= 1 {
+        if fetched_from(first, delivery).is_some() || pieces.len() <= 1 {
             return Ok(found);
         }
         let next = timeout(PAUSE, self.slice(request, at + 1)).await;
         let Ok(Ok(SliceResult::Entry(next, _, next_delivery))) = next else {
             return Ok(found);
         };
-        if is_fetched(&next, &next_delivery) {
-            request.progress.fetched_slice.get_or_init(|| at + 1);
+        if let Some(source) = fetched_from(&next, &next_delivery) {
+            request
+                .progress
+                .fetched_slice
+                .get_or_init(|| (at + 1, source));
         }
         if !is_same_version(&next, first) && next.head.fetched_at >= first.head.fetched_at {
             // The next slice is of a newer version, so the first slice is outdated: fetch it again.
@@ -459,16 +458,21 @@ impl SlicedRange {
     }
 
     /// Opens the wanted bytes of a cached or fetched slice.
-    fn open(&self, slice: &Entry, piece: u32, is_fetched: bool) -> Result<BodyStream, BodyError> {
+    fn open(
+        &self,
+        slice: &Entry,
+        piece: u32,
+        fetched_from: Option<Source>,
+    ) -> Result<BodyStream, BodyError> {
         let offset = bytes_of(piece, self.length()).start;
         let Range { start, end } = self.of_piece(piece);
         let cache = &self.fetcher.services.cache;
         let range = start - offset..end - offset;
-        let bytes = self.request.open(slice, range, cache, &self.from_disk)?;
-        Ok(if is_fetched {
-            self.counted(slice.from.source(), bytes)
-        } else {
-            bytes.into_stream()
+        let open = |from_disk| self.request.open(slice, range, cache, from_disk);
+        Ok(match fetched_from {
+            // The slice may have reached the disk meanwhile, which does not make it a hit.
+            Some(source) => self.counted(source, open(&Arc::default())?),
+            None => open(&self.from_disk)?.into_stream(),
         })
     }
 
@@ -493,8 +497,11 @@ impl SlicedRange {
         for attempt in 1..=TRIES {
             match fetcher.slice(request, piece).await {
                 Ok(SliceResult::Entry(slice, _, delivery)) if is_same_version(&slice, object) => {
-                    let was_fetched = request.progress.fetched_slice.get() == Some(&piece);
-                    match self.open(&slice, piece, was_fetched || is_fetched(&slice, &delivery)) {
+                    let source = match request.progress.fetched_slice.get() {
+                        Some(&(early, source)) if early == piece => Some(source),
+                        _ => fetched_from(&slice, &delivery),
+                    };
+                    match self.open(&slice, piece, source) {
                         Ok(bytes) => return Ok(Some(bytes)),
                         // The slice has just been evicted.
                         Err(_) => cache.forget(slice.key).await,

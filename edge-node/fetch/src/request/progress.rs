@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use cache::{deliver::cache_status::Fwd, entry::Entry};
+use cache::{Source, deliver::cache_status::Fwd, entry::Entry};
 use http::{HeaderMap, HeaderValue, Response};
 use runtime::sync::locked;
 use serve::visitor::identity::Identity;
@@ -19,8 +19,8 @@ use super::{audit_item::AuditItem, validity::Validators};
 /// The state that a request accumulates while it is processed.
 #[derive(Default)]
 pub struct RequestProgress {
-    /// The slice that was fetched early to compare versions. Its bytes do not count as a cache hit.
-    pub(crate) fetched_slice: OnceLock<u32>,
+    /// The slice that was fetched early to compare versions, and its source. Its bytes do not count as a cache hit.
+    pub(crate) fetched_slice: OnceLock<(u32, Source)>,
     /// The deadline for the fill's response, set when shields are first queried.
     pub(crate) deadline: OnceLock<Instant>,
     /// Whether a shield reported that the response is not shareable. The origin then gets its full timeout.
