@@ -58,6 +58,36 @@ fn with_trailers(kind: &str) -> [String; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn compression_does_not_drop_trailers() {
+    let (origin, cluster) = edge_and_origin().await;
+    for (path, lifetime) in [
+        ("/private", "Cache-Control: private\r\n"),
+        ("/public", FOREVER),
+    ] {
+        let mut client = Wire::open(cluster.edges[0].http).await.unwrap();
+        let headers = "TE: trailers\r\nConnection: te\r\nAccept-Encoding: gzip\r\n";
+        client
+            .send(raw_request("GET", path, headers))
+            .await
+            .unwrap();
+        let mut upstream = origin.accept().await.unwrap();
+        upstream.head().await.unwrap();
+        let [head, end] = with_trailers(&format!(
+            "{lifetime}Content-Type: text/html\r\nConnection: close\r\n"
+        ));
+        upstream.send(head).await.unwrap();
+        let head = client.head().await.unwrap().to_ascii_lowercase();
+        assert!(head.contains("\r\ntrailer: grpc-status"), "{head}");
+        upstream.send(end).await.unwrap();
+        let body = client.until("0\r\n").await.unwrap() + &client.head().await.unwrap();
+        assert_eq!(
+            body.to_ascii_lowercase(),
+            "4\r\nbody\r\n0\r\ngrpc-status: 0\r\n\r\n"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn trailers_go_through_in_both_directions() {
     // RFC 9110 §6.5, RFC 9112 §7.1.2
     let (origin, cluster) = edge_and_origin().await;

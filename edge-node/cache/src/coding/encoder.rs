@@ -14,7 +14,7 @@ use cluster::{
 use flate2::{read::GzDecoder, write::GzEncoder};
 use runtime::{sync::locked, worded};
 
-use crate::memory::budget::{Budget, Reservation};
+use crate::memory::budget::{self, Budget, Reservation};
 
 /// Size of brotli's internal buffer.
 const BROTLI_BUFFER_BYTES: usize = 4 << 10;
@@ -87,7 +87,7 @@ impl Parameters {
             (Coding::Zstd, 12) => (512 << 10) + 2 * window,
             (Coding::Br, _) => (1_400 << 10) + window,
             (Coding::Zstd, _) if length <= ONE_STEP_BYTES_MAX as u64 => 2 * length,
-            (Coding::Zstd, _) => (768 << 10) + window,
+            (Coding::Zstd, _) => zstd_stream_bytes(window_bytes),
         };
         Self {
             level,
@@ -98,10 +98,15 @@ impl Parameters {
     }
 }
 
+/// Estimates the memory of a zstd stream for one response.
+fn zstd_stream_bytes(window_bytes: u64) -> u64 {
+    (768 << 10) + MEMORY_PER_WINDOW_BYTE * window_bytes
+}
+
 /// A compressor for one body.
 pub struct Encoder {
     codec: Codec,
-    _memory: Reservation,
+    memory: Reservation,
 }
 
 enum Codec {
@@ -209,10 +214,7 @@ impl Encoder {
             },
             Coding::Zstd => Codec::zstd(parameters, length).ok()?,
         };
-        Some(Self {
-            codec,
-            _memory: memory,
-        })
+        Some(Self { codec, memory })
     }
 
     /// Compresses a whole body at once.
@@ -239,12 +241,18 @@ impl Encoder {
         }
     }
 
-    /// Flushes the codec, so that the client can decode everything written so far.
+    /// Flushes the codec, so that the client can decode everything written so far. Does nothing if that needs a stream,
+    /// and the budget lacks the memory for it.
     ///
     /// # Errors
     ///
     /// As [`Encoder::write`].
     pub fn flush(&mut self) -> io::Result<()> {
+        if let Codec::Collecting { parameters, .. } = &self.codec
+            && !budget::enlarge(&mut self.memory, zstd_stream_bytes(parameters.window_bytes))
+        {
+            return Ok(());
+        }
         self.codec.stream()?.flush()
     }
 

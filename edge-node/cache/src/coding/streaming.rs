@@ -2,11 +2,13 @@
 
 use std::{
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use tokio::time::{Sleep, sleep};
 
 use super::encoder::Encoder;
 use crate::{
@@ -18,15 +20,17 @@ use crate::{
 const STEP_BYTES: usize = 16 << 10;
 /// Compressed bytes collected before they are sent, as long as more input is available.
 const OUT_BYTES: usize = 16 << 10;
+/// How long the start of a body of known length waits for the rest, because one step compresses better and faster.
+const FLUSH_DELAY: Duration = Duration::from_millis(20);
 
-/// Compresses `body`; `length` is the uncompressed length, if known. When the source pauses, the output is flushed. A
-/// body of known length is not flushed: it is a file, and no visitor waits for a part of it.
+/// Compresses `body`; `length` is the uncompressed length, if known. When the source pauses, the output is flushed.
 pub fn encoded(body: BodyStream, encoder: Encoder, length: Option<u64>) -> BodyStream {
     Box::pin(EncodedStream {
         body,
         encoder: Some(encoder),
         rest: Bytes::new(),
-        flushes: length.is_none(),
+        has_length: length.is_some(),
+        delay: None,
         has_unflushed: false,
     })
 }
@@ -50,8 +54,9 @@ struct EncodedStream {
     encoder: Option<Encoder>,
     /// Input that is not compressed yet.
     rest: Bytes,
-    /// Whether to flush when the source pauses.
-    flushes: bool,
+    has_length: bool,
+    /// The timer for [`FLUSH_DELAY`], from the first pause after a flush.
+    delay: Option<Pin<Box<Sleep>>>,
     /// Whether the encoder holds bytes that have not been sent.
     has_unflushed: bool,
 }
@@ -82,7 +87,14 @@ impl Stream for EncodedStream {
                     let last = this.encoder.take().map(Encoder::finish);
                     return Poll::Ready(last.map(|last| last.map_err(failed)));
                 }
-                Poll::Pending if this.has_unflushed && this.flushes => {
+                Poll::Pending if this.has_unflushed => {
+                    if this.has_length {
+                        let delay = this
+                            .delay
+                            .get_or_insert_with(|| Box::pin(sleep(FLUSH_DELAY)));
+                        ready!(delay.as_mut().poll(context));
+                        this.delay = None;
+                    }
                     this.has_unflushed = false;
                     let flushed = encoder.flush().map(|()| encoder.take());
                     return Poll::Ready(Some(flushed.map_err(failed)));
@@ -106,11 +118,9 @@ impl Stream for EncodedStream {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use cluster::site::compression::Coding;
     use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-    use tokio::time::sleep;
 
     use super::{
         super::encoder::{Effort, decode},
@@ -118,11 +128,11 @@ mod tests {
     };
     use crate::memory::budget::Budget;
 
-    fn encoder(coding: Coding) -> Encoder {
+    fn encoder(coding: Coding, length: Option<u64>) -> Encoder {
         Encoder::new(
             coding,
             Effort::OnTheFly,
-            None,
+            length,
             &Budget::new(0),
             &Default::default(),
         )
@@ -131,16 +141,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn output_is_flushed_when_the_source_pauses() {
-        for coding in Coding::ALL {
+        let lengths = |coding| [(coding, None), (coding, Some(11))];
+        for (coding, length) in Coding::ALL.into_iter().flat_map(lengths) {
             let parts = stream::iter([&b"first"[..], b"second"]).then(|part| async move {
                 sleep(Duration::from_secs(1)).await;
                 Ok(Bytes::from_static(part))
             });
-            let mut compressed = encoded(Box::pin(parts), encoder(coding), None);
+            let mut compressed = encoded(Box::pin(parts), encoder(coding, length), length);
             let first = compressed.next().await.unwrap().unwrap();
             let seen = tokio::time::Instant::now();
             let rest: Vec<Bytes> = compressed.try_collect().await.unwrap();
-            assert!(seen.elapsed() >= Duration::from_secs(1), "{coding}");
+            assert!(
+                seen.elapsed() >= Duration::from_secs(1) - FLUSH_DELAY,
+                "{coding}"
+            );
             assert!(first.len() > 5, "{coding}: {}", first.len());
             let all = [&[first][..], &rest].concat().concat();
             assert_eq!(decode(&all, coding), b"firstsecond", "{coding}");
@@ -153,7 +167,11 @@ mod tests {
             Ok(Bytes::from_static(&[b'a'; 100_000])),
             Err(BodyError::Source("cut".to_owned())),
         ];
-        let compressed = encoded(Box::pin(stream::iter(parts)), encoder(Coding::Gzip), None);
+        let compressed = encoded(
+            Box::pin(stream::iter(parts)),
+            encoder(Coding::Gzip, None),
+            None,
+        );
         let read: Result<Vec<Bytes>, _> = compressed.try_collect().await;
         assert!(read.is_err());
     }

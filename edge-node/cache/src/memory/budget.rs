@@ -40,6 +40,13 @@ pub struct Share(Arc<Semaphore>);
 /// A guard for memory from a [`Share`]. Dropping it returns the memory.
 pub type Reservation = OwnedSemaphorePermit;
 
+/// Enlarges `reservation` to `bytes`. Returns false if its share lacks the difference.
+pub(crate) fn enlarge(reservation: &mut Reservation, bytes: u64) -> bool {
+    let missing = bytes.saturating_sub(reservation.num_permits() as u64);
+    let more = Share(reservation.semaphore().clone()).reserve(missing);
+    more.map(|more| reservation.merge(more)).is_some()
+}
+
 impl Share {
     fn new(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes.max(SHARE_BYTES_MIN)).unwrap_or(usize::MAX);

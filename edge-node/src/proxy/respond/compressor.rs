@@ -331,11 +331,15 @@ impl Compressor {
         if response.body().is_end_stream() {
             return;
         }
+        // Trailers may describe the uncompressed body, as a checksum does.
+        if response.headers().contains_key(header::TRAILER) {
+            return;
+        }
         let Some(encoder) = self.encoder(coding, Effort::OnTheFly, response.body().length()) else {
             return;
         };
         choice::set_coding_headers(response.headers_mut(), coding);
-        response.headers_mut().remove(header::TRAILER);
+
         let metrics = &self.services.metrics;
         metrics.compressed(coding, Effort::OnTheFly.label());
         if let Some(length) = response.body_mut().encode(encoder) {
