@@ -197,7 +197,7 @@ impl SiteRequest {
 
     /// Returns the origins of the request's path.
     pub fn origins(&self) -> &[Origin] {
-        &self.settings.origin_site(&self.site.config).origins
+        &self.settings.origin_site(&self.site.origins).origins
     }
 
     /// Returns the rules that send the request to a firewall, each with its index.

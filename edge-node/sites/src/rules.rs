@@ -32,6 +32,7 @@ use cluster::site::{
 use http::{HeaderMap, HeaderName, header};
 use runtime::forwarded::HeaderSource;
 use settings::path::decoded;
+use upstream::origin::SiteOrigins;
 
 pub use self::by_path::SiteContext;
 use self::{
@@ -52,6 +53,8 @@ pub struct CompiledSite {
     pub written: Arc<Site>,
     /// The site with the lists of its preset.
     pub config: Arc<Site>,
+    /// The origins for paths that have none of their own.
+    pub origins: Arc<SiteOrigins>,
     /// Rules for cache keys.
     pub key: KeyRules,
     /// Rules for a cache key that covers all objects of a URL, to invalidate them together; `None` if the site stores
@@ -139,6 +142,7 @@ impl CompiledSite {
             key,
             access,
             by_path,
+            origins: Arc::new(SiteOrigins::new(site.clone())),
             config: site,
             written,
         }

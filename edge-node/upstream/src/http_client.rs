@@ -43,7 +43,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use self::{
     checkout::Checkout,
-    connect::Destination,
     error::classify,
     idle::{IdlePool, Lease},
     login::Login,
@@ -51,10 +50,8 @@ use self::{
     shared::MultiplexedPool,
     upload::{Upload, track_upload},
 };
-pub use self::{
-    error::Fault, http2::tenant::CallClient, idle_timeout::with_idle_timeout, upload::OnInterim,
-};
 pub(crate) use self::{
+    connect::Destination,
     error::{SendError, body_fault, error_chain},
     idle_timeout::{IdleTimer, ReadOutcome},
     keep_alive::KeepAliveLimits,
@@ -62,6 +59,9 @@ pub(crate) use self::{
     response_body::IncomingBody,
     upload::{WithheldBody, expects_continue},
     warm::WarmStream,
+};
+pub use self::{
+    error::Fault, http2::tenant::CallClient, idle_timeout::with_idle_timeout, upload::OnInterim,
 };
 
 /// Maximum size of a header block, from origins and between nodes: the default for requests, and fixed for responses.
@@ -231,7 +231,7 @@ impl Pool {
 
     /// Checks whether the server at `url` accepts an HTTP/2 connection. The caller sets the deadline.
     pub(super) async fn accepts_http2(&self, url: &str) -> bool {
-        let Some(to) = url.parse().ok().and_then(|uri| Destination::of(&uri)) else {
+        let Some(to) = Destination::of_url(url) else {
             return false;
         };
         let Ok(stream) = self.opener.open_for_http2(&to).await else {
@@ -260,8 +260,24 @@ impl Pool {
     /// # Errors
     ///
     /// The response is late or is not valid HTTP. A request is retried only if a closing connection did not accept it.
-    pub(crate) async fn send(
+    pub(crate) fn send(
         &self,
+        request: Request<Body>,
+        timeouts: RequestTimeouts,
+        reuse: Reuse,
+    ) -> impl Future<Output = Result<TimedResponse, SendError>> {
+        self.send_to(
+            Destination::of(request.uri()).map(Arc::new),
+            request,
+            timeouts,
+            reuse,
+        )
+    }
+
+    /// Sends like [`Self::send`], to a destination that is already known. Only the path and query of the URI are used.
+    pub(crate) async fn send_to(
+        &self,
+        to: Option<Arc<Destination>>,
         request: Request<Body>,
         timeouts: RequestTimeouts,
         reuse: Reuse,
@@ -271,7 +287,7 @@ impl Pool {
         // An NTLM or Negotiate login that is not tied to a visitor's connection lasts for this request only.
         let login =
             login.or_else(|| login::is_login_request(request.headers()).then(Login::default));
-        let Some(mut to) = Destination::of(request.uri()) else {
+        let Some(mut to) = to else {
             let detail = format!("{} has no host", request.uri());
             return Err(SendError {
                 body: upload.reclaim(),
@@ -280,7 +296,9 @@ impl Pool {
         };
         if self.is_plaintext(&to) {
             // Pool plaintext connections separately, so that they are not reused once the node supports TLS.
-            to.key.insert_str(0, PLAINTEXT_KEY_PREFIX);
+            Arc::make_mut(&mut to)
+                .key
+                .insert_str(0, PLAINTEXT_KEY_PREFIX);
         }
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = path
@@ -301,7 +319,7 @@ impl Pool {
     /// Keeps spare connections to the server at `url` for the next few minutes, if it is distant and uses TLS. A plain
     /// HTTP server gets none before it has kept a connection alive, because an idle one may block its only worker.
     pub(crate) fn expect_requests(&self, url: &str) {
-        let to = url.parse().ok().and_then(|uri| Destination::of(&uri));
+        let to = Destination::of_url(url);
         if let Some(to) = to.filter(|to| to.is_tls && !self.uses_http2) {
             self.idle.expect_requests(to);
         }
@@ -318,7 +336,7 @@ impl Pool {
         &self,
         mut request: Request<Upload>,
         upload: &Upload,
-        to: Destination,
+        to: Arc<Destination>,
         login: Option<&Login>,
         timeouts: RequestTimeouts,
         reuse: Reuse,
@@ -361,12 +379,8 @@ impl Pool {
                 () = upload.wait_for_timeout(sent_at, timeouts.head) => return Err(timeouts.response_timeout_error()),
             };
             match sent {
-                // Servers close a connection that sends no first request with a 408, which may cross the request.
-                Ok(response)
-                    if connection.was_spare()
-                        && response.status() == StatusCode::REQUEST_TIMEOUT =>
-                {
-                    let error = SendError::new(Fault::ClosedEarly, "spare connection timed out");
+                Ok(response) if is_idle_timeout(&response, &connection, reuse) => {
+                    let error = SendError::new(Fault::ClosedEarly, "idle connection timed out");
                     return Err(self.lost(&to, &connection, error));
                 }
                 Ok(response) => {
@@ -417,7 +431,7 @@ impl Pool {
     /// Keeps a connection for reuse after a response with these headers.
     fn release(
         &self,
-        to: Destination,
+        to: Arc<Destination>,
         link: Link,
         login: Option<&Login>,
         headers: &HeaderMap,
@@ -506,6 +520,17 @@ impl Pool {
     }
 }
 
+/// Checks whether `response` is the 408 with which a server closes an idle connection, and which has crossed the request
+/// (RFC 9110 §15.5.9). On a used connection it may be the application's, so it counts only if the request can be repeated.
+fn is_idle_timeout<B>(response: &Response<B>, link: &Link, reuse: Reuse) -> bool {
+    let closes = || {
+        let connection = response.headers().get(header::CONNECTION);
+        connection.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
+    };
+    response.status() == StatusCode::REQUEST_TIMEOUT
+        && (link.was_spare() || link.idled.is_some() && reuse == Reuse::Allowed && closes())
+}
+
 /// Waits until no earlier request of this login is waiting for its response.
 async fn wait_for_turn(
     login: &Login,
@@ -530,9 +555,4 @@ pub(crate) fn get(url: &str, headers: HeaderMap) -> Result<Request<Body>, http::
     *request.headers_mut() = headers;
     request.headers_mut().insert(header::HOST, host.try_into()?);
     Ok(request)
-}
-
-/// Returns the pool key of connections for `uri`.
-pub(super) fn destination(uri: &Uri) -> Option<String> {
-    Destination::of(uri).map(|to| to.key)
 }

@@ -10,6 +10,7 @@
 mod bucket;
 pub mod credentials;
 mod digest_mismatch;
+mod endpoints;
 mod failures;
 mod framing;
 mod health_check;
@@ -58,6 +59,7 @@ pub(crate) use self::response::hold_slot;
 use self::{
     credentials::Credentials,
     digest_mismatch::DigestMismatches,
+    endpoints::Endpoint,
     failures::{Failures, RequestTags, Role},
     latency::Latencies,
     misconfiguration::Misconfigurations,
@@ -65,9 +67,10 @@ use self::{
     pools::PoolKey,
     queue::{Limits, OriginQueue, OriginSlot, QueueError, Traffic},
     refusals::Refusals,
-    selection::{OriginReport, OriginState, OriginStates},
+    selection::{OriginReport, OriginStates},
 };
 pub use self::{
+    endpoints::SiteOrigins,
     framing::{is_endless, is_event_stream, wants_event_stream},
     own_urls::OwnUrls,
     redirect::Followed,
@@ -79,7 +82,7 @@ use crate::{
     events::Events,
     http_client::{
         Body, Fault, IncomingBody, KeepAliveLimits, Pool, RequestTimeouts, Reuse, SendError,
-        WithheldBody, destination, dial::Dialer, empty, grpc, login::Login,
+        WithheldBody, dial::Dialer, empty, grpc, login::Login,
     },
     locked,
 };
@@ -332,7 +335,7 @@ impl Origins {
     /// The last origin's failure.
     pub async fn fetch(
         &self,
-        site: &Site,
+        site: &SiteOrigins,
         key: Key,
         host: &str,
         request: Request<Body>,
@@ -350,7 +353,8 @@ impl Origins {
         let random = is_spread.then(|| Key::of(&[&rand::random::<[u8; 8]>()]));
         let order = self.order(site, random.unwrap_or(key), parts.extensions.get::<Login>());
         let tried = order.len().min(ORIGINS_TRIED_MAX);
-        for (n, (origin, _)) in order.into_iter().take(tried).enumerate() {
+        for (n, endpoint) in order.into_iter().take(tried).enumerate() {
+            let origin = &endpoint.origin;
             // A backup bucket cannot take an upload, and its 405 would hide the failure of the first origin.
             if origin.s3.is_some() && n > 0 && !is_safe {
                 continue;
@@ -359,7 +363,7 @@ impl Origins {
             let is_call = is_call(origin, &parts.headers);
             let waiting = self.turn(site, origin, applicant.as_ref(), &parts.uri, !has_no_body);
             let turn = waiting.await?;
-            let fetching = self.fetch_from(site, origin, host, &mut parts, body, repeatable);
+            let fetching = self.fetch_from(site, endpoint, host, &mut parts, body, repeatable);
             let result =
                 response::wait_for_head(pin!(fetching), is_call.then_some(&mut slot)).await;
             if let Some(turn) = turn {
@@ -375,7 +379,7 @@ impl Origins {
                     if fault.is_connect() && site.origins.len() > 1 {
                         // The same URL is another server in each tunnel.
                         let is_own = fault.is_site_specific() || origin.tunnel.is_some();
-                        let site = is_own.then_some(site);
+                        let site = is_own.then_some(&**site);
                         self.states.mark_unreachable(site, origin, Instant::now());
                     }
                     body = match untouched {
@@ -388,17 +392,24 @@ impl Origins {
             };
             let fails_over = is_safe && n + 1 < tried && triggers_failover(site, response.status());
             // After a failover, this response is still used if all other origins fail.
-            newest = Some((response, withheld, origin));
+            newest = Some((response, withheld, endpoint));
             if !fails_over {
                 break;
             }
             body = empty();
         }
-        if let Some((response, withheld, origin)) = newest {
-            let url = &origin.url;
-            let response =
-                response::validate_response(response, withheld, &parts.headers, slot, site, url)?;
-            return self.accept_response(response, &parts, site, url, key).await;
+        if let Some((response, withheld, endpoint)) = newest {
+            let response = response::validate_response(
+                response,
+                withheld,
+                &parts.headers,
+                slot,
+                site,
+                endpoint,
+            )?;
+            return self
+                .accept_response(response, &parts, site, endpoint, key)
+                .await;
         }
         Err(last_error.unwrap_or_else(|| OriginError {
             kind: Fault::Connect,
@@ -441,13 +452,16 @@ impl Origins {
     /// Returns the site's origins in the order to try for `key`, starting with the one that `login` is connected to.
     fn order<'a>(
         &self,
-        site: &'a Site,
+        site: &'a SiteOrigins,
         key: Key,
         login: Option<&Login>,
-    ) -> Vec<(&'a Origin, OriginState)> {
-        let mut order = self.states.order(site, key, Instant::now());
+    ) -> Vec<&'a Arc<Endpoint>> {
+        let origins = self.states.order(site, key, Instant::now()).into_iter();
+        let mut order: Vec<_> = origins
+            .filter_map(|(origin, _)| site.endpoint(origin))
+            .collect();
         if let Some(existing) = login.and_then(Login::origin) {
-            order.sort_by_key(|(origin, _)| !leads_to(origin, &existing));
+            order.sort_by_key(|endpoint| !endpoint.has_key(&existing));
         }
         order
     }
@@ -482,12 +496,13 @@ impl Origins {
     async fn fetch_from(
         &self,
         site: &Site,
-        origin: &Origin,
+        endpoint: &Endpoint,
         host: &str,
         parts: &mut Parts,
         body: Body,
         repeatable: bool,
     ) -> Result<Received, SendError> {
+        let origin = &endpoint.origin;
         // The futures of the rarer cases are boxed, so that they do not enlarge that of every request.
         if let Some(bucket) = &origin.s3 {
             let response = match bucket::object_path(origin, bucket, parts) {
@@ -501,11 +516,11 @@ impl Origins {
             };
             return Ok((storage::for_method(&parts.method, response), None));
         }
-        let sending = self.send_to(site, origin, host, parts, body, repeatable);
+        let sending = self.send_to(site, endpoint, host, parts, body, repeatable);
         let (mut response, withheld) = sending.await?;
         if matches!(parts.method, Method::GET | Method::HEAD) {
             if let Some(target) = overrides::without_overrides(&parts.uri, response.headers()) {
-                let again = self.repeat_for(site, origin, host, parts, target, response);
+                let again = self.repeat_for(site, endpoint, host, parts, target, response);
                 response = Box::pin(again).await?;
             }
             if response.status().is_redirection() && !site.follow_redirects.is_empty() {
@@ -523,7 +538,7 @@ impl Origins {
     async fn repeat_for(
         &self,
         site: &Site,
-        origin: &Origin,
+        endpoint: &Endpoint,
         host: &str,
         parts: &Parts,
         target: Uri,
@@ -531,7 +546,7 @@ impl Origins {
     ) -> Result<Response<IncomingBody>, SendError> {
         let mut parts = parts.clone();
         parts.uri = target;
-        let sending = self.send_to(site, origin, host, &mut parts, empty(), true);
+        let sending = self.send_to(site, endpoint, host, &mut parts, empty(), true);
         let (second, _) = sending.await?;
         if !matches!(second.status().as_u16(), 400 | 401 | 403) {
             return Ok(second);
@@ -544,12 +559,13 @@ impl Origins {
     async fn send_to(
         &self,
         site: &Site,
-        origin: &Origin,
+        endpoint: &Endpoint,
         host: &str,
         parts: &mut Parts,
         body: Body,
         repeatable: bool,
     ) -> Result<Received, SendError> {
+        let origin = &endpoint.origin;
         let mut timeouts = timeouts(site);
         if is_call(origin, &parts.headers) {
             timeouts.head = grpc::NO_TIMEOUT;
@@ -563,20 +579,21 @@ impl Origins {
         let unusable = |detail| SendError::new(Fault::Connect, detail);
         let host =
             HeaderValue::try_from(host).map_err(|e| unusable(format!("host {host:?}: {e}")))?;
-        let pool = self.pool(site, origin);
+        let pool = match origin.tunnel {
+            Some(_) => &self.pool(site, origin),
+            None => endpoint.pool.get_or_init(|| self.pool(site, origin)),
+        };
         if let Err(reason) = self.credentials.authorize(site, parts).await {
             return Err(SendError {
                 body: Some(body),
                 ..SendError::new(Fault::Credentials, reason)
             });
         }
-        let uri = uri_at(&origin.url, parts.uri.path_and_query())
-            .map_err(|e| unusable(format!("not a base URL: {e}")))?;
         parts.headers.insert(HOST, host);
         let build = |body| {
             let mut request = Request::new(body);
             *request.method_mut() = parts.method.clone();
-            *request.uri_mut() = uri.clone();
+            *request.uri_mut() = parts.uri.clone();
             *request.headers_mut() = parts.headers.clone();
             *request.extensions_mut() = parts.extensions.clone();
             request
@@ -587,10 +604,19 @@ impl Origins {
             Reuse::Fresh
         };
         self.events.origin_attempt(&site.name);
-        let mut sent = pool.send(build(body), timeouts, reuse).await;
+        let mut sent = pool
+            .send_to(endpoint.destination.clone(), build(body), timeouts, reuse)
+            .await;
         if repeatable && matches!(&sent, Err(e) if e.reused) {
             self.events.origin_attempt(&site.name);
-            sent = pool.send(build(empty()), timeouts, Reuse::Never).await;
+            sent = pool
+                .send_to(
+                    endpoint.destination.clone(),
+                    build(empty()),
+                    timeouts,
+                    Reuse::Never,
+                )
+                .await;
         }
         let reply = sent?;
         Ok((reply.response, reply.withheld))
@@ -613,12 +639,6 @@ pub fn is_call(origin: &Origin, headers: &HeaderMap) -> bool {
 fn triggers_failover(site: &Site, status: StatusCode) -> bool {
     let within = |s: &Statuses| (s.first..=s.last).contains(&status.as_u16());
     site.failover.iter().any(within)
-}
-
-/// Checks whether the pool key `connection` belongs to `origin`.
-fn leads_to(origin: &Origin, connection: &str) -> bool {
-    let uri = origin.url.parse();
-    uri.is_ok_and(|uri| destination(&uri).as_deref() == Some(connection))
 }
 
 fn uri_at(origin: &str, path: Option<&PathAndQuery>) -> Result<Uri, http::Error> {

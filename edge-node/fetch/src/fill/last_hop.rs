@@ -15,7 +15,7 @@ use sites::{
 };
 use upstream::{
     http_client::{self, Body},
-    origin::{Followed, OriginBody, OriginError, Origins, queue::OriginSlot},
+    origin::{Followed, OriginBody, OriginError, Origins, SiteOrigins, queue::OriginSlot},
     shield::pass::SiteObject,
 };
 
@@ -30,7 +30,7 @@ pub(crate) async fn fetch(
     let has_range = request.headers().contains_key(header::RANGE);
     let mut response = if site.is_plain {
         origins
-            .fetch(&site.config, key, host, request, slot)
+            .fetch(&site.origins, key, host, request, slot)
             .await?
     } else {
         fetch_by_rules(origins, object, request, slot).await?
@@ -86,7 +86,7 @@ async fn fetch_by_rules(
 /// Requests the targets of `plan` in turn, with copies of `request`. `reverse` gets the response to the first.
 async fn fetch_with_substitutes(
     origins: &Origins,
-    object: SiteObject<'_>,
+    object: SiteObject<'_, SiteOrigins>,
     mut plan: OriginPlan,
     request: Request<Body>,
     slot: OriginSlot,
@@ -142,7 +142,7 @@ fn reverse_locations(
 /// A visitor's request, and the origins of its path.
 struct LastHop<'a> {
     origins: &'a Origins,
-    object: SiteObject<'a>,
+    object: SiteObject<'a, SiteOrigins>,
     parts: &'a Parts,
 }
 

@@ -15,6 +15,7 @@ use cluster::site::{
 };
 use http::{StatusCode, header};
 use settings::quantity::Span;
+use upstream::origin::SiteOrigins;
 
 use super::{
     headers::HeaderRules,
@@ -72,7 +73,7 @@ pub struct CompiledRule {
     pub pattern: PathPattern,
     lax_pattern: LaxPatterns,
     /// The site with this rule's origins, if it has any.
-    pub origins: Option<Arc<Site>>,
+    pub origins: Option<Arc<SiteOrigins>>,
     /// The error pages, the narrowest range of statuses first.
     pages: Vec<(Statuses, Bytes)>,
 }
@@ -217,7 +218,8 @@ impl CompiledRule {
             source,
             lax_pattern: LaxPatterns::new([&pattern]),
             pattern,
-            origins: (!written.origins.is_empty()).then(|| Arc::new(with_origins())),
+            origins: (!written.origins.is_empty())
+                .then(|| Arc::new(SiteOrigins::new(Arc::new(with_origins())))),
             pages,
             written,
         }
@@ -226,7 +228,7 @@ impl CompiledRule {
 
 impl PathSettings {
     /// Returns `site` with the origins of the path.
-    pub fn origin_site<'a>(&'a self, site: &'a Arc<Site>) -> &'a Arc<Site> {
+    pub fn origin_site<'a>(&'a self, site: &'a Arc<SiteOrigins>) -> &'a Arc<SiteOrigins> {
         self.first(|rule| rule.origins.as_ref()).unwrap_or(site)
     }
 
@@ -242,7 +244,7 @@ impl PathSettings {
         let headers = HeaderRules::new(matching.iter().map(|rule| &rule.written));
 
         let with_origins = matching.iter().find_map(|rule| rule.origins.as_deref());
-        let origins = &with_origins.unwrap_or(site).origins;
+        let origins = with_origins.map_or(&site.origins, |own| &own.origins);
         rules.forwards_credentials = origins.iter().any(|origin| origin.s3.is_none());
         rules.has_loopback_twin = context.has_loopback_twin;
         rules.has_sign_on = service_pages::services(site).next().is_some();

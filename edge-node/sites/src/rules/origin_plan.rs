@@ -4,12 +4,12 @@
 use std::{net::IpAddr, sync::Arc};
 
 use cluster::site::{
-    Site,
     path_pattern::DecodedPath,
     preset::Preset,
     redirects::{Redirect, RedirectKind, RequestUrl},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use upstream::origin::SiteOrigins;
 
 use super::{
     CompiledSite,
@@ -40,7 +40,7 @@ pub fn redirect_headers(status: StatusCode, location: String) -> Option<HeaderMa
 #[derive(Debug)]
 pub struct OriginPlan {
     /// The site, with the origins of the URL's path.
-    pub site: Arc<Site>,
+    pub site: Arc<SiteOrigins>,
     /// The target to request instead of the visitor's.
     pub target: Option<OriginTarget>,
     /// The directory whose index file `target` is. A web server may redirect the file to it, or have another index.
@@ -108,7 +108,7 @@ impl CompiledSite {
             None => Some(FilledTarget::new(url.path.to_owned(), "/")),
             rewrite => rewrite,
         };
-        let site = settings.origin_site(&self.config).clone();
+        let site = settings.origin_site(&self.origins).clone();
         // A bucket would list its objects.
         let is_web_server = site.origins.iter().all(|origin| origin.s3.is_none());
         let at_origin = rewritten.as_deref().unwrap_or(url.path);
@@ -198,7 +198,7 @@ impl CompiledSite {
         let path = &PathForms::of(target.uri.path().as_bytes());
         let direct = self.settings(path);
         let origins = direct.first(|rule| rule.origins.as_ref());
-        let mut origins = origins.unwrap_or(&self.config).origins.iter();
+        let mut origins = origins.unwrap_or(&self.origins).origins.iter();
         // At another origin, the same path is another file.
         origins.find(|origin| site.origins.iter().any(|own| own.url == origin.url))?;
         let substitute = Substitute {

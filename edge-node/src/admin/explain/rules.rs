@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use cluster::site::Site;
 use http::header;
 use sites::{plan::Action, public_endpoints::SchemeDecision, rules::access::Verdict};
+use upstream::origin::SiteOrigins;
 
 use super::{KeyedRequest, Reasons};
 
@@ -149,8 +149,8 @@ impl KeyedRequest<'_> {
     }
 
     /// Returns the site with the origins of the path.
-    pub(super) fn origin_site(&self) -> Arc<Site> {
+    pub(super) fn origin_site(&self) -> Arc<SiteOrigins> {
         let settings = &self.plan.settings;
-        settings.origin_site(&self.site.config).clone()
+        settings.origin_site(&self.site.origins).clone()
     }
 }

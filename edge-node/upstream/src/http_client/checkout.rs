@@ -1,5 +1,7 @@
 //! Chooses the connection for a request: an idle one, a new one, or a slot on a [shared](super::shared) one.
 
+use std::sync::Arc;
+
 use std::time::Duration;
 
 use http::{HeaderMap, Method, Request, header};
@@ -70,7 +72,7 @@ impl Pool {
     /// pool.
     pub(super) fn put_back(
         &self,
-        to: Destination,
+        to: Arc<Destination>,
         mut link: Link,
         login: Option<&Login>,
         response_headers: &HeaderMap,
@@ -79,7 +81,7 @@ impl Pool {
             Some(login) if login.has_begun() => {
                 link.idled = Some((Duration::ZERO, true));
                 link.driver.detach();
-                login.keep(to.key, link);
+                login.keep(to.key.clone(), link);
                 None
             }
             // Close the connection: it may be logged in, and its next request might belong to another visitor.
@@ -184,7 +186,7 @@ impl Pool {
                 let (idle, to) = (self.idle.clone(), to.clone());
                 tokio::spawn(async move {
                     if let Ok(Ok(link)) = opening.await {
-                        idle.insert_when_ready(to, link).await;
+                        idle.insert_when_ready(Arc::new(to), link).await;
                     }
                 });
                 Ok(Ok(freed))

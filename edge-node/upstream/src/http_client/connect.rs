@@ -1,20 +1,26 @@
 //! Destinations of connections.
 
+use std::sync::Arc;
+
 use http::{Uri, uri::Scheme};
 
 /// The destination of a request.
 #[derive(Clone)]
-pub(super) struct Destination {
+pub(crate) struct Destination {
     pub(super) is_tls: bool,
     /// The host, without the brackets of an IPv6 address.
     pub(super) host: String,
     /// The `host:port` to connect to.
     pub(super) address: String,
     /// The key in the pool of idle connections.
-    pub(super) key: String,
+    pub(crate) key: String,
 }
 
 impl Destination {
+    pub(crate) fn of_url(url: &str) -> Option<Arc<Self>> {
+        Self::of(&url.parse().ok()?).map(Arc::new)
+    }
+
     pub(super) fn of(uri: &Uri) -> Option<Self> {
         let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
         let host = uri.host()?;

@@ -54,7 +54,7 @@ pub(super) struct IdlePool {
 
 /// The idle connections to one destination, and what they have shown about it.
 struct Server {
-    to: Destination,
+    to: Arc<Destination>,
     /// The connections, most recently used last.
     idle: Vec<IdleLink>,
     /// The timeouts before a connection's first request and between requests, which servers configure separately.
@@ -84,7 +84,7 @@ impl IdleLink {
 }
 
 impl Server {
-    fn new(to: Destination, now: Instant) -> Self {
+    fn new(to: Arc<Destination>, now: Instant) -> Self {
         Self {
             to,
             idle: Vec::new(),
@@ -182,7 +182,7 @@ impl IdlePool {
     }
 
     /// Counts the destination as in use, so that it gets spare connections without any request.
-    pub(super) fn expect_requests(self: &Arc<Self>, to: Destination) {
+    pub(super) fn expect_requests(self: &Arc<Self>, to: Arc<Destination>) {
         let now = Instant::now();
         locked(&self.servers)
             .entry(to.key.clone())
@@ -203,7 +203,7 @@ impl IdlePool {
     /// Keeps a connection after a response with these headers. Returns its lease while that response is being read.
     pub(super) fn put_back(
         self: &Arc<Self>,
-        to: Destination,
+        to: Arc<Destination>,
         mut link: Link,
         headers: &HeaderMap,
     ) -> Option<Box<Lease>> {
@@ -221,13 +221,13 @@ impl IdlePool {
     }
 
     /// Adds a connection to the pool as soon as it can take a request.
-    pub(super) async fn insert_when_ready(self: &Arc<Self>, to: Destination, mut link: Link) {
+    pub(super) async fn insert_when_ready(self: &Arc<Self>, to: Arc<Destination>, mut link: Link) {
         if link.ready().await {
             self.insert(to, link);
         }
     }
 
-    fn insert(self: &Arc<Self>, to: Destination, link: Link) {
+    fn insert(self: &Arc<Self>, to: Arc<Destination>, link: Link) {
         let now = Instant::now();
         {
             let mut servers = locked(&self.servers);
@@ -287,7 +287,7 @@ impl IdlePool {
     }
 
     /// Extends the life of the idle connections whose address the destination's name still has.
-    async fn confirm_addresses(self: Arc<Self>, to: Destination) {
+    async fn confirm_addresses(self: Arc<Self>, to: Arc<Destination>) {
         let found = timeout(UPKEEP_INTERVAL, self.opener.net.resolve(&to.address)).await;
         let found: Vec<SocketAddr> = found.ok().and_then(Result::ok).unwrap_or_default();
         let until = Instant::now() + self.opener.limits.address_ttl;
@@ -301,7 +301,7 @@ impl IdlePool {
     }
 
     /// Opens a connection for a later request. A failure is left for that request to report.
-    async fn open_spare(self: Arc<Self>, to: Destination) {
+    async fn open_spare(self: Arc<Self>, to: Arc<Destination>) {
         if let Ok(Ok(link)) = timeout(UPKEEP_INTERVAL, self.opener.open(&to, None)).await {
             self.insert_when_ready(to, link).await;
         }
@@ -310,7 +310,7 @@ impl IdlePool {
 
 /// A connection that its response body drives. Dropping the lease returns the connection to the pool; if that is still
 /// busy, a task drives it first.
-pub(crate) struct Lease(Option<(Arc<IdlePool>, Destination, Link)>);
+pub(crate) struct Lease(Option<(Arc<IdlePool>, Arc<Destination>, Link)>);
 
 runtime::debug_by_name!(Lease);
 

@@ -17,6 +17,7 @@ use http_body_util::BodyExt as _;
 use rand::seq::SliceRandom as _;
 use tokio::time::timeout;
 
+use super::endpoints::Endpoint;
 use super::{Origins, failures::Failures, health_check::USER_AGENT, timeouts};
 use crate::http_client::{Fault, IncomingBody, Reuse, SendError, body_fault, empty, error_chain};
 
@@ -142,7 +143,8 @@ impl Origins {
         let (mut request, ()) = Request::new(()).into_parts();
         request.uri = Uri::from_static(path);
         request.headers.insert(header::USER_AGENT, USER_AGENT);
-        let sending = self.send_to(site, origin, host, &mut request, empty(), true);
+        let endpoint = Endpoint::new(site, origin);
+        let sending = self.send_to(site, &endpoint, host, &mut request, empty(), true);
         Ok(sending.await?.0)
     }
 

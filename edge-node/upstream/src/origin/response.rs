@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use super::{
     OriginError, Origins,
     digest_mismatch::{BodyVerifier, Source},
+    endpoints::Endpoint,
     failures::{Failures, RequestTags},
     framing::{header_bytes, is_endless, normalize_framing},
     misconfiguration::Exchange,
@@ -56,27 +57,26 @@ impl Origins {
         mut response: Response<OriginBody>,
         request: &Parts,
         site: &Site,
-        origin: &str,
+        endpoint: &Arc<Endpoint>,
         key: Key,
     ) -> Result<Response<OriginBody>, OriginError> {
-        if let Some(origin) = site.origins.iter().find(|existing| existing.url == origin) {
-            self.refusals
-                .record(&site.name, &origin.url, request, response.status());
-            self.misconfigurations.observe(&Exchange {
-                site,
-                origin,
-                request,
-                status: response.status(),
-                response: response.headers(),
-            });
-        }
+        let origin = &endpoint.origin;
+        self.refusals
+            .record(&site.name, &origin.url, request, response.status());
+        self.misconfigurations.observe(&Exchange {
+            site,
+            origin,
+            request,
+            status: response.status(),
+            response: response.headers(),
+        });
         if let Some(check) = Check::of(response.headers())
             && has_content(&request.method, response.status())
         {
             let source = Source {
                 key,
                 site: site.name.clone(),
-                origin: origin.to_owned(),
+                origin: endpoint.origin.url.clone(),
                 path: request.uri.path().to_owned(),
                 mismatches: self.digest_mismatches.clone(),
                 events: self.events.clone(),
@@ -100,8 +100,7 @@ impl Origins {
             failures: self.failures.clone(),
             request: RequestTags::of(request),
             events: self.events.clone(),
-            site: site.name.clone(),
-            origin: origin.to_owned(),
+            endpoint: endpoint.clone(),
             bytes: body.whole().map_or(0, |bytes| bytes.len() as u64),
         });
         let length = body.size_hint().exact();
@@ -130,11 +129,11 @@ pub(super) fn validate_response(
     request_headers: &HeaderMap,
     slot: OriginSlot,
     site: &Site,
-    origin: &str,
+    endpoint: &Arc<Endpoint>,
 ) -> Result<Response<OriginBody>, OriginError> {
     let refused = |kind: Fault, detail: &str| OriginError {
         kind,
-        origin: origin.to_owned(),
+        origin: endpoint.origin.url.clone(),
         detail: detail.to_owned(),
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
@@ -174,7 +173,7 @@ pub(super) fn validate_response(
         remaining: left,
         _withheld: withheld,
         idle_timer: IdleTimer::new(idle_timer),
-        origin: origin.to_owned(),
+        endpoint: Some(endpoint.clone()),
         ..OriginBody::from_node(Bytes::new())
     });
     // Without a body left to stream, free the origin slot now: a follow-up request may need it.
@@ -213,7 +212,7 @@ pub(crate) fn hold_slot(
     if is_endless && !slot.make_long_lived() {
         return Err(OriginError {
             kind: Fault::TooManyStreams,
-            origin: body.origin.clone(),
+            origin: body.origin_url(),
             detail: Fault::TooManyStreams.hint().to_owned(),
         });
     }
@@ -238,7 +237,7 @@ pub struct OriginBody {
     /// The unsent request body, if the origin responded without reading it. Dropping it closes the connection.
     _withheld: Option<WithheldBody>,
     idle_timer: IdleTimer,
-    origin: String,
+    endpoint: Option<Arc<Endpoint>>,
     /// The byte counter; `None` if another node fetched the body.
     counter: Option<ByteCounter>,
     /// The digest check; `None` if the response has no digest header, or the body is already verified.
@@ -258,8 +257,7 @@ struct ByteCounter {
     failures: Arc<Failures>,
     request: RequestTags,
     events: Arc<dyn Events>,
-    site: String,
-    origin: String,
+    endpoint: Arc<Endpoint>,
     bytes: u64,
     /// Whether the body may be a stream, in which pauses are usual.
     may_pause: bool,
@@ -274,10 +272,17 @@ impl ByteCounter {
         }
     }
 
+    fn record_fault(&self, fault: Fault, detail: &str) {
+        let Endpoint { site, origin, .. } = &*self.endpoint;
+        self.failures
+            .record_fault(site, &origin.url, fault, detail, Some(self.request));
+    }
+
     fn flush(&mut self) {
         if self.bytes > 0 {
             let bytes = std::mem::take(&mut self.bytes);
-            self.events.origin_bytes(&self.site, &self.origin, bytes);
+            self.events
+                .origin_bytes(&self.endpoint.site, &self.endpoint.origin.url, bytes);
         }
     }
 }
@@ -290,13 +295,7 @@ impl Drop for ByteCounter {
             .is_some_and(|since| since.elapsed() >= STALLED_AFTER)
         {
             let detail = "visitors give up waiting for the rest";
-            self.failures.record_fault(
-                &self.site,
-                &self.origin,
-                Fault::BodyTimeout,
-                detail,
-                Some(self.request),
-            );
+            self.record_fault(Fault::BodyTimeout, detail);
         }
     }
 }
@@ -311,7 +310,7 @@ impl OriginBody {
             long_lived_at: None,
             _withheld: None,
             idle_timer: IdleTimer::new(Duration::MAX),
-            origin: String::new(),
+            endpoint: None,
             counter: None,
             verifier: None,
             forwarded: None,
@@ -351,6 +350,11 @@ impl OriginBody {
         }
     }
 
+    fn origin_url(&self) -> String {
+        let endpoint = self.endpoint.as_ref();
+        endpoint.map_or_else(String::new, |endpoint| endpoint.origin.url.clone())
+    }
+
     /// Polls the next frame from the origin.
     fn poll_received(
         &mut self,
@@ -361,7 +365,6 @@ impl OriginBody {
             remaining: left,
             slot,
             idle_timer,
-            origin,
             counter,
             ..
         } = self;
@@ -403,7 +406,7 @@ impl OriginBody {
         };
         Poll::Ready(Some(Err(OriginError {
             kind,
-            origin: origin.clone(),
+            origin: self.origin_url(),
             detail,
         })))
     }
@@ -442,21 +445,13 @@ impl http_body::Body for OriginBody {
             if let (Poll::Ready(Some(Err(error))), Some(counter)) = (&polled, &self.counter)
                 && self.size_hint().exact().is_some()
             {
-                let failures = &counter.failures;
-                let site = &counter.site;
-                failures.record_fault(
-                    site,
-                    &counter.origin,
-                    error.kind,
-                    &error.detail,
-                    Some(counter.request),
-                );
+                counter.record_fault(error.kind, &error.detail);
             } else if let Some(counter) = &self.counter
                 && (matches!(polled, Poll::Ready(None)) || self.is_end_stream())
             {
                 counter
                     .failures
-                    .record_complete_body(&counter.site, &counter.origin);
+                    .record_complete_body(&counter.endpoint.site, &counter.endpoint.origin.url);
             }
             return polled;
         };

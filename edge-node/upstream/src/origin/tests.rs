@@ -64,7 +64,13 @@ impl Fixture {
             .await
             .unwrap();
         self.origins
-            .fetch(&self.site, KEY, "www.example.com", request, slot)
+            .fetch(
+                &SiteOrigins::new(Arc::new(self.site.clone())),
+                KEY,
+                "www.example.com",
+                request,
+                slot,
+            )
             .await
     }
 

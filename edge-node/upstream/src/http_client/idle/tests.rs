@@ -60,7 +60,7 @@ async fn serve(
         }
         if since.elapsed() > idle_timeout {
             return stream
-                .write_all(b"HTTP/1.1 408 Request Timeout\r\n\r\n")
+                .write_all(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n")
                 .await;
         }
         let response = format!(
@@ -180,4 +180,12 @@ async fn a_request_is_retried_if_its_spare_connection_times_out() {
         Some(Duration::ZERO),
         "the spare was lost"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_get_is_retried_if_a_408_crosses_it_on_a_used_connection() {
+    let (_origin, pool) = FakeOrigin::start(0, 5, true);
+    assert!(send(&pool, Method::GET).await.ends_with("#0"));
+    sleep(6 * SECOND).await;
+    assert!(send(&pool, Method::GET).await.ends_with("#1"));
 }
