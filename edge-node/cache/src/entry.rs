@@ -284,9 +284,9 @@ pub struct PreparedHead {
     /// The most recently built copy of `headers` with the headers that change every second.
     pub timed: ArcSwapOption<TimedHeaders>,
     /// The status line and `headers`, serialized for HTTP/1.1.
-    pub head: Bytes,
+    pub head: OnceLock<Bytes>,
     /// The head of a 304, serialized for HTTP/1.1.
-    pub not_modified: Bytes,
+    pub not_modified: OnceLock<Bytes>,
     /// The head of a single-range 206, serialized for HTTP/1.1, without the range-specific headers.
     pub partial: OnceLock<Bytes>,
     /// Whether the response is compressed for visitors that accept a content coding.

@@ -115,10 +115,12 @@ impl Fill {
         if let State::Running { reach, waiters } = &mut *locked(&self.state) {
             // A fill's level only decreases, so a request that was allowed to wait for this fill never has to stop
             // waiting.
-            let now = reach.map_or(level, |before| before.min(level));
-            let reach = *reach.insert(now);
+            if reach.is_some_and(|before| before <= level) {
+                return;
+            }
+            *reach = Some(level);
             if let Some(waiters) = waiters {
-                waiters.send_modify(|progress| progress.reach = Some(reach));
+                waiters.send_modify(|progress| progress.reach = Some(level));
             }
         }
     }

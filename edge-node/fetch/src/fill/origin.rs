@@ -57,8 +57,8 @@ impl Fetcher {
         if is_conditional {
             response.extensions_mut().insert(ConditionsSent);
         }
-        let filled = self.fill_from_response(filler, request, response, moment, leader);
-        filled.await;
+        self.fill_from_response(filler, request, response, moment, leader)
+            .await;
     }
 
     /// Revalidates `entry` with the origin.

@@ -91,7 +91,10 @@ impl OriginNames {
     /// Checks whether [`OriginNames::replace`] may change a URL in a header, for a visitor of `host` over `scheme`. The
     /// name may be in any case. Allocates nothing.
     pub fn may_replace(&self, name: &str, value: &[u8], scheme: Scheme, host: &str) -> bool {
-        let (Some(syntax), Some((host, _))) = (syntax_of(name), host_and_port(host)) else {
+        let Some(syntax) = syntax_of(name) else {
+            return false;
+        };
+        let Some((host, _)) = host_and_port(host) else {
             return false;
         };
         urls(value, syntax, scheme).any(|url| {

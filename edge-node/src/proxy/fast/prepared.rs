@@ -82,15 +82,14 @@ impl FastProxy {
                 Method::HEAD => 0,
                 _ => entry.length()?,
             };
-            return Some((stored.status, prepared.head.clone(), 0..end));
+            let head = prepared
+                .head
+                .get_or_init(|| serialized(stored.status, &prepared.headers));
+            return Some((stored.status, head.clone(), 0..end));
         }
         match conditional::evaluate(headers, stored.status, &stored.headers) {
             Verdict::NotModified => {
-                return Some((
-                    StatusCode::NOT_MODIFIED,
-                    prepared.not_modified.clone(),
-                    0..0,
-                ));
+                return Some((StatusCode::NOT_MODIFIED, not_modified(hit, prepared), 0..0));
             }
             Verdict::Proceed if *method == Method::GET && stored.status == StatusCode::OK => {
                 let length = entry.length()?;
@@ -140,20 +139,14 @@ impl FastProxy {
         let is_compressible =
             choice::is_compressible(compression, stored.status, &*stored.headers, length);
         let headers = self.hit_headers(plan.head.status, plan.head.headers, hit, is_compressible);
-        let mut head = Vec::new();
-        let mut not_modified = Vec::new();
-        write_head(plan.head.status, &headers, &mut head);
-        let mut headers_304 = conditional::not_modified_headers(&headers);
-        apply_settings(hit, StatusCode::NOT_MODIFIED, &mut headers_304);
-        write_head(StatusCode::NOT_MODIFIED, &headers_304, &mut not_modified);
         Arc::new(PreparedHead {
             rules: hit.settings.rules.clone(),
             is_private: hit.checks.is_private,
             scope: validity_scope(hit),
             headers,
             timed: ArcSwapOption::empty(),
-            head: head.into(),
-            not_modified: not_modified.into(),
+            head: OnceLock::new(),
+            not_modified: OnceLock::new(),
             partial: OnceLock::new(),
             is_compressible,
         })
@@ -221,15 +214,29 @@ fn validity_scope(hit: &Hit<'_>) -> Option<Box<PreparedScope>> {
     })
 }
 
+fn serialized(status: StatusCode, headers: &HeaderMap) -> Bytes {
+    let mut head = Vec::new();
+    write_head(status, headers, &mut head);
+    head.into()
+}
+
+/// Returns the serialized headers of a 304.
+fn not_modified(hit: &Hit<'_>, prepared: &PreparedHead) -> Bytes {
+    let head = prepared.not_modified.get_or_init(|| {
+        let mut headers = conditional::not_modified_headers(&prepared.headers);
+        apply_settings(hit, StatusCode::NOT_MODIFIED, &mut headers);
+        serialized(StatusCode::NOT_MODIFIED, &headers)
+    });
+    head.clone()
+}
+
 /// Returns the serialized headers of a single-range 206, without those that describe the range.
 fn partial(prepared: &PreparedHead) -> Bytes {
     let head = prepared.partial.get_or_init(|| {
         let mut headers = prepared.headers.clone();
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(CONTENT_DIGEST);
-        let mut head = Vec::new();
-        write_head(StatusCode::PARTIAL_CONTENT, &headers, &mut head);
-        head.into()
+        serialized(StatusCode::PARTIAL_CONTENT, &headers)
     });
     head.clone()
 }

@@ -62,14 +62,25 @@ impl Fetcher {
             return filler.retry_lookups();
         }
         let Some(freshness) = decision.storable.ok().filter(|_| decision.fits) else {
-            // The future is boxed because the call is recursive: it may fetch again.
-            return Box::pin(
-                self.leave_unstored(filler, request, response, decision, leader, None),
-            )
-            .await;
+            return self
+                .leave_unstored(filler, request, response, decision, leader, None)
+                .await;
         };
         let (parts, body) = response.into_parts();
         let (head, expected) = self.head_to_store(request, &parts, decision, freshness, moment);
+        // Boxed, so that only a cacheable response pays for the state of storing it.
+        Box::pin(self.store_body(filler, request, head, body, expected)).await;
+    }
+
+    /// Shares and stores a response. `expected` is the length that its range declares.
+    async fn store_body(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        head: Head,
+        body: OriginBody,
+        expected: Option<u64>,
+    ) {
         let from = Provenance::Origin;
         let length = body.size_hint().exact();
         let is_small = length.is_some_and(|length| {
