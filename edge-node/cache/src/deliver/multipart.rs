@@ -41,8 +41,8 @@ impl Multipart {
     ) -> Self {
         let mut parts: Vec<Part> = Vec::with_capacity(ranges.len());
         for range in ranges {
-            let line = if parts.is_empty() { "" } else { "\r\n" };
-            let mut head = format!("{line}--{boundary:032x}\r\n").into_bytes();
+            // The first line break is optional (RFC 2046 §5.1.1), but zsync needs it.
+            let mut head = format!("\r\n--{boundary:032x}\r\n").into_bytes();
             if let Some(content_type) = content_type {
                 head.extend_from_slice(b"Content-Type: ");
                 head.extend_from_slice(content_type.as_bytes());
@@ -116,7 +116,7 @@ mod tests {
         text.extend_from_slice(&multipart.end);
         let b = "000000000000000000000000000000ab";
         let expected = format!(
-            "--{b}\r\nContent-Type: text/plain\r\nContent-Range: bytes 0-1/10\r\n\r\n01\r\n\
+            "\r\n--{b}\r\nContent-Type: text/plain\r\nContent-Range: bytes 0-1/10\r\n\r\n01\r\n\
              --{b}\r\nContent-Type: text/plain\r\nContent-Range: bytes 8-9/10\r\n\r\n89\r\n\
              --{b}--\r\n"
         );
