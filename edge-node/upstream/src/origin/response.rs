@@ -337,7 +337,7 @@ impl OriginBody {
     ) -> Self {
         Self {
             remaining: length,
-            forwarded: Some(Mutex::new(frames.boxed())),
+            forwarded: (length != Some(0)).then(|| Mutex::new(frames.boxed())),
             ..Self::from_node(Bytes::new())
         }
     }
@@ -463,8 +463,9 @@ impl http_body::Body for OriginBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        let has_ended = self.forwarded.is_none() && self.incoming.is_end_stream();
-        self.verifier.is_none() && (self.remaining == Some(0) || has_ended)
+        let has_all_bytes = self.remaining == Some(0) || self.incoming.is_end_stream();
+        // Forwarded frames may have trailers after the last byte.
+        self.verifier.is_none() && self.forwarded.is_none() && has_all_bytes
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -861,3 +861,16 @@ async fn requests_queued_by_their_client_limit_count_as_congestion() {
 }
 
 mod http2;
+
+#[tokio::test]
+async fn a_forwarded_body_of_known_length_ends_after_its_trailers() {
+    let frames = [
+        Frame::data(Bytes::from("body")),
+        Frame::trailers(HeaderMap::new()),
+    ];
+    let mut body = OriginBody::streamed(futures_util::stream::iter(frames.map(Ok)), Some(4));
+    assert!(body.frame().await.unwrap().unwrap().is_data());
+    assert!(!body.is_end_stream());
+    assert!(body.frame().await.unwrap().unwrap().is_trailers());
+    assert!(body.frame().await.is_none() && body.is_end_stream());
+}
