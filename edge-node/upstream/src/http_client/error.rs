@@ -139,6 +139,18 @@ impl Fault {
         Self::CONNECT_FAULTS.contains(&self)
     }
 
+    /// Checks whether the TLS handshake has failed.
+    pub(crate) fn is_tls(self) -> bool {
+        matches!(
+            self,
+            Self::UnknownCa
+                | Self::CertificateExpired
+                | Self::NameMismatch
+                | Self::ClientCertificate
+                | Self::Tls
+        )
+    }
+
     /// Checks whether no TCP connection was established.
     pub(crate) fn is_unreachable(self) -> bool {
         matches!(

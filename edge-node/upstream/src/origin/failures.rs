@@ -66,7 +66,7 @@ struct FailureState {
     failure: Option<Failure>,
     /// Whether `failure` is known not to depend on the request.
     is_confirmed: bool,
-    /// When the last request got a 5xx or a fault that it may have caused, unless a request has succeeded since.
+    /// When the last request got a 5xx, a TLS error or a fault that it may have caused, unless a request has succeeded since.
     suspected_at: Option<Instant>,
     /// The requests with such faults. Its times count from `created`.
     spread: Spread,
@@ -234,6 +234,10 @@ impl Failures {
                 state.suspected_at = Some(now);
             } else {
                 state.is_confirmed = true;
+            }
+            // After a repair, requests go through a relay again, so only a probe can clear the failure here.
+            if request.is_some() && fault.is_tls() {
+                state.suspected_at = Some(now);
             }
             if state.record(Some((fault, detail)), now).is_some() {
                 let role = self.role.name();
@@ -543,5 +547,17 @@ mod tests {
                 "{fault:?} {visitors} {urls}"
             );
         }
+    }
+
+    #[test]
+    fn a_tls_failure_is_probed_until_it_is_repaired() {
+        let failures = Failures::default();
+        let request = RequestTags(VisitorTag(1), UrlTag::of("/"));
+        failures.record_fault("www", "https://o", Fault::UnknownCa, "why", Some(request));
+        assert_eq!(failures.recent().len(), 1);
+        assert!(failures.is_suspect("www", "https://o"));
+        failures.record_probe_success("www", "https://o");
+        assert_eq!(failures.recent(), []);
+        assert!(!failures.is_suspect("www", "https://o"));
     }
 }
