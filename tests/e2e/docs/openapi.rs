@@ -154,8 +154,9 @@ async fn responses_match_the_openapi_document() {
     check_invitations(&mut client).await;
     check_tunnels(&mut client).await;
     check_tokens(&mut client).await;
-    check_trust(&mut client).await;
     check_recovery(&mut client).await;
+    // This comes last, because it leaves a rotation running, during which no secret can be imported.
+    check_trust(&mut client).await;
 
     let paths = client.document["paths"].as_object().unwrap();
     let described = paths
