@@ -50,7 +50,7 @@ fn a_pass_stays_within_its_budget() {
         cache_control: "private",
         has_new_urls: false,
         status: "fwd=",
-        budget: 95,
+        budget: 86,
     });
 }
 
@@ -60,7 +60,7 @@ fn a_new_private_url_stays_within_its_budget() {
         cache_control: "private",
         has_new_urls: true,
         status: "fwd=",
-        budget: 101,
+        budget: 92,
     });
 }
 
@@ -70,7 +70,7 @@ fn a_miss_stays_within_its_budget() {
         cache_control: "max-age=3600",
         has_new_urls: true,
         status: "stored",
-        budget: 140,
+        budget: 132,
     });
 }
 
