@@ -1,4 +1,4 @@
-//! The [plan](sites::plan) of a set of sites for a sampled request. No I/O.
+//! The [plan] of a set of sites for a sampled request. No I/O.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
