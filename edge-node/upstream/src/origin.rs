@@ -457,9 +457,7 @@ impl Origins {
         login: Option<&Login>,
     ) -> Vec<&'a Arc<Endpoint>> {
         let origins = self.states.order(site, key, Instant::now()).into_iter();
-        let mut order: Vec<_> = origins
-            .filter_map(|(origin, _)| site.endpoint(origin))
-            .collect();
+        let mut order: Vec<_> = origins.map(|(index, _)| &site.endpoints()[index]).collect();
         if let Some(existing) = login.and_then(Login::origin) {
             order.sort_by_key(|endpoint| !endpoint.has_key(&existing));
         }

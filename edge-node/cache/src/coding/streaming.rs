@@ -118,7 +118,6 @@ impl Stream for EncodedStream {
 
 #[cfg(test)]
 mod tests {
-
     use cluster::site::compression::Coding;
     use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -151,10 +150,8 @@ mod tests {
             let first = compressed.next().await.unwrap().unwrap();
             let seen = tokio::time::Instant::now();
             let rest: Vec<Bytes> = compressed.try_collect().await.unwrap();
-            assert!(
-                seen.elapsed() >= Duration::from_secs(1) - FLUSH_DELAY,
-                "{coding}"
-            );
+            let delay = length.map_or(Duration::ZERO, |_| FLUSH_DELAY);
+            assert!(seen.elapsed() >= Duration::from_secs(1) - delay, "{coding}");
             assert!(first.len() > 5, "{coding}: {}", first.len());
             let all = [&[first][..], &rest].concat().concat();
             assert_eq!(decode(&all, coding), b"firstsecond", "{coding}");

@@ -1,8 +1,6 @@
 //! Chooses the connection for a request: an idle one, a new one, or a slot on a [shared](super::shared) one.
 
-use std::sync::Arc;
-
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, Method, Request, header};
 use http_body::Body as _;

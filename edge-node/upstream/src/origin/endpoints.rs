@@ -2,7 +2,6 @@
 
 use std::{
     ops::Deref,
-    ptr,
     sync::{Arc, OnceLock},
 };
 
@@ -18,7 +17,7 @@ pub struct SiteOrigins {
 
 runtime::debug_by_name!(SiteOrigins);
 
-/// What all requests of a site to one origin have in common.
+/// One origin of a site, with its destination and connection pool.
 pub(super) struct Endpoint {
     /// The site's name.
     pub site: String,
@@ -42,10 +41,9 @@ impl SiteOrigins {
         }
     }
 
-    /// Returns the endpoint of `origin`, which must be borrowed from this site.
-    pub(super) fn endpoint(&self, origin: &Origin) -> Option<&Arc<Endpoint>> {
-        let index = self.origins.iter().position(|own| ptr::eq(own, origin))?;
-        self.endpoints.get(index)
+    /// Returns the endpoints, in the order of the site's origins.
+    pub(super) fn endpoints(&self) -> &[Arc<Endpoint>] {
+        &self.endpoints
     }
 }
 

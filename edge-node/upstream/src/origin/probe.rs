@@ -17,8 +17,7 @@ use http_body_util::BodyExt as _;
 use rand::seq::SliceRandom as _;
 use tokio::time::timeout;
 
-use super::endpoints::Endpoint;
-use super::{Origins, failures::Failures, health_check::USER_AGENT, timeouts};
+use super::{Origins, endpoints::Endpoint, failures::Failures, health_check::USER_AGENT, timeouts};
 use crate::http_client::{Fault, IncomingBody, Reuse, SendError, body_fault, empty, error_chain};
 
 /// Connect timeout of a probe.

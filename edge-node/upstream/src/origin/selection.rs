@@ -61,11 +61,12 @@ fn order(
     key: Key,
     origins: &[Origin],
     state: impl Fn(&Origin) -> OriginState,
-) -> Vec<(&Origin, OriginState)> {
+) -> Vec<(usize, OriginState)> {
     let score = |origin: &Origin| placement::share(key, &origin.url, f64::from(origin.weight));
     let mut order: Vec<_> = origins
         .iter()
-        .map(|origin| (state(origin), origin.backup, score(origin), origin))
+        .enumerate()
+        .map(|(index, origin)| (state(origin), origin.backup, score(origin), index))
         .collect();
     order.sort_by(|a, b| {
         (a.0, a.1)
@@ -73,7 +74,7 @@ fn order(
             .then_with(|| b.2.total_cmp(&a.2))
     });
     let found = order.into_iter();
-    found.map(|(state, .., origin)| (origin, state)).collect()
+    found.map(|(state, .., index)| (index, state)).collect()
 }
 
 /// The health checks of one origin.
@@ -177,16 +178,11 @@ pub(super) struct OriginStates {
 }
 
 impl OriginStates {
-    /// Returns the site's origins in the order to try for `key`.
-    pub(super) fn order<'a>(
-        &self,
-        site: &'a Site,
-        key: Key,
-        now: Instant,
-    ) -> Vec<(&'a Origin, OriginState)> {
-        if let [one] = &site.origins[..] {
+    /// Returns the indices of the site's origins, in the order to try for `key`.
+    pub(super) fn order(&self, site: &Site, key: Key, now: Instant) -> Vec<(usize, OriginState)> {
+        if site.origins.len() == 1 {
             // The site has only one origin, so it is used whatever its health.
-            return vec![(one, OriginState::Well)];
+            return vec![(0, OriginState::Well)];
         }
         order(key, &site.origins, |origin| {
             self.state_of(site, origin, now)
@@ -350,7 +346,10 @@ impl OriginStates {
             why: self.explain(site, origin, state, n == 0),
             trouble: None,
         };
-        order.into_iter().enumerate().map(describe).collect()
+        let origins = order
+            .into_iter()
+            .map(|(index, state)| (&site.origins[index], state));
+        origins.enumerate().map(describe).collect()
     }
 
     fn explain(&self, site: &Site, origin: &Origin, state: OriginState, is_first: bool) -> String {
@@ -403,6 +402,17 @@ mod tests {
 
     fn key(n: usize) -> Key {
         Key::of(&[&n.to_le_bytes()])
+    }
+
+    fn order(
+        key: Key,
+        origins: &[Origin],
+        state: impl Fn(&Origin) -> OriginState,
+    ) -> Vec<(&Origin, OriginState)> {
+        let indices = super::order(key, origins, state).into_iter();
+        indices
+            .map(|(index, state)| (&origins[index], state))
+            .collect()
     }
 
     fn urls<'a>(order: &[(&'a Origin, OriginState)]) -> Vec<&'a str> {
@@ -540,7 +550,7 @@ mod tests {
         let states = OriginStates::default();
         let mut now = Instant::now();
         let first = states.order(&site, key(3), now)[0].0;
-        states.mark_unreachable(None, first, now);
+        states.mark_unreachable(None, &site.origins[first], now);
         assert_eq!(
             states.order(&site, key(3), now)[1],
             (first, OriginState::Unreachable)

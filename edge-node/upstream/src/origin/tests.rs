@@ -1,3 +1,7 @@
+mod failover;
+mod http2;
+mod responses;
+
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -155,27 +159,6 @@ async fn idle_origin_is_probed() {
 }
 
 #[tokio::test]
-async fn each_body_byte_is_counted_once_regardless_of_chunking() {
-    let responses = [
-        "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole",
-        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nin \r\n5\r\nparts\r\n0\r\n\r\n",
-        "HTTP/1.1 200 OK\r\n\r\nuntil the end",
-    ];
-    for (response, bytes) in responses.into_iter().zip([5, 8, 13]) {
-        let origin = responding(response).await;
-        let fixture = Fixture::new(&[&origin.url()]);
-        for request in [get("/"), post("")] {
-            assert_eq!(fixture.whole(request).await.unwrap().len(), bytes);
-        }
-        assert_eq!(
-            fixture.events.of(&format!("{bytes} bytes for www")),
-            2,
-            "{response}"
-        );
-    }
-}
-
-#[tokio::test]
 async fn origin_receives_path_headers_and_configured_host() {
     let (origin, mut heads) =
         recording("HTTP/1.1 200 OK\r\ncontent-length: 2\r\nx: y\r\n\r\nhi").await;
@@ -258,41 +241,6 @@ async fn origin_failures_are_classified() {
 }
 
 #[tokio::test]
-async fn response_keeps_one_framing_header() {
-    // RFC 9112 §6.3 says which header determines the body length.
-    for (headers, body, length) in [
-        ("transfer-encoding: chunked", "2\r\nhi\r\n0\r\n\r\n", None),
-        (
-            "content-length: 9\r\ntransfer-encoding: chunked",
-            "2\r\nhi\r\n0\r\n\r\n",
-            None,
-        ),
-        (
-            "transfer-encoding: chunked\r\ntransfer-encoding: Chunked",
-            "2\r\nhi\r\n0\r\n\r\n",
-            None,
-        ),
-        ("transfer-encoding: identity", "hi", None),
-        (
-            "transfer-encoding: identity\r\ncontent-length: 2",
-            "hi and more",
-            Some("2"),
-        ),
-        ("content-length: 2", "hi", Some("2")),
-        ("content-length: 2, 2", "hi", Some("2")),
-        ("content-length: 2\r\ncontent-length: 2", "hi", Some("2")),
-    ] {
-        let text = format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n{body}");
-        let origin = responding(Box::leak(text.into_boxed_str())).await;
-        let response = Fixture::new(&[&origin.url()]).send(get("/")).await.unwrap();
-        let lengths: Vec<_> = response.headers().get_all(CONTENT_LENGTH).iter().collect();
-        assert_eq!(lengths, Vec::from_iter(length), "{headers}");
-        let whole = response.into_body().collect().await.unwrap().to_bytes();
-        assert_eq!(whole, "hi", "{headers}");
-    }
-}
-
-#[tokio::test]
 async fn a_banner_before_any_request_is_not_http() {
     let origin = ScriptedServer::start(|_, mut stream| async move {
         stream.write_all(b"220 mail.test ESMTP\r\n").await.unwrap();
@@ -304,26 +252,6 @@ async fn a_banner_before_any_request_is_not_http() {
         .await
         .unwrap_err();
     assert_eq!(error.kind, Fault::InvalidHttp, "{error}");
-}
-
-#[tokio::test]
-async fn oversized_response_headers_are_rejected() {
-    let long = format!(
-        "HTTP/1.1 200 OK\r\nx: {}\r\n\r\n",
-        "y".repeat(2 * HEAD_BYTES_MAX)
-    );
-    let many = format!(
-        "HTTP/1.1 200 OK\r\n{}\r\n",
-        "x: y\r\n".repeat(HEADER_COUNT_MAX + 1)
-    );
-    for text in [long, many] {
-        let origin = responding(Box::leak(text.into_boxed_str())).await;
-        let error = Fixture::new(&[&origin.url()])
-            .whole(get("/"))
-            .await
-            .unwrap_err();
-        assert_eq!(error.kind, Fault::TooLarge, "{error}");
-    }
 }
 
 #[tokio::test]
@@ -429,129 +357,6 @@ impl Net for BlackHole {
 }
 
 #[tokio::test]
-async fn the_next_origin_gets_the_whole_body_when_the_first_is_down() {
-    let gone = ScriptedServer::refusing().await;
-    let up = ScriptedServer::start(|_, mut stream| async move {
-        read_head(&mut stream).await;
-        let mut body = [0; 5];
-        stream.read_exact(&mut body).await.unwrap();
-        assert_eq!(&body, b"hello");
-        stream
-            .write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\nwelcome")
-            .await
-            .unwrap();
-    })
-    .await;
-    let mut fixture = Fixture::new(&[&gone, &up.url()]);
-    backup(&mut fixture, 1);
-    assert_eq!(fixture.whole(post("hello")).await.unwrap(), "welcome");
-    assert_eq!(fixture.attempts(), 2);
-    // For a while, the reachable origin is tried first.
-    assert_eq!(fixture.whole(post("hello")).await.unwrap(), "welcome");
-    assert_eq!(fixture.attempts(), 3);
-}
-
-#[tokio::test]
-async fn missing_credentials_of_one_site_do_not_demote_the_origin_for_others() {
-    let first = responding("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nfirst").await;
-    let second = responding("HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nsecond").await;
-    let mut fixture = Fixture::new(&[&first.url(), &second.url()]);
-    backup(&mut fixture, 1);
-    let good = fixture.site.clone();
-    fixture.site.name = "broken".into();
-    fixture.site.origins[1].url = "http://another.test".into();
-    fixture.site.origin_header = Some(OriginHeader {
-        name: "x-secret".into(),
-        value: None,
-        value_file: None,
-        sealed_value: None,
-    });
-    let error = fixture.whole(get("/")).await.unwrap_err();
-    assert_eq!(error.kind, Fault::Credentials);
-    fixture.site = good;
-    assert_eq!(fixture.whole(get("/")).await.unwrap(), "first");
-}
-
-#[tokio::test]
-async fn unsafe_request_does_not_fail_over_once_sent() {
-    let bad = responding("").await;
-    let good = responding("HTTP/1.1 200 OK\r\n\r\n").await;
-    let mut fixture = Fixture::new(&[&bad.url(), &good.url()]);
-    backup(&mut fixture, 1);
-    for request in [post("pay"), Request::post("/").body(empty()).unwrap()] {
-        let error = fixture.whole(request).await.unwrap_err();
-        assert_eq!((error.kind, error.origin), (Fault::ClosedEarly, bad.url()));
-    }
-    assert_eq!((good.connections(), fixture.attempts()), (0, 2));
-}
-
-#[tokio::test]
-async fn safe_request_fails_over_when_an_origin_does_not_respond() {
-    let silent = ScriptedServer::start(|_, mut stream| async move {
-        read_head(&mut stream).await;
-        pending::<()>().await;
-    })
-    .await;
-    let good = responding("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ngood").await;
-    for bad in [
-        responding("").await,
-        responding("SSH-2.0\r\n\r\n").await,
-        silent,
-    ] {
-        let mut fixture = Fixture::new(&[&bad.url(), &good.url()]);
-        fixture.site.first_byte_timeout = Span(Duration::from_millis(200));
-        backup(&mut fixture, 1);
-        assert_eq!(fixture.whole(get("/")).await.unwrap(), "good");
-        // A bad response does not demote the origin, because it accepts connections.
-        assert_eq!(fixture.whole(get("/")).await.unwrap(), "good");
-        assert_eq!((bad.connections(), fixture.attempts()), (2, 4));
-    }
-}
-
-#[tokio::test]
-async fn a_failover_status_sends_a_safe_request_to_the_next_origin() {
-    let busy = responding("HTTP/1.1 503 Busy\r\ncontent-length: 4\r\n\r\nbusy").await;
-    let good = responding("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ngood").await;
-    let mut fixture = Fixture::new(&[&busy.url(), &good.url()]);
-    backup(&mut fixture, 1);
-    assert_eq!(fixture.whole(get("/")).await.unwrap(), "busy");
-    fixture.site.failover = vec![Statuses {
-        first: 502,
-        last: 504,
-    }];
-    assert_eq!(fixture.whole(get("/")).await.unwrap(), "good");
-    assert_eq!(fixture.whole(post("pay")).await.unwrap(), "busy");
-    // If no other origin does better, the client gets the response with the failover status.
-    let gone = ScriptedServer::refusing().await;
-    let mut fixture = Fixture::new(&[&busy.url(), &gone]);
-    backup(&mut fixture, 1);
-    fixture.site.failover = vec![Statuses {
-        first: 503,
-        last: 503,
-    }];
-    let response = fixture.send(get("/")).await.unwrap();
-    assert_eq!(response.status(), 503);
-    assert_eq!(
-        response.into_body().collect().await.unwrap().to_bytes(),
-        "busy"
-    );
-}
-
-#[tokio::test]
-async fn failover_is_limited_by_how_long_the_client_can_wait() {
-    let bad: Vec<_> = [(); ORIGINS_TRIED_MAX + 2].map(|()| ()).to_vec();
-    let mut origins = Vec::new();
-    for () in bad {
-        origins.push(responding("").await);
-    }
-    let urls: Vec<_> = origins.iter().map(ScriptedServer::url).collect();
-    let urls: Vec<_> = urls.iter().map(String::as_str).collect();
-    let fixture = Fixture::new(&urls);
-    fixture.whole(get("/")).await.unwrap_err();
-    assert_eq!(fixture.attempts(), ORIGINS_TRIED_MAX);
-}
-
-#[tokio::test]
 async fn origin_host_overrides_site_host() {
     let (origin, mut heads) = recording("HTTP/1.1 204 No Content\r\n\r\n").await;
     let mut fixture = Fixture::new(&[&origin.url()]);
@@ -560,79 +365,6 @@ async fn origin_host_overrides_site_host() {
     fixture.whole(get("/")).await.unwrap();
     let head = heads.recv().await.unwrap();
     assert!(head.contains("host: own.test:81\r\n"), "{head}");
-}
-
-/// Starts an origin that responds to the first request on its first connection, and closes at the second.
-async fn closing_at_the_second_request() -> ScriptedServer {
-    ScriptedServer::start(|connection, mut stream| async move {
-        read_head(&mut stream).await;
-        let first = b"HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n";
-        stream.write_all(first).await.unwrap();
-        stream
-            .write_all(connection.to_string().as_bytes())
-            .await
-            .unwrap();
-        read_head(&mut stream).await;
-    })
-    .await
-}
-
-#[tokio::test]
-async fn request_is_retried_once_if_a_reused_connection_closes() {
-    let origin = closing_at_the_second_request().await;
-    let fixture = Fixture::new(&[&origin.url()]);
-    assert_eq!(fixture.whole(get("/")).await.unwrap(), "0");
-    assert_eq!(fixture.whole(get("/")).await.unwrap(), "1");
-    assert_eq!((origin.connections(), fixture.attempts()), (2, 3));
-}
-
-#[tokio::test]
-async fn closed_idle_connection_loses_no_request() {
-    let (closed, mut is_closed) = mpsc::channel(1);
-    let origin = ScriptedServer::start(move |connection, mut stream| {
-        let closed = closed.clone();
-        async move {
-            read_head(&mut stream).await;
-            let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{connection}");
-            stream.write_all(response.as_bytes()).await.unwrap();
-            stream.shutdown().await.unwrap();
-            closed.send(()).await.unwrap();
-            // Read until the client closes: no further request arrives.
-            let mut rest = Vec::new();
-            stream.read_to_end(&mut rest).await.unwrap();
-            assert!(connection > 0 || rest.is_empty(), "{rest:?}");
-        }
-    })
-    .await;
-    let fixture = Fixture::new(&[&origin.url()]);
-    assert_eq!(fixture.whole(get("/")).await.unwrap(), "0");
-    is_closed.recv().await.unwrap();
-    // The POST is not idempotent, but it is sent only once, so RFC 9110 §9.2.2 allows it.
-    assert_eq!(fixture.whole(post("pay")).await.unwrap(), "1");
-    assert_eq!((origin.connections(), fixture.attempts()), (2, 2));
-}
-
-#[tokio::test]
-async fn non_repeatable_requests_are_not_retried() {
-    for request in [
-        post("pay"),
-        Request::post("/").body(empty()).unwrap(),
-        Request::put("/")
-            .body(Full::from("x").map_err(|n| match n {}).boxed_unsync())
-            .unwrap(),
-    ] {
-        let origin = closing_at_the_second_request().await;
-        let fixture = Fixture::new(&[&origin.url()]);
-        // Leaves an idle connection for the next request.
-        let first = Request::get("/").body(empty()).unwrap();
-        assert_eq!(fixture.whole(first).await.unwrap(), "0");
-        let error = fixture.whole(request).await.unwrap_err();
-        assert_eq!(
-            (error.kind, origin.connections()),
-            (Fault::ClosedEarly, 1),
-            "{error}"
-        );
-    }
 }
 
 #[tokio::test]
@@ -718,126 +450,6 @@ async fn an_upgraded_connection_is_handed_over() {
     assert_eq!(&echo, b"ping");
 }
 
-#[tokio::test]
-async fn fragmented_responses_are_reassembled() {
-    let origin = ScriptedServer::start(|_, mut stream| async move {
-        stream.set_nodelay(true).unwrap();
-        for cuts in [&[90][..], &[45, 90], &[10, 44, 90]] {
-            read_head(&mut stream).await;
-            let message = format!(
-                "HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\n{}",
-                "x".repeat(50)
-            );
-            let mut from = 0;
-            for to in cuts {
-                let to = (*to).min(message.len());
-                stream
-                    .write_all(&message.as_bytes()[from..to])
-                    .await
-                    .unwrap();
-                tokio::task::yield_now().await;
-                from = to;
-            }
-            stream.write_all(&message.as_bytes()[from..]).await.unwrap();
-        }
-        pending::<()>().await;
-    })
-    .await;
-    let fixture = Fixture::new(&[&origin.url()]);
-    for _ in 0..3 {
-        assert_eq!(fixture.whole(get("/")).await.unwrap(), "x".repeat(50));
-    }
-    assert_eq!(origin.connections(), 1);
-}
-
-#[tokio::test]
-async fn a_chunked_response_after_hints_leaves_the_connection_usable() {
-    let origin = ScriptedServer::start(|_, mut stream| async move {
-        loop {
-            read_head(&mut stream).await;
-            let message = "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\n\
-                        transfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n";
-            if stream.write_all(message.as_bytes()).await.is_err() {
-                return;
-            }
-        }
-    })
-    .await;
-    let fixture = Fixture::new(&[&origin.url()]);
-    for _ in 0..5 {
-        assert_eq!(fixture.whole(get("/")).await.unwrap(), "hi");
-    }
-    assert_eq!(origin.connections(), 1);
-}
-
-#[tokio::test]
-async fn idle_connection_with_unsolicited_data_or_eof_is_not_reused() {
-    for unsolicited in ["HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nevil", ""] {
-        let origin = ScriptedServer::start(move |connection, mut stream| async move {
-            read_head(&mut stream).await;
-            let message = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{connection}");
-            stream.write_all(message.as_bytes()).await.unwrap();
-            stream.flush().await.unwrap();
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            stream.write_all(unsolicited.as_bytes()).await.ok();
-            if unsolicited.is_empty() {
-                return;
-            }
-            pending::<()>().await;
-        })
-        .await;
-        let fixture = Fixture::new(&[&origin.url()]);
-        assert_eq!(fixture.whole(get("/")).await.unwrap(), "0");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        assert_eq!(fixture.whole(get("/")).await.unwrap(), "1", "{unsolicited}");
-    }
-}
-
-#[tokio::test]
-async fn body_with_a_digest_mismatch_never_completes() {
-    // The digest headers in these responses are hashes of the body "hello".
-    let right = [
-        "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\
-         repr-digest: sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:\r\n\r\nhello",
-        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\
-         content-digest: sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:\r\n\r\n\
-         3\r\nhel\r\n2\r\nlo\r\n0\r\n\r\n",
-        "HTTP/1.1 206 Partial Content\r\ncontent-length: 5\r\ncontent-range: bytes 0-4/9\r\n\
-         repr-digest: sha-256=:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=:\r\n\r\nhello",
-    ];
-    let wrong = [
-        "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\
-         repr-digest: sha-256=:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=:\r\n\r\nhello",
-        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\
-         content-digest: sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:\r\n\r\n\
-         3\r\nhel\r\n2\r\nl!\r\n0\r\n\r\n",
-        "HTTP/1.1 206 Partial Content\r\ncontent-length: 5\r\ncontent-range: bytes 0-4/9\r\n\
-         content-digest: sha-256=:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=:\r\n\r\nhello",
-        "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\
-         repr-digest: sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:\r\n\r\n",
-    ];
-    let responses = right.map(|response| (response, true)).into_iter();
-    for (text, is_right) in responses.chain(wrong.map(|response| (response, false))) {
-        let origin = responding(text).await;
-        let fixture = Fixture::new(&[&origin.url()]);
-        let body = fixture.whole(get("/")).await;
-        let failure = fixture.origins.report(&fixture.site, KEY)[0]
-            .trouble
-            .clone();
-        if is_right {
-            assert_eq!(
-                (&body.unwrap()[..], failure),
-                (&b"hello"[..], None),
-                "{text}"
-            )
-        } else {
-            assert_eq!(body.unwrap_err().kind, Fault::DigestMismatch, "{text}");
-            assert!(failure.unwrap().contains("sha-256 in "), "{text}");
-            assert_eq!(fixture.events.of("origin contradicted"), 1);
-        }
-    }
-}
-
 /// Many visitors may share one address. Slow uploads by one of them must yield to the others.
 #[tokio::test]
 async fn requests_queued_by_their_client_limit_count_as_congestion() {
@@ -858,19 +470,4 @@ async fn requests_queued_by_their_client_limit_count_as_congestion() {
     let mut next = Box::pin(fixture.origins.acquire_slot(&fixture.site, client, None));
     assert!((&mut next).now_or_never().is_none());
     assert!(fixture.origins.has_queued_requests("www"));
-}
-
-mod http2;
-
-#[tokio::test]
-async fn a_forwarded_body_of_known_length_ends_after_its_trailers() {
-    let frames = [
-        Frame::data(Bytes::from("body")),
-        Frame::trailers(HeaderMap::new()),
-    ];
-    let mut body = OriginBody::streamed(futures_util::stream::iter(frames.map(Ok)), Some(4));
-    assert!(body.frame().await.unwrap().unwrap().is_data());
-    assert!(!body.is_end_stream());
-    assert!(body.frame().await.unwrap().unwrap().is_trailers());
-    assert!(body.frame().await.is_none() && body.is_end_stream());
 }

@@ -52,6 +52,8 @@ async fn serve(
     idle_timeout: Duration,
     is_racing: bool,
 ) -> io::Result<()> {
+    // On an unused connection, the status alone must be enough.
+    let mut refusal = "HTTP/1.1 408 Request Timeout\r\n\r\n";
     loop {
         let since = Instant::now();
         let wait = if is_racing { AGE_MAX } else { idle_timeout };
@@ -59,15 +61,14 @@ async fn serve(
             return Ok(());
         }
         if since.elapsed() > idle_timeout {
-            return stream
-                .write_all(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n")
-                .await;
+            return stream.write_all(refusal.as_bytes()).await;
         }
         let response = format!(
             "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{name}",
             name.len()
         );
         stream.write_all(response.as_bytes()).await?;
+        refusal = "HTTP/1.1 408 Request Timeout\r\nConnection: close\r\n\r\n";
     }
 }
 
