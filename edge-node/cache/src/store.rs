@@ -12,8 +12,8 @@
 //!   drops a truncated record, a large object that lacks a piece, and orphaned pieces.
 //! - **Bounded:** segments, index and damaged files stay within the budget, give or take a few MiB, and within the free
 //!   space ([`disk_budget`]). Segments form a ring: when the budget is used up, the oldest is evicted. Its objects
-//!   with hits are copied to the newest segment at the cost of one hit each, up to half a segment. An object that takes
-//!   more than that of one segment lasts one turn of the ring. The speed of the ring decides whether all objects are
+//!   with hits are copied to the newest segment at the cost of one hit each, up to half a segment. A large object
+//!   may fill further segments, up to half the disk. The speed of the ring decides whether all objects are
 //!   written, or only those requested twice ([`admission`]). An evicted segment that is still being read lingers,
 //!   within limits of its own.
 //! - **Self-repairing:** a data directory that vanishes is recreated. Until then, its open files are still served.

@@ -66,6 +66,8 @@ pub(super) struct Slot {
 pub(super) struct HotObject {
     pub(super) bytes: u64,
     pub(super) spans: Vec<Span>,
+    /// For a large object, the bytes in all segments that must still be copied for it to survive this turn of the ring.
+    pub(super) rest_bytes: Option<u64>,
 }
 
 /// Keys as bytes: a `u128` would be aligned to 16 and cost a third more memory.
@@ -280,6 +282,7 @@ impl ObjectTable {
                     hot.push(HotObject {
                         bytes: u64::from(slot.span.len.get()),
                         spans: vec![slot.span],
+                        rest_bytes: None,
                     });
                 }
             }
@@ -288,12 +291,15 @@ impl ObjectTable {
         for (key, head) in large_heads {
             let pieces = large.of_key.get(&key).and_then(|o| large.objects.get(o));
             let Some(pieces) = pieces else { continue };
+            // The head is written and copied last.
+            let rest = pieces.spans_in(segment..=head.at.segment);
             let head = Some(head).filter(|head| head.at.segment == segment);
             let spans: Vec<_> = pieces.spans_in(segment..=segment).chain(head).collect();
             if !spans.is_empty() {
                 hot.push(HotObject {
                     bytes: spans.iter().map(|s| u64::from(s.len.get())).sum(),
                     spans,
+                    rest_bytes: Some(rest.map(|s| u64::from(s.len.get())).sum()),
                 });
             }
         }

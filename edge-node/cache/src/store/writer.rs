@@ -129,6 +129,10 @@ pub(super) struct Writer {
     error_logged_at: Option<Instant>,
     /// How many more bytes of popular objects may be copied from evicted segments into the active one.
     reinsert_bytes: u64,
+    /// The bytes that were copied, less half a segment for each that appends have started.
+    copy_debt: u64,
+    /// The segment whose large objects are being copied, and their remaining records, last first.
+    evacuation: Option<(Arc<Segment>, Vec<Span>)>,
     /// Whether the disk budget has been used up, so that the age of the oldest segment shows how fast objects are
     /// evicted.
     full: bool,
@@ -187,6 +191,8 @@ impl Writer {
             index_due: now,
             error_logged_at: None,
             reinsert_bytes: 0,
+            copy_debt: 0,
+            evacuation: None,
             full: false,
             checked_index: 0,
         }
@@ -207,7 +213,11 @@ impl Writer {
     fn run(mut self, queue: &Receiver<Job>) {
         self.free_space();
         loop {
-            let wait = self.index_due.saturating_duration_since(Instant::now());
+            let wait = if self.evacuation.is_some() {
+                Duration::ZERO
+            } else {
+                self.index_due.saturating_duration_since(Instant::now())
+            };
             match queue.recv_timeout(wait) {
                 Ok(job) => {
                     let mut permits = Vec::new();
@@ -260,7 +270,7 @@ impl Writer {
                 self.free_space();
                 self.lingering.limit(self.budget.limit());
                 self.update_admission();
-            } else if self.index.measure_if_due() {
+            } else if self.index.measure_if_due() || self.evacuation.is_some() {
                 self.free_space();
             }
         }
@@ -419,9 +429,13 @@ impl Writer {
         }
         self.seal();
         self.begin_segment()?;
+        self.copy_debt = self
+            .copy_debt
+            .saturating_sub(u64::from(self.segment_bytes / 2));
         self.free_space();
         self.update_admission();
-        Ok(())
+        // Copies of large objects may have filled the new segment. `copy_debt` limits how often they can.
+        self.make_active(len)
     }
 
     fn free_bytes(&self) -> u32 {
@@ -446,6 +460,7 @@ impl Writer {
             .segments_mut()
             .insert(segment.id, Arc::clone(&segment));
         self.reinsert_bytes = self.reinsert_bytes_max();
+
         self.active = Some(ActiveSegment {
             segment,
             end: 0,

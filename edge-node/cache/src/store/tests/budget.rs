@@ -301,3 +301,20 @@ async fn on_a_full_disk_the_oldest_objects_make_room_for_new_ones() {
     drop(store);
     assert!(open(&dir, 256 * MIB).contains(key(3399)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_popular_object_of_several_segments_survives_eviction() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), 48 * MIB);
+    put_large(&store, 1, 1, 12, 1 << 20).await.unwrap();
+    for turn in 1..=8 {
+        store.touch(key(1));
+        let largest = churn(&store, dir.path(), 1000 * turn, 12 * MIB, &[200_000]).await;
+        assert!(largest <= 48 * MIB + SLACK_BYTES, "{largest}");
+    }
+    store.close().await;
+    let store = open(dir.path(), 48 * MIB);
+    assert_eq!(get(&store, 1).await.unwrap(), Some(large(1, 12, 1 << 20)));
+    churn(&store, dir.path(), 10_000, 48 * MIB, &[200_000]).await;
+    assert!(!store.contains(key(1)), "without hits, it is evicted");
+}

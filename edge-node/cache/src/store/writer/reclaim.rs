@@ -19,7 +19,7 @@ use crate::store::{
     admission,
     directory::segments_dir,
     recovery::SealedSegment,
-    segment::{Record, Segment},
+    segment::{Kind, Record, Segment},
     table::Span,
 };
 
@@ -28,6 +28,13 @@ use crate::store::{
 const REINSERT_BYTES_MAX: u64 = 256 << 20;
 /// Interval at which a limit inferred from a failed write is raised by one segment.
 const GROW_EVERY: Duration = Duration::from_secs(60);
+/// Bytes of large objects that are copied between two batches of appends: as long as the disk has room for these, they do
+/// not wait for the copy of a whole object.
+const EVACUATION_STEP_BYTES: u64 = 64 << 20;
+/// The part of a disk that is kept free for those appends: a batch for each step of the largest object that is copied.
+const HEADROOM_PARTS: u64 = 2 * EVACUATION_STEP_BYTES / WRITE_BATCH_BYTES as u64;
+/// A smaller disk needs no headroom, because copying its objects takes little time.
+const HEADROOM_DISK_BYTES_MIN: u64 = 1 << 30;
 
 impl Writer {
     pub(super) fn reinsert_bytes_max(&self) -> u64 {
@@ -38,22 +45,38 @@ impl Writer {
     /// segment and for the copies that the next reclaim makes before it frees anything.
     pub(super) fn free_space(&mut self) {
         if self.absent.is_some() {
+            self.evacuation = None;
             // Evict nothing while the data directory is missing: it may come back with its segments.
             return;
         }
         self.adapt();
+        let limit = self.budget.limit();
+        let headroom = if limit < HEADROOM_DISK_BYTES_MIN {
+            0
+        } else {
+            limit / HEADROOM_PARTS
+        };
+        let mut copied = 0;
         loop {
             let active = self.active.as_ref();
             let active = active.map_or(0, |active| active.end.max(self.segment_bytes));
             let counters = &self.shared.counters;
             let used = self.sealed.iter().map(|sealed| sealed.len).sum::<u64>()
                 + u64::from(active)
-                + self.reinsert_bytes_max()
+                + u64::from(self.segment_bytes)
                 + counters.index_bytes.load(Relaxed)
                 + counters.aside_bytes.load(Relaxed);
+            if self.evacuation.is_some() {
+                if copied >= EVACUATION_STEP_BYTES && used <= limit {
+                    return;
+                }
+                copied += self.evacuate_next();
+                continue;
+            }
+            let used = used + headroom;
             let files = self.sealed.len() + 1;
             let lacks_memory = self.shared.table.memory_bytes(used) > self.table_bytes_max;
-            if used <= self.budget.limit()
+            if used <= limit
                 && files <= segment_files_max(self.budget.configured())
                 && !lacks_memory
             {
@@ -65,8 +88,8 @@ impl Writer {
             let Some(oldest) = self.sealed.pop_front() else {
                 return;
             };
-            self.full |= lacks_memory || used > self.budget.limit();
-            if used > self.budget.limit() {
+            self.full |= lacks_memory || used > limit;
+            if used > limit {
                 self.warn_of_low_space();
             } else if lacks_memory && self.warnings.is_due("memory") {
                 warn!(
@@ -75,7 +98,13 @@ impl Writer {
                     "too many objects for this machine's memory; evicting the oldest although the disk has room"
                 );
             }
-            self.reclaim(oldest);
+            let large = self.copy_hot(&oldest.segment);
+            if large.is_empty() {
+                self.evict(&[oldest]);
+            } else {
+                self.evacuation = Some((Arc::clone(&oldest.segment), large));
+                self.sealed.push_front(oldest);
+            }
         }
     }
 
@@ -147,21 +176,63 @@ impl Writer {
         done
     }
 
-    /// Copies a segment's objects that are in use to the active segment, then evicts it.
+    /// Copies as many of a segment's objects in use as fit into the active segment, then evicts it.
     pub(super) fn reclaim(&mut self, sealed: SealedSegment) {
+        self.copy_hot(&sealed.segment);
+        self.evict(&[sealed]);
+    }
+
+    /// Copies a segment's objects that are in use to the active segment. Returns the records of large objects that do not
+    /// fit, and are worth further segments, last first.
+    fn copy_hot(&mut self, segment: &Segment) -> Vec<Span> {
         self.write_out();
-        for hot in self.shared.table.hot(sealed.segment.id) {
+        let mut large = Vec::new();
+        for hot in self.shared.table.hot(segment.id) {
             let available = self.reinsert_bytes.min(u64::from(self.free_bytes()));
-            if hot.bytes > available {
-                break;
+            let credit = (self.budget.limit() / 2).saturating_sub(self.copy_debt);
+            if hot.bytes <= available {
+                for span in hot.spans {
+                    self.copy(segment, span);
+                }
+                self.reinsert_bytes -= hot.bytes;
+                self.copy_debt += hot.bytes;
+            } else if hot.rest_bytes.is_some_and(|rest| rest <= credit) {
+                self.copy_debt += hot.bytes;
+                large.extend(hot.spans);
             }
-            for span in hot.spans {
-                self.copy(&sealed.segment, span);
-            }
-            self.reinsert_bytes -= hot.bytes;
         }
         self.write_out();
-        self.evict(&[sealed]);
+        large.reverse();
+        large
+    }
+
+    /// Copies the next record of the evacuation, or evicts its segment after the last. Returns the bytes copied.
+    fn evacuate_next(&mut self) -> u64 {
+        let Some((segment, mut spans)) = self.evacuation.take() else {
+            return 0;
+        };
+        let Some(span) = spans.pop().filter(|span| self.make_room_for_copy(*span)) else {
+            // A full or lost disk may have evicted the segment meanwhile.
+            let oldest = self
+                .sealed
+                .pop_front_if(|oldest| oldest.segment.id == segment.id);
+            self.evict(oldest.as_slice());
+            return 0;
+        };
+        self.copy(&segment, span);
+        self.write_out();
+        self.evacuation = Some((segment, spans));
+        span.len.get().into()
+    }
+
+    /// Writes the buffer, and starts a new segment if the active one has no room for `span`. Returns false if that fails.
+    fn make_room_for_copy(&mut self, span: Span) -> bool {
+        self.write_out();
+        if self.free_bytes() >= span.len.get() {
+            return true;
+        }
+        self.seal();
+        self.begin_segment().is_ok()
     }
 
     /// Evicts the objects in consecutive segments, and removes their files.
@@ -197,6 +268,16 @@ impl Writer {
             return;
         };
         let entry = record.entry;
+        // At the next start, a copy would bring back an object that has been removed or replaced meanwhile.
+        if entry.kind == Kind::Object
+            && self
+                .shared
+                .table
+                .slot(entry.key)
+                .is_none_or(|slot| slot.span != span)
+        {
+            return;
+        }
         let offset = self
             .active
             .as_ref()
