@@ -150,13 +150,17 @@ impl Proxy {
     pub(crate) async fn handle(
         &self,
         request: Request<RequestBody>,
-        connection: &Connection,
+        connection: &Arc<Connection>,
     ) -> Response<Payload> {
         let version = request.version();
         let request_guard = connection.begin_response();
         let mut response = self.respond(request, connection).await;
         self.add_alt_svc(connection, version, response.headers_mut());
         response.body_mut().attach_guard(request_guard);
+        response.body_mut().limit_stall(
+            &self.services().cache.budget().stalled,
+            (version < Version::HTTP_2).then_some(connection),
+        );
         response
     }
 

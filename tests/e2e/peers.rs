@@ -2,6 +2,7 @@
 
 mod fetch;
 mod hung_peer;
+mod large_files;
 mod multi_source;
 mod page_files;
 mod prefetch;

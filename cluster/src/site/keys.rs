@@ -44,6 +44,8 @@ const EARLIER_REDIRECTS_BYTES_MAX: usize = 1_000 << 10;
 
 /// The first generation that knows exceptions in access rules.
 const EXCEPTIONS_SINCE: u32 = 15;
+/// The first generation that knows `share_bodies`. An older node would serve fresh responses without the origin's permission.
+const SHARED_BODIES_SINCE: u32 = 17;
 /// The first generation that knows `shield = "auto"`. Older nodes get no `shield`, and use their own default.
 const AUTO_SHIELD_SINCE: u32 = 6;
 const STRIP_COOKIES: &str = "rule.strip_cookies";
@@ -92,6 +94,7 @@ const IN_ORIGIN_SINCE_SOCKETS: Required<Origin> = required!("origins.": socket f
 const IN_RULE: Required<PathRule> = required!("rule.":
     origins headers request_headers cors errors index fallback rewrite ttl_max withhold_cookies purge_on_write
 );
+const IN_RULE_SINCE_SHARED_BODIES: Required<PathRule> = required!("rule.": share_bodies);
 const IN_ACCESS: Required<Access> = required!("access.":
     agents hosts headers addresses_file rate burst per count users keys legacy difficulty
 );
@@ -135,6 +138,12 @@ impl Site {
             })
             .or_else(|| first_set(IN_ACCESS_SINCE_QUERIES, &unknown(QUERIES_SINCE)?.access))
             .or_else(|| (!unknown(PREFETCH_SINCE)?.prefetches()).then_some("prefetch"))
+            .or_else(|| {
+                first_set(
+                    IN_RULE_SINCE_SHARED_BODIES,
+                    &unknown(SHARED_BODIES_SINCE)?.rule,
+                )
+            })
     }
 
     /// Returns a value that nodes before [`MORE_FORMS_SINCE`] would refuse or misread.

@@ -116,6 +116,10 @@ pub struct PathRule {
     /// everybody, and responses to requests with credentials are not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub static_files: Option<bool>,
+    /// Whether a strong ETag identifies the same bytes for all visitors. Each request then goes to the origin, and only
+    /// the body comes from the cache, even if the response is private.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share_bodies: Option<bool>,
     /// Whether a successful write to this path by a visitor with a session purges the site's pages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purge_on_write: Option<bool>,
@@ -159,8 +163,7 @@ pub struct PathRule {
 pub enum RangeMiss {
     /// The whole object is fetched.
     Whole,
-    /// Only the requested range is fetched. It is extended to whole 1 MiB pieces if it is longer than a piece, or if
-    /// other requests may need the pieces.
+    /// Only the requested range is fetched, extended to whole 1 MiB pieces.
     Part,
 }
 

@@ -95,6 +95,11 @@ impl Filler {
         FillObserver(self.fill.clone())
     }
 
+    /// Returns the number of requests that wait for this fill, including the one that leads it.
+    pub fn waiter_count(&self) -> usize {
+        self.fill.waiter_count()
+    }
+
     /// Returns once this fill has no waiters.
     pub async fn no_waiters(&self) {
         self.fill.no_waiters().await;

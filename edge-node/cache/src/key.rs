@@ -280,6 +280,11 @@ pub fn slice_key(whole: Key, piece: u32) -> Key {
     Key::of(&[b"slice", &whole.0.to_le_bytes(), &piece.to_le_bytes()])
 }
 
+/// Returns the key of the record of the [current version](crate::tiers::versions) of `whole`.
+pub fn version_key(whole: Key) -> Key {
+    Key::of(&[b"version", &whole.0.to_le_bytes()])
+}
+
 /// Returns the key of an edge-compressed copy of the body with this hash. The key is the same on every node and for
 /// every URL that has this body.
 pub fn compressed_key(content: &PieceHash, coding: Coding) -> Key {

@@ -200,6 +200,21 @@ impl Cache {
         (found.object == entry.object).then(|| self.claim(request, &found))?
     }
 
+    /// Returns the result of the fill in progress for `key`, or else the stored response. Starts no fill.
+    pub async fn arriving_or_stored(
+        &self,
+        key: Key,
+        headers: &http::HeaderMap,
+    ) -> Option<Arc<Entry>> {
+        let waiter = self.fills().get(&key).map(|fill| fill.follow());
+        if let Some(waiter) = waiter
+            && let Outcome::Shared(entry) = waiter.outcome().await
+        {
+            return Some(entry);
+        }
+        self.stored(key, headers).await
+    }
+
     /// Waits until the fill that is writing `entry` has stored it or given up, if there is such a fill.
     pub async fn fill_ended(&self, entry: &Entry) {
         let fill = self.fills().get(&entry.key).cloned();

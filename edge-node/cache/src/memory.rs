@@ -6,6 +6,8 @@
 //! objects.
 
 pub mod budget;
+pub mod fill_queue;
+pub mod stalled;
 
 use std::{
     sync::{

@@ -7,10 +7,12 @@
 //! - Inputs: a site's [`rules`], cache [`directives`] and their [`targeted`] forms, [`dates`], and each [`validator`].
 //! - Decisions: [`freshness`], [`reuse`](mod@reuse), what visitors with [`credentials`] share, which [`headers`] are
 //!   stored, how a [`part`] of an object is combined with another, and the lifetimes of [`media`] streams.
+//! - Large files: the [`version`] of a body, and bodies that the origin has [`confirmed`] for a visitor.
 //! - Upgrades: [`checked`] recognises what earlier releases may have stored wrongly.
 //! - Diagnosis: [`refusals`] records why responses were not stored.
 
 pub mod checked;
+pub mod confirmed;
 pub mod credentials;
 mod dates;
 pub mod directives;
@@ -23,6 +25,7 @@ pub mod reuse;
 pub mod rules;
 pub mod targeted;
 pub mod validator;
+pub mod version;
 
 use std::fmt;
 

@@ -13,8 +13,8 @@ use crate::{
     entry::Head,
     key::spelling::SpelledUrl,
     policy::{
-        Basis, CacheControl, Reuse, Rules, ValidationReason, checked::Doubt, credentials,
-        media::Mark,
+        Basis, CacheControl, Reuse, Rules, ValidationReason, checked::Doubt, confirmed,
+        credentials, media::Mark,
     },
     vary,
 };
@@ -89,6 +89,8 @@ pub enum PassReason {
     Authorization,
     /// The request has credentials, and the response has no lifetime that holds for such requests.
     Credentials,
+    /// The origin must confirm each request, and has not named this version for this one.
+    Unconfirmed,
 }
 
 /// Decides whether `recipient` may get the `stored` response, whose purge state is `validity`.
@@ -104,6 +106,9 @@ pub fn decide(
     let rules = recipient.rules;
     if occasion != Occasion::Lookup && !vary::matches(&stored.selected_by, recipient.headers) {
         return Decision::Pass(PassReason::Variant);
+    }
+    if (rules.share_bodies || rules.confirmed.is_some()) && !is_confirmed(stored, rules) {
+        return Decision::Pass(PassReason::Unconfirmed);
     }
     if occasion == Occasion::Confirmation {
         return serve(ServeReason::Confirmed);
@@ -157,6 +162,15 @@ pub fn decide(
         }
         Reuse::Validate(reason) => Decision::Revalidate(reason),
     }
+}
+
+/// Checks whether `stored` is of the version that the origin has confirmed for the request with these `rules`.
+fn is_confirmed(stored: &Head, rules: &Rules) -> bool {
+    let mut headers = stored.headers.to_map();
+    if let Some(part) = &stored.part {
+        headers.insert(http::header::CONTENT_LENGTH, part.of.into());
+    }
+    confirmed::is_body(stored.status, &headers, rules)
 }
 
 /// Checks whether the origin may have another response than `stored` for the credentials of `recipient`.

@@ -4,6 +4,7 @@
 //!   do not wait for a disk that [`stalls`].
 //! - Fetching: each [`fill`] in progress, and the keys whose requests are not coalesced ([`hit_for_pass`]).
 //! - Invalidation: [`changes`] made by clients, their [marker](crate::dirty_marker) on disk, and untrusted nodes ([`distrust`]).
+//! - The pieces of a file belong to the newest of its [`versions`].
 //! - The [`digest`] lists the objects that this node advertises to peers.
 //!
 //! **Locks:** all are held for a few instructions and never across an await. Objects enter memory under the `fills`
@@ -18,6 +19,7 @@ pub(crate) mod hit_for_pass;
 pub(crate) mod pieces;
 pub(crate) mod search;
 mod stalls;
+pub mod versions;
 
 use std::{
     fmt::Display,
@@ -327,6 +329,11 @@ impl Cache {
     pub fn object_bytes_max(&self) -> u64 {
         let fits = self.shared.store.object_bytes_max();
         self.shared.object_bytes_max.min(fits)
+    }
+
+    /// Returns the maximum size of an object whose slices are stored. It may exceed the disk.
+    pub fn sliced_bytes_max(&self) -> u64 {
+        self.shared.object_bytes_max
     }
 
     /// Checks whether a body of this size is stored in one step; see

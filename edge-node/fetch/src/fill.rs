@@ -6,6 +6,7 @@
 pub(super) mod admission;
 pub(super) mod audit_queue;
 pub(super) mod detach_on_drop;
+mod duplicates;
 pub(super) mod from_nodes;
 pub(super) mod last_hop;
 pub(super) mod next_source;
@@ -47,6 +48,7 @@ use tokio::sync::Semaphore;
 use self::{
     admission::{Admission, ClientCheck, FillSlot},
     audit_queue::AuditQueue,
+    duplicates::Duplicates,
     outage::Outages,
     paused_folders::PausedFolders,
     witnesses::Witnesses,
@@ -65,6 +67,7 @@ pub struct Fetcher {
     pub(super) outages: Outages,
     pub(super) invalidation: Invalidation,
     pub(super) audits: AuditQueue,
+    duplicates: Duplicates,
     pub(super) refusals: Refusals,
     pub(super) paused_folders: PausedFolders,
     pub(super) playlists: PlaylistReader,
@@ -96,6 +99,7 @@ impl Fetcher {
             admission: Admission::new(services.clone(), config.fills, config.is_one_client),
             takedowns: TakedownCheck(services.clone()),
             outages: Outages::default(),
+            duplicates: Duplicates::default(),
             invalidation: Invalidation::new(services.clone()),
             audits: AuditQueue::new(config.audits, services.metrics.clone()),
             refusals,

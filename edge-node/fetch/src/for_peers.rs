@@ -8,4 +8,5 @@ mod pass;
 mod private;
 pub(crate) mod shield;
 pub(super) mod shield_result;
+mod slice_from_whole;
 pub(crate) mod swarm;

@@ -7,7 +7,7 @@
 //!
 //! The modules form layers. Each uses only those that come later in this list:
 //!
-//! 1. [`search`]: finds what serves a visitor.
+//! 1. [`search`]: finds what serves a visitor, who may need the origin's [`Confirmation`] first.
 //! 2. [`guest_request`], [`ranges`], [`pass`], [`player`], [`page`]: fetch for a visitor a file without credentials, a
 //!    range of an uncached object, a response that bypasses the cache, or the next files of a video or page.
 //! 3. [`audit`], [`prefetch`], [`for_peers`]: [`Auditor`] compares objects from other nodes with the origin,
@@ -54,7 +54,7 @@ pub use self::{
     lookup::DeliveryInfo,
     media::playlist::fuzz_playlist,
     page::reader::PageReader,
-    pass::StoreResult,
+    pass::{StoreResult, confirmation::Confirmation},
     prefetch::{PrefetchError, Prefetcher, RetryAdvice},
     ranges::{
         BytesBySource, SlicedBody, SlicedResponse, SlicedResult, from_holders::HolderResponse,

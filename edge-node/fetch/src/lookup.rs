@@ -13,6 +13,7 @@ use cache::{
     entry::{Entry, Provenance},
     policy::{self, Basis, CacheControl, ValidationReason},
     sharing::{Decision, PassReason, Permit, Recipient},
+    tiers::versions::VersionOrder,
 };
 use cluster::object::manifest::PIECE_BYTES;
 use http::{HeaderMap, Response, StatusCode};
@@ -147,6 +148,23 @@ impl DeliveryInfo {
         }
     }
 
+    /// Describes `entry` after the origin has responded to `request` with a 304 with these `headers`. Returns `None` if that
+    /// does not confirm the entry.
+    pub fn not_modified(
+        request: &SiteRequest,
+        entry: &Entry,
+        headers: HeaderMap,
+        fwd: Fwd,
+    ) -> Option<Self> {
+        let permit = request
+            .confirmed(entry)
+            .filter(|_| policy::validator::is_same_response(&entry.head.headers, &headers))?;
+        Some(Self {
+            own_headers: Some(Box::new(policy::confirmed::own_headers(headers))),
+            ..Self::refreshed(permit, false, fwd)
+        })
+    }
+
     /// Describes a stale response that is served in place of an origin error.
     pub fn stale_on_error(permit: Permit, error: &ServeError, fwd: Fwd) -> Self {
         Self {
@@ -247,11 +265,22 @@ impl Fetcher {
         if in_slices() && cache.is_absent(query.key) && !passes() {
             return LookupResult::MissingSlices(None);
         }
-        match cache.lookup(query).await {
+        let found = cache.lookup(query).await;
+        if let Lookup::Fresh(entry, _) | Lookup::Stale { entry, .. } = &found
+            && request.object.slice.is_some()
+            && !Box::pin(self.adopt_version(request, entry)).await
+        {
+            if let Lookup::Stale { role, .. } = found {
+                role.leave();
+            }
+            return LookupResult::Retry;
+        }
+        match found {
             Lookup::Fresh(entry, _) if request.url().is_outdated(cache, &entry) => {
                 cache.forget(entry.key).await;
                 LookupResult::Retry
             }
+
             Lookup::Fresh(entry, permit) if request.is_satisfied_by(&entry) => {
                 LookupResult::Fresh(entry, permit)
             }
@@ -288,6 +317,33 @@ impl Fetcher {
             Lookup::Pass => LookupResult::Pass(Fwd::UriMiss),
             Lookup::Unavailable => LookupResult::Unavailable,
         }
+    }
+
+    /// Makes the version of `entry` the current one of its file. Returns false, and drops the entry, if it is an earlier one.
+    async fn adopt_version(&self, request: &SiteRequest, entry: &Entry) -> bool {
+        let cache = &self.services.cache;
+        let whole = request.object_key();
+        let order = cache.adopt_version(whole, &entry.head).await;
+        match order {
+            VersionOrder::Older => cache.forget(entry.key).await,
+            VersionOrder::Newer if request.object.slice.is_some() => cache.forget(whole).await,
+            VersionOrder::Newer | VersionOrder::Same => {}
+        }
+        order != VersionOrder::Older
+    }
+
+    /// Checks whether `entry` is a slice, or the whole of a file that has slices here.
+    fn has_slices(&self, request: &SiteRequest, entry: &Entry) -> bool {
+        let is_large = entry.head.part.is_none()
+            && entry
+                .length()
+                .is_some_and(|length| length > PIECE_BYTES as u64);
+        request.object.slice.is_some()
+            || is_large
+                && self
+                    .services
+                    .cache
+                    .has_page(cache::key::version_key(request.object.key))
     }
 
     /// Checks whether a fresh response for `request` is stored, as far as that can be seen without blocking.
@@ -345,6 +401,12 @@ impl Fetcher {
         let waiting = self.outcome(request, &mut fill, waiter, stored.as_deref());
         let outcome = waiting.await;
         request.record_reload(&self.services.cache, &outcome);
+        if let Outcome::Shared(entry) | Outcome::Refreshed(entry) = &outcome
+            && self.has_slices(request, entry)
+            && !Box::pin(self.adopt_version(request, entry)).await
+        {
+            return FetchResult::Retry;
+        }
         match outcome {
             // The response may be unshareable only because of the leader's credentials or URL spelling.
             Outcome::NotShared
@@ -363,7 +425,10 @@ impl Fetcher {
             }
             Outcome::Retry | Outcome::NotShared => {
                 let response = match fill {
-                    Some(fill) => fill.private_response().await.map(Box::new),
+                    Some(fill) => fill
+                        .private_response()
+                        .await
+                        .map(|response| Box::new(self.collect_slices(request, response))),
                     None => None,
                 };
                 match (outcome, response) {
@@ -463,6 +528,18 @@ impl Fetcher {
         let outcome = async {
             match fill {
                 Some(fill) => fill.outcome(waiter).await,
+                // The other request may be a long poll, and its response is unlikely to be shared.
+                None if request.is_authorized()
+                    && stored.is_none()
+                    && request.rules.confirmed.is_none() =>
+                {
+                    timeout(
+                        self.services.upstream.timeouts.authorized_wait,
+                        waiter.outcome(),
+                    )
+                    .await
+                    .unwrap_or(Outcome::NotShared)
+                }
                 None => waiter.outcome().await,
             }
         };

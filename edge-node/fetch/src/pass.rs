@@ -1,5 +1,7 @@
 //! Sends a visitor's request to the origin without a lookup, and applies the response to the cache.
 
+pub(super) mod confirmation;
+
 use std::sync::Arc;
 
 use cache::{

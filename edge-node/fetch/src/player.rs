@@ -59,8 +59,11 @@ impl Fetcher {
 
     /// Starts to follow `request`, if it is for a file that players request.
     pub(crate) fn player_request(&self, request: &SiteRequest) -> Option<Box<PlayerRequest>> {
-        let file =
-            MediaFile::of(request.target()).filter(|_| request.head.method == Method::GET)?;
+        let file = MediaFile::of(request.target()).filter(|_| {
+            request.head.method == Method::GET
+                && !request.rules.share_bodies
+                && request.rules.confirmed.is_none()
+        })?;
         let key = request.object.key;
         if request.single_range().is_some() && self.viewers.is_ranged(key) && request.is_anonymous()
         {

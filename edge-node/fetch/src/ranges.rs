@@ -6,6 +6,7 @@
 //! Clients never get a slice as such. This module joins slices in order, as long as they are certainly of one version
 //! (RFC 9110 §13.1.5, RFC 9111 §3.4). Otherwise the rest of the range comes from the origin in one request.
 
+mod first_range;
 pub(super) mod from_holders;
 
 use std::{
@@ -18,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use cache::{
     Source,
     deliver::{self, Content, cache_status::Fwd, range},
@@ -27,7 +28,7 @@ use cache::{
     policy::{part::Part, validator},
     tiers::body_reader::{BodyReader, BodyStream},
 };
-use cluster::object::key::Key;
+use cluster::object::{key::Key, manifest::PIECE_BYTES};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, header};
 use http_body_util::BodyExt as _;
@@ -42,7 +43,7 @@ use upstream::{origin::OriginBody, shield::protocol::Refusal};
 use super::{
     fill::{
         Fetcher, pieces, shield,
-        slice::{bytes_of, slices_of},
+        slice::{AHEAD_MAX, bytes_of, slices_of},
         version::changed_error,
     },
     for_peers::shield_result::ShieldResult,
@@ -50,11 +51,10 @@ use super::{
     request::SiteRequest,
 };
 
-/// Maximum number of slices fetched ahead of the client, equal to the pieces in a peer's first response. A
-/// long-distance transfer thus moves 4 MiB per round trip, and a client that disconnects wastes no more than that.
-const AHEAD_MAX: usize = 4;
 /// Maximum attempts to get a slice that is outdated or temporarily unavailable.
 const TRIES: u32 = 3;
+/// The bytes of a slice that a reader holds without memory from the budget. It looks the slice up again for the next.
+const UNRESERVED_BYTES_MAX: u64 = 128 << 10;
 /// Backoff step: the first retry waits this long, the second twice as long.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum origin requests for the rest of a range. Servers behind a load balancer may have different ETags for the
@@ -205,19 +205,6 @@ struct SliceStream {
 }
 
 impl Fetcher {
-    /// Checks whether a miss of this request is served from slices. That needs a URL that is known to be cacheable, or
-    /// a slice that is stored here or at a peer.
-    pub(crate) fn prefers_slices(&self, request: &SiteRequest) -> bool {
-        let services = &*self.services;
-        let whole = request.object.key;
-        request.wanted_slices(services).is_some_and(|pieces| {
-            let first = key::slice_key(whole, pieces.start);
-            self.is_known_cacheable(request)
-                || services.cache.has_page(first)
-                || services.upstream.peers.is_listed(first)
-        })
-    }
-
     /// Starts the response to a range request with the slice `at` ([`SiteRequest::first_slice`]). `stored` is the cached
     /// entry that lacks the range, if any.
     ///
@@ -234,8 +221,14 @@ impl Fetcher {
         request.progress.forwarded.get_or_init(|| fwd);
         if let Some(stored) = stored {
             self.record_cacheable(request, stored);
+            if stored.head.part.is_none() {
+                self.services
+                    .cache
+                    .adopt_version(request.object.key, &stored.head)
+                    .await;
+            }
         }
-        Ok(match self.newest_slice(request, at, stored).await? {
+        Ok(match self.first_slice(request, at).await? {
             SliceResult::Entry(first, part, delivery) => {
                 self.follow_slices(request, &first, &delivery);
                 let response = self.sliced_response(request, first, part.of, delivery, fwd);
@@ -249,7 +242,7 @@ impl Fetcher {
     /// Builds the response that starts with the slice `first` of an object of `object_length` bytes. Returns `None` if
     /// slices cannot serve the request after all.
     fn sliced_response(
-        &self,
+        self: &Arc<Self>,
         request: &SiteRequest,
         first: Arc<Entry>,
         object_length: u64,
@@ -278,6 +271,13 @@ impl Fetcher {
             self.disable_slicing(request.object.key);
             return None;
         }
+        // With `range_miss = "part"`, the owner has said that requests can be repeated.
+        let must_fetch_now = request.may_expire()
+            && (request.progress.is_large.load(Ordering::Relaxed)
+                || request.rules.confirmed.is_some());
+        if must_fetch_now && !self.fetch_missing_now(request, pieces.start + 1..pieces.end) {
+            return None;
+        }
         let fetched_from = fetched_from(&first, &delivery);
         let source = fetched_from.unwrap_or(first.source);
         Some(SlicedResponse {
@@ -293,6 +293,28 @@ impl Fetcher {
                 fetched_from,
             }),
         })
+    }
+
+    /// Starts to fetch those of `pieces` that no edge has, while the origin still admits `request`. Returns false if they are
+    /// too many.
+    fn fetch_missing_now(self: &Arc<Self>, request: &SiteRequest, pieces: Range<u32>) -> bool {
+        let services = &self.services;
+        let is_missing = |piece: &u32| {
+            let key = key::slice_key(request.object.key, *piece);
+            services.cache.is_absent(key) && !services.upstream.peers.is_listed(key)
+        };
+        let missing: Vec<_> = pieces.filter(is_missing).take(AHEAD_MAX + 1).collect();
+        if missing.len() > AHEAD_MAX {
+            return false;
+        }
+        for piece in missing {
+            let fetcher = self.clone();
+            let slice = Arc::new(request.for_slice(piece, services));
+            tokio::spawn(async move {
+                fetcher.find_as_shield(&slice).await;
+            });
+        }
+        true
     }
 
     /// Opens the `body` that starts with the slice `first`, and starts fetching the next slice. The counters get the
@@ -315,38 +337,11 @@ impl Fetcher {
             from_disk,
             fetched,
         };
-        let Ok(current) = wanted.open(first, pieces.start, body.fetched_from) else {
+        let Ok(current) = wanted.open(first, pieces.start, body.fetched_from).await else {
             self.services.cache.forget(first.key).await;
             return None;
         };
         Some(SliceStream::start(wanted, current, pieces))
-    }
-
-    /// Returns the first slice of the response, or `Unavailable` if it is of an older version than the `stored` entry.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the fetch fails or the object is taken down.
-    async fn newest_slice(
-        self: &Arc<Self>,
-        request: &SiteRequest,
-        at: u32,
-        stored: Option<&Entry>,
-    ) -> Result<SliceResult, ServeError> {
-        let found = self.first_slice(request, at).await?;
-        let SliceResult::Entry(first, part, _) = &found else {
-            return Ok(found);
-        };
-        let is_older = |stored: &Entry| {
-            !is_same_version(stored, first) && first.head.fetched_at <= stored.head.fetched_at
-        };
-        if stored.is_some_and(is_older) {
-            // Drop the older of the two versions, so that no other request gets it.
-            let piece = pieces::touched(&part.range).start;
-            self.forget_slice(request, piece).await;
-            return Ok(SliceResult::Unavailable);
-        }
-        Ok(found)
     }
 
     /// Returns the first slice of the response: that of piece `at`, unless the object's length shows that a suffix
@@ -407,7 +402,9 @@ impl Fetcher {
             | ShieldResult::StaleOnError(slice, delivery, _) => {
                 self.takedowns.check_body(&request, &slice).await?;
                 let part = Part::of(&slice.head.headers);
-                let Some(part) = part.filter(|part| part.range == bytes_of(piece, part.of)) else {
+                let Some(part) = part.filter(|part| {
+                    part.range == bytes_of(piece, part.of) && slice.length() == Some(part.length())
+                }) else {
                     self.services.cache.forget(slice.key).await;
                     return Ok(SliceResult::Unavailable);
                 };
@@ -457,8 +454,8 @@ impl SlicedRange {
         self.range.start.max(bytes.start)..self.range.end.min(bytes.end)
     }
 
-    /// Opens the wanted bytes of a cached or fetched slice.
-    fn open(
+    /// Opens the wanted bytes of a cached or fetched slice. While memory is short, returns a copy of the first of them.
+    async fn open(
         &self,
         slice: &Entry,
         piece: u32,
@@ -467,12 +464,26 @@ impl SlicedRange {
         let offset = bytes_of(piece, self.length()).start;
         let Range { start, end } = self.of_piece(piece);
         let cache = &self.fetcher.services.cache;
+        let memory = cache.budget().slices.reserve(PIECE_BYTES as u64);
+        let end = if memory.is_some() {
+            end
+        } else {
+            end.min(start + UNRESERVED_BYTES_MAX)
+        };
         let range = start - offset..end - offset;
         let open = |from_disk| self.request.open(slice, range, cache, from_disk);
-        Ok(match fetched_from {
+        let bytes = match fetched_from {
             // The slice may have reached the disk meanwhile, which does not make it a hit.
             Some(source) => self.counted(source, open(&Arc::default())?),
             None => open(&self.from_disk)?.into_stream(),
+        };
+        Ok(match memory {
+            Some(memory) => Box::pin(bytes.inspect(move |_| {
+                let _held = &memory;
+            })),
+            None => Box::pin(stream::once(std::future::ready(
+                bytes.try_collect().await.map(BytesMut::freeze),
+            ))),
         })
     }
 
@@ -501,7 +512,7 @@ impl SlicedRange {
                         Some(&(early, source)) if early == piece => Some(source),
                         _ => fetched_from(&slice, &delivery),
                     };
-                    match self.open(&slice, piece, source) {
+                    match self.open(&slice, piece, source).await {
                         Ok(bytes) => return Ok(Some(bytes)),
                         // The slice has just been evicted.
                         Err(_) => cache.forget(slice.key).await,
@@ -593,10 +604,16 @@ impl SliceStream {
         BodyReader::Stream(Box::pin(bytes))
     }
 
-    /// Starts fetching the next slices. The look-ahead grows the longer the client keeps reading.
+    /// Starts fetching the next slices. The look-ahead grows the longer the client keeps reading, and ends while memory is short.
     fn look_ahead(&mut self) {
         let delivered = (self.piece - self.wanted.first) as usize;
-        while self.ahead.len() < AHEAD_MAX.min(delivered + 1)
+        let budget = self.wanted.fetcher.services.cache.budget();
+        let count = if budget.slices.reserve(PIECE_BYTES as u64).is_some() {
+            AHEAD_MAX.min(delivered + 1)
+        } else {
+            delivered.min(1)
+        };
+        while self.ahead.len() < count
             && let Some(piece) = self.unrequested.next()
         {
             self.ahead
@@ -630,6 +647,9 @@ impl SliceStream {
                     } else {
                         self.wanted.clone().open_later_slice(self.piece).await
                     }
+                }
+                None if !self.wanted.of_piece(self.piece).is_empty() => {
+                    self.wanted.clone().open_later_slice(self.piece).await
                 }
                 Some(Err(_)) | None => {
                     self.piece += 1;

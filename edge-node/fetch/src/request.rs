@@ -2,6 +2,7 @@
 
 mod audience;
 pub(super) mod audit_item;
+mod confirmed;
 pub(super) mod page_file;
 pub(super) mod player;
 pub(super) mod progress;
@@ -59,6 +60,8 @@ use self::progress::RequestProgress;
 /// Maximum gap between the received bytes and the start of a requested range. A range further ahead is fetched
 /// separately, so that the client does not wait for bytes it does not want.
 pub(crate) const RANGE_AHEAD_MAX: u64 = 8 << 20;
+/// The schemes of `Authorization` whose credentials do not depend on the request.
+const TOKEN_SCHEMES: [&str; 3] = ["basic", "bearer", "token"];
 
 /// A request that has been matched to a site.
 pub struct SiteRequest {
@@ -99,6 +102,8 @@ pub struct ObjectName {
     /// The host as written in cache keys, if it differs from `host` ([`key::host_in_key`]).
     pub(crate) key_host: Option<String>,
     pub key: Key,
+    /// The key of the URL, even if `key` is that of a slice or a confirmed body. It selects the shield and the origin.
+    pub(crate) url_key: Key,
     /// The slice, if `key` is a slice key.
     pub(crate) slice: Option<Slice>,
     /// When the slice's whole object last changed, in Unix milliseconds.
@@ -278,6 +283,21 @@ impl SiteRequest {
         headers.contains_key(header::AUTHORIZATION) || self.site.access.has_identity(headers)
     }
 
+    /// Checks whether the request's `Authorization` may be valid for this exact request only, unlike a password or a token.
+    pub(crate) fn may_be_signed(&self) -> bool {
+        let mut values = self.head.headers.get_all(header::AUTHORIZATION).into_iter();
+        values.any(|value| {
+            let scheme = value
+                .as_bytes()
+                .split(|byte| *byte == b' ')
+                .next()
+                .unwrap_or_default();
+            !TOKEN_SCHEMES
+                .iter()
+                .any(|known| scheme.eq_ignore_ascii_case(known.as_bytes()))
+        })
+    }
+
     /// Checks whether an edge or a browser has sent the request ahead of a visitor's.
     pub(crate) fn is_prefetch(&self) -> bool {
         self.head.is_prefetch()
@@ -339,7 +359,9 @@ impl SiteRequest {
 
     /// Checks whether a miss of a range fetches the whole object.
     pub(crate) fn fills_whole(&self) -> bool {
-        self.rules.fill_whole && !self.progress.is_listed_range.load(Ordering::Relaxed)
+        self.rules.fills_whole()
+            && !self.progress.is_listed_range.load(Ordering::Relaxed)
+            && !self.progress.is_large.load(Ordering::Relaxed)
     }
 
     /// Returns the checks for misses that the request has not passed yet, each with its index.
@@ -355,7 +377,7 @@ impl SiteRequest {
     /// must not be changed.
     pub fn is_signed_selection(&self) -> bool {
         let headers = &self.head.headers;
-        headers.contains_key(header::AUTHORIZATION) && forward::is_selective(headers)
+        self.may_be_signed() && forward::is_selective(headers)
     }
 
     /// Returns the freshness of a response to this request, or the reason why a shared cache may not store it.

@@ -46,6 +46,8 @@ pub enum Found {
         /// Whether a peer has the object.
         has_holders: bool,
     },
+    /// The cache can supply the body once the origin has given a [confirmation](crate::Confirmation).
+    Unconfirmed,
     /// The request goes to the origin without the cache.
     Pass(Fwd),
 }
@@ -94,6 +96,10 @@ impl<R: MissRules> Search<'_, R> {
         if self.has_tried_slices {
             self.request
                 .progress
+                .is_large
+                .store(false, Ordering::Relaxed);
+            self.request
+                .progress
                 .is_listed_range
                 .store(false, Ordering::Relaxed);
         }
@@ -124,6 +130,12 @@ impl<R: MissRules> Search<'_, R> {
     async fn look_up(&mut self) -> Result<Option<Found>, ServeError> {
         let fetcher = self.fetcher;
         let request = self.request;
+        if fetcher.needs_confirmation(request) {
+            if request.cache_control.only_if_cached {
+                return Err(ServeError::new(Kind::OnlyIfCached, ""));
+            }
+            return Ok(Some(Found::Unconfirmed));
+        }
         let may_slice = !self.has_tried_slices;
         let in_slices = || may_slice && fetcher.prefers_slices(request);
         let (role, stored, fwd) = match fetcher.look_up(request, in_slices).await {

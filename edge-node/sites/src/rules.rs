@@ -510,7 +510,7 @@ mod tests {
         assert_eq!(windows("/z"), (secs(2), secs(9)));
         assert_eq!(windows("*"), (secs(0), secs(9)));
         assert!(of("/a/b/").honour_client && !of("/z").honour_client);
-        assert!(of("/a/b/").fill_whole && !of("/z").fill_whole);
+        assert!(of("/a/b/").fills_whole() && !of("/z").fills_whole());
         let max = ["/a/b/", "/a/", "/z"].map(|path| of(path).object_bytes_max);
         assert_eq!(max, [7, 1000, 1000]);
         let rules = of("/a/b/");

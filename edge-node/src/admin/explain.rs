@@ -440,13 +440,17 @@ impl KeyedRequest<'_> {
         let site = self.site;
         let rules = self.rules;
         let key = self.key;
+        let record = admin.cache.version_record(key);
+        let is_large =
+            record.is_some_and(|record| admin.cache.is_sliced(&record.head.headers, rules));
         let request = fetch::SliceInputs {
             method: &self.request.method,
             headers: &self.request.headers,
             cache_control: &self.cache_control,
             is_authorized: self.is_authorized(),
             target: self.request.uri.path(),
-            fills_whole: rules.fill_whole,
+            fills_whole: rules.fills_whole() && !is_large,
+            stores_parts: !rules.fills_whole(),
         };
         let wanted =
             |length| wanted_slices(request, &admin.upstream, key, length).unwrap_or_default();
@@ -466,7 +470,7 @@ impl KeyedRequest<'_> {
             let entry = stored(piece).await;
             let key = key::slice_key(key, piece);
             let holders = admin.upstream.peers.holders(key);
-            let shields = admin.upstream.shields.report(&site.config, key);
+            let shields = admin.upstream.shields.report(&site.config, self.key);
             reports.push(SliceReport {
                 piece,
                 key: key.to_string(),

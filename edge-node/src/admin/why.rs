@@ -18,6 +18,9 @@ use http::{HeaderMap, Method, header};
 use sites::rules::{Bypass, CompiledSite, access::Verdict};
 use upstream::peers::order::{Comparison, Order};
 
+const UNCONFIRMED: &str =
+    "the origin must admit each request and name a strong ETag: rule.share_bodies";
+
 /// A request, and everything that determines its response.
 #[derive(Clone)]
 pub(super) struct Case<'a> {
@@ -71,6 +74,10 @@ pub(super) fn outcome(case: &Case<'_>) -> String {
     }
     if case.bypass.is_some() {
         return "sent to the origin, and the response is not stored".to_owned();
+    }
+    if case.rules.share_bodies {
+        return "sent to the origin; the body comes from the cluster if that has its version"
+            .to_owned();
     }
     let in_slices = match case.slices {
         Some((here, all)) if here == all => Some("assembled from slices on this node"),
@@ -131,6 +138,10 @@ pub(super) fn reasons(case: &Case<'_>) -> Vec<String> {
         why.push(describe_bypass(bypass, &site.name));
         return why;
     }
+    if case.rules.share_bodies {
+        why.push(UNCONFIRMED.to_owned());
+        return why;
+    }
     match (case.stored, case.refusal) {
         _ if case.validity == Validity::Gone => {
             why.push("the cached copy was purged or invalidated, and is not used".to_owned());
@@ -181,6 +192,7 @@ fn describe_pass(reason: PassReason, header_name: &str) -> String {
             "not for this spelling of the URL: only 2xx responses without a URL in Refresh are shared between \
              spellings"
         }
+        PassReason::Unconfirmed => UNCONFIRMED,
         PassReason::Variant => "not for this request's values of the headers in Vary",
         PassReason::Gone => "the cached copy was purged or invalidated, and is not used",
     }
@@ -376,11 +388,11 @@ impl Case<'_> {
                  `s-maxage` or `must-revalidate`",
             ),
             (
-                has(header::RANGE) && rules.fill_whole,
+                has(header::RANGE) && rules.fills_whole() && self.slices.is_none(),
                 "the range request fetches the whole object: range_miss",
             ),
             (
-                has(header::RANGE) && !rules.fill_whole,
+                has(header::RANGE) && !rules.fills_whole(),
                 "the range request fetches only that part: range_miss",
             ),
         ]

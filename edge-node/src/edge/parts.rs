@@ -189,6 +189,7 @@ impl Parts {
             self.reports.is_some(),
         ));
         tasks.spawn_boxed(self.floods.clone().run_logger());
+        tasks.spawn_boxed(self.cache.budget().stalled.clone().run());
         if let Some(membership) = membership {
             self.spawn_cluster_workers(membership, &mut tasks);
         }

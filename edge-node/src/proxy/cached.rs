@@ -1,5 +1,6 @@
 //! Serves a client request through the cache: delivers what the search for its object has found.
 
+mod confirmed;
 mod ranges;
 
 use std::sync::Arc;
@@ -73,6 +74,7 @@ impl Proxy {
                 Found::Private(response, fwd) => {
                     return Ok(self.pass_fill_response(request, *response, fwd));
                 }
+                Found::Unconfirmed => return self.serve_confirmed(request).await,
                 Found::Pass(fwd) => return self.pass(request, None, fwd).await,
             };
             if let Some(response) = response {

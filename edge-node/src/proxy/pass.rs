@@ -112,12 +112,14 @@ impl Proxy {
         let fallback = request.fallback(entry, self.services().now());
         let delivery = match response {
             Ok(PassResponse { response, .. }) if response.status() == StatusCode::NOT_MODIFIED => {
-                let Some(permit) = request.confirmed(entry) else {
-                    return self.pass(request, None, fwd).await;
-                };
-                DeliveryInfo {
-                    own_headers: Some(Box::new(updated_headers(response.into_parts().0.headers))),
-                    ..DeliveryInfo::refreshed(permit, false, fwd)
+                match DeliveryInfo::not_modified(
+                    request,
+                    entry,
+                    response.into_parts().0.headers,
+                    fwd,
+                ) {
+                    Some(delivery) => delivery,
+                    None => return self.pass(request, None, fwd).await,
                 }
             }
             Ok(PassResponse { response, .. })
@@ -153,7 +155,7 @@ impl Proxy {
     }
 
     /// Sends the client's request to the origin, after acquiring an origin slot.
-    async fn send(
+    pub(super) async fn send(
         &self,
         site_request: &Arc<SiteRequest>,
         mut body: Option<RequestBody>,
@@ -239,28 +241,9 @@ impl Proxy {
     }
 }
 
-/// Returns the headers of a 304 that override the stored ones for the visitor who received it: all except those that
-/// describe the body as this node sends it.
-fn updated_headers(mut not_modified: HeaderMap) -> HeaderMap {
-    const BODY_HEADERS: [&str; 7] = [
-        "content-digest",
-        "content-encoding",
-        "content-length",
-        "content-range",
-        "content-type",
-        "etag",
-        "repr-digest",
-    ];
-    policy::strip_hop_by_hop(&mut not_modified);
-    policy::headers::remove(&mut not_modified, |name| {
-        BODY_HEADERS.contains(&name.as_str())
-    });
-    not_modified
-}
-
 /// The result of forwarding a client's request to the origin.
-struct PassResponse {
-    response: Response<OriginBody>,
+pub(super) struct PassResponse {
+    pub(super) response: Response<OriginBody>,
     /// When the request was sent, which may be long after it arrived.
     moment: Moment,
     /// Whether the client's body was left unread on HTTP/1.1.

@@ -83,15 +83,15 @@ impl Proxy {
         let mut trace = Trace::of(request, delivery.outcome, source, plan.head.status);
         trace.from_disk = from_disk;
         if let Body::Growing(growing) = &stored.body {
-            trace.growing = Some(growing.clone());
+            trace.peer_share = Some(growing.peer_share(stored.length()));
         }
         // Trailers follow only a body that is still growing, of unknown length; see `GrowingBody::trailers`.
         if plan.length.is_some() {
             plan.head.headers.remove(header::TRAILER);
         }
         let payload = match (reading, &stored.body) {
-            (Some(reading), Body::Growing(growing)) if plan.length.is_none() => {
-                Payload::growing(reading, growing.clone(), trace)
+            (Some(reading), Body::Growing(growing)) => {
+                Payload::growing(reading, plan.length, growing.clone(), trace)
             }
             (Some(reading), _) => Payload::reading(reading, plan.length, trace),
             (None, _) => Payload::empty(trace),

@@ -92,6 +92,7 @@ pub(super) fn shield_request(headers: &HeaderMap) -> ShieldRequest<'_> {
         port: None,
         target: "/",
         slice: None,
+        confirmed: None,
         headers,
         forwarded: None,
         may_hedge: true,

@@ -102,6 +102,8 @@ impl PathRule {
                 "responses may depend on cookies".to_owned()
             }
         }));
+        sentences.extend(self.share_bodies.map(|shares| if shares {
+"each request goes to the origin, and a body with the same strong ETag comes from the cache".to_owned() } else { "bodies of private responses are not shared".to_owned() }));
         sentences.extend(self.purge_on_write.map(|purges| {
             if purges {
                 "a successful write by a visitor with a session purges the site's pages".to_owned()

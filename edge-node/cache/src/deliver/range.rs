@@ -132,7 +132,8 @@ pub fn header_value(range: &Range<u64>, length: u64) -> HeaderValue {
 }
 
 /// Returns the `Content-Range` value for a non-empty range (RFC 9110 §14.4).
-pub(super) fn content_range(range: &Range<u64>, length: impl Display) -> HeaderValue {
+/// Returns the `Content-Range` value for `range` of a body of this `length`.
+pub fn content_range(range: &Range<u64>, length: impl Display) -> HeaderValue {
     HeaderValue::try_from(content_range_text(range, length)).expect("the value is visible ASCII")
 }
 
@@ -153,7 +154,8 @@ pub(super) fn unsatisfied_range(length: u64) -> HeaderValue {
     HeaderValue::try_from(format!("bytes */{length}")).expect("the value is visible ASCII")
 }
 
-pub(super) fn content_range_text(range: &Range<u64>, length: impl Display) -> String {
+/// Returns the `Content-Range` value for `range` of a body of this `length`.
+pub fn content_range_text(range: &Range<u64>, length: impl Display) -> String {
     format!("bytes {}-{}/{length}", range.start, range.end - 1)
 }
 

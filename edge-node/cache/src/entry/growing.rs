@@ -43,6 +43,9 @@ pub enum BodyError {
     /// A part of the body that a reader still needed is no longer in memory or on disk.
     #[error("part of the body is no longer available")]
     Gone,
+    /// The reader read nothing while memory was short.
+    #[error("the client stopped reading while memory was short")]
+    Stalled,
     /// The fill's task ended without a result.
     #[error("the fill was abandoned")]
     Abandoned,
@@ -53,12 +56,12 @@ pub struct GrowingBody {
     state: Mutex<State>,
     /// Signalled on every change that a reader could wait for.
     changed: watch::Sender<()>,
-    /// Notified when a reader moves on or leaves; only a fill without storage waits for it.
+    /// Notified when a reader moves on or leaves; a fill without storage or memory waits for it.
     reader_advanced: Notify,
     trailers: OnceLock<HeaderMap>,
     author: OnceLock<Option<Arc<Author>>>,
     /// The number of body bytes received from peers, even if the entry's main source is the shield or the origin.
-    from_peers: AtomicU64,
+    from_peers: Arc<AtomicU64>,
     /// The fill level, which decides which requests may wait for this body; see [`GrowingBody::set_reach`].
     reach: AtomicU8,
 }
@@ -123,7 +126,7 @@ impl GrowingBody {
             reader_advanced: Notify::new(),
             trailers: OnceLock::new(),
             author: OnceLock::new(),
-            from_peers: AtomicU64::new(0),
+            from_peers: Arc::default(),
             reach: AtomicU8::new(reach),
         })
     }
@@ -143,6 +146,7 @@ impl GrowingBody {
         state.next_follower += 1;
         state.followers.insert(number, position);
         drop(state);
+        self.reader_advanced.notify_one();
         Ok(Follower {
             body: self.clone(),
             number,
@@ -227,14 +231,12 @@ impl GrowingBody {
         self.from_peers.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Returns how many of the `sent` bytes to report as served by peers, based on the peers' share of the whole body.
-    pub fn sent_by_peers(&self, sent: u64) -> u64 {
-        let from_peers = self.from_peers.load(Ordering::Relaxed);
-        if from_peers == 0 {
-            return 0;
+    /// Returns the peers' share of this body, which has the declared `length`.
+    pub fn peer_share(&self, length: Option<u64>) -> PeerShare {
+        PeerShare {
+            from_peers: self.from_peers.clone(),
+            length,
         }
-        let part = u128::from(sent) * u128::from(from_peers) / u128::from(self.length().max(1));
-        u64::try_from(part).map_or(sent, |part| part.min(sent))
     }
 
     /// Records the hash of the first finished piece that has no hash yet.
@@ -349,6 +351,34 @@ impl GrowingBody {
         self.length().saturating_sub(first.unwrap_or(0))
     }
 
+    /// Waits until a reader has all bytes that have arrived.
+    pub(crate) async fn wait_for_demand(&self) {
+        while self.lead() > 0 {
+            self.reader_advanced.notified().await;
+        }
+    }
+
+    /// Waits until the body has had a reader.
+    pub(crate) async fn wait_for_first_reader(&self) {
+        while locked(&self.state).next_follower == 0 {
+            self.reader_advanced.notified().await;
+        }
+    }
+
+    /// Returns each reader's share of the pieces that stay in memory for the readers.
+    pub(crate) fn bytes_per_reader(&self) -> u64 {
+        let state = locked(&self.state);
+        if !state.unstored && state.end.is_none() {
+            return 0;
+        }
+        let last_pieces = state.done.iter().rev().take(WINDOW_PIECES);
+        let bytes = last_pieces.map(|piece| match piece {
+            Piece::Memory(bytes) => bytes.len(),
+            Piece::Disk(..) | Piece::Gone => 0,
+        });
+        (bytes.sum::<usize>() / state.followers.len().max(1)) as u64
+    }
+
     /// Waits until there is room in memory for another piece of a body that is not stored. `false` when no readers are
     /// left.
     pub async fn wait_for_window(&self) -> bool {
@@ -441,6 +471,22 @@ impl GrowingBody {
     }
 }
 
+/// The share of a growing body that peers have sent. It keeps none of the body in memory.
+pub struct PeerShare {
+    from_peers: Arc<AtomicU64>,
+    length: Option<u64>,
+}
+
+impl PeerShare {
+    /// Returns how many of the `sent` bytes to report as served by peers.
+    pub fn of(&self, sent: u64) -> u64 {
+        let from_peers = self.from_peers.load(Ordering::Relaxed);
+        let part = u128::from(sent) * u128::from(from_peers)
+            / u128::from(self.length.unwrap_or(sent).max(1));
+        u64::try_from(part).map_or(sent, |part| part.min(sent))
+    }
+}
+
 fn piece_index(position: u64) -> usize {
     usize::try_from(position / PIECE_BYTES as u64).unwrap_or(usize::MAX)
 }
@@ -496,13 +542,10 @@ impl Follower {
     /// Records that this reader no longer needs the bytes before `position`.
     pub fn advance_to(&mut self, position: u64) {
         self.position = position;
-        let mut state = locked(&self.body.state);
-        state.followers.insert(self.number, position);
-        let waited_for = state.unstored;
-        drop(state);
-        if waited_for {
-            self.body.reader_advanced.notify_one();
-        }
+        locked(&self.body.state)
+            .followers
+            .insert(self.number, position);
+        self.body.reader_advanced.notify_one();
     }
 
     fn next_available(&mut self) -> Next {
@@ -554,7 +597,13 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        locked(&self.body.state).followers.remove(&self.number);
+        let mut state = locked(&self.body.state);
+        state.followers.remove(&self.number);
+        if state.unstored && state.followers.is_empty() && state.end.is_none() {
+            // A closed response may refer to this body for long, for its trailers.
+            state.done.fill_with(|| Piece::Gone);
+        }
+        drop(state);
         self.body.reader_advanced.notify_one();
     }
 }

@@ -14,7 +14,7 @@ use http::HeaderMap;
 use runtime::task::spawn_blocking;
 use tokio::{
     sync::Semaphore,
-    time::{Instant, sleep_until},
+    time::{Duration, Instant, sleep_until, timeout},
 };
 
 use super::{Filler, pace::Pace, stored_body, whole::storable};
@@ -24,13 +24,17 @@ use crate::{
         growing::{BodyError, GrowingBody, UNWRITTEN_PIECES_MAX},
         meta::Meta,
     },
-    memory::Item,
+    memory::{Item, budget::Reservation},
     store::{IN_DIGEST, Store, new_object_id},
     tiers::fill::Outcome,
 };
 
 /// Maximum bytes that are checked against a digest inline; more go to a blocking thread.
 const CHECK_INLINE_MAX: usize = 32 << 10;
+/// A body needs no memory from the budget up to this size, so that a page's files never wait behind downloads.
+const UNRESERVED_BYTES_MAX: u64 = 256 << 10;
+/// How long a body that is not stored waits for its first reader.
+const FIRST_READER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shared response whose body is being written. Dropping it before [`BodyWriter::commit`] ends the body early for all
 /// readers, and stores nothing.
@@ -45,12 +49,23 @@ pub struct BodyWriter {
     storing: bool,
     stored_bytes_max: u64,
     pace: Option<Pace>,
+    memory: FillMemory,
     /// Set once the last piece is closed; holds the body if that is its only piece.
     closed: Option<SinglePiece>,
     /// The check of the body against the digests in its headers.
     check: Option<Box<Check>>,
     /// The node that fetched the body, and its author, if they differ from those in the head.
     authorship: Option<(NodeId, Option<Arc<Author>>)>,
+}
+
+/// The memory for the bytes that a [`BodyWriter`] has not stored yet.
+enum FillMemory {
+    /// The growing piece has yet to pass the [queue](crate::memory::fill_queue).
+    Needed,
+    /// The growing piece has passed it.
+    Piece(Option<Reservation>),
+    /// The source has memory for all pieces.
+    Source,
 }
 
 /// The bytes of a body that has at most one piece; `None` if it has more.
@@ -83,6 +98,7 @@ impl Filler {
             disk: None,
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_PIECES_MAX)),
             storing: true,
+            memory: FillMemory::Needed,
             stored_bytes_max: u64::MAX,
             closed: None,
             check: None,
@@ -102,7 +118,39 @@ impl BodyWriter {
         self.stored_bytes_max = bytes;
     }
 
-    /// Appends `bytes`. Waits when the disk is behind, or, for a body that is not stored, when the slowest reader is. A
+    /// Records that the source has reserved the memory for its pieces.
+    pub fn use_memory_of_source(&mut self) {
+        self.memory = FillMemory::Source;
+    }
+
+    /// Waits for the memory for the growing piece of a body that is about to have `length` bytes.
+    async fn reserve_piece(&mut self, length: u64) {
+        let declared = self.entry.head.length;
+        if matches!(self.memory, FillMemory::Needed)
+            && declared.unwrap_or(length) > UNRESERVED_BYTES_MAX
+        {
+            let bytes = declared.unwrap_or(u64::MAX).min(PIECE_BYTES as u64);
+            let admitting = self
+                .filler
+                .cache
+                .budget()
+                .fills
+                .admit(bytes, self.growing.wait_for_demand());
+            self.memory = FillMemory::Piece(Box::pin(admitting).await);
+        }
+    }
+
+    /// Takes the reservation of the piece that has just been finished.
+    fn take_reservation(&mut self) -> Option<Reservation> {
+        let FillMemory::Piece(reservation) = &mut self.memory else {
+            return None;
+        };
+        let reservation = reservation.take();
+        self.memory = FillMemory::Needed;
+        reservation
+    }
+
+    /// Appends `bytes`. Waits for memory, when the disk is behind, or, for a body that is not stored, when the slowest reader is. A
     /// film also keeps its [`Pace`].
     ///
     /// # Errors
@@ -125,6 +173,8 @@ impl BodyWriter {
             if self.growing.piece_space() == 0 {
                 self.finish_piece().await?;
                 self.keep_pace().await;
+            } else {
+                self.reserve_piece(length).await;
             }
         }
         Ok(())
@@ -245,6 +295,7 @@ impl BodyWriter {
         bytes: Bytes,
         hash: PieceHash,
     ) -> Result<(), BodyError> {
+        let reservation = self.take_reservation();
         self.hashes.push(hash);
         if self.check.is_some() {
             self.add_to_check(vec![bytes.clone()]).await;
@@ -256,6 +307,8 @@ impl BodyWriter {
             self.stop_storing();
         }
         if !self.storing {
+            drop(reservation);
+            let _ = timeout(FIRST_READER_TIMEOUT, self.growing.wait_for_first_reader()).await;
             return if self.growing.wait_for_window().await {
                 Ok(())
             } else {
@@ -276,7 +329,7 @@ impl BodyWriter {
         let memory = &cache.shared.memory;
         memory.insert_piece(object, index, bytes.clone());
         runtime::spawn(async move {
-            let _slot = slot;
+            let _held = (slot, reservation);
             match store.append_piece(object, index, bytes).await {
                 // The write finished too late: the body is no longer being stored.
                 Ok(_) if unwritten.is_closed() => store.forget_pieces(object),
@@ -302,7 +355,8 @@ impl BodyWriter {
         self.disk.get_or_insert_with(choose).clone()
     }
 
-    fn stop_storing(&mut self) {
+    /// Gives the body only to the readers that it has.
+    pub fn stop_storing(&mut self) {
         self.storing = false;
         self.growing.stop_storing();
         // A new request could no longer read the start of this body, so it must not join the fill.

@@ -1,12 +1,16 @@
 //! The memory that work in progress may use besides the tier. Work that finds its share used up is done in a cheaper
-//! way, and never waits for memory.
+//! way, except for fills, which [wait](super::fill_queue).
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::{fill_queue::FillQueue, stalled::StalledResponses};
+
 /// Minimum size of a share: enough for one job of any kind.
 const SHARE_BYTES_MIN: u64 = 4 << 20;
+/// Minimum size of a share for transfers: enough to keep a disk or a distant link busy.
+const TRANSFER_BYTES_MIN: u64 = 16 << 20;
 /// The part of the budget that connections and the allocator use, whatever the work.
 const FIXED_BYTES: u64 = 32 << 20;
 
@@ -19,16 +23,25 @@ pub struct Budget {
     pub response_encoders: Share,
     /// For whole pieces that wait to be sent.
     pub readers: Share,
+    /// For slices that wait to be sent.
+    pub slices: Share,
+    /// For pieces on their way to the disk.
+    pub fills: FillQueue,
+    /// For the upstream buffers of responses that are not being read.
+    pub stalled: StalledResponses,
 }
 
 impl Budget {
-    /// Creates shares that add up to half of `bytes`, less the fixed part.
+    /// Divides `bytes`, less the fixed part, into shares.
     pub fn new(bytes: u64) -> Self {
         let bytes = bytes.saturating_sub(FIXED_BYTES);
         Self {
             cached_encoders: Share::new(bytes / 4),
             response_encoders: Share::new(bytes / 8),
             readers: Share::new(bytes / 8),
+            slices: Share::new((bytes / 8).max(TRANSFER_BYTES_MIN)),
+            fills: FillQueue::new(Share::new((bytes / 8).max(TRANSFER_BYTES_MIN)).0),
+            stalled: StalledResponses::new((bytes / 4).max(TRANSFER_BYTES_MIN)),
         }
     }
 }

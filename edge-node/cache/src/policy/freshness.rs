@@ -268,6 +268,10 @@ fn lifetime(
         let seconds = expires.saturating_sub(sent).min(SECONDS_MAX.into());
         return (Duration::from_secs(seconds), Basis::Expires);
     }
+    // The origin shares the response and checks each request. A guess would only keep it from visitors with credentials.
+    if directives.public && directives.no_cache {
+        return (Duration::ZERO, Basis::Nothing);
+    }
     if let Some(ttl) = ttl {
         return (ttl.lifetime, Basis::Site);
     }

@@ -6,6 +6,10 @@ use std::{ops::RangeInclusive, time::Duration};
 use cluster::site::compression::Compression;
 use http::{HeaderName, StatusCode};
 
+use super::version::Version;
+
+/// The default of [`Rules::whole_bytes_max`]: a file that arrives in a few seconds is not worth a request for each piece.
+const WHOLE_BYTES_DEFAULT: u64 = 32 << 20;
 /// `CDN-Cache-Control` (RFC 9213 §3).
 pub(crate) const CDN_CACHE_CONTROL: HeaderName = HeaderName::from_static("cdn-cache-control");
 /// `Surrogate-Control` (Edge Architecture Specification 1.0), which Fastly and Varnish sites send.
@@ -38,8 +42,12 @@ pub struct Rules {
     pub targets: Vec<HeaderName>,
     /// Maximum size of a stored body, in bytes; larger ones are proxied without caching.
     pub object_bytes_max: u64,
-    /// Whether a cache miss for a range fetches the whole object; otherwise only that range is fetched and stored.
-    pub fill_whole: bool,
+    /// The size up to which a cache miss for a range fetches the whole object, instead of the range's pieces.
+    pub whole_bytes_max: u64,
+    /// Whether each request goes to the origin, and only [confirmed](super::confirmed) bodies come from the cache.
+    pub share_bodies: bool,
+    /// The version that the origin has confirmed, in the rules of a request for its body.
+    pub confirmed: Option<Version>,
     /// Whether `Cookie` is removed from requests, and `Set-Cookie` from responses.
     pub strip_cookies: bool,
     /// Whether cookies outside the cache key are removed from requests that do not bypass the cache.
@@ -92,7 +100,9 @@ impl Default for Rules {
             strict_purges: false,
             targets: vec![CDN_CACHE_CONTROL, SURROGATE_CONTROL],
             object_bytes_max: u64::MAX,
-            fill_whole: true,
+            whole_bytes_max: WHOLE_BYTES_DEFAULT,
+            share_bodies: false,
+            confirmed: None,
             strip_cookies: false,
             withhold_cookies: false,
             forwards_credentials: true,
@@ -110,6 +120,11 @@ impl Default for Rules {
 }
 
 impl Rules {
+    /// Checks whether a cache miss for a range of a small object fetches the whole object.
+    pub fn fills_whole(&self) -> bool {
+        self.whole_bytes_max > 0
+    }
+
     /// Checks whether `default_ttl` or a `ttl` can give a response its lifetime.
     pub fn has_site_ttl(&self) -> bool {
         !self.default_ttl.is_zero() || self.ttls.iter().any(|ttl| !ttl.overrides)

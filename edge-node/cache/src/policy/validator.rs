@@ -143,7 +143,7 @@ pub fn conditional_headers(stored: &HeaderMap) -> (Option<HeaderValue>, Option<H
 ///   be equal and strong (nginx weakens the tag of a response that it compresses, but not that of the 304 for it);
 /// - a weak tag must match the stored one weakly;
 /// - without tags, modification dates must not differ; a 304 without any validator is trusted.
-pub(super) fn is_same_response(stored: &HeaderMap, not_modified: &HeaderMap) -> bool {
+pub fn is_same_response(stored: &HeaderMap, not_modified: &HeaderMap) -> bool {
     let modified = date_of(not_modified, &header::LAST_MODIFIED);
     let same_strong_date = || modified.is_some() && strong_last_modified(stored) == modified;
     match (EntityTag::of(stored), EntityTag::of(not_modified)) {

@@ -87,6 +87,16 @@ impl Fill {
         }
     }
 
+    pub(crate) fn waiter_count(&self) -> usize {
+        match &*locked(&self.state) {
+            State::Running {
+                waiters: Some(waiters),
+                ..
+            } => waiters.receiver_count(),
+            _ => 0,
+        }
+    }
+
     /// Returns once there are no waiters.
     pub(crate) async fn no_waiters(&self) {
         let waiters = match &*locked(&self.state) {

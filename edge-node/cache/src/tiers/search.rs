@@ -134,7 +134,7 @@ impl Cache {
     }
 
     /// Returns the item under `key`, if it is in memory or can be read without blocking.
-    fn item_nonblocking(&self, key: Key) -> Option<Item> {
+    pub(super) fn item_nonblocking(&self, key: Key) -> Option<Item> {
         if let Some(item) = self.shared.memory.find(key) {
             return Some(item);
         }

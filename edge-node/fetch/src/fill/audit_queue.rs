@@ -52,7 +52,7 @@ impl AuditQueue {
         from: &NodeId,
         object: Option<&PeerObject>,
     ) -> Option<Box<AuditItem>> {
-        if !head.freshness.is_shareable() {
+        if !can_repeat(request, head) {
             return None;
         }
         // Another thread may decrement the counter while the next interval is drawn, which is harmless.
@@ -72,7 +72,7 @@ impl AuditQueue {
         head: &Head,
         from: &NodeId,
     ) -> Option<Box<AuditItem>> {
-        (self.share.is_nonzero() && head.freshness.is_shareable())
+        (self.share.is_nonzero() && can_repeat(request, head))
             .then(|| AuditItem::served(request, head, from, None))
     }
 
@@ -101,6 +101,11 @@ impl AuditQueue {
             }
         }
     }
+}
+
+/// Checks whether the origin gives the object with this `head` to an auditor, which has no credentials.
+fn can_repeat(request: &SiteRequest, head: &Head) -> bool {
+    head.freshness.is_shareable() && request.rules.confirmed.is_none()
 }
 
 /// Picks a random number of objects to receive before the next one is sampled for an audit.

@@ -38,6 +38,7 @@ impl SiteRequest {
             port: self.client.visitor.explicit_port(),
             target: self.target(),
             slice: self.object.slice,
+            confirmed: self.rules.confirmed.map(|version| version.0),
             headers,
             forwarded: None,
             may_hedge: true,
@@ -117,6 +118,7 @@ impl Fetcher {
         !is_outdated(request.object.key)
             && !request.url().whole_key().is_some_and(is_outdated)
             && !request.predates_change(head.fetched_at)
+            && !cache.is_superseded(request.object_key(), head)
             && !purges.is_declared_changed(named, head)
             && purges.unconfirmed(named, &head.headers, head.fetched_at) == Verdict::Valid
     }

@@ -2,6 +2,7 @@
 
 mod response;
 mod rest;
+mod stored_slices;
 mod unstored;
 
 use std::sync::atomic::Ordering;
@@ -29,6 +30,15 @@ use crate::{
 #[derive(Clone)]
 pub struct FetchingShield(pub NodeId);
 
+/// A response extension for a 206 whose pieces may be stored as slices while its visitor reads it.
+#[derive(Clone, Copy)]
+pub(crate) struct StorableRange {
+    /// When the request was sent.
+    pub(crate) moment: Moment,
+    /// The version, if the slices are those of a confirmed body.
+    pub(crate) confirmed: Option<policy::version::Version>,
+}
+
 /// The headers of a response that confirms a stored entry, and the moment of its request.
 struct Received<'a> {
     headers: &'a HeaderMap,
@@ -40,7 +50,11 @@ impl Fetcher {
     pub(crate) async fn fetch(&self, filler: Filler, request: &SiteRequest, leader: LeaderSender) {
         let headers = self.origin_headers(request, self.fill_headers(request));
         let is_conditional = forward::is_conditional(&headers);
-        if request.is_authorized() && !self.services.cache.is_cacheable(request.object_key()) {
+        if request.is_authorized()
+            && request.rules.confirmed.is_none()
+            && request.requester.node.is_none()
+            && !self.services.cache.is_cacheable(request.object_key())
+        {
             request
                 .progress
                 .is_likely_private

@@ -132,7 +132,8 @@ impl Fetcher {
     /// unchanged, and only once. A peer's digest is no proof, because digests have false positives.
     pub(crate) fn is_known_cacheable(&self, request: &SiteRequest) -> bool {
         // Another node requests a slice only if it knows that the URL is cacheable.
-        let is_vouched_for = request.object.slice.is_some() && request.requester.node.is_some();
+        let is_vouched_for = request.object.slice.is_some() && request.requester.node.is_some()
+            || request.rules.confirmed.is_some();
         is_vouched_for
             || self.services.cache.is_cacheable(request.object_key()) && !request.is_authorized()
     }
@@ -147,7 +148,7 @@ impl Fetcher {
     /// Returns the visitor's headers for a fill, whichever node sends them to the origin. Once the URL is known to be
     /// cacheable, the conditions of a request for the whole object are removed, so that the response has a body to
     /// store.
-    pub(super) fn fill_headers(&self, request: &SiteRequest) -> HeaderMap {
+    pub(crate) fn fill_headers(&self, request: &SiteRequest) -> HeaderMap {
         let mut headers = request.head.headers.clone();
         forward::make_shareable(&mut headers, |name| {
             request.rules.replaced_headers.contains(name)
@@ -220,7 +221,7 @@ impl Fetcher {
     ) -> impl Future<Output = Result<Response<OriginBody>, OriginError>> {
         let origins = &self.services.upstream.origins;
         let site = &*site_request.site;
-        let key = site_request.object_key();
+        let key = site_request.object.url_key;
         last_hop::fetch(origins, SiteObject { site, key, host }, request, slot)
     }
 
@@ -239,7 +240,7 @@ impl Fetcher {
         if let Some(relay) = shields.relay(site, &request)
             && !distrust.has(&relay.id, self.services.now())
         {
-            let key = site_request.object_key();
+            let key = site_request.object.url_key;
             let host = &*host;
             let object = SiteObject { site, key, host };
             match Box::pin(shields.pass(relay, object, request, slot)).await {
@@ -332,12 +333,17 @@ impl Fetcher {
         Ok((response, moment))
     }
 
-    /// Adds the [mark](marks) of a playlist or segment to the origin's `response`. Returns whether it is one.
+    /// Adds the [mark](marks) of a playlist or segment to the origin's `response`. Returns whether it is one. The response for a
+    /// confirmed body is [reduced](policy::confirmed::reduce) instead.
     pub(crate) async fn mark(
         &self,
         request: &SiteRequest,
         response: &mut Response<OriginBody>,
     ) -> bool {
+        if request.rules.confirmed.is_some() {
+            policy::confirmed::reduce(response.status(), response.headers_mut(), &request.rules);
+            return false;
+        }
         let Some(kind) = marks::kind_to_mark(request, response) else {
             return false;
         };

@@ -6,7 +6,7 @@
 
 use std::{mem, ops::Range};
 
-use cache::{entry::Head, sharing::Permit};
+use cache::{entry::Head, memory::budget::Reservation, sharing::Permit};
 use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
 use runtime::sync::locked;
 use upstream::peers::{PeerObject, selection::Candidate};
@@ -30,6 +30,8 @@ pub(crate) struct PeerCopy {
     pub(crate) permit: Permit,
     /// The pieces that the request needs.
     pub(crate) pieces: Range<u32>,
+    /// The memory for the pieces in transit.
+    pub(crate) _memory: Option<Reservation>,
 }
 
 impl PeerCopy {
@@ -99,7 +101,7 @@ impl Fetcher {
 impl SiteRequest {
     /// Records the holders' `copies` that this node rejected, for a later audit.
     pub(super) fn reject_copies(&self, copies: &[PeerCopy]) {
-        if copies.is_empty() {
+        if copies.is_empty() || self.rules.confirmed.is_some() {
             return;
         }
         let rejected = copies.iter().map(|copy| {

@@ -11,7 +11,10 @@ use cache::{
 };
 use cluster::{
     membership::node::NodeId,
-    object::{integrity::Check, manifest::Manifest},
+    object::{
+        integrity::Check,
+        manifest::{Manifest, PIECE_BYTES},
+    },
     purge::Position,
 };
 use http::{Method, header};
@@ -88,7 +91,14 @@ impl Fetcher {
             audits.add(to_audit);
             return Ok(());
         }
+        let is_duplicate =
+            self.duplicates
+                .skips(&self.services, request, &filler, &copy.head, holder);
         let mut writing = filler.share(copy.head, from);
+        if is_duplicate {
+            writing.stop_storing();
+        }
+        writing.use_memory_of_source();
         if writing.entry().head.part.is_none() {
             writing.start_digest_check();
         }
@@ -209,6 +219,17 @@ impl Fetcher {
         } else {
             pieces::all(length)
         };
+        let memory = if length > PIECE_BYTES as u64 {
+            let bytes = pieces.len().min(FIRST_PIECES as usize) * PIECE_BYTES;
+            self.services
+                .cache
+                .budget()
+                .fills
+                .admit(bytes as u64, async {})
+                .await
+        } else {
+            None
+        };
         let wait_max = self.services.upstream.timeouts.first_piece;
         if let Err(error) = verify_first_piece(&mut object.pieces, &pieces, wait_max).await {
             debug!(peer = %holder.id, %error, "cannot verify peer's object against its manifest");
@@ -221,6 +242,7 @@ impl Fetcher {
             head,
             permit,
             pieces,
+            _memory: memory,
         }))
     }
 

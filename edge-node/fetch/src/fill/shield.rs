@@ -74,12 +74,18 @@ impl Fetcher {
     pub(crate) fn route(&self, request: &SiteRequest, stored: Option<&Entry>) -> ShieldRoute {
         let is_part = stored.is_some_and(|entry| entry.head.part.is_some());
         let wants_part = !request.fills_whole() && request.head.headers.contains_key(header::RANGE);
-        if is_part || wants_part || request.is_authorized() {
+        // With the other settings, shields see no `Authorization`.
+        let shares_tokens = request.site().shield() == Shield::Auto || request.rules.share_bodies;
+        let stays_here = request.is_authorized()
+            && (!shares_tokens
+                || request.may_be_signed()
+                || request.site.access.has_identity(&request.head.headers));
+        if is_part || wants_part || stays_here {
             return ShieldRoute::new();
         }
         let shields = &self.services.upstream.shields;
         let level = request.requester.level;
-        let mut route = shields.route(request.site(), request.object.key, level);
+        let mut route = shields.route(request.site(), request.object.url_key, level);
         let distrust = self.services.cache.distrusted();
         let now_ms = self.services.now();
         route.retain(|shield| !distrust.has(&shield.id, now_ms));
@@ -88,9 +94,8 @@ impl Fetcher {
             let rules = &request.site.key;
             let target = request.target();
             let headers = self.fill_headers(request);
-            shields.may_forward(target, &headers)
-                && key::key(site, request.host_in_key(), target, &headers, rules)
-                    == request.object_key()
+            let key = key::key(site, request.host_in_key(), target, &headers, rules);
+            shields.may_forward(target, &headers) && key == request.object.url_key
         };
         if route.is_empty() || may_forward() {
             route
@@ -537,7 +542,13 @@ impl Fetcher {
         filler.set_body_reach(route::reach(others).max(shield.level) as u8);
         let metadata = small.is_none().then(|| incoming.head.about.clone());
         let rest = BodySource::Shield(Box::new(incoming), shield);
+        let is_duplicate =
+            self.duplicates
+                .skips(&self.services, request, &filler, &head, &shield.id);
         let mut writing = filler.share(head, from);
+        if is_duplicate {
+            writing.stop_storing();
+        }
         writing.store_at_most(request.stored_bytes_max());
         writing.start_digest_check();
         let mut body = ResumableFill::new(self, request, writing).with_metadata(metadata);

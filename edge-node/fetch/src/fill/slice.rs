@@ -1,6 +1,7 @@
 //! Requests for slices. A slice is one piece of a large object under its own key; see [`ranges`](crate::ranges).
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use cache::{
     deliver::range,
@@ -13,12 +14,16 @@ use cache::{
     },
 };
 use cluster::object::key::Key;
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use state::Services;
 use upstream::{Upstream, shield::protocol::Slice};
 
 use super::{Fetcher, pieces};
 use crate::request::SiteRequest;
+
+/// Maximum number of slices fetched ahead of the client, equal to the pieces in a peer's first response. A
+/// long-distance transfer thus moves 4 MiB per round trip, and a client that disconnects wastes no more than that.
+pub(crate) const AHEAD_MAX: usize = 4;
 
 /// The parts of a request that determine its slices.
 #[derive(Clone, Copy)]
@@ -35,6 +40,8 @@ pub struct SliceInputs<'a> {
     pub target: &'a str,
     /// Whether a miss of a range fetches the whole object.
     pub fills_whole: bool,
+    /// Whether a small range may be stored as a partial object.
+    pub stores_parts: bool,
 }
 
 /// Returns the slices that serve a miss of this request, as far as they can be determined from `length`, which may be
@@ -45,8 +52,10 @@ pub fn wanted_slices(
     key: Key,
     length: Option<u64>,
 ) -> Option<Range<u32>> {
-    // Slices pay off only if peers could use them, or if the range is too long to store as a partial object.
-    let is_worth_it = |pieces: &Range<u32>| pieces.len() > 1 || upstream.peers.is_enabled();
+    // A part is cheaper than a slice, unless peers could use it.
+    let is_worth_it = |pieces: &Range<u32>| {
+        pieces.len() > 1 || upstream.peers.is_enabled() || !request.stores_parts
+    };
     let pieces = slices_of(request, length).filter(is_worth_it)?;
     // If a peer holds the whole object, the pieces come from there.
     (!request.fills_whole && upstream.peers.holders(key).is_empty()).then_some(pieces)
@@ -105,9 +114,10 @@ impl SiteRequest {
             method: &self.head.method,
             headers: &self.head.headers,
             cache_control: &self.cache_control,
-            is_authorized: self.is_authorized(),
+            is_authorized: self.is_authorized() && self.rules.confirmed.is_none(),
             target: self.target(),
             fills_whole: self.fills_whole(),
+            stores_parts: !self.rules.fills_whole() && self.rules.confirmed.is_none(),
         }
     }
 
@@ -143,6 +153,43 @@ pub(super) fn no_slicing_key(whole: Key) -> Key {
 }
 
 impl Fetcher {
+    /// Checks whether a miss of this request is served from slices. That needs a URL that is known to be cacheable, or
+    /// a slice that is stored here or at a peer.
+    pub(crate) fn prefers_slices(&self, request: &SiteRequest) -> bool {
+        let services = &*self.services;
+        let whole = request.object.key;
+        if !request.head.headers.contains_key(header::RANGE) {
+            return false;
+        }
+        let inputs = SliceInputs {
+            fills_whole: false,
+            ..request.slice_inputs()
+        };
+        let Some(pieces) = wanted_slices(inputs, &services.upstream, whole, None) else {
+            return false;
+        };
+        let first = key::slice_key(whole, pieces.start);
+        let is_stored =
+            || services.cache.has_page(first) || services.upstream.peers.is_listed(first);
+        if !request.fills_whole() && !request.progress.is_large.load(Ordering::Relaxed) {
+            return self.is_known_cacheable(request) || is_stored();
+        }
+        let is_large = match services.cache.version_record(whole) {
+            Some(record) => {
+                if request.is_hit(&record, services.now()) {
+                    self.record_cacheable(request, &record);
+                }
+                services
+                    .cache
+                    .is_sliced(&record.head.headers, &request.rules)
+                    && (self.is_known_cacheable(request) || is_stored())
+            }
+            None => request.rules.whole_bytes_max < u64::MAX && is_stored(),
+        };
+        request.progress.is_large.store(is_large, Ordering::Relaxed);
+        is_large
+    }
+
     /// Checks whether the request is for a slice of an object for which slicing is currently disabled.
     pub(crate) fn is_slicing_disabled(&self, request: &SiteRequest) -> bool {
         let cache = &self.services.cache;

@@ -84,6 +84,7 @@ impl Fetcher {
         if let Provenance::Peer(source) | Provenance::Shield(source, _) = &entry.from
             && was_cached
             && request.object.slice.is_none()
+            && request.rules.confirmed.is_none()
         {
             let url = || {
                 let headers =

@@ -477,6 +477,9 @@ impl PeerService {
         let whole = slice.map_or(fill_request.key, |slice| slice.whole);
         let target = uri.path_and_query().map_or("/", |pq| pq.as_str());
         let key = selected.key(scheme, None, target, &headers);
+        let confirmed =
+            protocol::parse_confirmed(&fill_request.fields).map(policy::version::Version);
+        let key = confirmed.map_or(key, |version| policy::confirmed::key(key, version));
         let address = protocol::parse_visitor(&fill_request.fields).unwrap_or(fill_request.from);
         let caller = Caller {
             visitor: Visitor::new(address, scheme, visited).into_owned(),
@@ -501,6 +504,9 @@ impl PeerService {
             may_be_referred: protocol::may_be_redirected(&fill_request.fields),
             forwarder,
         };
+        if let Some(version) = confirmed {
+            request.select_version(version);
+        }
         if let Some(Slice { piece, .. }) = slice {
             request.select_slice(piece, &self.services().cache);
         }
@@ -562,7 +568,10 @@ impl PeerService {
         }
         let mut found = self.fetcher.find_as_shield(request).await;
         if matches!(found, ShieldResult::Refused(Refusal::Pass)) {
-            found = Box::pin(self.fetcher.pass_as_relay(request)).await;
+            found = match Box::pin(self.fetcher.range_for_node(request)).await {
+                Some(response) => ShieldResult::Private(Box::new(response)),
+                None => Box::pin(self.fetcher.pass_as_relay(request)).await,
+            };
         }
         if let ShieldResult::Entry(entry, _) | ShieldResult::StaleOnError(entry, ..) = &found
             && takedowns.check_body(request, entry).await.is_err()

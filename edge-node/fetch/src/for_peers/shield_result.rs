@@ -13,7 +13,7 @@ use upstream::{
     http_client,
     origin::OriginBody,
     shield::{
-        protocol::{ConditionsSent, OriginFault, Refusal},
+        protocol::{BLOCK_BYTES, ConditionsSent, OriginFault, Refusal},
         route::may_join,
     },
 };
@@ -52,8 +52,17 @@ impl Fetcher {
         if forward::is_loop(&request.head.headers, &self.services.me) {
             return ShieldResult::Refused(Refusal::Pass);
         }
+        if request.object.slice.is_some()
+            && let Some((slice, delivery)) = Box::pin(self.slice_from_whole(request)).await
+        {
+            return ShieldResult::Entry(slice, delivery);
+        }
+        let in_slices = || {
+            request.requester.forwarder.is_some()
+                && (self.prefers_slices(request) || self.needs_confirmation(request))
+        };
         for _ in 0..ROUNDS_MAX {
-            let (role, stored, fwd) = match self.look_up(request, || false).await {
+            let (role, stored, fwd) = match self.look_up(request, in_slices).await {
                 LookupResult::Fresh(entry, _) if !may_wait_for(request, &entry) => {
                     return ShieldResult::Refused(Refusal::Crossed);
                 }
@@ -146,14 +155,54 @@ impl Fetcher {
         }
     }
 
+    /// Revalidates a large `entry`, which may still be arriving, with the headers of another node's visitor. Returns `None`
+    /// if that node must send the request itself.
+    async fn revalidate_for_node(
+        &self,
+        request: &SiteRequest,
+        entry: Arc<Entry>,
+        fwd: Fwd,
+    ) -> Option<ShieldResult> {
+        let is_worth_it = request.requester.forwarder.is_some()
+            && entry.head.part.is_none()
+            && entry.length()? > BLOCK_BYTES as u64
+            && request.object.slice.is_none()
+            && !request.is_far_ahead(&entry);
+        let stored = &entry.head.headers;
+        let headers = self
+            .conditional_headers(request, stored)
+            .filter(|_| is_worth_it)?;
+        let response = match self
+            .request_origin(None, request, Method::GET, headers)
+            .await
+        {
+            Ok((response, _)) => response,
+            Err(error) => return Some(ShieldResult::Refused(refusal_of(request, &error))),
+        };
+        if response.status() != StatusCode::NOT_MODIFIED {
+            return Some(ShieldResult::Private(Box::new(response)));
+        }
+        let delivery =
+            DeliveryInfo::not_modified(request, &entry, response.into_parts().0.headers, fwd)?;
+        Some(ShieldResult::Entry(
+            entry,
+            DeliveryInfo {
+                leads: true,
+                ..delivery
+            },
+        ))
+    }
+
     /// Checks whether the requester should be referred to the next shield.
     fn should_refer(&self, request: &SiteRequest) -> bool {
         let upstream = &self.services.upstream;
         let requester = &request.requester;
         requester.may_be_referred
-            && upstream
-                .shields
-                .should_redirect(request.site(), request.object.key, requester.level)
+            && upstream.shields.should_redirect(
+                request.site(),
+                request.object.url_key,
+                requester.level,
+            )
     }
 
     /// Starts a fill or joins the running one. Returns `None` if the lookup must be repeated.
@@ -219,7 +268,13 @@ impl Fetcher {
             FetchResult::Private(Some(origin_response)) => {
                 error_of(*origin_response).await.unwrap_or(Refusal::Pass)
             }
-            FetchResult::Private(None) | FetchResult::NeedsValidation(_) => Refusal::Pass,
+            FetchResult::NeedsValidation(entry) => {
+                match Box::pin(self.revalidate_for_node(request, entry, fwd)).await {
+                    Some(result) => return Some(result),
+                    None => Refusal::Pass,
+                }
+            }
+            FetchResult::Private(None) => Refusal::Pass,
             FetchResult::StaleOnError(entry, permit, error) => {
                 let delivery = DeliveryInfo::stale_on_error(permit, &error, fwd);
                 return Some(ShieldResult::StaleOnError(

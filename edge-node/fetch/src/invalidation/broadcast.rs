@@ -175,11 +175,14 @@ impl Invalidation {
         for target in own.chain(named).chain(others) {
             for host in &hosts {
                 let host = host.as_deref().unwrap_or(&request.object.host);
+                let key = key::key(site, host, &target, &request.head.headers, rules);
+                let record = key::version_key(key);
                 invalidated.push(InvalidatedKey {
-                    key: key::key(site, host, &target, &request.head.headers, rules),
-                    // Digests list slices, not their whole object, so every edge must be notified. With `fill_whole`,
-                    // only players cause slices.
-                    has_many_objects: !request.rules.fill_whole
+                    key,
+                    // Digests list slices, not their whole object, so every edge must be notified.
+                    has_many_objects: !request.rules.fills_whole()
+                        || self.services.cache.has_page(record)
+                        || self.services.upstream.peers.is_listed(record)
                         || MediaFile::of(&target).is_some_and(MediaFile::may_have_ranges),
                 });
             }

@@ -74,7 +74,9 @@ impl Invalidation {
     ) {
         let is_read = matches!(request.head.method, Method::GET | Method::HEAD);
         // A page that is forbidden for one visitor may be allowed for others.
-        let is_personal = request.decisions.bypasses || request.is_authorized();
+        let is_personal = request.decisions.bypasses
+            || request.is_authorized()
+            || request.rules.confirmed.is_some();
         if !is_read || withdrawn == Withdrawal::Forbidden && is_personal {
             return;
         }
@@ -86,13 +88,27 @@ impl Invalidation {
             }
             return;
         }
-        if withdrawn == Withdrawal::Forbidden && request.may_be_personalized() {
+        // With `public, no-cache`, the origin decides about each visitor. Many clients send their login only after a 401.
+        let is_checked_each_time = || {
+            let stored = cache.find_nonblocking(whole, |_| request.head.headers.clone(), moment.ms);
+            stored.is_some_and(|stored| {
+                stored.head.freshness.no_cache && stored.head.freshness.for_everybody
+            })
+        };
+        if withdrawn == Withdrawal::Forbidden
+            && (request.may_be_personalized() || is_checked_each_time())
+        {
             return;
         }
         // Most missing pages never existed, so other nodes need not be notified.
-        let was_here = [whole, request.object.key, key::slice_key(whole, 0)]
-            .iter()
-            .any(|key| cache.has_page(*key));
+        let was_here = [
+            whole,
+            request.object.key,
+            key::slice_key(whole, 0),
+            key::version_key(whole),
+        ]
+        .iter()
+        .any(|key| cache.has_page(*key));
         let may_be_elsewhere = || !self.services.upstream.peers.holders(whole).is_empty();
         if !was_here && request.object.slice.is_none() && !may_be_elsewhere() {
             return;

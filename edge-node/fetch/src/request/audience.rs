@@ -1,7 +1,7 @@
 //! Requests that have the same cache key, but do not share every response: those with [`credentials`], and those with
 //! another [spelling](cache::key::spelling) of the URL.
 //!
-//! A response that is not stored for one of these reasons says nothing about other requests. So each of the two groups
+//! A response that is not stored for one of these reasons says nothing about other requests. So each group
 //! has its own hit-for-pass marker, and all other requests are still coalesced.
 
 use std::{
@@ -38,6 +38,9 @@ enum Group {
     CredentialsForFile = 3,
     /// The requests for all versions of a playlist.
     Reloads = 4,
+    Authorized = 5,
+    /// The requests for ranges of a file whose slices need a [confirmation](crate::Confirmation).
+    ConfirmedRanges = 6,
 }
 
 impl SiteRequest {
@@ -152,6 +155,11 @@ impl SiteRequest {
                 .is_none()
     }
 
+    /// Checks whether the origin may admit this request now, and refuse the same one later.
+    pub(crate) fn may_expire(&self) -> bool {
+        self.is_authorized() || self.has_credentials() || self.spelled_url().has_opaque_query()
+    }
+
     pub(crate) fn has_credentials(&self) -> bool {
         self.credential_names().next().is_some()
     }
@@ -177,6 +185,12 @@ impl SiteRequest {
             // Keep coalescing requests while the origin returns errors, to limit its load.
             _ if response.status().is_server_error() => return false,
             UnstorableReason::Spelling => Group::OtherSpellings,
+            _ if self.is_authorized()
+                && response.status().is_success()
+                && reason != UnstorableReason::RequestNoStore =>
+            {
+                Group::Authorized
+            }
             UnstorableReason::Credentials => Group::Credentials,
             _ if reason.is_persistent() && self.may_be_personalized() => Group::Credentials,
             _ => return false,
@@ -193,6 +207,7 @@ impl SiteRequest {
     pub(crate) fn is_in_passing_group(&self, cache: &Cache) -> bool {
         let passes = |group| cache.is_hit_for_pass(self.marker(group));
         passes(Group::Credentials) && self.has_credentials()
+            || self.is_authorized() && passes(Group::Authorized)
             || passes(Group::OtherSpellings) && !self.spelled_url().is_normal()
     }
 
@@ -203,7 +218,7 @@ impl SiteRequest {
 
     /// Checks whether the request's key is hit-for-pass for some group, but not for this request.
     pub(crate) fn is_outside_passing_group(&self, cache: &Cache) -> bool {
-        let mut groups = [Group::Credentials, Group::OtherSpellings].into_iter();
+        let mut groups = [Group::Credentials, Group::OtherSpellings, Group::Authorized].into_iter();
         groups.any(|group| cache.is_hit_for_pass(self.marker(group)))
             && !self.is_in_passing_group(cache)
     }
@@ -233,6 +248,11 @@ impl SiteRequest {
     /// Checks whether the request is for a live playlist whose last version could not be shared.
     pub(crate) fn is_unshared_reload(&self, cache: &Cache) -> bool {
         self.is_reload() && cache.is_hit_for_pass(self.reload_marker())
+    }
+
+    /// Returns the key that is marked as cacheable while ranges of the file need a confirmation.
+    pub(crate) fn confirmed_ranges_marker(&self) -> Key {
+        self.marker(Group::ConfirmedRanges)
     }
 
     fn is_reload(&self) -> bool {

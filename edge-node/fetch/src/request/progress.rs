@@ -54,6 +54,8 @@ pub struct RequestProgress {
     pub(crate) has_prepared_page: AtomicBool,
     /// Whether the request is for a segment that a playlist lists as a byte range, and slices may serve it.
     pub(crate) is_listed_range: AtomicBool,
+    /// Whether the request is for a range of a file that is too large to fetch whole, and slices may serve it.
+    pub(crate) is_large: AtomicBool,
     /// The names of the request's credentials, determined on first use.
     pub(super) credentials: OnceLock<Vec<String>>,
     /// The request ID and trace context, created on first use.

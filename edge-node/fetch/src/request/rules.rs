@@ -52,6 +52,7 @@ impl SiteRequest {
                 host,
                 key_host: prepared.key_host,
                 key: prepared.key,
+                url_key: prepared.key,
                 slice: None,
                 changed_ms: None,
             },
@@ -98,6 +99,7 @@ impl SiteRequest {
                 &self.head.headers,
                 rules,
             );
+            self.object.url_key = self.object.key;
         }
     }
 

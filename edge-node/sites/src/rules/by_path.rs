@@ -349,8 +349,12 @@ fn cache_rules(site: &Site, rules: &[&PathRule], honour_client: bool) -> Rules {
         strict_purges: site.purge_limit.is_some(),
         targets: targets.unwrap_or(defaults.targets),
         object_bytes_max: object_max.map_or(defaults.object_bytes_max, |max| max.0),
-        fill_whole: flag(|r| Some(r.range_miss? == RangeMiss::Whole))
-            .unwrap_or(defaults.fill_whole),
+        whole_bytes_max: match rules.iter().find_map(|rule| rule.range_miss) {
+            Some(RangeMiss::Whole) => u64::MAX,
+            Some(RangeMiss::Part) => 0,
+            None => defaults.whole_bytes_max,
+        },
+        share_bodies: flag(|r| r.share_bodies).unwrap_or(defaults.share_bodies),
         strip_cookies: flag(|r| r.strip_cookies).unwrap_or(defaults.strip_cookies),
         withhold_cookies: flag(|r| r.withhold_cookies).unwrap_or(defaults.withhold_cookies),
         static_files: flag(|r| r.static_files).unwrap_or(defaults.static_files),

@@ -62,7 +62,7 @@ impl Proxy {
         let from_disk = trace.from_disk.clone();
         let fetched = trace.fetched.insert(Arc::default()).clone();
         let opening = (self.fetcher()).open_slices(request, &first, body, from_disk, fetched);
-        let payload = Payload::reading(opening.await?, sliced.length, trace);
+        let payload = Payload::sliced(opening.await?, sliced.length, trace);
         Some(build_response(status, headers, payload))
     }
 
@@ -83,7 +83,7 @@ impl Proxy {
         let detail = range.from.to_string();
         self.add_unstored_status(request, Fwd::Partial, status, &detail, &mut headers);
         let trace = Trace::of(request, Outcome::Miss, Source::Peer, status);
-        let payload = Payload::reading(range.body, range.length, trace);
+        let payload = Payload::sliced(range.body, range.length, trace);
         Ok(Some(build_response(status, headers, payload)))
     }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use cache::{
     coding::{encoder::Encoder, streaming},
     entry::growing::{BodyError, GrowingBody},
+    memory::stalled::{Buffers, OnClose, StalledResponses, WatchedSource},
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
@@ -21,7 +22,7 @@ use futures_util::TryStreamExt as _;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyDataStream;
 use runtime::request_error::ServeError;
-use serve::ResponseGuard;
+use serve::{ResponseGuard, connection::Connection};
 use tracing::debug;
 use upstream::{
     http_client::grpc,
@@ -33,10 +34,22 @@ pub(crate) use self::{
     trace::{Account, Trace},
 };
 
+/// The typical buffers between the origin and a client that does not read: a flow-control window or a read buffer, and
+/// the chunks in transit.
+const PASS_BUFFER_BYTES: u64 = 512 << 10;
+/// The same for a response from slices: the one that is being sent, and the next.
+const SLICE_BUFFER_BYTES: u64 = 2 << 20;
+/// A response of up to this size fits into the buffers of its connection.
+const UNWATCHED_BYTES_MAX: u64 = 64 << 10;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// A response body.
 pub(crate) struct Payload {
     bytes: Content,
     length: Option<u64>,
+    /// The memory that the source holds while the client does not read.
+    buffers: Option<Buffers>,
     /// The cached body that is still growing, if trailers may follow it.
     growing: Option<Arc<GrowingBody>>,
     /// The request's trace; `None` if the response was already counted when it was created.
@@ -50,7 +63,7 @@ pub(crate) struct Payload {
     /// Bytes of body sent so far.
     sent: u64,
     /// The source's error, which the next poll returns.
-    error: Option<Box<dyn std::error::Error + Send + Sync>>,
+    error: Option<BoxError>,
 }
 
 enum Content {
@@ -58,12 +71,51 @@ enum Content {
     Whole(Bytes),
     Stream(BodyStream),
     Origin(Box<OriginBody>),
+    /// A stream or an origin body that is closed if its client stalls while memory is short.
+    Watched(WatchedSource<Self>),
+}
+
+impl Content {
+    fn poll_frame(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        match self {
+            Self::Empty => Poll::Ready(None),
+            Self::Whole(bytes) => {
+                let bytes = std::mem::take(bytes);
+                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(bytes))))
+            }
+            Self::Stream(stream) => stream
+                .as_mut()
+                .poll_next(context)
+                .map_ok(Frame::data)
+                .map_err(Into::into),
+            Self::Origin(body) => Pin::new(body.as_mut())
+                .poll_frame(context)
+                .map_err(Into::into),
+            Self::Watched(source) => source
+                .poll(|content| content.poll_frame(context))
+                .unwrap_or_else(|| Poll::Ready(Some(Err(BodyError::Stalled.into())))),
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        match self {
+            Self::Empty => true,
+            Self::Whole(bytes) => bytes.is_empty(),
+            Self::Stream(_) => false,
+            Self::Origin(body) => body.is_end_stream(),
+            Self::Watched(source) => source.is_open_and(Self::has_ended),
+        }
+    }
 }
 
 impl Payload {
     /// Discards the body, so that none of it is sent.
     pub(crate) fn discard(&mut self) {
         self.bytes = Content::Empty;
+        self.growing = None;
         self.length = Some(0);
     }
 
@@ -71,6 +123,7 @@ impl Payload {
     pub(crate) fn replace(&mut self, bytes: Bytes) {
         self.length = Some(bytes.len() as u64);
         self.bytes = Content::Whole(bytes);
+        self.growing = None;
     }
 
     /// Returns the response's trace, unless the response was already counted.
@@ -93,7 +146,7 @@ impl Payload {
             Content::Empty => Bytes::new(),
             Content::Whole(bytes) => std::mem::take(bytes),
             Content::Origin(body) => body.whole()?,
-            Content::Stream(_) => return None,
+            Content::Stream(_) | Content::Watched(_) => return None,
         };
         self.bytes = Content::Empty;
         self.copy_to_reader(&whole);
@@ -140,7 +193,8 @@ impl Payload {
         let whole = streaming::encoded_whole;
         let stream = |body, encoder| BodyReader::Stream(streaming::encoded(body, encoder, length));
         let encoded = match std::mem::replace(&mut self.bytes, Content::Empty) {
-            Content::Empty => return None,
+            // A body is watched only after all changes to it.
+            Content::Empty | Content::Watched(_) => return None,
             Content::Whole(bytes) => whole(bytes, encoder),
             Content::Stream(body) => stream(body, encoder),
             Content::Origin(body) => match body.whole() {
@@ -163,6 +217,26 @@ impl Payload {
     pub(crate) fn attach_guard(&mut self, guard: ResponseGuard) {
         self.response_guard = Some(guard);
         self.set_waiting(false);
+    }
+
+    /// Counts the buffers of the body's source towards the budget for `stalled` responses. A connection that carries only
+    /// this response is closed with it.
+    pub(crate) fn limit_stall(
+        &mut self,
+        stalled: &StalledResponses,
+        own_connection: Option<&Arc<Connection>>,
+    ) {
+        let is_large = self
+            .length
+            .is_none_or(|length| length > UNWATCHED_BYTES_MAX);
+        let Some(buffers) = self.buffers.take().filter(|_| is_large) else {
+            return;
+        };
+        let source = std::mem::replace(&mut self.bytes, Content::Empty);
+        let on_close = own_connection
+            .cloned()
+            .map(|connection| Box::new(move || connection.abort_slow_reader()) as OnClose);
+        self.bytes = Content::Watched(stalled.watch(source, buffers, on_close));
     }
 
     /// Reports to the connection whether the body is waiting for its next chunk.
@@ -197,23 +271,39 @@ impl Payload {
         }
     }
 
-    /// Creates a body from a whole cached body that is still growing, of unknown length, followed by its trailers.
-    pub(crate) fn growing(reading: BodyReader, growing: Arc<GrowingBody>, trace: Trace) -> Self {
-        let mut payload = Self::reading(reading, None, trace);
-        payload.growing = Some(growing);
+    /// Creates a body from a cached body that is still growing. Without a `length`, its trailers follow.
+    pub(crate) fn growing(
+        reading: BodyReader,
+        length: Option<u64>,
+        growing: Arc<GrowingBody>,
+        trace: Trace,
+    ) -> Self {
+        let mut payload = Self::reading(reading, length, trace);
+        payload.growing = length.is_none().then(|| growing.clone());
+        payload.buffers = Some(Buffers::Of(growing));
+        payload
+    }
+
+    /// Creates a body that is assembled from slices.
+    pub(crate) fn sliced(reading: BodyReader, length: Option<u64>, trace: Trace) -> Self {
+        let mut payload = Self::reading(reading, length, trace);
+        payload.buffers = Some(Buffers::Fixed(SLICE_BUFFER_BYTES));
         payload
     }
 
     /// Creates a body that passes the origin's body through.
     pub(crate) fn origin(body: OriginBody, trace: Trace) -> Self {
         let length = body.size_hint().exact();
-        Self::new(Content::Origin(Box::new(body)), length, Some(trace))
+        let mut payload = Self::new(Content::Origin(Box::new(body)), length, Some(trace));
+        payload.buffers = Some(Buffers::Fixed(PASS_BUFFER_BYTES));
+        payload
     }
 
     fn new(bytes: Content, length: Option<u64>, trace: Option<Trace>) -> Self {
         Self {
             bytes,
             length,
+            buffers: None,
             growing: None,
             trace: trace.map(Box::new),
             response_guard: None,
@@ -243,7 +333,7 @@ impl Drop for Payload {
 
 impl Body for Payload {
     type Data = Bytes;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
+    type Error = BoxError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
@@ -254,25 +344,10 @@ impl Body for Payload {
             return Poll::Ready(Some(Err(error)));
         }
         this.set_waiting(true);
-        let frame: Option<Result<_, Self::Error>> = match &mut this.bytes {
-            Content::Empty => None,
-            Content::Whole(bytes) => {
-                let bytes = std::mem::take(bytes);
-                this.bytes = Content::Empty;
-                (!bytes.is_empty()).then(|| Ok(Frame::data(bytes)))
-            }
-            Content::Stream(stream) => match ready!(stream.as_mut().poll_next(context)) {
-                Some(read) => Some(read.map(Frame::data).map_err(Into::into)),
-                None => {
-                    this.bytes = Content::Empty;
-                    let growing = this.growing.take();
-                    let trailers = growing.as_ref().and_then(|growing| growing.trailers());
-                    trailers.map(|trailers| Ok(Frame::trailers(trailers.clone())))
-                }
-            },
-            Content::Origin(body) => ready!(Pin::new(body.as_mut()).poll_frame(context))
-                .map(|frame| frame.map_err(Into::into)),
-        };
+        let frame = ready!(this.bytes.poll_frame(context)).or_else(|| {
+            let trailers = this.growing.take()?.trailers()?.clone();
+            Some(Ok(Frame::trailers(trailers)))
+        });
         this.set_waiting(false);
         let is_last = |read: &Result<Frame<Bytes>, _>| read.as_ref().is_ok_and(Frame::is_trailers);
         let frame = frame.map(|read| match read {
@@ -301,10 +376,8 @@ impl Body for Payload {
     fn is_end_stream(&self) -> bool {
         match &self.bytes {
             _ if self.error.is_some() => false,
-            Content::Empty => true,
-            Content::Whole(bytes) => bytes.is_empty(),
             Content::Stream(_) => self.length == Some(0),
-            Content::Origin(body) => body.is_end_stream(),
+            content => content.has_ended(),
         }
     }
 
@@ -313,10 +386,10 @@ impl Body for Payload {
             (Content::Empty, _) => SizeHint::with_exact(0),
             (Content::Whole(bytes), _) => SizeHint::with_exact(bytes.len() as u64),
             (Content::Origin(body), _) => body.size_hint(),
-            (Content::Stream(_), Some(length)) => {
+            (Content::Stream(_) | Content::Watched(_), Some(length)) => {
                 SizeHint::with_exact(length.saturating_sub(self.sent))
             }
-            (Content::Stream(_), None) => SizeHint::default(),
+            (Content::Stream(_) | Content::Watched(_), None) => SizeHint::default(),
         }
     }
 }

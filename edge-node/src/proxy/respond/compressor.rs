@@ -295,7 +295,11 @@ impl Compressor {
     }
 
     /// Compresses an uncached response, if the visitor accepts that and the response is compressible.
-    pub(super) fn compress(&self, request: &SiteRequest, response: &mut Response<Payload>) {
+    pub(in crate::proxy) fn compress(
+        &self,
+        request: &SiteRequest,
+        response: &mut Response<Payload>,
+    ) {
         let status = response.status();
         let headers = response.headers();
         let length = entry::content_length(headers);

@@ -4,11 +4,15 @@
 use std::{
     io,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use runtime::net::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// hyper's read buffer grows to the limit for headers, and a paused response keeps several. Reads of less than this make
+/// it shrink again.
+const READ_BYTES_MAX: usize = 64 << 10;
 
 /// A stream whose writes block after a write error. The HTTP client then keeps reading until the response or EOF, and
 /// consumes no more of the request body.
@@ -51,7 +55,15 @@ impl AsyncRead for EarlyResponseStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        let stream = Pin::new(&mut self.stream);
+        if buffer.remaining() <= READ_BYTES_MAX {
+            return stream.poll_read(context, buffer);
+        }
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(READ_BYTES_MAX - 1));
+        ready!(stream.poll_read(context, &mut part))?;
+        let count = part.filled().len();
+        buffer.advance(count);
+        Poll::Ready(Ok(()))
     }
 }
 

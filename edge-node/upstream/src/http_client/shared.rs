@@ -35,6 +35,8 @@ use crate::locked;
 
 /// Maximum number of dedicated connections to a node.
 const DEDICATED_MAX: usize = 8;
+/// The initial window of a stream while very many are open. It grows like any other.
+const CROWDED_WINDOW: u32 = 64 << 10;
 /// A warm connection takes no further requests while it carries this many large responses. They would have to share
 /// the throughput of one TCP connection, and each may buffer a whole window.
 const LARGE_RESPONSES_MAX: usize = 2;
@@ -140,8 +142,8 @@ impl MultiplexedPool {
                 let now = Instant::now();
                 server.drop_unusable(&self.opener, now);
                 server.join(tenant, is_new, now).unwrap_or_else(|| {
-                    let mut connection =
-                        PooledConnection::open(&self.opener, to, WINDOW_MIN, deadline);
+                    let window = self.initial_window(server.shared.len());
+                    let mut connection = PooledConnection::open(&self.opener, to, window, deadline);
                     let pending = connection.join(tenant, 1);
                     server.shared.push(connection);
                     pending.expect("a new connection has a free slot")
@@ -153,6 +155,17 @@ impl MultiplexedPool {
             if position == 0 || position < stream.connection.streams_max() {
                 return Ok(stream);
             }
+        }
+    }
+
+    /// Returns the window that streams start with on a further connection to a server that has `open` ones. Those to a node
+    /// together get half as much as the streams of its warm link.
+    fn initial_window(&self, open: usize) -> u32 {
+        let full_connections = (self.opener.limits.warm_window / 2 / WINDOW_MIN).max(1);
+        if self.opener.links.is_some() && open >= full_connections as usize {
+            CROWDED_WINDOW
+        } else {
+            WINDOW_MIN
         }
     }
 

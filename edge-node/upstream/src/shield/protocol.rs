@@ -20,6 +20,9 @@
 //! `cdn-slice: PIECE,KEY` requests one piece as an object of its own: piece number `PIECE` of the object `KEY`.
 //! Requests to holders use the header in the same way.
 //!
+//! `cdn-confirmed: VERSION` requests the body of one version, without any visitor's headers. The version is part of the
+//! key, so a shield of an older release refuses the request.
+//!
 //! `cdn-fellows: 1` says that the requester can get pieces from other nodes that fetch the object at the same time.
 //!
 //! `cdn-authors: 1` says that the requester verifies the [author](cluster::object::manifest::author) of an object. A
@@ -54,8 +57,8 @@ pub use self::{
     request::{
         CLAIM_HEADER, Forwarded, HAVE_HEADER, SLICE_HEADER, SWARM_HEADER, ShieldRequest, Slice,
         VisitorRequest, anonymous_headers, is_for_second_shield, may_be_redirected, parse_claim,
-        parse_first_piece, parse_purge_position, parse_scheme_and_port, parse_slice, parse_visitor,
-        request_headers,
+        parse_confirmed, parse_first_piece, parse_purge_position, parse_scheme_and_port,
+        parse_slice, parse_visitor, request_headers,
     },
 };
 use super::route::ShieldTarget;

@@ -38,7 +38,7 @@ use crate::{
 /// store.
 const BODY_WAIT: Duration = Duration::from_millis(2);
 
-type FrameResult = Result<Frame<Bytes>, OriginError>;
+pub(super) type FrameResult = Result<Frame<Bytes>, OriginError>;
 
 impl Fetcher {
     pub(crate) async fn fill_from_response(
@@ -94,7 +94,14 @@ impl Fetcher {
         }
         let mut writing = filler.share(head, from);
         writing.store_at_most(request.stored_bytes_max());
-        match pump(&mut writing, stream::iter(start).chain(frames), expected).await {
+        let frames = stream::iter(start).chain(frames);
+        let head = &writing.entry().head;
+        let written = if may_skip_slices(head) {
+            Box::pin(self.pump_around_slices(request, &mut writing, frames.boxed())).await
+        } else {
+            pump(&mut writing, frames, expected).await
+        };
+        match written {
             Ok(()) => Box::pin(writing.commit()).await,
             Err(BodyError::Source(error))
                 if can_resume(&writing.entry().head) && !is_digest_mismatch(&error) =>
@@ -156,8 +163,9 @@ impl Fetcher {
         let headers = response.headers();
         let length = entry::content_length(headers);
         let limit = request.rules.object_bytes_max;
+        let sliced_limit = limit.min(self.services.cache.sliced_bytes_max());
         let limit = limit.min(self.services.cache.object_bytes_max());
-        let extent = request.extent(status, headers, length, limit);
+        let extent = request.extent(status, headers, length, sliced_limit);
         let is_selection = match status {
             _ if request.object.slice.is_some() => false,
             StatusCode::PARTIAL_CONTENT => request.head.headers.contains_key(header::RANGE),
@@ -213,6 +221,8 @@ impl Fetcher {
             status,
             length,
             limit,
+            sliced_limit,
+            moment,
             extent,
             storable,
             fits,
@@ -285,6 +295,10 @@ pub(super) struct StoreDecision {
     pub(super) length: Option<u64>,
     /// Maximum size of a stored object.
     pub(super) limit: u64,
+    /// Maximum size of an object whose slices are stored.
+    pub(super) sliced_limit: u64,
+    /// When the request was sent.
+    pub(super) moment: Moment,
     /// How much of the object the response contains.
     pub(super) extent: Extent,
     /// The freshness, or the reason why the response may not be stored.
@@ -328,6 +342,14 @@ impl SiteRequest {
 /// Checks whether the body can be resumed from the same version if its source fails.
 fn can_resume(head: &Head) -> bool {
     head.part.is_none() && strong_etag(&head.headers).is_some()
+}
+
+/// Checks whether the fill of a body may take pieces from slices. A digest is verified only on an unbroken response.
+fn may_skip_slices(head: &Head) -> bool {
+    can_resume(head)
+        && head.status == StatusCode::OK
+        && head.length.is_some_and(|length| length > RANGE_AHEAD_MAX)
+        && cluster::object::integrity::Check::of(&head.headers).is_none()
 }
 
 /// Returns the whole body, if it arrives at once. Otherwise `start` has the frames that were read.

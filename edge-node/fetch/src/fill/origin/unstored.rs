@@ -9,8 +9,10 @@ use cache::{
         self, UnstorableReason,
         part::{Extent, Part},
         refusals::Refusal,
+        version::Version,
     },
 };
+use cluster::object::manifest::PIECE_BYTES;
 use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body::Frame;
@@ -20,7 +22,7 @@ use upstream::{
     shield::route::ShieldTarget,
 };
 
-use super::{FetchingShield, fail_with, response::StoreDecision};
+use super::{FetchingShield, StorableRange, fail_with, response::StoreDecision};
 use crate::{
     fill::Fetcher,
     request::{SiteRequest, progress::LeaderSender},
@@ -73,7 +75,7 @@ impl Fetcher {
         &self,
         mut filler: Filler,
         request: &SiteRequest,
-        response: Response<OriginBody>,
+        mut response: Response<OriginBody>,
         decision: StoreDecision,
         leader: LeaderSender,
         shield: Option<&ShieldTarget>,
@@ -90,10 +92,15 @@ impl Fetcher {
         if is_newly_cacheable {
             cache.mark_cacheable(key);
         }
+        let is_sliced = status == StatusCode::PARTIAL_CONTENT
+            && Box::pin(self.start_slicing(request, &mut response, &decision)).await;
         if finding == Finding::Cacheable && status == StatusCode::PARTIAL_CONTENT {
             let is_growing =
                 |part: Part| self.viewers.is_growing(key, part.of, self.services.now());
-            if request.fills_whole() && !Part::of(response.headers()).is_some_and(is_growing) {
+            if request.fills_whole()
+                && !is_sliced
+                && !Part::of(response.headers()).is_some_and(is_growing)
+            {
                 // A takedown by hash can be checked only on the whole body, so if the site has any, the client waits
                 // for the whole object instead of getting this 206.
                 if request.site.takedowns.has_hashes() {
@@ -133,12 +140,73 @@ impl Fetcher {
         // Send the response before publishing the fill's outcome, so that the leading request finds it. Its client may
         // be gone.
         let _ = leader.send(response);
-        if is_newly_cacheable || finding == Finding::FailedSelection {
+        if is_newly_cacheable || is_sliced || finding == Finding::FailedSelection {
             // One of the waiting requests starts a new fill for a response that can be stored.
             filler.retry_lookups()
         } else {
             filler.not_shared(finding == Finding::Uncacheable && !is_for_group)
         }
+    }
+
+    /// Decides from the 206 for a visitor's own range whether the file is cached in slices, and records that for the next
+    /// requests.
+    async fn start_slicing(
+        &self,
+        request: &SiteRequest,
+        response: &mut Response<OriginBody>,
+        decision: &StoreDecision,
+    ) -> bool {
+        let cache = &self.services.cache;
+        let key = request.object.key;
+        let headers = response.headers();
+        let Some(freshness) = decision
+            .storable
+            .ok()
+            .filter(|_| decision.is_selection && decision.excess_length().is_none())
+        else {
+            return false;
+        };
+        let Extent::Part(part) = &decision.extent else {
+            // A response with several ranges does not show the length.
+            return cache
+                .version_record(key)
+                .is_some_and(|record| cache.is_sliced(&record.head.headers, &request.rules));
+        };
+        // A takedown by hash can be checked only on the whole body.
+        if request.site.takedowns.has_hashes() && request.fills_whole() && part.of <= decision.limit
+        {
+            return false;
+        }
+        let mut storable = StorableRange {
+            moment: decision.moment,
+            confirmed: None,
+        };
+        if !freshness.is_shareable() || request.slice_inputs().is_authorized {
+            storable.confirmed = Version::strong(headers);
+            if storable.confirmed.is_none() || part.of <= PIECE_BYTES as u64 || request.may_expire()
+            {
+                return false;
+            }
+            cache.mark_cacheable(request.confirmed_ranges_marker());
+        } else if cache.is_sliced(headers, &request.rules) {
+            let (stored, _) =
+                policy::split_headers(headers, &request.rules.targets, decision.moment.ms);
+            let mut head = self.head(request, StatusCode::OK, stored, freshness, decision.moment);
+            if response.extensions().get::<FetchingShield>().is_some() {
+                // The shield may have had the range in its cache.
+                head.fetched_at = head
+                    .fetched_at
+                    .saturating_sub(1000 * freshness.age_s(head.fetched_at));
+            }
+            cache.adopt_version(key, &head).await;
+        } else {
+            return false;
+        }
+        // This node signs what it stores.
+        if response.extensions().get::<FetchingShield>().is_none() {
+            response.extensions_mut().insert(storable);
+        }
+        true
     }
 
     /// Builds the response to `request` from `entry`, which the origin revalidated with `headers` that forbid storing
@@ -216,11 +284,10 @@ impl Fetcher {
 impl StoreDecision {
     /// Returns the length of the whole object, if it is known to exceed the limit.
     fn excess_length(&self) -> Option<u64> {
-        let length = match &self.extent {
-            Extent::Part(part) => Some(part.of),
-            _ => self.length,
-        };
-        length.filter(|length| *length > self.limit)
+        match &self.extent {
+            Extent::Part(part) => Some(part.of).filter(|length| *length > self.sliced_limit),
+            _ => self.length.filter(|length| *length > self.limit),
+        }
     }
 
     /// Returns what the response, which has this `status`, says about its URL or about the slice that was requested.
@@ -237,6 +304,15 @@ impl StoreDecision {
                 } else {
                     Finding::Unknown
                 }
+            }
+            // Only the disk is too small for the whole file, so its ranges are still cached.
+            (_, Ok(_))
+                if !is_slice
+                    && self
+                        .excess_length()
+                        .is_some_and(|length| length <= self.sliced_limit) =>
+            {
+                Finding::Unknown
             }
             _ if self.is_selection || is_about_object => Finding::Uncacheable,
             _ => Finding::Unknown,

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use cache::{Source, entry::growing::GrowingBody};
+use cache::{Source, entry::growing::PeerShare};
 use fetch::{BytesBySource, SiteRequest};
 use http::StatusCode;
 use serve::connection::{country::Country, protocol::ProtocolVersions};
@@ -39,8 +39,8 @@ pub(crate) struct Trace {
     pub refusing_rule: Option<u8>,
     /// Body bytes read from disk; some of them may not have been sent.
     pub from_disk: Arc<AtomicU64>,
-    /// The cached body that is still growing, some of it perhaps from peers.
-    pub growing: Option<Arc<GrowingBody>>,
+    /// The peers' share of a cached body that is still growing.
+    pub peer_share: Option<PeerShare>,
     /// Byte counts per upstream source, for a body assembled from several sources. `source` is then the source of its
     /// first bytes.
     pub fetched: Option<Arc<BytesBySource>>,
@@ -69,7 +69,7 @@ impl Trace {
             detail: String::new(),
             refusing_rule: None,
             from_disk: Arc::default(),
-            growing: None,
+            peer_share: None,
             fetched: None,
             tunnel: None,
             waited: Duration::ZERO,
@@ -138,8 +138,8 @@ impl Drop for Trace {
             site.bytes(source, bytes);
             others -= bytes;
         };
-        if let Some(growing) = &self.growing {
-            count(Source::Peer, growing.sent_by_peers(self.sent - from_disk));
+        if let Some(share) = &self.peer_share {
+            count(Source::Peer, share.of(self.sent - from_disk));
         }
         if let Some(fetched) = &self.fetched {
             for source in Source::ALL {

@@ -23,6 +23,8 @@ use crate::{
 /// Request header for a slice, a piece that is cached as an object of its own: the piece number and the key of the
 /// whole object, `PIECE,KEY`.
 pub const SLICE_HEADER: &str = "cdn-slice";
+/// Request: the version that the origin has confirmed for the visitor, if the key is that of its body.
+const CONFIRMED_HEADER: &str = "cdn-confirmed";
 /// Request: the entity tag of the requester's copy.
 pub const HAVE_HEADER: &str = "cdn-have";
 /// Request header: the piece from which to resume the body, if the requester's entity tag still matches.
@@ -76,6 +78,8 @@ pub struct ShieldRequest<'a> {
     pub target: &'a str,
     /// For the key of a slice: which piece of which object.
     pub slice: Option<Slice>,
+    /// For the key of a confirmed body or its slice: the version.
+    pub confirmed: Option<Key>,
     /// The visitor's headers.
     pub headers: &'a HeaderMap,
     /// Set if the shield gets all of the visitor's headers. Otherwise it gets only those that do not identify the
@@ -275,6 +279,9 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
     {
         headers.insert(SLICE_HEADER, slice);
     }
+    if let Some(version) = wanted.confirmed {
+        headers.insert(CONFIRMED_HEADER, joined(&[version.to_string().as_bytes()])?);
+    }
     if wanted.allows_swarm {
         headers.insert(SWARM_HEADER, HeaderValue::from_static("1"));
     }
@@ -290,6 +297,11 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
 /// Returns the first piece that the requester's copy lacks; 0 if the header is absent.
 pub fn parse_first_piece(headers: &HeaderMap) -> u32 {
     parse_header(headers, FROM_HEADER).unwrap_or(0)
+}
+
+/// Returns the confirmed version whose body is requested, if any.
+pub fn parse_confirmed(headers: &HeaderMap) -> Option<Key> {
+    parse_header(headers, CONFIRMED_HEADER)
 }
 
 /// Returns the requested slice; `None` for a whole object.

@@ -106,6 +106,8 @@ pub(super) struct Application {
     pub(super) is_mounted: bool,
     /// Whether it trusts [`IDENTITY`].
     pub(super) trusts_identity: bool,
+    /// Whether its ETags identify bodies, as `share_bodies` requires.
+    pub(super) has_exact_etags: bool,
     storage: SocketAddr,
     /// One for each of the [`RESOURCES`], and the last for the 404 page.
     behaviors: Vec<Behavior>,
@@ -159,6 +161,7 @@ impl Application {
             server: random.pick(&Server::ALL),
             is_mounted: false,
             trusts_identity: false,
+            has_exact_etags: false,
             storage,
         }
     }
@@ -219,7 +222,12 @@ impl Application {
             reply.add(name, *value);
         }
         if reply.status == 200 && matches!(&*exchange.request.method, "GET" | "HEAD") {
-            apply_conditions(&mut reply, &exchange.request, behavior);
+            let etag = if self.has_exact_etags {
+                format!("\"{}\"", blake3::hash(reply.body.as_bytes()))
+            } else {
+                SHARED_ETAG.to_owned()
+            };
+            apply_conditions(&mut reply, &exchange.request, behavior, &etag);
         }
         reply
     }
@@ -309,15 +317,15 @@ fn page(text: &str, links: &str) -> String {
 }
 
 /// Adds the validators, and applies the conditions and the range of `request`.
-fn apply_conditions(reply: &mut Reply, request: &ReceivedRequest, behavior: Behavior) {
+fn apply_conditions(reply: &mut Reply, request: &ReceivedRequest, behavior: Behavior, etag: &str) {
     if behavior.has_etag {
-        reply.add("etag", SHARED_ETAG);
+        reply.add("etag", etag);
     }
     if behavior.has_last_modified {
         reply.add("last-modified", MODIFIED);
     }
     let is_unchanged = match request.header("if-none-match") {
-        Some(tags) => behavior.has_etag && tags.contains(SHARED_ETAG),
+        Some(tags) => behavior.has_etag && tags.contains(etag),
         None => behavior.has_last_modified && request.header("if-modified-since") == Some(MODIFIED),
     };
     let length = reply.body.len();

@@ -134,6 +134,7 @@ impl Scenario {
         let random = &mut Random::new(seed);
         let site = site::generate(random, seed, environment);
         let mut application = Application::generate(random, environment.storage);
+        application.has_exact_etags = site.rule.iter().any(|rule| rule.share_bodies == Some(true));
         application.is_mounted = site.rewrite.is_some();
         application.trusts_identity = site.access.iter().any(|rule| !rule.copy.is_empty());
         let mut scenario = Self {

@@ -263,6 +263,7 @@ fn rule(random: &mut Random, path: &str, environment: &Environment) -> PathRule 
         strip_cookies: random.switch(15),
         withhold_cookies: random.switch(15),
         static_files: random.switch(25),
+        share_bodies: random.switch(12),
         purge_on_write: random.switch(15),
         origins,
         origin_workers: None,

@@ -1,0 +1,73 @@
+//! Edges in one city pool their disks: a full disk does not store a large object that a neighbour has, unless it is popular.
+
+use std::{collections::VecDeque, sync::Mutex};
+
+use cache::{Filler, entry::Head};
+use cluster::{
+    membership::node::NodeId,
+    object::{key::Key, manifest::PIECE_BYTES},
+};
+use http::Method;
+use runtime::sync::locked;
+use sites::forward;
+use state::Services;
+use upstream::Upstream;
+
+use crate::request::SiteRequest;
+
+/// Maximum round trip to a neighbour.
+const NEIGHBOUR_MS_MAX: f64 = 5.0;
+/// An object is popular if it is among this many that were last left unstored. Its chance to be stored thus follows its
+/// share of the requests.
+const RECENT_MAX: usize = 2;
+
+/// The keys of the objects that were last left unstored.
+#[derive(Default)]
+pub(crate) struct Duplicates(Mutex<VecDeque<Key>>);
+
+impl Duplicates {
+    /// Decides whether the object that `source` is sending goes only to the visitor of `request`.
+    pub(super) fn skips(
+        &self,
+        services: &Services,
+        request: &SiteRequest,
+        filler: &Filler,
+        head: &Head,
+        source: &NodeId,
+    ) -> bool {
+        let key = request.object.key;
+        let length = head.length.unwrap_or(0);
+        length > PIECE_BYTES as u64
+            && services.cache.store().target(key, length).holds_back()
+            && filler.waiter_count() == 1
+            && !filler.replaces_page()
+            && is_plain_download(request)
+            && is_at_neighbour(&services.upstream, key, source)
+            && !self.is_popular(key)
+    }
+
+    fn is_popular(&self, key: Key) -> bool {
+        let mut recent = locked(&self.0);
+        let is_recent = recent.contains(&key);
+        recent.push_front(key);
+        recent.truncate(RECENT_MAX);
+        is_recent
+    }
+}
+
+/// Checks whether a visitor of this edge will read the whole body while it arrives.
+fn is_plain_download(request: &SiteRequest) -> bool {
+    request.requester.node.is_none()
+        && request.client.visitor.known_address().is_some()
+        && !request.is_prefetch()
+        && request.head.method == Method::GET
+        && !forward::is_selective(&request.head.headers)
+        && !request.site.takedowns.has_hashes()
+}
+
+fn is_at_neighbour(upstream: &Upstream, key: Key, source: &NodeId) -> bool {
+    let holders = upstream.peers.holders(key);
+    holders
+        .iter()
+        .any(|holder| holder.id == *source && holder.round_trip_ms <= NEIGHBOUR_MS_MAX)
+}

@@ -1,0 +1,94 @@
+//! Slices that are cut from the whole object, complete or growing, instead of being fetched.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use cache::{
+    deliver::range,
+    entry::{Body, Entry},
+    policy::validator,
+};
+use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
+use futures_util::TryStreamExt as _;
+use http::{StatusCode, header};
+use state::metrics::Outcome;
+use tokio::time::{Duration, timeout};
+
+use crate::{
+    fill::{
+        Fetcher,
+        slice::{AHEAD_MAX, bytes_of},
+    },
+    lookup::DeliveryInfo,
+    request::SiteRequest,
+};
+
+/// How long a slice waits for the fill of the whole object, before it is fetched by itself.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+impl Fetcher {
+    /// Returns the slice that `request` is for, if the whole object has its bytes or is about to get them.
+    pub(crate) async fn slice_from_whole(
+        &self,
+        request: &SiteRequest,
+    ) -> Option<(Arc<Entry>, DeliveryInfo)> {
+        let cache = &self.services.cache;
+        let slice = request
+            .object
+            .slice
+            .filter(|_| cache.is_absent(request.object.key))?;
+        let (whole, arrived) = match cache.growing_entry(slice.whole) {
+            Some((entry, growing)) => (entry, growing.length()),
+            None => (
+                cache.stored(slice.whole, &request.head.headers).await?,
+                u64::MAX,
+            ),
+        };
+        let length = whole.length()?;
+        let bytes = bytes_of(slice.piece, length);
+        // Another node needs a signature, which only the node that has fetched the object can give.
+        let is_usable = (request.requester.node.is_none()
+            || whole.head.fetched_by == self.services.me)
+            && whole.head.status == StatusCode::OK
+            && whole.head.part.is_none()
+            && validator::range_condition(&whole.head.headers).is_some()
+            && !request.site.takedowns.has_hashes()
+            && !request.url().is_outdated(cache, &whole)
+            && !bytes.is_empty()
+            && bytes.start.saturating_sub(arrived) <= (AHEAD_MAX * PIECE_BYTES) as u64;
+        let now_ms = self.services.now();
+        if !is_usable || !request.is_hit(&whole, now_ms) {
+            return None;
+        }
+        let permit = request
+            .decide_joined(&whole, &request.cache_control, now_ms)
+            .fresh()?;
+        let reading = whole
+            .open(bytes.clone(), cache)
+            .ok()?
+            .into_stream()
+            .try_collect::<BytesMut>();
+        let body = timeout(WAIT_MAX, reading).await.ok()?.ok()?.freeze();
+        let mut head = whole.head.clone();
+        head.headers.remove(CONTENT_DIGEST);
+        head.headers
+            .insert(header::CONTENT_LENGTH, body.len().into());
+        head.headers
+            .insert(header::CONTENT_RANGE, range::content_range(&bytes, length));
+        head.length = Some(body.len() as u64);
+        head.author = None;
+        let outcome = if arrived < length {
+            Outcome::Collapsed
+        } else {
+            Outcome::Hit
+        };
+        let entry = Entry::new(
+            request.object.key,
+            0,
+            head,
+            Body::Whole(body),
+            whole.from.clone(),
+        );
+        Some((Arc::new(entry), DeliveryInfo::hit(permit, outcome)))
+    }
+}

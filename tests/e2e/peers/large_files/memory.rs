@@ -1,0 +1,71 @@
+//! Downloads whose clients read nothing.
+
+use anyhow::ensure;
+use harness::nodes::{cluster::HOST, process::eventually};
+use tokio::{
+    io::AsyncWriteExt as _,
+    net::{TcpSocket, TcpStream},
+};
+
+use super::*;
+
+const DOWNLOADS: u64 = 80;
+
+/// Starts an edge with little memory, and downloads of different files with these directives.
+async fn stalled_downloads(directives: &str) -> (Origin, Cluster, Vec<TcpStream>) {
+    let origin = Origin::start().await.unwrap();
+    let cluster =
+        crate::started(Plan::standalone(&origin.url()).edge_setting("cache", "memory", "16MiB"))
+            .await;
+    let address = cluster.edges[0]
+        .url("")
+        .trim_start_matches("http://")
+        .parse()
+        .unwrap();
+    let file = Pattern::new(1, 3 * MIB).bytes();
+    let mut clients = Vec::new();
+    for number in 0..DOWNLOADS {
+        origin.route(
+            &format!("/{number}"),
+            MockResponse::bytes(file.clone()).header("cache-control", directives),
+        );
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(4096).unwrap();
+        let mut client = socket.connect(address).await.unwrap();
+        client
+            .write_all(format!("GET /{number} HTTP/1.1\r\nHost: {HOST}\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
+        clients.push(client);
+    }
+    (origin, cluster, clients)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_longest_stalled_responses_are_closed() {
+    let (_origin, cluster, _clients) = stalled_downloads("no-store").await;
+    let edge = &cluster.edges[0];
+    edge.log()
+        .wait_for("unread responses exceed the memory budget")
+        .await
+        .unwrap();
+    assert_eq!(edge.get("/0").await.unwrap().body.len() as u64, 3 * MIB);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_fills_reach_the_disk_without_being_held_in_memory() {
+    let (origin, mut cluster, _clients) = stalled_downloads("max-age=600").await;
+    let edge = &mut cluster.edges[0];
+    let mut peak = 0;
+    for number in 0..DOWNLOADS {
+        eventually("the file is stored", async || {
+            peak = peak.max(edge.process().anonymous_bytes()?);
+            ensure!(edge.explain(&format!("/{number}")).await?["stored"].is_object());
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+    assert!(peak < (16 + 150) * MIB, "{} MiB", peak / MIB);
+    assert_eq!(origin.requests(), DOWNLOADS);
+}
