@@ -328,6 +328,7 @@ mod tests {
             .chain(IN_ORIGIN_SINCE_TUNNELS.iter().map(|(key, _)| *key))
             .chain(IN_ORIGIN_SINCE_SOCKETS.iter().map(|(key, _)| *key))
             .chain(IN_RULE.iter().map(|(key, _)| *key))
+            .chain(IN_RULE_SINCE_SHARED_BODIES.iter().map(|(key, _)| *key))
             .chain(IN_ACCESS.iter().map(|(key, _)| *key))
             .chain(IN_ACCESS_SINCE_CHECKS.iter().map(|(key, _)| *key))
             .chain(IN_ACCESS_SINCE_EXCEPTIONS.iter().map(|(key, _)| *key))
