@@ -1,5 +1,6 @@
 //! A large file leaves the origin once, however it is read and whoever reads it.
 
+mod clients;
 mod memory;
 mod permissions;
 mod pieces;
