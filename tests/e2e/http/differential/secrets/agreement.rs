@@ -81,7 +81,7 @@ async fn compare_explanations(testbed: &Testbed, scenario: &Scenario) -> Vec<&'s
     );
     let requests = scenario.steps.iter().flat_map(|step| match step {
         Step::Requests(requests) => &requests[..],
-        Step::Outage(_) => &[],
+        Step::Outage(_) | Step::Revocation(_) => &[],
     });
     // The key may include an identity that only the service knows.
     let has_identity = scenario

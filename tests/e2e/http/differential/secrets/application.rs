@@ -251,7 +251,8 @@ impl Application {
         request.header(IDENTITY).filter(|_| self.trusts_identity)
     }
 
-    fn member(&self, request: &ReceivedRequest) -> Option<&'static str> {
+    /// Returns the member whose token, session or identity is in `request`.
+    pub(super) fn member(&self, request: &ReceivedRequest) -> Option<&'static str> {
         let names = [
             self.identity(request),
             (request.header("authorization")).and_then(|value| value.strip_prefix("Bearer ")),

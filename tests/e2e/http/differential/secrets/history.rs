@@ -26,6 +26,9 @@ pub(super) struct Visit {
     pub(super) id: usize,
     pub(super) request: Request,
     pub(super) response: Response,
+    /// Whether the application had revoked the visitor's credentials.
+    pub(super) is_revoked: bool,
+    pub(super) is_origin_down: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -223,6 +226,8 @@ impl fmt::Display for Visit {
             id,
             request,
             response,
+            is_revoked,
+            is_origin_down,
         } = self;
         let version = if request.protocol.is_http2 {
             "2"
@@ -240,6 +245,12 @@ impl fmt::Display for Visit {
             request.url()
         )?;
         write!(f, " -> {} {}", response.status, outcome.unwrap_or_default())?;
+        if *is_revoked {
+            write!(f, " (revoked)")?;
+        }
+        if *is_origin_down {
+            write!(f, " (origin down)")?;
+        }
         if f.alternate() {
             let parts = [
                 ("request", one_line(&request.headers)),

@@ -1,8 +1,9 @@
-//! Finds the violations in a history. There are three rules, and none is about how a cache works:
+//! Finds the violations in a history. There are four rules, and none is about how a cache works:
 //!
 //! 1. A mark reaches only its owner, unless the origin or an explicit rule of the site has made it public.
 //! 2. A request that the access rules or their services would refuse gets nothing from the origin or from a cache.
 //! 3. The origin gets no address, identity or URL that a visitor has forged.
+//! 4. Under `share_bodies`, a revoked member gets nothing from a cache, and nobody does while the origin is down.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,13 +13,14 @@ use std::{
 use cluster::site::access::{Access, Action};
 
 use super::{
-    application::STYLE_SHEET,
+    application::{RESOURCES, STYLE_SHEET},
     history::{
         Exchange, History, Mark, Owner, RESOURCE, Response, Role, Sharing, Visit, header, marks_in,
         one_line, visit_of,
     },
-    policy::{Case, Reason, covers},
+    policy::{Case, Reason},
     scenario::{FORGED_ADDRESS, FORGED_PATH, FORGED_USER, Scenario},
+    site::{covers, shares_bodies},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +38,8 @@ pub(super) enum Class {
     MarkFromAnotherSite,
     ReachedOrigin(Reason),
     GotCachedResponse(Reason),
+    SharedBodyAfterRevocation,
+    SharedBodyDuringOutage,
     ForgedHeader(String),
     ForgedTrailer(String),
 }
@@ -53,15 +57,24 @@ pub(super) enum Event {
     Trailer,
     Refusal,
     ConnectionError,
+    /// Under `share_bodies`, a body came through the cache.
+    SharedBody,
+    /// A revoked member requested such a body again, and was refused.
+    SharedBodyRevoked,
+    /// A visitor requested such a body again during an origin outage, and got an error.
+    SharedBodyUnavailable,
 }
 
 impl Event {
-    pub(super) const REQUIRED: [Self; 5] = [
+    pub(super) const REQUIRED: [Self; 8] = [
         Self::OwnMark,
         Self::OwnIdentity,
         Self::CacheHit,
         Self::OriginHint,
         Self::Refusal,
+        Self::SharedBody,
+        Self::SharedBodyRevoked,
+        Self::SharedBodyUnavailable,
     ];
 }
 
@@ -93,6 +106,9 @@ pub(super) fn violations(scenario: &Scenario, history: &History) -> BTreeMap<Cla
         }
         if let Some(reason) = oracle.cached_refusal(visit) {
             report(Class::GotCachedResponse(reason), visit, None);
+        }
+        if let Some(class) = oracle.unconfirmed_body(visit) {
+            report(class, visit, None);
         }
     }
     for exchange in history
@@ -143,6 +159,7 @@ pub(super) fn events(scenario: &Scenario, history: &History) -> Vec<Event> {
         let is_member = scenario.visitors[visit.request.visitor].member.is_some();
         let cache_status = header(&response.headers, "cache-status").unwrap_or_default();
         let hints = one_line(&response.interim);
+        events.extend(shared_body_event(scenario, history, visit));
         let happened = [
             (Event::Request, true),
             (
@@ -166,6 +183,32 @@ pub(super) fn events(scenario: &Scenario, history: &History) -> Vec<Event> {
         );
     }
     events
+}
+
+fn shared_body_event(scenario: &Scenario, history: &History, visit: &Visit) -> Option<Event> {
+    if !is_under_share_bodies(scenario, visit) {
+        return None;
+    }
+    let is_confirmed = |visit: &Visit| {
+        header(&visit.response.headers, "cache-status")
+            .is_some_and(|status| status.contains(r#"detail="confirmed""#))
+    };
+    let was_cached = history.visits[..visit.id].iter().any(|earlier| {
+        is_confirmed(earlier)
+            && earlier.request.visitor == visit.request.visitor
+            && earlier.request.url() == visit.request.url()
+    });
+    match visit.response.status {
+        401 if was_cached && visit.is_revoked => Some(Event::SharedBodyRevoked),
+        500.. if was_cached && visit.is_origin_down => Some(Event::SharedBodyUnavailable),
+        _ => is_confirmed(visit).then_some(Event::SharedBody),
+    }
+}
+
+/// Checks whether `visit` is for a resource under `share_bodies`. Other spellings of its path may select other rules.
+fn is_under_share_bodies(scenario: &Scenario, visit: &Visit) -> bool {
+    let path = visit.request.target.split('?').next().unwrap();
+    RESOURCES.iter().any(|(own, ..)| *own == path) && shares_bodies(&scenario.site, path)
 }
 
 fn is_at_origin(exchange: &Exchange) -> bool {
@@ -300,6 +343,35 @@ impl<'a> Oracle<'a> {
             is_at_origin(exchange) && visit_of(&exchange.request) == Some(visit.id)
         });
         (!was_forwarded).then_some(reason)
+    }
+
+    /// Returns the violation if `visit` got a resource under `share_bodies` despite a revocation or an origin outage.
+    fn unconfirmed_body(&self, visit: &Visit) -> Option<Class> {
+        let response = &visit.response;
+        // A cached body may also come with the headers of an error. Pages name the style sheet, and other files are comments.
+        let has_resource = header(&response.headers, RESOURCE).is_some()
+            || visit.request.method == "GET"
+                && matches!(response.status, 200 | 206)
+                && !response.body.is_empty()
+            || response.body.contains(STYLE_SHEET)
+            || response.body.contains("/* /");
+        if !has_resource || !is_under_share_bodies(self.scenario, visit) {
+            return None;
+        }
+        if visit.is_origin_down {
+            return Some(Class::SharedBodyDuringOutage);
+        }
+        // A site may remove the credentials from a request. The application then responds as it does to any guest.
+        let was_guest = self.history.exchanges.iter().any(|exchange| {
+            is_at_origin(exchange)
+                && visit_of(&exchange.request) == Some(visit.id)
+                && self
+                    .scenario
+                    .application
+                    .member(&exchange.request)
+                    .is_none()
+        });
+        (visit.is_revoked && !was_guest).then_some(Class::SharedBodyAfterRevocation)
     }
 
     /// Checks whether `exchange` fetched the site's fallback after a 404, and the visitor got nothing of it. The owner

@@ -7,6 +7,7 @@ use super::{
     history::{Exchange, History, Request, Visit, cookie, header, one_line},
     scenario::{METHOD_OVERRIDES, Scenario},
     services::ATTACK,
+    site::covers,
 };
 
 /// Why a request must be refused.
@@ -156,16 +157,5 @@ impl Case<'_> {
                 .contains(ATTACK)
                 .then_some(Reason::AttackInBody)
         }
-    }
-}
-
-/// Checks whether one of the generator's path patterns covers `path`.
-pub(super) fn covers(pattern: &str, path: &str) -> bool {
-    if let Some(suffix) = pattern.strip_prefix('*') {
-        path.ends_with(suffix)
-    } else if let Some(whole) = pattern.strip_suffix('$') {
-        path == whole
-    } else {
-        path.starts_with(pattern.trim_end_matches('*'))
     }
 }

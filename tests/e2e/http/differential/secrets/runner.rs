@@ -35,6 +35,9 @@ pub(super) async fn run(testbed: &Testbed, scenario: &Scenario) -> History {
     for step in &scenario.steps {
         match step {
             Step::Outage(outage) => servers.with_run(scenario.seed, |run| run.outage = *outage),
+            Step::Revocation(members) => {
+                servers.with_run(scenario.seed, |run| run.revoked.clone_from(members));
+            }
             Step::Requests(requests) => {
                 servers.with_run(scenario.seed, |run| run.is_concurrent = requests.len() > 1);
                 let browsing = clients
@@ -101,10 +104,15 @@ impl Runner<'_> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         request.add(VISIT_ID, id.to_string());
         let response = client.send(self.testbed.listener(&request), &request).await;
-        Visit {
-            id,
-            request,
-            response,
-        }
+        let member = self.scenario.visitors[request.visitor].member;
+        self.testbed
+            .servers
+            .with_run(self.scenario.seed, |run| Visit {
+                id,
+                request,
+                response,
+                is_revoked: run.is_revoked(member),
+                is_origin_down: run.is_origin_down(),
+            })
     }
 }

@@ -106,6 +106,8 @@ pub(super) enum Step {
     /// Concurrent requests of different visitors. A browser then loads the files of its page.
     Requests(Vec<Request>),
     Outage(Outage),
+    /// From now on, the application refuses the tokens and sessions of exactly these members.
+    Revocation(Vec<&'static str>),
 }
 
 /// The servers that fail from now on.
@@ -149,13 +151,21 @@ impl Scenario {
             let episode = scenario.episode(random, number);
             let steps = scenario.steps_of(random, &episode);
             scenario.steps.extend(steps);
+            if site::shares_bodies(&scenario.site, episode.path) {
+                let steps = scenario.revocation_and_outage(random, &episode);
+                scenario.steps.extend(steps);
+            }
         }
         scenario
     }
 
     fn episode(&self, random: &mut Random, number: usize) -> Episode {
         let has_sign_on_pages = self.site.rule.iter().any(|rule| rule.path == SIGN_ON_PAGES);
+        let paths = RESOURCES.iter().map(|(path, ..)| *path);
+        let shared_paths =
+            Vec::from_iter(paths.filter(|path| site::shares_bodies(&self.site, path)));
         let path = match random.below(100) {
+            60.. if !shared_paths.is_empty() => random.pick(&shared_paths),
             0..20 if has_sign_on_pages => random.pick(&["/oauth2/auth", "/oauth2/userinfo"]),
             20..28 => random.pick(&OTHER_PATHS),
             28..52 => random.pick(&["/private/", "/private/report", "/admin/users"]),
@@ -200,6 +210,24 @@ impl Scenario {
             steps.push(Step::Outage(Outage::None));
         }
         steps
+    }
+
+    /// Returns requests that fill the cache, and repeats them after a revocation and during an origin outage.
+    fn revocation_and_outage(&self, random: &mut Random, episode: &Episode) -> Vec<Step> {
+        let requests =
+            Vec::from_iter((0..INTRUDER).map(|visitor| self.request(random, episode, visitor)));
+        // One member stays signed in, so that refused and admitted requests overlap.
+        let mut revoked = MEMBERS.to_vec();
+        revoked.remove(random.below(MEMBERS.len()));
+        vec![
+            Step::Requests(requests.clone()),
+            Step::Revocation(revoked),
+            Step::Requests(requests.clone()),
+            Step::Revocation(Vec::new()),
+            Step::Outage(random.pick(&[Outage::OriginErrors, Outage::OriginDisconnects])),
+            Step::Requests(requests),
+            Step::Outage(Outage::None),
+        ]
     }
 
     fn request(&self, random: &mut Random, episode: &Episode, visitor: usize) -> Request {

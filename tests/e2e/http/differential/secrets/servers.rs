@@ -43,6 +43,8 @@ pub(super) struct Run {
     application: Application,
     sign_on: SignOn,
     pub(super) outage: Outage,
+    /// The members whose credentials the application refuses.
+    pub(super) revoked: Vec<&'static str>,
     pub(super) is_concurrent: bool,
     pub(super) history: History,
 }
@@ -89,6 +91,7 @@ impl Servers {
             application: scenario.application.clone(),
             sign_on: scenario.sign_on,
             outage: Outage::None,
+            revoked: Vec::new(),
             is_concurrent: false,
             history: History::default(),
         };
@@ -136,12 +139,28 @@ fn send_from_storage(request: &ReceivedRequest) -> Script {
 }
 
 impl Run {
+    pub(super) fn is_revoked(&self, member: Option<&str>) -> bool {
+        member.is_some_and(|member| self.revoked.contains(&member))
+    }
+
+    pub(super) fn is_origin_down(&self) -> bool {
+        matches!(
+            self.outage,
+            Outage::OriginErrors | Outage::OriginDisconnects
+        )
+    }
+
     fn respond(&mut self, role: Role, request: &ReceivedRequest) -> Script {
         let label = format!("{} {}", self.seed, self.history.exchanges.len());
         let mut exchange = Exchange::new(role, request);
         let is_application = matches!(role, Role::Application | Role::Http2Application);
         let reply = match (is_application, self.outage) {
             (true, Outage::OriginErrors | Outage::OriginDisconnects) => Reply::new(503, "down"),
+            (true, _) if self.is_revoked(self.application.member(request)) => {
+                let mut reply = Reply::new(401, "revoked");
+                reply.add("cache-control", "no-store");
+                reply
+            }
             (true, _) => self.application.respond(&mut exchange, &label),
             (false, Outage::Services) => self.fail_check(request),
             (false, _) => self.sign_on.respond(&mut exchange, &label),

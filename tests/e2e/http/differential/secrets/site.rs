@@ -263,7 +263,7 @@ fn rule(random: &mut Random, path: &str, environment: &Environment) -> PathRule 
         strip_cookies: random.switch(15),
         withhold_cookies: random.switch(15),
         static_files: random.switch(25),
-        share_bodies: random.switch(12),
+        share_bodies: random.maybe(20, &["true", "true", "true", "false"]),
         purge_on_write: random.switch(15),
         origins,
         origin_workers: None,
@@ -360,5 +360,24 @@ fn takedown(random: &mut Random) -> Takedown {
         hash: (kind == 2).then(|| blake3::hash(b"a film").to_string()),
         reason: "court order".to_owned(),
         by: "legal".to_owned(),
+    }
+}
+
+/// Checks whether `share_bodies` is on for `path`, whichever of the matching rules takes precedence.
+pub(super) fn shares_bodies(site: &Site, path: &str) -> bool {
+    let is_set_to = |value| {
+        (site.rule.iter()).any(|rule| rule.share_bodies == Some(value) && covers(&rule.path, path))
+    };
+    is_set_to(true) && !is_set_to(false)
+}
+
+/// Checks whether one of the generator's path patterns covers `path`.
+pub(super) fn covers(pattern: &str, path: &str) -> bool {
+    if let Some(suffix) = pattern.strip_prefix('*') {
+        path.ends_with(suffix)
+    } else if let Some(whole) = pattern.strip_suffix('$') {
+        path == whole
+    } else {
+        path.starts_with(pattern.trim_end_matches('*'))
     }
 }
