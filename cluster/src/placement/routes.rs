@@ -42,10 +42,10 @@ impl Hop<'_> {
         self.peer_ms + ORIGIN_ROUND_TRIPS * self.origin_ms
     }
 
-    /// Checks whether both edges have locations, and these are close together.
-    fn is_neighbour_of(&self, other: &Self) -> bool {
+    /// Checks whether the edges are close together, if both have locations.
+    fn is_neighbour_of(&self, other: &Self) -> Option<bool> {
         let locations = self.node.location.zip(other.node.location);
-        locations.is_some_and(|(here, there)| here.distance_km(there) <= NEIGHBOUR_KM)
+        locations.map(|(here, there)| here.distance_km(there) <= NEIGHBOUR_KM)
     }
 }
 
@@ -124,7 +124,13 @@ impl<'a> Routes<'a> {
         };
         let mut fast = self.hops.clone();
         fast.retain(|hop| hop.origin_ms <= near_origin_limit(nearest.origin_ms));
-        fast.retain(|hop| is_fast(hop) || hop.is_neighbour_of(&nearest));
+        // An edge in another city is fast only for some of the others, who would then have a shield of their own.
+        let is_as_near =
+            |hop: &Hop<'_>| self.has_tunnel || hop.origin_ms <= nearest.origin_ms + RANK_STEP_MS;
+        fast.retain(|hop| match hop.is_neighbour_of(&nearest) {
+            Some(is_neighbour) => is_neighbour || is_fast(hop) && is_as_near(hop),
+            None => is_fast(hop),
+        });
         let distances = fast.iter().map(|hop| hop.origin_ms);
         let near_ms = near_origin_limit(distances.fold(f64::INFINITY, f64::min));
         fast.retain(|hop| hop.origin_ms <= near_ms);
@@ -304,6 +310,24 @@ mod tests {
             let hops = Routes::new(&nodes[0], &nodes, "o", distance_ms).last_hops();
             let ids = Vec::from_iter(hops.iter().map(|hop| hop.node.id.as_str()));
             assert_eq!(ids.join(" "), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn edges_on_both_sides_of_the_origin_agree_on_the_last_hop() {
+        let mut fleet = [
+            ("west", -90., 0.),
+            ("east", 90., 0.),
+            ("near", 0., 12.),
+            ("town", -24., 0.),
+        ];
+        for _ in 0..fleet.len() {
+            fleet.rotate_left(1);
+            let mut nodes = nodes(&fleet);
+            for (node, (_, x, y)) in nodes.iter_mut().zip(fleet) {
+                node.location = Some(GeoPoint::new(y / 2., x / 2.).unwrap());
+            }
+            assert_eq!(chosen(&fleet, &nodes)[1], "near", "{}", fleet[0].0);
         }
     }
 }
