@@ -445,15 +445,19 @@ impl Store {
         let span = piece.span;
         let piece = piece.clone();
         let hash = *hash;
+        let buffers = self.buffers.clone();
+        let shared = Arc::clone(&self.shared);
         let read = move || {
             let bytes = piece
                 .segment
-                .read(piece.span.at.offset, piece.span.len.get())?;
+                .read_piece(span.at.offset, span.len.get(), &buffers)?;
             let record = Record::decode(bytes).ok_or(ReadError::Corrupt)?;
             let entry = record.entry;
             let right = entry.kind == Kind::Piece
                 && (entry.object, entry.index) == (piece.object, piece.index)
-                && *blake3::hash(&record.body).as_bytes() == hash;
+                && shared.verified_crcs.verify(span.at, &record.body, || {
+                    *blake3::hash(&record.body).as_bytes() == hash
+                });
             right.then_some(record.body).ok_or(ReadError::Corrupt)
         };
         self.read_pinned(span, read).await

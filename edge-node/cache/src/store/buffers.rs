@@ -4,6 +4,9 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use cluster::object::manifest::PIECE_BYTES;
+
+use super::segment::HEADER_BYTES;
 
 /// The smallest buffer, and how many sizes there are, each twice the one before: none is more than half empty, so a
 /// slow client holds at most twice the memory that it needs.
@@ -12,10 +15,14 @@ const SIZES: usize = 6;
 /// Spare buffers kept per size, 4 MiB in total: responses that are sent in one write need one per thread, others one
 /// per response in flight.
 const SPARE_MAX: usize = 16;
+/// The record of a full piece has a size class of its own, with fewer spare buffers.
+pub(super) const PIECE_RECORD_BYTES: usize = HEADER_BYTES + PIECE_BYTES;
+const PIECE_CLASS: usize = SIZES;
+const SPARE_PIECES_MAX: usize = 4;
 
 /// Spare buffers of each size. A clone-able handle.
 #[derive(Clone, Default)]
-pub(super) struct Buffers(Arc<[Mutex<Vec<Vec<u8>>>; SIZES]>);
+pub(super) struct Buffers(Arc<[Mutex<Vec<Vec<u8>>>; SIZES + 1]>);
 
 impl Buffers {
     /// Returns a buffer of `len` bytes filled by `read`; `None` if `read` returns false. Bytes that it does not write
@@ -24,7 +31,7 @@ impl Buffers {
         let size = size_for(len);
         let (class, capacity) = match size {
             Some(class) => (Some(class), SMALLEST << class),
-            None => (None, len),
+            None => ((len == PIECE_RECORD_BYTES).then_some(PIECE_CLASS), len),
         };
         let spare = class.and_then(|class| self.spare(class).pop());
         let mut buffer = PooledBuffer {
@@ -64,7 +71,12 @@ impl Drop for PooledBuffer {
     fn drop(&mut self) {
         if let Some((pool, class)) = self.pool.take() {
             let mut spare = pool.spare(class);
-            if spare.len() < SPARE_MAX {
+            let spare_max = if class == PIECE_CLASS {
+                SPARE_PIECES_MAX
+            } else {
+                SPARE_MAX
+            };
+            if spare.len() < spare_max {
                 spare.push(std::mem::take(&mut self.bytes));
             }
         }

@@ -25,7 +25,7 @@ use cluster::object::key::Key;
 use runtime::sync::locked;
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::buffers::Buffers;
+use super::buffers::{Buffers, PIECE_RECORD_BYTES};
 
 /// Size of a record's header.
 pub(super) const HEADER_BYTES: usize = 64;
@@ -343,6 +343,20 @@ impl Segment {
         let mut bytes = vec![0; len as usize];
         self.file()?.read_exact_at(&mut bytes, u64::from(offset))?;
         Ok(Bytes::from(bytes))
+    }
+
+    /// Reads the record of a piece. A full one gets a spare buffer, because a new one costs as much as the read. Blocks.
+    pub(super) fn read_piece(&self, offset: u32, len: u32, buffers: &Buffers) -> io::Result<Bytes> {
+        if len as usize != PIECE_RECORD_BYTES {
+            return self.read(offset, len);
+        }
+        let file = self.file()?;
+        let mut result = Ok(());
+        let bytes = buffers.filled(PIECE_RECORD_BYTES, |bytes| {
+            result = file.read_exact_at(bytes, u64::from(offset));
+            result.is_ok()
+        });
+        result.map(|()| bytes.unwrap_or_default())
     }
 
     /// Reads `len` bytes at `offset` if the file is open and all of them are in the page cache. Does not block.
