@@ -19,8 +19,10 @@ pub struct Timeouts {
     pub hedge_min: Duration,
     /// Margin beyond its usual time after which a response or a piece is late.
     pub late_margin: Duration,
-    /// The same for a piece in a swarm, whose holder may still be receiving it.
+    /// The same for a piece in a swarm, which takes more messages to arrange.
     pub swarm_margin: Duration,
+    /// Timeout between two frames from the node that runs a swarm. Its link is saturated, so probes prove nothing.
+    pub swarm_silence: Duration,
     /// Margin of the connect timeout, for the TLS handshake on a busy machine at either end.
     pub connect_margin: Duration,
     /// Longest wait for a connection: more than a round trip around the globe. Waiting longer gains nothing: a dead
@@ -83,6 +85,7 @@ impl Timeouts {
             hedge_min: ms(2),
             late_margin: ms(50),
             swarm_margin: ms(250),
+            swarm_silence: ms(5_000),
             connect_margin: ms(500),
             connect_max: ms(1_000),
             unresponsive_min: ms(800),

@@ -85,6 +85,8 @@ pub const PAGE_FILES: &str = "/v1/page-files";
 pub const PLAYER_FILES: &str = "/v1/player-files";
 /// Peer listener: `GET {OFFER}/{key}` reports that an object is popular in the node's region; the node may fetch it.
 pub const OFFER: &str = "/v1/offer";
+/// Peer listener: `GET` reports the end of a transfer to the node that runs a swarm.
+pub const SWARM: &str = "/v1/swarm";
 /// Peer listener: `GET {CHANGED}/{key}` reports that a client has modified an object's resource, so earlier copies on
 /// any node must not be used.
 pub const CHANGED: &str = "/v1/changed";

@@ -73,6 +73,7 @@ use tracing::warn;
 use upstream::{
     peers,
     shield::{page_files::Needs, pass::PassedRequest, protocol, route::Level},
+    transfer::swarm::PieceReport,
 };
 
 use self::{
@@ -270,6 +271,7 @@ impl PeerApi {
             wire::EXPLAIN => return Box::pin(self.explain(request.uri())).await,
             wire::STEERING => return Box::pin(self.steering(query)).await,
             wire::ROUND_TRIPS => return Box::pin(self.round_trips(query)).await,
+            wire::SWARM => return self.handle_piece_report(&from, query),
             wire::PADDING => return padding::send(query, &self.uploads),
             wire::PING => {
                 self.metrics.count_peer_response("ping");
@@ -279,7 +281,7 @@ impl PeerApi {
         }
         let key_after = |prefix| path.strip_prefix(prefix)?.strip_prefix('/')?.parse().ok();
         if let Some(key) = key_after(wire::HOLD) {
-            let response = self.serve_object(key, &from, &request).await;
+            let response = self.serve_object(key, &request).await;
             if response.status() == StatusCode::OK {
                 self.announcer.record_request(key, &from, headers);
             }
@@ -385,13 +387,13 @@ impl PeerApi {
         response
     }
 
-    /// Returns a refusal that names another node holding the object.
-    fn elsewhere(&self, holder: &NodeId) -> Response<PeerBody> {
-        let mut response = self.refuse("elsewhere", StatusCode::NOT_FOUND);
-        if let Ok(holder) = HeaderValue::from_str(holder.as_str()) {
-            response.headers_mut().insert(peers::HOLDER_HEADER, holder);
-        }
-        response
+    /// Handles a member's report to the swarm that this node runs.
+    fn handle_piece_report(&self, from: &NodeId, query: Option<&str>) -> Response<PeerBody> {
+        let Some(report) = query.and_then(PieceReport::parse) else {
+            return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
+        };
+        self.service.report_piece(from, &report);
+        response_with(StatusCode::NO_CONTENT, PeerBody::Empty)
     }
 
     /// Responds with the frames that `start` produces, unless there are too many uploads. `label` is for metrics.

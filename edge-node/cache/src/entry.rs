@@ -26,8 +26,7 @@ use cluster::{
     object::{
         key::Key,
         manifest::{
-            Manifest, PIECE_BYTES, PieceHash, author::Author, content_hash, content_hash_of,
-            piece_hashes,
+            Manifest, PieceHash, author::Author, content_hash, content_hash_of, piece_hashes,
         },
     },
     purge::Position,
@@ -451,17 +450,6 @@ impl Entry {
         }
         let pieces = self.piece_hashes()?;
         Some(self.head.manifest(self.length()?, pieces))
-    }
-
-    /// Returns the first piece index and the piece hashes of a partial object; `None` if the entry is not partial, or
-    /// does not start at a piece boundary.
-    pub fn part_pieces(&self) -> Option<(u32, Vec<PieceHash>)> {
-        let start = self.head.part.as_ref()?.range.start;
-        if !start.is_multiple_of(PIECE_BYTES as u64) {
-            return None;
-        }
-        let first = u32::try_from(start / PIECE_BYTES as u64).ok()?;
-        Some((first, self.piece_hashes()?))
     }
 
     fn piece_hashes(&self) -> Option<Vec<PieceHash>> {

@@ -15,6 +15,7 @@ pub(super) mod origin_request;
 pub(super) mod outage;
 pub(super) mod paused_folders;
 pub(super) mod peer_copy;
+pub(super) mod peer_slices;
 pub(super) mod peers;
 pub(super) mod piece_fetch;
 mod piece_verifier;

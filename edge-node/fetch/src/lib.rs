@@ -56,9 +56,7 @@ pub use self::{
     page::reader::PageReader,
     pass::{StoreResult, confirmation::Confirmation},
     prefetch::{PrefetchError, Prefetcher, RetryAdvice},
-    ranges::{
-        BytesBySource, SlicedBody, SlicedResponse, SlicedResult, from_holders::HolderResponse,
-    },
+    ranges::{BytesBySource, SlicedBody, SlicedResponse, SlicedResult},
     request::{
         Caller, Credentials, PreviousHop, RequestHead, SiteRequest,
         validity::{SiteUrl, ValidityCheck},

@@ -1,4 +1,4 @@
-//! Range requests for large objects that no peer holds. Each piece that the range touches is a *slice*: a separate
+//! Range requests for large objects that this edge lacks. Each piece that the range touches is a *slice*: a separate
 //! object with its own key. A slice is the origin's 206 for that piece, and its `Content-Range` identifies the part. It
 //! is claimed, fetched from its shield, forwarded, stored, listed in digests, revalidated and purged like any object, and
 //! all requests for the same piece, on any edge, share one fetch.
@@ -7,7 +7,6 @@
 //! (RFC 9110 §13.1.5, RFC 9111 §3.4). Otherwise the rest of the range comes from the origin in one request.
 
 mod first_range;
-pub(super) mod from_holders;
 
 use std::{
     collections::VecDeque,
@@ -299,6 +298,14 @@ impl Fetcher {
     /// too many.
     fn fetch_missing_now(self: &Arc<Self>, request: &SiteRequest, pieces: Range<u32>) -> bool {
         let services = &self.services;
+        if !services
+            .upstream
+            .peers
+            .holders(request.object.key)
+            .is_empty()
+        {
+            return true;
+        }
         let is_missing = |piece: &u32| {
             let key = key::slice_key(request.object.key, *piece);
             services.cache.is_absent(key) && !services.upstream.peers.is_listed(key)
@@ -355,6 +362,11 @@ impl Fetcher {
         request: &SiteRequest,
         at: u32,
     ) -> Result<SliceResult, ServeError> {
+        // Any slice shows that a range is beyond the end.
+        let at = request.peer_file().get().map_or(at, |file| {
+            slices_of(request.slice_inputs(), Some(file.manifest.length))
+                .map_or(0, |pieces| pieces.start)
+        });
         let found = self.slice(request, at).await?;
         let SliceResult::Entry(first, part, delivery) = &found else {
             return Ok(found);

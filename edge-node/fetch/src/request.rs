@@ -4,6 +4,7 @@ mod audience;
 pub(super) mod audit_item;
 mod confirmed;
 pub(super) mod page_file;
+pub(super) mod peer_file;
 pub(super) mod player;
 pub(super) mod progress;
 mod rules;

@@ -58,7 +58,6 @@ pub struct Search<'a, R> {
     request: &'a Arc<SiteRequest>,
     rules: &'a R,
     rounds: usize,
-    has_tried_slices: bool,
     has_tried_head: bool,
     player: Option<Box<PlayerRequest>>,
 }
@@ -75,7 +74,6 @@ impl Fetcher {
             request,
             rules,
             rounds: 0,
-            has_tried_slices: false,
             has_tried_head: false,
             player: self.player_request(request),
         }
@@ -93,7 +91,12 @@ impl<R: MissRules> Search<'_, R> {
             let timeouts = &self.fetcher.services.upstream.timeouts;
             self.request.check_purge_state(timeouts).await;
         }
-        if self.has_tried_slices {
+        if self
+            .request
+            .progress
+            .has_tried_slices
+            .load(Ordering::Relaxed)
+        {
             self.request
                 .progress
                 .is_large
@@ -136,7 +139,7 @@ impl<R: MissRules> Search<'_, R> {
             }
             return Ok(Some(Found::Unconfirmed));
         }
-        let may_slice = !self.has_tried_slices;
+        let may_slice = !request.progress.has_tried_slices.load(Ordering::Relaxed);
         let in_slices = || may_slice && fetcher.prefers_slices(request);
         let (role, stored, fwd) = match fetcher.look_up(request, in_slices).await {
             LookupResult::Fresh(entry, permit) => {
@@ -153,7 +156,10 @@ impl<R: MissRules> Search<'_, R> {
                 None => (stale.role, Some(stale.entry), stale.fwd),
             },
             LookupResult::MissingSlices(part) => {
-                self.has_tried_slices = true;
+                request
+                    .progress
+                    .has_tried_slices
+                    .store(true, Ordering::Relaxed);
                 return Ok(Some(Found::Slices(part)));
             }
             LookupResult::Missing {

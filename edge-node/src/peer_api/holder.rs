@@ -4,12 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cache::{entry::Entry, tiers::body_reader::BodyReader};
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{Manifest, PieceHash, author::Author, run_hash},
-    },
+use cluster::object::{
+    key::Key,
+    manifest::{Manifest, PieceHash, author::Author, run_hash},
 };
 use fetch::SwarmBody;
 use http::{HeaderMap, Request, Response, StatusCode, header};
@@ -22,12 +19,7 @@ use upstream::{
 use super::{PeerApi, PeerBody, Transfer, pieces, response_with, upload_limits::Upload};
 
 impl PeerApi {
-    pub(super) async fn serve_object(
-        &self,
-        key: Key,
-        from: &NodeId,
-        request: &Request<()>,
-    ) -> Response<PeerBody> {
+    pub(super) async fn serve_object(&self, key: Key, request: &Request<()>) -> Response<PeerBody> {
         let cache = &self.cache;
         let service = &self.service;
         let headers = request.headers();
@@ -35,24 +27,17 @@ impl PeerApi {
         let Some(wanted) = peers::wanted_pieces(headers) else {
             return response_with(StatusCode::BAD_REQUEST, PeerBody::Empty);
         };
-        let late = peers::parse_header::<NodeId>(headers, peers::LATE_HEADER);
-        let elsewhere = |object: u64| {
-            let late = late.as_ref()?;
-            let holder = service.report_late_holder(object, wanted.pieces.start, late, from)?;
-            Some(self.elsewhere(&holder))
-        };
         if service.takedowns().is_taken_down(headers, None) {
             return refuse("taken-down", StatusCode::NOT_FOUND);
         }
-        if let (Some(hash), 1) = (wanted.hash, wanted.pieces.len()) {
+        if let Some(hash) = wanted.hash
+            && wanted.pieces.len() == 1
+            && let Some((_, growing)) = cache.growing_entry(key)
+        {
             let index = wanted.pieces.start;
-            if let Some((object, body)) = self.body_in_transfer(key, index, hash) {
-                if let Some(elsewhere) = elsewhere(object) {
-                    return elsewhere;
-                }
-                if body.has(index, hash) || !self.has_stored(key, headers, &wanted).await {
-                    return self.serve_piece(&body, index, hash).await;
-                }
+            let body = SwarmBody::Growing(growing, cache.clone());
+            if body.has(index, hash) || !self.has_stored(key, headers, &wanted).await {
+                return self.serve_piece(&body, index, hash).await;
             }
         }
         let Some(upload) = self.uploads.begin() else {
@@ -70,29 +55,11 @@ impl PeerApi {
         if service.takedowns().is_taken_down(headers, Some(&entry)) {
             return refuse("taken-down", StatusCode::NOT_FOUND);
         }
-        if let Some(elsewhere) = elsewhere(entry.object) {
-            return elsewhere;
-        }
         if self.is_stale(key, &entry, wanted.hash.is_some(), headers) {
             return refuse("stale", StatusCode::NOT_FOUND);
         }
         self.serve_stored(key, &entry, &wanted, headers, upload)
             .await
-    }
-
-    /// Returns the ID and body of an object that is still arriving, or whose pieces are being distributed among edges.
-    /// The latter may have left the cache, or the cache may have another version.
-    fn body_in_transfer(
-        &self,
-        key: Key,
-        index: u32,
-        hash: PieceHash,
-    ) -> Option<(u64, Arc<SwarmBody>)> {
-        self.service.swarm_with_piece(key, index, hash).or_else(|| {
-            let (entry, growing) = self.cache.growing_entry(key)?;
-            let body = SwarmBody::Growing(growing, self.cache.clone());
-            Some((entry.object, Arc::new(body)))
-        })
     }
 
     /// Returns the author to put into the manifest for a request with the headers `headers`. If this node fetched the
@@ -195,7 +162,7 @@ impl PeerApi {
         is_stale
     }
 
-    /// Serves piece `index` of a body that is still arriving or being distributed among edges, if the piece matches the
+    /// Serves piece `index` of a body that is still arriving, if the piece matches the
     /// hash that the peer requested ([`run_hash`]).
     async fn serve_piece(
         &self,

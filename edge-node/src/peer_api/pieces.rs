@@ -1,4 +1,4 @@
-//! Selection of the pieces of a stored object, or stored part, that a peer requested. No I/O.
+//! Selection of the pieces of a stored object that a peer requested. No I/O.
 
 use std::{ops::Range, sync::Arc};
 
@@ -9,38 +9,26 @@ use upstream::peers;
 
 /// Returns the response's prefix and the body range that follows it, or a one-word reason for refusal. `sign` supplies
 /// the object's author if the manifest is sent.
-///
-/// A partly stored object serves only requests that name the hash of the pieces. Other requests need a manifest with
-/// the hashes of all pieces, and this node does not know those of missing pieces.
 pub(super) fn select(
     entry: &Entry,
     wanted: &peers::WantedPieces,
     sign: impl FnOnce(&Manifest) -> Result<Option<Arc<Author>>, &'static str>,
 ) -> Result<(Bytes, Range<u64>), &'static str> {
-    let (first, hashes, head) = match (entry.part_pieces(), wanted.hash) {
-        (Some((first, hashes)), Some(_)) => (first, hashes, Bytes::new()),
-        (_, hash) => {
-            let manifest = entry.manifest().ok_or("miss")?;
-            let head = match hash {
-                Some(_) => Bytes::new(),
-                None => {
-                    let author = sign(&manifest)?;
-                    let signed = manifest.encode_signed(author.as_deref());
-                    peers::encode_manifest_prefix(&signed.map_err(|_| "miss")?)
-                }
-            };
-            (0, manifest.pieces, head)
-        }
+    let manifest = entry.manifest().ok_or("miss")?;
+    let head = if wanted.hash.is_some() {
+        Bytes::new()
+    } else {
+        let author = sign(&manifest)?;
+        let signed = manifest.encode_signed(author.as_deref());
+        peers::encode_manifest_prefix(&signed.map_err(|_| "miss")?)
     };
-    let length = entry.length().ok_or("miss")?;
-    let end = first.saturating_add(u32::try_from(hashes.len()).unwrap_or(u32::MAX));
-    let within = |piece: u32| piece.clamp(first, end);
-    let pieces = within(wanted.pieces.start)..within(wanted.pieces.end);
-    if let Some(hash) = wanted.hash {
-        let at = |piece: u32| (piece - first) as usize;
-        if run_hash(&hashes[at(pieces.start)..at(pieces.end)]) != hash {
-            return Err("other");
-        }
+    let length = manifest.length;
+    let count = u32::try_from(manifest.pieces.len()).unwrap_or(u32::MAX);
+    let pieces = wanted.pieces.start.min(count)..wanted.pieces.end.min(count);
+    if let Some(hash) = wanted.hash
+        && run_hash(&manifest.pieces[pieces.start as usize..pieces.end as usize]) != hash
+    {
+        return Err("other");
     }
     let at = |piece: u32| (u64::from(piece) * PIECE_BYTES as u64).min(length);
     Ok((head, at(pieces.start)..at(pieces.end)))
@@ -76,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_object_serves_only_its_own_pieces() {
+    fn only_a_whole_object_serves_pieces_and_only_those_with_the_hash() {
         const PIECE: u64 = PIECE_BYTES as u64;
         let body: Vec<u8> = (0..5 * PIECE_BYTES / 2).map(|i| (i % 251) as u8).collect();
         let hashes: Vec<_> = body.chunks(PIECE_BYTES).map(blake3::hash).collect();
@@ -100,21 +88,12 @@ mod tests {
         let length = body.len() as u64;
         let whole = entry(0..length);
         let middle = entry(PIECE..2 * PIECE);
-        let end = entry(PIECE..length);
-        let unaligned = entry(PIECE + 1..length);
         for (entry, pieces, hash, expected) in [
             (&whole, 0..1, hash(0..1), Ok(0..PIECE)),
             (&whole, 1..9, hash(1..3), Ok(PIECE..length)),
             (&whole, 1..2, hash(0..1), Err("other")),
-            (&middle, 1..2, hash(1..2), Ok(PIECE..2 * PIECE)),
-            (&middle, 0..2, hash(0..2), Err("other")),
-            (&middle, 1..3, hash(1..3), Err("other")),
-            (&middle, 0..1, hash(0..1), Err("other")),
-            (&middle, 2..3, hash(2..3), Err("other")),
+            (&middle, 1..2, hash(1..2), Err("miss")),
             (&middle, 1..2, None, Err("miss")),
-            (&end, 1..3, hash(1..3), Ok(PIECE..length)),
-            (&end, 2..3, hash(2..3), Ok(2 * PIECE..length)),
-            (&unaligned, 1..2, hash(1..2), Err("miss")),
         ] {
             let wanted = peers::WantedPieces { pieces, hash };
             let response = select(entry, &wanted, |_| Ok(None)).map(|(_, range)| range);

@@ -94,11 +94,6 @@ impl Proxy {
         // If the origin has ignored this request's range, requesting it again would not help.
         let may_skip_ahead = delivery.own_headers.is_none();
         if may_skip_ahead && request.is_range_out_of_reach(entry) {
-            // The origin gets the visitor's headers if the holders fail.
-            self.check_miss(request, &mut None).await?;
-            if let Some(response) = Box::pin(self.serve_from_holders(request)).await? {
-                return Ok(Some(response));
-            }
             let sliced = self.serve_from_slices(request, Some(entry), Fwd::Partial);
             if let Some(response) = Box::pin(sliced).await? {
                 return Ok(Some(response));

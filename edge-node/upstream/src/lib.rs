@@ -84,7 +84,7 @@ pub struct UpstreamConfig {
     pub data_dir: PathBuf,
     /// The flow-control window of a response on a warm link, in bytes. It is limited to 1 to 8 MiB.
     pub link_window: u32,
-    /// The memory by which the windows of fast transfers may grow, in bytes.
+    /// The memory by which the windows of fast transfers may grow, in bytes. Pieces that are read ahead get as much again.
     pub window_budget: usize,
     /// Overrides for the peer listener addresses (`host:port`) in the view.
     pub reach: HashMap<NodeId, String>,
@@ -183,7 +183,7 @@ impl Upstream {
                 Protection::new(Arc::new(peers.clone())),
             )),
             shields: Shields::new(peers.clone(), !two_witnesses, shares_headers),
-            transfers: Transfers::new(peers.clone()),
+            transfers: Transfers::new(peers.clone(), window_budget),
             peers,
             control_planes: planes,
             sites: SiteRegistry::new(sites_version),

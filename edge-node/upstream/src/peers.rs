@@ -81,9 +81,9 @@ pub use self::{
     error::PeerError,
     fetch::{FIRST_PIECES, NO_PIECES, PeerFetch},
     headers::{
-        AUTHORS_HEADER, HOLDER_HEADER, HOST_HEADER, LATE_HEADER, PORT_HEADER, RESULT_HEADER,
-        SCHEME_HEADER, SITE_HEADER, TARGET_HEADER, WantedPieces, encode_manifest_prefix,
-        parse_header, set_age, url_headers, wanted_pieces,
+        AUTHORS_HEADER, HOST_HEADER, PORT_HEADER, RESULT_HEADER, SCHEME_HEADER, SITE_HEADER,
+        TARGET_HEADER, WantedPieces, encode_manifest_prefix, parse_header, set_age, url_headers,
+        wanted_pieces,
     },
     hold::PeerObject,
     pieces::PieceStream,
@@ -213,6 +213,13 @@ impl Peers {
     /// Returns the newest round-trip times in milliseconds, as many as fit into gossip.
     pub fn round_trips(&self) -> BTreeMap<NodeId, f64> {
         self.0.health.round_trips(ROUND_TRIPS_MAX)
+    }
+
+    /// Returns the shortest recent round trip to `peer` in milliseconds, or the average until that is known.
+    pub fn distance_ms(&self, peer: &NodeId) -> Option<f64> {
+        self.0.health.with(peer, |health| {
+            health.distance_ms().or_else(|| health.round_trip_ms())
+        })
     }
 
     /// Returns this node's network coordinate, to publish through gossip; `None` until a round trip was measured.

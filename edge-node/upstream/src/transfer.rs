@@ -1,13 +1,11 @@
-//! Large objects from several edges at once: [from their holders](multi_source), or [among edges that fetch the same
-//! object at the same time](swarm). Pure state machines, [scheduler] and [swarm_scheduler], decide which edge sends
-//! which piece.
+//! Large objects from several edges at once: [from their holders](multi_source), as the [scheduler] decides, or
+//! [among edges that fetch the same object at the same time](swarm).
 
 pub mod multi_source;
 mod scheduler;
 pub mod swarm;
-mod swarm_scheduler;
 
-pub use self::scheduler::WINDOW_MAX;
+pub use self::scheduler::{WINDOW_MAX, WINDOW_MIN};
 
 use self::multi_source::ReadAheadBudget;
 use crate::peers::Peers;
@@ -20,10 +18,10 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    pub(crate) fn new(peers: Peers) -> Self {
+    pub(crate) fn new(peers: Peers, read_ahead_bytes: usize) -> Self {
         Self {
             peers,
-            read_ahead: ReadAheadBudget::default(),
+            read_ahead: ReadAheadBudget::new(read_ahead_bytes),
         }
     }
 }

@@ -208,6 +208,23 @@ async fn a_range_whose_holder_dies_comes_from_the_other_or_the_origin() {
     }
     assert_eq!(fixture.origin.requests(), requests);
     fixture.cluster.edges[1].kill9().await.unwrap();
-    fixture.range(&fixture.cluster.edges[3], 50, 60).await;
+    fixture
+        .range(&fixture.cluster.edges[3], 5 * PIECE, 5 * PIECE + 10)
+        .await;
     assert!(fixture.origin.requests() > requests);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_pieces_from_peers_stay_cached() {
+    let fixture = Fixture::new(RangeMiss::Whole).await;
+    let edge = &fixture.cluster.edges[2];
+    let requests = fixture.origin.requests();
+    let before = fixture.moved();
+    for piece in [20, 3, 11, 3, 20, 11, 19] {
+        fixture
+            .range(edge, piece * PIECE + 9, (piece + 1) * PIECE + 9)
+            .await;
+    }
+    assert_eq!((fixture.moved() - before) / PIECE, 7);
+    assert_eq!(fixture.origin.requests(), requests);
 }

@@ -202,7 +202,8 @@ async fn slices_are_hits_and_are_fetched_from_peers() {
     })
     .await
     .unwrap();
-    heard_of(other, &one.id, 4).await.unwrap();
+    // The digest also lists the record of the version.
+    heard_of(other, &one.id, 5).await.unwrap();
     let reported = async |edge: &Node| {
         let header = format!("Range:bytes={}-{}", 4 * PIECE, 6 * PIECE - 1);
         let question = format!("{PATH}&header={header}");

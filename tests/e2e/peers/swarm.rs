@@ -3,7 +3,9 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+use anyhow::ensure;
 use futures_util::future::join_all;
+use harness::nodes::process::eventually;
 use harness::{
     clients::client::{Client, HashedResponse},
     doubles::origin::{MockResponse, Origin},
@@ -188,7 +190,7 @@ async fn ten_edges_share_pieces_of_an_object_while_it_is_being_fetched() {
     let pieces = fixture.peer_responses("piece").await;
     println!("direct {direct:.1?}, ten edges {equal:.1?}, {copies:.3} copies, {pieces} pieces");
     assert!((1.0..=1.1).contains(&copies), "{copies}");
-    // Each piece goes from the edge that got it first to the eight others.
+    // Eight edges get each piece from another than the shield.
     assert!(pieces >= (*BYTES >> 20) as f64 * 7.0, "{pieces}");
     // Each of nine edges gets eight ninths of the object from peers; only those bytes count under the source `peer`.
     let from_peers = fixture.sent("peer").await;
@@ -203,8 +205,8 @@ async fn ten_edges_share_pieces_of_an_object_while_it_is_being_fetched() {
         .uplink(4)
         .set(Conditions::limited(*LINK_RATE / 10));
     let (slow, copies) = fixture.everybody(&path).await;
-    let sent_on = fixture.peer_responses("elsewhere").await;
-    println!("with a slow one {slow:.1?}, {copies:.3} copies, sent on {sent_on} times");
+
+    println!("with a slow one {slow:.1?}, {copies:.3} copies");
     assert!((1.0..=1.1).contains(&copies), "{copies}");
     fixture.check_time(slow, 220, direct).await;
 }
@@ -293,4 +295,46 @@ async fn edges_share_pieces_of_an_object_that_only_one_edge_holds() {
     assert!(sent[0] < 4.0, "{sent:?}");
     let last = took.into_iter().max().unwrap();
     assert!(last < share_of_transfer(400), "{last:?}");
+}
+
+/// Four edges without limits, so that the usual tests cover the protocol.
+#[tokio::test(flavor = "multi_thread")]
+async fn edges_get_pieces_from_each_other() {
+    let origin = Origin::start().await.unwrap();
+    let link = Proxy::start(&origin.address().to_string(), Conditions::limited(1 << 16))
+        .await
+        .unwrap();
+    let mut plan =
+        Plan::new(4, &format!("http://{}", link.address())).edge_setting("peer", "audits", 0);
+    plan.regions = vec![REGIONS[0]; 4];
+    let cluster = shield::settled(plan).await;
+    let (home, others) = cluster.edges.split_first().unwrap();
+    let path = shield::path_at(home, "shared").await;
+    let body = Pattern::new(65, (13 << 20) + 1_000);
+    origin.route(&path, MockResponse::pattern(&body).max_age(600));
+    let downloads: Vec<_> = others.iter().map(|edge| begin(edge, &path)).collect();
+    eventually("all edges have reached the shield", async || {
+        ensure!(
+            home.metric("edge_peer_answers_total", &["answer=\"fill\""])
+                .await?
+                >= 3.0
+        );
+        Ok(())
+    })
+    .await
+    .unwrap();
+    link.set(Conditions::default());
+    for download in downloads {
+        assert_eq!(download.await.unwrap().1.hash, body.hash());
+    }
+    let mut pieces = 0.0;
+    for edge in others {
+        stored(edge, &path).await;
+        pieces += edge
+            .metric("edge_peer_answers_total", &["answer=\"piece\""])
+            .await
+            .unwrap_or(0.0);
+    }
+    assert!(pieces > 0.0);
+    assert_eq!(origin.received(&path).len(), 1);
 }

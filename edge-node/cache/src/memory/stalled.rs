@@ -8,12 +8,16 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{Stream, StreamExt as _, stream};
 use runtime::{log_limit::LogLimit, sync::locked};
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::entry::growing::GrowingBody;
+use crate::entry::growing::{BodyError, GrowingBody};
 
+/// The typical buffers between the origin and a client that does not read: a flow-control window or a read buffer, and
+/// the chunks in transit.
+pub const PASS_BUFFER_BYTES: u64 = 512 << 10;
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A response is stalled if its client has taken no chunk for this many scans.
 const STALLED_SCANS_MIN: u32 = 5;
@@ -79,6 +83,24 @@ impl StalledResponses {
         let weak = Arc::downgrade(&state);
         locked(&self.responses).push(weak);
         WatchedSource(state)
+    }
+
+    /// Passes on the `frames` of an origin's response to another node. They end with an error if their source is closed.
+    pub fn watch_frames<S, T, E>(
+        &self,
+        frames: S,
+    ) -> impl Stream<Item = Result<T, String>> + use<S, T, E>
+    where
+        S: Stream<Item = Result<T, E>> + Send + Unpin + 'static,
+        E: ToString,
+    {
+        let source = self.watch(frames, Buffers::Fixed(PASS_BUFFER_BYTES), None);
+        stream::poll_fn(move |context| {
+            match source.poll(|frames| frames.poll_next_unpin(context)) {
+                Some(frame) => frame.map_err(|error| error.to_string()),
+                None => Poll::Ready(Some(Err(BodyError::Stalled.to_string()))),
+            }
+        })
     }
 
     /// Closes stalled responses until the future is dropped.
@@ -181,6 +203,19 @@ mod tests {
         assert_eq!(
             all.map(|source| source.is_open_and(|()| true)),
             [true, true, true, false]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_stalled_response_to_another_node_ends_with_an_error() {
+        let stalled = StalledResponses::new(0);
+        let mut frames = stalled.watch_frames(stream::repeat(Ok::<_, String>(7)));
+        assert_eq!(frames.next().await, Some(Ok(7)));
+        let closed: usize = (0..STALLED_SCANS_MIN).map(|_| stalled.scan()).sum();
+        assert_eq!(closed, 1);
+        assert_eq!(
+            frames.next().await,
+            Some(Err(BodyError::Stalled.to_string()))
         );
     }
 }

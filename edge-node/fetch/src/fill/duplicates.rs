@@ -13,6 +13,7 @@ use sites::forward;
 use state::Services;
 use upstream::Upstream;
 
+use super::pieces::is_swarm_sized;
 use crate::request::SiteRequest;
 
 /// Maximum round trip to a neighbour.
@@ -42,7 +43,7 @@ impl Duplicates {
             && filler.waiter_count() == 1
             && !filler.replaces_page()
             && is_plain_download(request)
-            && is_at_neighbour(&services.upstream, key, source)
+            && is_at_neighbour(&services.upstream, key, source, length)
             && !self.is_popular(key)
     }
 
@@ -65,9 +66,13 @@ fn is_plain_download(request: &SiteRequest) -> bool {
         && !request.site.takedowns.has_hashes()
 }
 
-fn is_at_neighbour(upstream: &Upstream, key: Key, source: &NodeId) -> bool {
-    let holders = upstream.peers.holders(key);
-    holders
-        .iter()
-        .any(|holder| holder.id == *source && holder.round_trip_ms <= NEIGHBOUR_MS_MAX)
+/// Checks whether `source` is a neighbour that stores the object.
+fn is_at_neighbour(upstream: &Upstream, key: Key, source: &NodeId, length: u64) -> bool {
+    let peers = &upstream.peers;
+    // A shield that is still fetching the object may need this edge's pieces for a swarm.
+    let is_needed = is_swarm_sized(length) && !peers.is_listed(key);
+    !is_needed
+        && peers
+            .distance_ms(source)
+            .is_some_and(|ms| ms <= NEIGHBOUR_MS_MAX)
 }

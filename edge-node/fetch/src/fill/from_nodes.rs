@@ -103,7 +103,14 @@ impl Fetcher {
     pub(crate) fn is_usable_here(&self, request: &SiteRequest, head: &Head) -> bool {
         let cache = &self.services.cache;
         let now_ms = self.services.now();
-        (head.length).is_none_or(|length| length <= cache.object_bytes_max())
+        let is_range =
+            request.object.slice.is_some() || request.head.headers.contains_key(header::RANGE);
+        let bytes_max = if is_range {
+            cache.sliced_bytes_max()
+        } else {
+            cache.object_bytes_max()
+        };
+        (head.length).is_none_or(|length| length <= bytes_max)
             && head.doubt(&request.rules).is_none()
             && !cache.distrusted().has(&head.fetched_by, now_ms)
             && vary::matches(&head.selected_by, &request.head.headers)

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use cluster::object::manifest::PIECE_BYTES;
-use upstream::shield::route::ShieldTarget;
+use upstream::shield::route::{Level, ShieldTarget};
 
 /// Number of rounds in which the holders and the origin are tried for the rest of a body.
 const ROUNDS: u32 = 3;
 /// Backoff step: the second round waits this long, the third twice as long.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// The message with which a regional shield ends a body that it gets from a swarm. The requester joins that swarm too.
+pub(crate) const IN_SWARM: &str = "the cluster's shield distributes the object in a swarm";
 
 /// A source that may continue a body.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -43,6 +46,15 @@ impl<'a> RemainingSources<'a> {
         }
     }
 
+    /// Leaves only the cluster's shields.
+    pub(crate) fn skip_regional_shields(&mut self) {
+        let regional = self
+            .shields
+            .iter()
+            .take_while(|shield| shield.level >= Level::Region);
+        self.shields = &self.shields[regional.count()..];
+    }
+
     /// Returns the next source and the delay before trying it, after `received_bytes` bytes were received. The rounds
     /// restart after each piece, because a large body may lose its source many times. If the object `has_changed` at
     /// the origin, only a holder can still have the version that was partly received.
@@ -73,8 +85,6 @@ impl<'a> RemainingSources<'a> {
 
 #[cfg(test)]
 mod tests {
-    use upstream::shield::route::Level;
-
     use super::*;
 
     #[test]
@@ -115,5 +125,21 @@ mod tests {
             assert_eq!(next(), Some((NextSource::Holders, Duration::ZERO)));
             assert_eq!(next(), Some((NextSource::Origin, Duration::ZERO)));
         }
+    }
+
+    #[test]
+    fn a_body_that_moves_to_a_swarm_skips_the_regional_shields() {
+        let shields = [Level::RegionNext, Level::Cluster].map(|level| ShieldTarget {
+            id: "edge-1".parse().unwrap(),
+            addr: String::new(),
+            level,
+            may_send_on: false,
+        });
+        let mut remaining = RemainingSources::new(&shields, true);
+        remaining.skip_regional_shields();
+        assert_eq!(
+            remaining.next(0, false).unwrap().0,
+            NextSource::Shield(&shields[1])
+        );
     }
 }

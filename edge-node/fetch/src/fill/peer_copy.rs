@@ -6,7 +6,7 @@
 
 use std::{mem, ops::Range};
 
-use cache::{entry::Head, memory::budget::Reservation, sharing::Permit};
+use cache::{entry::Head, memory::budget::Reservation};
 use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
 use runtime::sync::locked;
 use upstream::peers::{PeerObject, selection::Candidate};
@@ -26,8 +26,6 @@ pub(crate) struct PeerCopy {
     pub(crate) object: PeerObject,
     /// The object's status, headers and cache metadata.
     pub(crate) head: Head,
-    /// The request's permit for the object.
-    pub(crate) permit: Permit,
     /// The pieces that the request needs.
     pub(crate) pieces: Range<u32>,
     /// The memory for the pieces in transit.

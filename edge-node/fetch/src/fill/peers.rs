@@ -6,8 +6,8 @@ use std::{ops::Range, time::Duration};
 use cache::{
     BodyWriter, Filler, Validity,
     entry::{self, Head, Provenance},
-    policy::{self, part::Part},
-    sharing::{self, Occasion, Permit},
+    policy,
+    sharing::{self, Occasion},
 };
 use cluster::{
     membership::node::NodeId,
@@ -17,7 +17,7 @@ use cluster::{
     },
     purge::Position,
 };
-use http::{Method, header};
+use http::Method;
 use runtime::request_error::{Kind, ServeError};
 use tokio::time::timeout;
 use tracing::debug;
@@ -42,7 +42,7 @@ use crate::request::SiteRequest;
 
 impl Fetcher {
     /// Fills from the holders, best first. Returns the filler as the error if none could help. For a range request,
-    /// only the pieces of that range are stored, as a partial object.
+    /// only the pieces of that range are stored, as slices.
     pub(crate) async fn fill_from_peers(
         &self,
         mut filler: Filler,
@@ -58,15 +58,28 @@ impl Fetcher {
             }
         };
         let length = copy.object.manifest.length;
-        let range = pieces::bytes_of(&copy.pieces, length);
+        if copy.pieces != pieces::all(length) {
+            let is_large = length
+                > request
+                    .rules
+                    .whole_bytes_max
+                    .min(self.services.cache.object_bytes_max());
+            // A takedown by hash can be checked only on the whole body.
+            if request.can_use_slices_of(&copy.head, length)
+                && (is_large || !request.site.takedowns.has_hashes())
+            {
+                self.use_for_slices(request, request, copy).await;
+                filler.retry_lookups();
+                return Ok(());
+            }
+            if is_large {
+                return Err(filler);
+            }
+            copy.pieces = pieces::all(length);
+        }
         let from = Provenance::Peer(copy.holders[0].id.clone());
         let mut small = None;
-        if range != (0..length) {
-            copy.head.headers.remove(header::CONTENT_LENGTH);
-            copy.head.part = Some(Part { range, of: length });
-            // The author signed the whole object, not this part.
-            copy.head.author = None;
-        } else if copy.pieces.len() == 1
+        if copy.pieces.len() == 1
             && let Some(Ok(bytes)) = copy.object.pieces.next().await
         {
             // Check the digest before any client gets the body, so that the next source can still send the right one.
@@ -99,9 +112,7 @@ impl Fetcher {
             writing.stop_storing();
         }
         writing.use_memory_of_source();
-        if writing.entry().head.part.is_none() {
-            writing.start_digest_check();
-        }
+        writing.start_digest_check();
         let filling =
             self.fill_from_pieces(writing, request, copy.object, copy.holders, copy.pieces);
         Box::pin(filling).await;
@@ -205,7 +216,7 @@ impl Fetcher {
     ) -> Result<Option<PeerCopy>, ServeError> {
         let takedowns = &self.takedowns;
         takedowns.check_manifest(request, &object.manifest)?;
-        let Some((head, permit)) = self.usable_head(request, &holder.id, &object) else {
+        let Some(head) = self.usable_head(request, &holder.id, &object) else {
             debug!(peer = %holder.id, "peer's object cannot serve this request");
             return Ok(None);
         };
@@ -240,7 +251,6 @@ impl Fetcher {
             holders: [holder].into_iter().chain(others).cloned().collect(),
             object,
             head,
-            permit,
             pieces,
             _memory: memory,
         }))
@@ -252,7 +262,7 @@ impl Fetcher {
         request: &SiteRequest,
         peer: &NodeId,
         object: &PeerObject,
-    ) -> Option<(Head, Permit)> {
+    ) -> Option<Head> {
         let now_ms = self.services.clock.unix_ms();
         // The response was not made for this request, so its credentials have unlocked nothing.
         let mut facts = request.facts();
@@ -264,7 +274,7 @@ impl Fetcher {
         let freshness = policy::storable(&facts, status, &headers, rules, then_ms).ok()?;
         let head = Head::from_manifest(&object.manifest, headers, freshness, then_ms);
         // Purges are checked below, by the position that the peer reports.
-        let permit = sharing::decide(
+        sharing::decide(
             &request.recipient(),
             &head,
             Validity::Good,
@@ -283,7 +293,7 @@ impl Fetcher {
             let peers = &self.services.upstream.peers;
             peers.record_false_claim(peer, FalseClaim::Purged);
         }
-        is_newer.then_some((head, permit))
+        is_newer.then_some(head)
     }
 
     /// Writes the `wanted` pieces from peers, after verifying them. The first of `holders`, which is already sending
@@ -393,6 +403,6 @@ async fn verify_first_piece(
 }
 
 /// Returns the stream that a holder is already sending, if it starts with the first of the `wanted` pieces.
-pub(crate) fn stream_in_progress(sent: PieceStream, wanted: &Range<u32>) -> Option<PieceStream> {
+fn stream_in_progress(sent: PieceStream, wanted: &Range<u32>) -> Option<PieceStream> {
     (sent.position() == wanted.start && sent.end() > wanted.start).then_some(sent)
 }

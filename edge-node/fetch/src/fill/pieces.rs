@@ -58,16 +58,20 @@ pub(crate) fn pieces(request: &HeaderMap, stored: &HeaderMap, length: u64) -> Ra
             Some(hull) => hull,
             None => return all,
         },
-        // A 416 needs only the length, but a partial object cannot be empty.
+        // A 416 needs only the length, which the first slice has.
         Ranges::Unsatisfiable => 0..1,
     };
     let pieces = touched(&wanted);
-    let is_most = pieces.start == 0 && pieces.len() * 2 > all.len();
-    if is_most {
+    if is_most(&pieces, length) {
         all
     } else {
         pieces.start..pieces.end.min(all.end)
     }
+}
+
+/// Checks whether `pieces` are the start of a body of `length` bytes, and more than half of it.
+pub(crate) fn is_most(pieces: &Range<u32>, length: u64) -> bool {
+    pieces.start == 0 && pieces.len() * 2 > all(length).len()
 }
 
 /// Returns the pieces that the request's single range touches in a body of `length` bytes. For a suffix range with

@@ -24,7 +24,7 @@ use upstream::{
 
 use super::{
     Fetcher,
-    next_source::{NextSource, RemainingSources},
+    next_source::{IN_SWARM, NextSource, RemainingSources},
     piece_verifier::PieceVerifier,
     version::{is_change, is_digest_mismatch, strong_etag},
 };
@@ -209,7 +209,11 @@ impl ResumableFill<'_> {
                 Err(StopReason::SourceFailed(error) | StopReason::UpstreamFailed(error)) => error,
                 Err(StopReason::Swarm(_)) => PIECE_OUT_OF_ORDER.to_owned(),
             };
-            info!(uri = %self.request.head.uri, written, error = lost, "source failed mid-body");
+            if lost == IN_SWARM {
+                remaining.skip_regional_shields();
+            } else {
+                info!(uri = %self.request.head.uri, written, error = lost, "source failed mid-body");
+            }
             // Once the object has changed, keep that as the reported reason, whatever fails later.
             if !is_change(&reason) {
                 reason = lost;

@@ -5,15 +5,16 @@ use std::sync::atomic::Ordering;
 
 use cache::{
     deliver::range,
-    entry::Entry,
+    entry::{Entry, Head},
     key,
     policy::{
         CacheControl,
         media::MediaFile,
         part::{Extent, Part},
+        version::whole_length,
     },
 };
-use cluster::object::key::Key;
+use cluster::object::{integrity::CONTENT_DIGEST, key::Key, manifest::PIECE_BYTES};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use state::Services;
 use upstream::{Upstream, shield::protocol::Slice};
@@ -40,7 +41,7 @@ pub struct SliceInputs<'a> {
     pub target: &'a str,
     /// Whether a miss of a range fetches the whole object.
     pub fills_whole: bool,
-    /// Whether a small range may be stored as a partial object.
+    /// Whether a range may be stored as a partial object. Only an object of one piece has those.
     pub stores_parts: bool,
 }
 
@@ -49,16 +50,15 @@ pub struct SliceInputs<'a> {
 pub fn wanted_slices(
     request: SliceInputs<'_>,
     upstream: &Upstream,
-    key: Key,
     length: Option<u64>,
 ) -> Option<Range<u32>> {
     // A part is cheaper than a slice, unless peers could use it.
     let is_worth_it = |pieces: &Range<u32>| {
         pieces.len() > 1 || upstream.peers.is_enabled() || !request.stores_parts
     };
-    let pieces = slices_of(request, length).filter(is_worth_it)?;
-    // If a peer holds the whole object, the pieces come from there.
-    (!request.fills_whole && upstream.peers.holders(key).is_empty()).then_some(pieces)
+    slices_of(request, length)
+        .filter(is_worth_it)
+        .filter(|_| !request.fills_whole)
 }
 
 /// Returns the slices that a request wants of an object of `length` bytes, if known. Returns `None` if it cannot use
@@ -95,6 +95,25 @@ pub(crate) fn bytes_of(piece: u32, length: u64) -> Range<u64> {
     pieces::bytes_of(&(piece..piece.saturating_add(1)), length)
 }
 
+/// Checks whether a file may be a single piece, as far as its `length` is known.
+fn is_one_piece(length: Option<u64>) -> bool {
+    length.is_none_or(|length| length <= PIECE_BYTES as u64)
+}
+
+/// Returns the head of a slice that is cut from the `whole` file of `length` bytes.
+pub(crate) fn head_of(whole: &Head, piece: u32, length: u64) -> Head {
+    let bytes = bytes_of(piece, length);
+    let mut head = whole.clone();
+    head.headers.remove(CONTENT_DIGEST);
+    head.headers
+        .insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
+    head.headers
+        .insert(header::CONTENT_RANGE, range::content_range(&bytes, length));
+    head.length = Some(bytes.end - bytes.start);
+    head.author = None;
+    head
+}
+
 impl SiteRequest {
     /// Returns the offset of the requested slice in the object, or 0 if the request is for the whole object.
     pub(crate) fn slice_offset(&self) -> u64 {
@@ -121,14 +140,12 @@ impl SiteRequest {
         }
     }
 
-    /// Returns the slices that a miss of this request needs, if it is to be served from slices.
-    pub(crate) fn wanted_slices(&self, services: &Services) -> Option<Range<u32>> {
-        wanted_slices(
-            self.slice_inputs(),
-            &services.upstream,
-            self.object.key,
-            None,
-        )
+    /// Checks whether this request is to be served from slices of the file with these response `headers`.
+    pub(crate) fn wants_slices(&self, services: &Services, headers: &HeaderMap) -> bool {
+        let mut inputs = self.slice_inputs();
+        inputs.stores_parts &= is_one_piece(whole_length(headers));
+        wanted_slices(inputs, &services.upstream, None).is_some()
+            && services.upstream.peers.holders(self.object.key).is_empty()
     }
 
     /// Returns the index of the first slice that the request wants, or `None` if it cannot use slices. `stored` is the
@@ -142,6 +159,7 @@ impl SiteRequest {
     pub(crate) fn for_slice(&self, piece: u32, services: &Services) -> Self {
         let mut request = self.for_whole(services.now());
         request.select_slice(piece, &services.cache);
+        request.progress.peer_file = self.peer_file().clone().into();
         request
     }
 }
@@ -161,20 +179,32 @@ impl Fetcher {
         if !request.head.headers.contains_key(header::RANGE) {
             return false;
         }
-        let inputs = SliceInputs {
-            fills_whole: false,
-            ..request.slice_inputs()
-        };
-        let Some(pieces) = wanted_slices(inputs, &services.upstream, whole, None) else {
+        let record = services.cache.version_record(whole);
+        let length = record
+            .as_ref()
+            .and_then(|record| whole_length(&record.head.headers));
+        let mut inputs = request.slice_inputs();
+        inputs.fills_whole = false;
+        inputs.stores_parts &= is_one_piece(length);
+        let Some(pieces) = wanted_slices(inputs, &services.upstream, None) else {
             return false;
         };
         let first = key::slice_key(whole, pieces.start);
+        if !services.upstream.peers.holders(whole).is_empty() {
+            // The first request fetches the manifest, which shows whether the file is large.
+            let is_part = |length| {
+                pieces::sliced(&request.head.headers, Some(length), false)
+                    .is_none_or(|wanted| !pieces::is_most(&wanted, length))
+            };
+            let is_whole = request.single_range() == Some(0..u64::MAX);
+            return request.peer_file().get().is_some() || !is_whole && length.is_some_and(is_part);
+        }
         let is_stored =
             || services.cache.has_page(first) || services.upstream.peers.is_listed(first);
         if !request.fills_whole() && !request.progress.is_large.load(Ordering::Relaxed) {
             return self.is_known_cacheable(request) || is_stored();
         }
-        let is_large = match services.cache.version_record(whole) {
+        let is_large = match record {
             Some(record) => {
                 if request.is_hit(&record, services.now()) {
                     self.record_cacheable(request, &record);
@@ -183,6 +213,7 @@ impl Fetcher {
                     .cache
                     .is_sliced(&record.head.headers, &request.rules)
                     && (self.is_known_cacheable(request) || is_stored())
+                    || pieces.len() <= AHEAD_MAX && services.cache.has_page(first)
             }
             None => request.rules.whole_bytes_max < u64::MAX && is_stored(),
         };

@@ -14,7 +14,7 @@ use tracing::debug;
 use upstream::{
     peers::{order::Order, selection::Candidate},
     shield::{
-        protocol,
+        protocol::{self, Slice},
         route::{Level, ShieldRoute},
     },
 };
@@ -108,18 +108,31 @@ impl Fetcher {
         let peers = &self.services.upstream.peers;
         let site = request.site();
         let observer = filler.observe();
-        let holders = peers.holders(request.object.key);
+        // A slice comes from the whole file if peers have that.
+        let mut slice = request.object.slice;
+        let mut holders = peers.holders(request.object_key());
+        if holders.is_empty() && slice.take().is_some() {
+            holders = peers.holders(request.object.key);
+        }
         let is_just_purged = !holders.is_empty() && request.is_just_purged();
         let mut rescued = None;
         if is_just_purged {
             rescued = Some(filler.rescue());
         } else if !holders.is_empty() {
-            let order = peers.compare(site, &holders).order;
+            let is_begun = slice.is_some() && request.peer_file().get().is_some();
+            let order = if is_begun {
+                Order::PeersFirst
+            } else {
+                peers.compare(site, &holders).order
+            };
             peers.record_order(site, order);
             match order {
                 Order::OriginFirst => rescued = Some(filler.rescue()),
                 Order::PeersFirst => {
-                    match Box::pin(self.fill_from_peers(filler, request, &holders)).await {
+                    match self
+                        .fill_from_holders(filler, request, slice, &holders)
+                        .await
+                    {
                         Ok(()) => return,
                         Err(unfilled) => filler = unfilled,
                     }
@@ -131,7 +144,9 @@ impl Fetcher {
             .await;
         if let Some((filler, error)) = rescued.and_then(|mut rescued| rescued.try_recv().ok()) {
             debug!(uri = %request.head.uri, detail = error.detail, "origin failed; trying holders");
-            let filled = Box::pin(self.fill_from_peers(filler, request, &holders)).await;
+            let filled = self
+                .fill_from_holders(filler, request, slice, &holders)
+                .await;
             return end_rescue(request, filled, error);
         }
         if let Some((Outcome::Shared(entry), headers_at)) =
@@ -140,8 +155,24 @@ impl Fetcher {
         {
             peers.record_origin_time(site, headers_at - started);
         }
-        if is_just_purged {
+        if is_just_purged && slice.is_none() {
             Box::pin(self.probe_for_purged(request, &holders, &observer)).await;
+        }
+    }
+
+    /// Fills from `holders`. With a `slice`, they hold its whole file.
+    async fn fill_from_holders(
+        &self,
+        filler: Filler,
+        request: &SiteRequest,
+        slice: Option<Slice>,
+        holders: &[Candidate],
+    ) -> Result<(), Filler> {
+        match slice {
+            Some(slice) => {
+                Box::pin(self.fill_slice_from_peers(filler, request, slice.piece, holders)).await
+            }
+            None => Box::pin(self.fill_from_peers(filler, request, holders)).await,
         }
     }
 

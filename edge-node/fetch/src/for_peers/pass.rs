@@ -117,7 +117,12 @@ async fn fetch(
     Ok(
         match from_visitor.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
             Some(from_visitor) => connect(response, from_visitor).await,
-            None => Some(stream_of(BodyStream::new(response.into_body()))),
+            None => {
+                let frames = BodyStream::new(response.into_body());
+                Some(stream_of(
+                    services.cache.budget().stalled.watch_frames(frames),
+                ))
+            }
         },
     )
 }

@@ -1,9 +1,10 @@
 //! Sends a response that is not stored to the one node that forwarded its request.
 
-use futures_util::FutureExt as _;
+use cache::memory::stalled::StalledResponses;
+use futures_util::{FutureExt as _, StreamExt as _};
 use http::Response;
 use http_body::Body as _;
-use http_body_util::BodyExt as _;
+use http_body_util::BodyStream;
 use upstream::{
     origin::OriginBody,
     shield::protocol::{BLOCK_BYTES, Frame, ResponseHead},
@@ -15,19 +16,20 @@ use super::frame_sender::{FrameSender, RequesterGone};
 pub(super) async fn send(
     out: &mut FrameSender,
     response: Response<OriginBody>,
+    stalled: &StalledResponses,
 ) -> Result<(), RequesterGone> {
     let head = ResponseHead::of(&response, response.body().size_hint().exact());
-    let mut body = response.into_body();
+    let mut body = stalled.watch_frames(BodyStream::new(response.into_body()));
     let mut frames = vec![Frame::Private(Box::new(head))];
     let mut total = 0;
     let mut unsent = 0;
     loop {
-        let next = match body.frame().now_or_never() {
+        let next = match body.next().now_or_never() {
             Some(next) => next,
             None => {
                 out.send(&std::mem::take(&mut frames)).await?;
                 unsent = 0;
-                out.wait(body.frame()).await?
+                out.wait(body.next()).await?
             }
         };
         let mut bytes = match next.map(|next| next.map(http_body::Frame::into_data)) {
@@ -37,7 +39,7 @@ pub(super) async fn send(
                 continue;
             }
             Some(Err(error)) => {
-                frames.push(Frame::Failed(error.to_string()));
+                frames.push(Frame::Failed(error));
                 return out.send(&frames).await;
             }
             None => {

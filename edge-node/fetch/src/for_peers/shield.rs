@@ -11,7 +11,7 @@ use std::{net::IpAddr, ops::Range, pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use cache::{
     entry::{
-        Body, Entry,
+        Body, Entry, Provenance,
         growing::{BodyError, Follower},
     },
     policy,
@@ -21,9 +21,10 @@ use cluster::{
     membership::node::NodeId,
     object::{
         key::Key,
-        manifest::{Manifest, PIECE_BYTES, PieceHash, author::Author},
+        manifest::{Manifest, PIECE_BYTES, author::Author},
     },
     purge::Position,
+    site::rules::Shield,
 };
 use futures_util::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, Uri, Version, header};
@@ -38,16 +39,17 @@ use upstream::{
         protocol::{self, BLOCK_BYTES, Frame, Refusal, ShieldHead, Slice, VisitorRequest},
         route::Level,
     },
+    transfer::swarm::PieceReport,
 };
 
 use super::{
     frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
     pass, private,
     shield_result::{ShieldResult, refusal_of},
-    swarm::{Member, SwarmBody, Swarms},
+    swarm::{Member, Swarms},
 };
 use crate::{
-    fill::{Fetcher, pieces, version::strong_etag},
+    fill::{Fetcher, next_source::IN_SWARM, pieces, version::strong_etag},
     lookup::DeliveryInfo,
     request::{Caller, PreviousHop, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
     server_timing,
@@ -141,15 +143,29 @@ struct SwarmSender {
     entry: Arc<Entry>,
     length: u64,
     member: Member,
+    /// Whether the requester can resume from the cluster's shield.
+    can_move_up: bool,
 }
 
 impl SwarmSender {
+    /// Checks whether the requester, which has `sent` bytes, should join the swarm that this node gets the body from.
+    /// Behind this node, it would take a whole copy and upload nothing.
+    fn should_move_up(&self, sent: u64) -> bool {
+        let Body::Growing(growing) = &self.entry.body else {
+            return false;
+        };
+        self.can_move_up
+            && sent >= PIECE_BYTES as u64
+            && pieces::is_swarm_sized(self.length.saturating_sub(growing.length()))
+            && growing.peer_share(Some(self.length)).of(self.length) > 0
+    }
+
     /// Returns the pieces from byte `at` onwards if swarm distribution starts there, and a reader for them if the body
     /// is still arriving.
     fn rest_from(&self, at: u64) -> Option<(Range<u32>, Option<Follower>)> {
         let is_piece = at.is_multiple_of(PIECE_BYTES as u64) && at < self.length;
         let pieces = pieces::touched(&(at..self.length));
-        if !is_piece || !self.member.is_shared(pieces.start) {
+        if !is_piece || !self.member.is_shared() {
             return None;
         }
         let follower = match &self.entry.body {
@@ -241,27 +257,9 @@ impl PeerService {
         self.services().upstream.sites.announced(version);
     }
 
-    /// Records that `id` did not get piece `index` of `object` from `late`. Returns the node that now has the piece, or
-    /// `None` if `id` is to get it from this node.
-    pub fn report_late_holder(
-        &self,
-        object: u64,
-        index: u32,
-        late: &NodeId,
-        id: &NodeId,
-    ) -> Option<NodeId> {
-        self.swarms.report_late_holder(object, index, late, id)
-    }
-
-    /// Returns the object number and body of the swarm under `key` whose piece `index` has this
-    /// [`run_hash`](cluster::object::manifest::run_hash).
-    pub fn swarm_with_piece(
-        &self,
-        key: Key,
-        index: u32,
-        run: PieceHash,
-    ) -> Option<(u64, Arc<SwarmBody>)> {
-        self.swarms.with_piece(key, index, run)
+    /// Records the end of a transfer to the node `id`, in a swarm that this node runs.
+    pub fn report_piece(&self, id: &NodeId, report: &PieceReport) {
+        self.swarms.report(id, report);
     }
 
     /// Starts serving `fill_request` and returns the stream of encoded response frames.
@@ -307,7 +305,8 @@ impl PeerService {
         let (entry, delivery) = match found {
             ShieldResult::Private(mut response) => {
                 self.add_timing(&request, response.headers_mut());
-                return private::send(&mut out, *response).await;
+                return private::send(&mut out, *response, &self.services().cache.budget().stalled)
+                    .await;
             }
             ShieldResult::StaleOnError(entry, _, refusal) if options.has(&entry) => {
                 return out.send(&[Frame::Refused(refusal)]).await;
@@ -373,7 +372,7 @@ impl PeerService {
             cache.forget(entry.key).await;
             return out.send(&[Frame::Refused(Refusal::Pass)]).await;
         };
-        let swarm = (options.swarm_member).and_then(|id| self.join_swarm(&entry, id));
+        let swarm = (options.swarm_member).and_then(|id| self.join_swarm(request, &entry, id));
         let body = reading.into_stream();
         let is_stored = !matches!(entry.body, Body::Growing(_));
         frames.push(Frame::Head(head));
@@ -404,20 +403,25 @@ impl PeerService {
     }
 
     /// Adds `requester` to the swarm for `entry`, if the object is large and its length is known.
-    fn join_swarm(&self, entry: &Arc<Entry>, requester: NodeId) -> Option<SwarmSender> {
+    fn join_swarm(
+        &self,
+        request: &SiteRequest,
+        entry: &Arc<Entry>,
+        requester: NodeId,
+    ) -> Option<SwarmSender> {
         let length = entry.length().filter(|_| entry.head.part.is_none())?;
         let is_small = !pieces::is_swarm_sized(length);
         if is_small || matches!(entry.body, Body::Whole(_) | Body::DiskBacked(_)) {
             return None;
         }
-        let view = self.services().upstream.peers.view();
-        let region = view.node(&requester).map_or("", |node| &node.region);
         Some(SwarmSender {
+            can_move_up: request.site().shield() == Shield::Auto
+                && request.requester.level >= Level::Region
+                && matches!(entry.from, Provenance::Shield(..))
+                && strong_etag(&entry.head.headers).is_some(),
             entry: entry.clone(),
             length,
-            member: self
-                .swarms
-                .join(entry, &self.services().cache, requester, region)?,
+            member: self.swarms.join(entry, self.services(), requester)?,
         })
     }
 
@@ -591,18 +595,25 @@ async fn send_body(
     mut body: BodyStream,
     is_stored: bool,
     start: u64,
-    swarm: Option<SwarmSender>,
+    mut swarm: Option<SwarmSender>,
 ) -> Result<Option<(Vec<Frame>, u64)>, RequesterGone> {
     let mut batched = 0;
     let mut total = 0;
     loop {
-        if let Some(shared) = &swarm
+        if let Some(shared) = &mut swarm
             && let Some((pieces, follower)) = shared.rest_from(start + total)
         {
             drop(body);
             out.send(&frames).await?;
-            let sent = shared.member.send_pieces(out, follower, pieces, total);
-            return Ok(sent.await?.map(|sent| (Vec::new(), sent)));
+            let sent = shared.member.send_pieces(out, follower, pieces);
+            return Ok(sent.await?.map(|sent| (Vec::new(), total + sent)));
+        }
+        if swarm
+            .as_ref()
+            .is_some_and(|swarm| swarm.should_move_up(start + total))
+        {
+            frames.push(Frame::Failed(IN_SWARM.to_owned()));
+            return out.send(&frames).await.map(|()| None);
         }
         let mut next = body.next();
         let bytes = match (&mut next).now_or_never() {

@@ -4,20 +4,19 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use cache::{
-    deliver::range,
     entry::{Body, Entry},
     policy::validator,
 };
-use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
+use cluster::object::manifest::PIECE_BYTES;
 use futures_util::TryStreamExt as _;
-use http::{StatusCode, header};
+use http::StatusCode;
 use state::metrics::Outcome;
 use tokio::time::{Duration, timeout};
 
 use crate::{
     fill::{
         Fetcher,
-        slice::{AHEAD_MAX, bytes_of},
+        slice::{AHEAD_MAX, bytes_of, head_of},
     },
     lookup::DeliveryInfo,
     request::SiteRequest,
@@ -64,19 +63,12 @@ impl Fetcher {
             .decide_joined(&whole, &request.cache_control, now_ms)
             .fresh()?;
         let reading = whole
-            .open(bytes.clone(), cache)
+            .open(bytes, cache)
             .ok()?
             .into_stream()
             .try_collect::<BytesMut>();
         let body = timeout(WAIT_MAX, reading).await.ok()?.ok()?.freeze();
-        let mut head = whole.head.clone();
-        head.headers.remove(CONTENT_DIGEST);
-        head.headers
-            .insert(header::CONTENT_LENGTH, body.len().into());
-        head.headers
-            .insert(header::CONTENT_RANGE, range::content_range(&bytes, length));
-        head.length = Some(body.len() as u64);
-        head.author = None;
+        let head = head_of(&whole.head, slice.piece, length);
         let outcome = if arrived < length {
             Outcome::Collapsed
         } else {

@@ -1,649 +1,319 @@
-//! Swarm distribution of a large object. When several nodes request it at once, each piece is sent to one of them, and
-//! the others are told which one ([`upstream::transfer::swarm`] is their side). A shield does this while the object is
-//! still arriving, and so does the only holder of an object. This node thus uploads the object about once in total, and
-//! so does each of the others.
+//! Swarm distribution of a large object. When several nodes request it at once, this node sends each piece to one of
+//! them, and tells the others where to fetch it ([`upstream::transfer::swarm`] is their side). A shield does this while
+//! the object is still arriving, and so does the only holder of an object. The [tracker] makes the decisions.
+
+mod body;
+mod tracker;
 
 use std::{
-    collections::{BTreeMap, HashMap, hash_map},
+    collections::{BTreeMap, HashMap, VecDeque, hash_map},
+    mem,
     ops::Range,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use cache::{
-    Cache, PinnedPieces,
-    entry::{
-        Body, Entry,
-        growing::{BodyError, Follower, GrowingBody},
-    },
+use cache::entry::{
+    Entry,
+    growing::{BodyError, Follower},
 };
-use cluster::{
-    membership::node::NodeId,
-    object::{
-        key::Key,
-        manifest::{PIECE_BYTES, PieceHash, run_hash},
-    },
-};
-use futures_util::FutureExt as _;
+use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
 use runtime::sync::locked;
-use tokio::time::timeout;
+use state::Services;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
 use upstream::{
-    shield::protocol::{BLOCK_BYTES, Frame, PieceAt},
-    transfer::WINDOW_MAX,
+    shield::protocol::{BLOCK_BYTES, Frame, PieceAt, SwarmStart},
+    transfer::{WINDOW_MAX, WINDOW_MIN, swarm::PieceReport},
 };
 
+pub use self::body::SwarmBody;
+use self::tracker::{NODES_MAX, SEED, Tracker, Transfer};
 use super::frame_sender::{FrameSender, RequesterGone};
 
-/// Maximum number of nodes in a swarm. Each further node gets the whole object forwarded.
-const PARTICIPANTS_MAX: usize = 64;
-/// A piece is assigned only to a node that is at most this many pieces behind it, which is as far as the other nodes
-/// look ahead.
-const LAG_PIECES_MAX: u32 = WINDOW_MAX;
-/// The factor that reduces a node's share of a swarm's pieces after it was late with one.
-const LATE_SHARE: f64 = 0.25;
-/// Minimum weight of a node in the assignment of pieces (the maximum is 1), so that a node that was once slow still
-/// gets one occasionally.
-const SHARE_MIN: f64 = 1.0 / 64.0;
-/// The factor by which a node's share of a swarm's pieces grows with each piece assigned to it.
-const SHARE_GROWTH: f64 = 1.1;
-
-/// The assignment of one object's pieces to nodes. Does no I/O.
-#[derive(Debug, Default)]
-struct PieceAssignment {
-    participants: Vec<Participant>,
-    holders: BTreeMap<u32, Holder>,
-}
-
-#[derive(Debug)]
-struct Participant {
-    id: NodeId,
-    /// The node's region label.
-    region: String,
-    /// Number of running transfers of the object to the node.
-    streams: u32,
-    /// The next piece to announce to the node.
-    position: u32,
-    /// One past the last piece announced to the node.
-    announced: u32,
-    /// The node's weight in the assignment of pieces, at most 1.
-    share: f64,
-    /// The node's weighted round-robin credit: how far its assignments lag behind its share.
-    credit: f64,
-}
-
-#[derive(Debug)]
-struct Holder {
-    participant: usize,
-    /// Whether the piece was reassigned to its current holder because the previous one was late.
-    is_reassigned: bool,
-}
-
-impl PieceAssignment {
-    fn index_of(&self, id: &NodeId) -> Option<usize> {
-        self.participants
-            .iter()
-            .position(|participant| participant.id == *id)
-    }
-
-    /// Adds a transfer to the node `id` to the swarm. Returns `false` if the swarm is full.
-    fn join(&mut self, id: &NodeId, region: &str) -> bool {
-        match self.index_of(id) {
-            Some(number) => self.participants[number].streams += 1,
-            None if self.participants.len() < PARTICIPANTS_MAX => {
-                self.participants.push(Participant {
-                    id: id.clone(),
-                    region: region.to_owned(),
-                    streams: 1,
-                    position: 0,
-                    announced: 0,
-                    share: 1.0,
-                    credit: 0.0,
-                })
-            }
-            None => return false,
-        }
-        true
-    }
-
-    /// Removes a transfer to the node `id` from the swarm. Returns `true` if the swarm has no transfers left.
-    fn leave(&mut self, id: &NodeId) -> bool {
-        if let Some(number) = self.index_of(id) {
-            self.participants[number].streams -= 1;
-        }
-        self.participants
-            .iter()
-            .all(|participant| participant.streams == 0)
-    }
-
-    /// Checks whether more than one node is active in the swarm.
-    fn is_shared(&self) -> bool {
-        self.participants.iter().filter(|p| p.streams > 0).count() > 1
-    }
-
-    /// Returns the node from which `id` should get `piece`: the node it is assigned to, or a node in the region of `id`
-    /// to which it was announced earlier, so that a piece enters each region once. A node is only referred to one that
-    /// was told earlier, so nodes never wait for each other in a cycle.
-    fn holder(&mut self, piece: u32, id: &NodeId) -> NodeId {
-        let holder = self.assignee(piece, id);
-        let region_of = |of: &NodeId| {
-            let participant = self.index_of(of).map(|number| &self.participants[number]);
-            participant.map_or("", |participant| &*participant.region)
-        };
-        let region = region_of(id);
-        let near = self.participants.iter().find(|participant| {
-            participant.region == region
-                && participant.id != *id
-                && participant.streams > 0
-                && participant.announced > piece
-        });
-        let is_far = holder != *id && region_of(&holder) != region;
-        let source = match near {
-            Some(near) if is_far => near.id.clone(),
-            _ => holder,
-        };
-        if let Some(own) = self.index_of(id) {
-            let own = &mut self.participants[own];
-            own.announced = own.announced.max(piece + 1);
-        }
-        source
-    }
-
-    /// Returns the node that `piece` is assigned to, assigning it first if necessary.
-    fn assignee(&mut self, piece: u32, id: &NodeId) -> NodeId {
-        let own = self.index_of(id);
-        if let Some(own) = own {
-            self.participants[own].position = piece;
-        }
-        if let Some(holder) = self.holders.get(&piece) {
-            return self.participants[holder.participant].id.clone();
-        }
-        let mut total = 0.0;
-        let mut best: Option<(usize, f64)> = None;
-        for (number, participant) in self.participants.iter_mut().enumerate() {
-            if participant.streams > 0
-                && participant.position.saturating_add(LAG_PIECES_MAX) >= piece
-            {
-                participant.credit += participant.share;
-                total += participant.share;
-                if best.is_none_or(|(_, most)| participant.credit > most) {
-                    best = Some((number, participant.credit));
-                }
-            }
-        }
-        let Some((number, _)) = best else {
-            return id.clone();
-        };
-        let assigned = &mut self.participants[number];
-        assigned.credit -= total;
-        assigned.share = (assigned.share * SHARE_GROWTH).min(1.0);
-        let assignee = assigned.id.clone();
-        let participant = number;
-        let is_reassigned = false;
-        self.holders.insert(
-            piece,
-            Holder {
-                participant,
-                is_reassigned,
-            },
-        );
-        assignee
-    }
-
-    /// Records that `id` did not get `piece` from `late`. Returns the node that now has the piece, or `None` if `id` is
-    /// to get it from this node.
-    fn report_late(&mut self, piece: u32, late: &NodeId, id: &NodeId) -> Option<NodeId> {
-        let own = self.index_of(id)?;
-        if let Some(holder) = self.holders.get(&piece) {
-            let participant = &mut self.participants[holder.participant];
-            if participant.id != *late && participant.id != *id && participant.streams > 0 {
-                return Some(participant.id.clone());
-            }
-            // Assign fewer pieces to the late node, unless it got this piece by reassignment and so could not be on
-            // time.
-            if participant.id == *late && !holder.is_reassigned {
-                participant.share = (participant.share * LATE_SHARE).max(SHARE_MIN);
-            }
-        }
-        let participant = own;
-        let is_reassigned = true;
-        self.holders.insert(
-            piece,
-            Holder {
-                participant,
-                is_reassigned,
-            },
-        );
-        self.normalize_shares();
-        None
-    }
-
-    /// Scales the shares so that the largest is 1. One slow node makes others late too; if shares only shrank, the slow
-    /// node would end up with the same share as the rest.
-    fn normalize_shares(&mut self) {
-        let present = self
-            .participants
-            .iter()
-            .filter(|participant| participant.streams > 0);
-        let most = present
-            .map(|participant| participant.share)
-            .fold(0.0, f64::max);
-        if most > 0.0 {
-            for participant in &mut self.participants {
-                participant.share = (participant.share / most).min(1.0);
-            }
-        }
-    }
-}
-
-/// A body that is distributed in a swarm. It stays readable while this value is held, even if the object leaves the
-/// cache during a transfer to a slow node.
-pub enum SwarmBody {
-    /// A body that was still arriving when this value was created.
-    Growing(Arc<GrowingBody>, Cache),
-    /// A body that was completely stored.
-    Stored(PinnedPieces),
-}
-
-impl SwarmBody {
-    /// Returns the body of `entry`, or `None` if it is not stored in pieces or has been evicted.
-    fn of(entry: &Entry, cache: &Cache) -> Option<Self> {
-        match &entry.body {
-            Body::Growing(growing) => Some(Self::Growing(growing.clone(), cache.clone())),
-            _ => cache.pin_pieces(entry).map(Self::Stored),
-        }
-    }
-
-    /// Waits for a piece and returns its hash.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the body ends before that piece.
-    pub async fn piece_hash(&self, index: u32) -> Result<PieceHash, BodyError> {
-        match self {
-            Self::Growing(growing, _) => growing.piece_hash(index).await,
-            Self::Stored(pieces) => pieces.hash(index).ok_or(BodyError::Gone),
-        }
-    }
-
-    /// Checks whether piece `index` is available and has this [`run_hash`].
-    pub fn has(&self, index: u32, run: PieceHash) -> bool {
-        let hash = self.piece_hash(index).now_or_never();
-        matches!(hash, Some(Ok(hash)) if run_hash([&hash]) == run)
-    }
-
-    /// Reads a piece that is available.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the piece cannot be read.
-    pub async fn read_piece(&self, index: u32) -> Result<Bytes, BodyError> {
-        match self {
-            Self::Growing(growing, cache) => cache.piece_of(growing, index).await,
-            Self::Stored(pieces) => pieces.read(index).await,
-        }
-    }
-}
-
-/// An object that is distributed in a swarm.
-struct SwarmObject {
-    key: Key,
-    body: Arc<SwarmBody>,
-    assignment: PieceAssignment,
-}
+/// How often late transfers are looked for while nothing else happens.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A member is dropped if it takes no available piece for this long. Its visitor may have paused a file that it does not store.
+const STALL_MAX: Duration = Duration::from_secs(180);
 
 /// The swarms that this node runs, by object number. A cloneable handle.
 #[derive(Clone, Default)]
-pub(crate) struct Swarms(Arc<Mutex<HashMap<u64, SwarmObject>>>);
+pub(crate) struct Swarms(Arc<Mutex<HashMap<u64, Arc<Swarm>>>>);
+
+struct Swarm {
+    body: SwarmBody,
+    state: Mutex<SwarmState>,
+}
+
+struct SwarmState {
+    tracker: Tracker,
+    /// The members, by their numbers in the tracker.
+    seats: BTreeMap<usize, Seat>,
+    /// The number of leading pieces that this node has.
+    available: u32,
+    assigned_at: Instant,
+}
+
+struct Seat {
+    id: NodeId,
+    region: String,
+    /// Whether the member has the whole object, and only sends.
+    is_complete: bool,
+    /// The assignments that it has yet to be told, at most two for each piece of its window.
+    unsent: Vec<PieceAt>,
+    changed: Arc<Notify>,
+}
 
 /// A node's membership in a swarm, held while the object is forwarded to that node.
 pub(crate) struct Member {
     swarms: Swarms,
     object: u64,
-    id: NodeId,
-    body: Arc<SwarmBody>,
+    swarm: Arc<Swarm>,
+    number: usize,
+    changed: Arc<Notify>,
+    is_complete: bool,
 }
 
 impl Swarms {
-    /// Records that `id` did not get piece `index` of `object` from `late`. Returns the node that now has the piece, or
-    /// `None` if `id` is to get it from this node.
-    pub(crate) fn report_late_holder(
-        &self,
-        object: u64,
-        index: u32,
-        late: &NodeId,
-        id: &NodeId,
-    ) -> Option<NodeId> {
-        let mut swarms = locked(&self.0);
-        swarms
-            .get_mut(&object)?
-            .assignment
-            .report_late(index, late, id)
-    }
-
-    /// Returns the object number and body of the swarm under `key` whose piece `index` has this [`run_hash`]. Two
-    /// versions of an object may have swarms at the same time.
-    pub(crate) fn with_piece(
-        &self,
-        key: Key,
-        index: u32,
-        run: PieceHash,
-    ) -> Option<(u64, Arc<SwarmBody>)> {
-        let swarms = locked(&self.0);
-        let (object, shared) = swarms
-            .iter()
-            .find(|(_, shared)| shared.key == key && shared.body.has(index, run))?;
-        Some((*object, shared.body.clone()))
-    }
-
-    /// Adds the node `id` in `region` to the swarm for `entry`. Returns `None` if the swarm is full or the object is
-    /// not stored in pieces.
-    pub(crate) fn join(
-        &self,
-        entry: &Entry,
-        cache: &Cache,
-        id: NodeId,
-        region: &str,
-    ) -> Option<Member> {
-        let mut swarms = locked(&self.0);
-        let shared = match swarms.entry(entry.object) {
-            hash_map::Entry::Occupied(shared) => shared.into_mut(),
-            hash_map::Entry::Vacant(vacant) => vacant.insert(SwarmObject {
-                key: entry.key,
-                body: Arc::new(SwarmBody::of(entry, cache)?),
-                assignment: PieceAssignment::default(),
-            }),
+    /// Adds the node `id` to the swarm for `entry`. Returns `None` if it is a member already, the swarm is full, or the
+    /// object is not stored in pieces.
+    pub(crate) fn join(&self, entry: &Entry, services: &Services, id: NodeId) -> Option<Member> {
+        let view = services.upstream.peers.view();
+        let changed = Arc::new(Notify::new());
+        let seat = Seat {
+            region: view
+                .node(&id)
+                .map(|node| node.region.clone())
+                .unwrap_or_default(),
+            id,
+            is_complete: false,
+            unsent: Vec::new(),
+            changed: changed.clone(),
         };
-        shared.assignment.join(&id, region).then(|| Member {
+        let is_near = view
+            .node(&services.me)
+            .is_some_and(|me| me.region == seat.region);
+        let mut swarms = locked(&self.0);
+        let swarm = match swarms.entry(entry.object) {
+            hash_map::Entry::Occupied(swarm) => swarm.into_mut(),
+            hash_map::Entry::Vacant(vacant) => vacant.insert(Arc::new(Swarm {
+                body: SwarmBody::of(entry, &services.cache)?,
+                state: Mutex::new(SwarmState {
+                    tracker: Tracker::new(services.upstream.timeouts.swarm_margin),
+                    seats: BTreeMap::new(),
+                    available: 0,
+                    assigned_at: Instant::now(),
+                }),
+            })),
+        };
+        let number = locked(&swarm.state).add(seat, is_near)?;
+        Some(Member {
             swarms: self.clone(),
             object: entry.object,
-            id,
-            body: shared.body.clone(),
+            swarm: swarm.clone(),
+            number,
+            changed,
+            is_complete: false,
         })
+    }
+
+    /// Records the end of a transfer to the node `id`. Returns `None` if that is no member of the swarm.
+    pub(crate) fn report(&self, id: &NodeId, report: &PieceReport) -> Option<()> {
+        let swarm = locked(&self.0).get(&report.swarm)?.clone();
+        let mut state = locked(&swarm.state);
+        let to = state.number_of(id)?;
+        let from = report
+            .holder
+            .as_ref()
+            .map_or(Some(SEED), |holder| state.number_of(holder));
+        let piece = report.piece;
+        let now = Instant::now();
+        state
+            .tracker
+            .set_window(to, report.window.clamp(WINDOW_MIN, WINDOW_MAX));
+        if report.has_arrived {
+            state.tracker.received(to, piece, from, now);
+        } else if let Some(from) = from {
+            state.tracker.failed(Transfer { to, piece, from }, now);
+        }
+        state.assign(&swarm.body);
+        state.seats.get(&to)?.changed.notify_one();
+        Some(())
+    }
+}
+
+impl SwarmState {
+    /// Adds a member, which `is_near` if it is in this node's region.
+    fn add(&mut self, seat: Seat, is_near: bool) -> Option<usize> {
+        if self.number_of(&seat.id).is_some() {
+            return None;
+        }
+        let number = (SEED + 1..NODES_MAX).find(|number| !self.seats.contains_key(number))?;
+        let neighbours = self
+            .seats
+            .iter()
+            .filter(|(_, other)| other.region == seat.region);
+        self.tracker.join(
+            number,
+            neighbours
+                .map(|(number, _)| *number)
+                .chain(is_near.then_some(SEED)),
+        );
+        self.seats.insert(number, seat);
+        Some(number)
+    }
+
+    fn number_of(&self, id: &NodeId) -> Option<usize> {
+        self.seats
+            .iter()
+            .find_map(|(number, seat)| (seat.id == *id).then_some(*number))
+    }
+
+    /// Queues the transfers that can start now for their receivers.
+    fn assign(&mut self, body: &SwarmBody) {
+        while body.known_hash(self.available).is_some() {
+            self.available += 1;
+        }
+        self.assigned_at = Instant::now();
+        for transfer in self.tracker.assign(self.available, self.assigned_at) {
+            let holder = self.seats.get(&transfer.from).map(|seat| seat.id.clone());
+            if let Some(seat) = self.seats.get_mut(&transfer.to)
+                && let Some(hash) = body.known_hash(transfer.piece)
+            {
+                seat.unsent.push(PieceAt {
+                    index: transfer.piece,
+                    hash,
+                    holder,
+                });
+                seat.changed.notify_one();
+            }
+        }
     }
 }
 
 impl Member {
-    /// Records that this member is at `piece`, and checks whether other nodes are active in the swarm.
-    pub(crate) fn is_shared(&self, piece: u32) -> bool {
-        let mut swarms = locked(&self.swarms.0);
-        let shared = swarms.get_mut(&self.object);
-        shared.is_some_and(
-            |SwarmObject {
-                 assignment: sharing,
-                 ..
-             }| {
-                if let Some(number) = sharing.index_of(&self.id) {
-                    sharing.participants[number].position = piece;
-                }
-                sharing.is_shared()
-            },
-        )
+    /// Checks whether the swarm has other members.
+    pub(crate) fn is_shared(&self) -> bool {
+        locked(&self.swarm.state).seats.len() > 1
     }
 
-    /// Returns the node that has `piece`, or `None` if the piece is assigned to this member.
-    fn holder(&self, piece: u32) -> Option<NodeId> {
-        let mut swarms = locked(&self.swarms.0);
-        let sharing = &mut swarms.get_mut(&self.object)?.assignment;
-        let holder = sharing.holder(piece, &self.id);
-        (holder != self.id).then_some(holder)
-    }
-
-    /// Sends `pieces` to this member: the bytes of those assigned to it, and the holder of each other piece. `sent`
-    /// bytes were already forwarded as blocks. `follower` keeps the pieces ahead of it available while the body arrives.
-    /// If all pieces are forwarded, returns the total bytes sent; only the end frame then remains.
+    /// Sends this member the source of each of `pieces`, and the bytes of those that come from this node. `follower`
+    /// keeps its missing pieces available while the body arrives. Returns the number of bytes sent once it has them all.
     pub(crate) async fn send_pieces(
-        &self,
+        &mut self,
         out: &mut FrameSender,
         mut follower: Option<Follower>,
         pieces: Range<u32>,
-        mut sent: u64,
     ) -> Result<Option<u64>, RequesterGone> {
-        for index in pieces {
-            let hash = match out.wait(self.body.piece_hash(index)).await? {
-                Ok(hash) => hash,
-                Err(error) => {
-                    out.send(&[Frame::Failed(error.to_string())]).await?;
-                    return Ok(None);
-                }
-            };
-            if let Some(follower) = &mut follower {
-                follower.advance_to(u64::from(index) * PIECE_BYTES as u64);
+        out.send(&[Frame::Swarm(SwarmStart {
+            swarm: self.object,
+            first: pieces.start,
+        })])
+        .await?;
+        self.start_at(pieces.start);
+        let mut own_pieces = VecDeque::new();
+        let mut bytes = Bytes::new();
+        let mut sent = 0;
+        let mut active_at = Instant::now();
+        while active_at.elapsed() < STALL_MAX {
+            let (missing, assignments) = self.take_assignments();
+            if missing.start >= pieces.end {
+                self.is_complete = true;
+                return Ok(Some(sent));
             }
-            let holder = self.holder(index);
-            let is_own = holder.is_none();
-            let at = PieceAt {
-                index,
-                hash,
-                holder,
-            };
-            out.send(&[Frame::Piece(at)]).await?;
-            if is_own {
-                let read = timeout(out.read_timeout, self.body.read_piece(index));
-                let Ok(Ok(mut bytes)) = out.wait(read).await? else {
-                    // Reading the piece failed on this node, so report no upstream failure. With no end frame, the
-                    // requester resumes from another source.
+            if missing.is_empty() || !assignments.is_empty() {
+                active_at = Instant::now();
+            }
+            if let Some(follower) = &mut follower {
+                follower.advance_to(u64::from(missing.start) * PIECE_BYTES as u64);
+            }
+            let (own, others): (Vec<_>, Vec<_>) =
+                assignments.into_iter().partition(|at| at.holder.is_none());
+            own_pieces.extend(own);
+            own_pieces.retain(|at| at.index >= missing.start);
+            let mut frames: Vec<_> = others.into_iter().map(Frame::Piece).collect();
+            if bytes.is_empty()
+                && let Some(at) = own_pieces.pop_front()
+            {
+                let reading = timeout(out.read_timeout, self.swarm.body.read_piece(at.index));
+                let Ok(Ok(piece)) = out.wait(reading).await? else {
+                    // The fault is this node's. With no end frame, the requester resumes from another source.
                     return Ok(None);
                 };
-                sent += bytes.len() as u64;
-                while !bytes.is_empty() {
-                    let block = bytes.split_to(bytes.len().min(BLOCK_BYTES));
-                    out.send(&[Frame::Block(block)]).await?;
-                }
+                bytes = piece;
+                frames.push(Frame::Piece(at));
+            }
+            if !bytes.is_empty() {
+                let block = bytes.split_to(bytes.len().min(BLOCK_BYTES));
+                sent += block.len() as u64;
+                frames.push(Frame::Block(block));
+            }
+            if !frames.is_empty() {
+                out.send(&frames).await?;
+            } else if let Err(error) = out
+                .wait(self.wait_for_change(missing.end..pieces.end))
+                .await?
+            {
+                out.send(&[Frame::Failed(error.to_string())]).await?;
+                break;
             }
         }
-        Ok(Some(sent))
+        Ok(None)
+    }
+
+    fn start_at(&self, piece: u32) {
+        let mut state = locked(&self.swarm.state);
+        state.tracker.start_at(self.number, piece);
+        state.tracker.set_window(self.number, WINDOW_MIN);
+        state.assign(&self.swarm.body);
+    }
+
+    /// Returns the available pieces from the first that this member lacks, and its new assignments.
+    fn take_assignments(&self) -> (Range<u32>, Vec<PieceAt>) {
+        let body = &self.swarm.body;
+        let mut state = locked(&self.swarm.state);
+        if state.assigned_at.elapsed() >= CHECK_INTERVAL
+            || body.known_hash(state.available).is_some()
+        {
+            state.assign(body);
+        }
+        let unsent = state
+            .seats
+            .get_mut(&self.number)
+            .map(|seat| mem::take(&mut seat.unsent));
+        (
+            state.tracker.next_piece(self.number)..state.available,
+            unsent.unwrap_or_default(),
+        )
+    }
+
+    /// Waits until there may be something to send. Fails if the body ends without the `outstanding` pieces.
+    async fn wait_for_change(&self, outstanding: Range<u32>) -> Result<(), BodyError> {
+        tokio::select! {
+            () = self.changed.notified() => Ok(()),
+            () = sleep(CHECK_INTERVAL) => Ok(()),
+            hash = self.swarm.body.piece_hash(outstanding.start), if !outstanding.is_empty() => hash.map(drop),
+        }
     }
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
         let mut swarms = locked(&self.swarms.0);
-        if swarms
-            .get_mut(&self.object)
-            .is_some_and(|shared| shared.assignment.leave(&self.id))
+        let mut state = locked(&self.swarm.state);
+        if self.is_complete
+            && let Some(seat) = state.seats.get_mut(&self.number)
         {
+            seat.is_complete = true;
+        } else {
+            state.seats.remove(&self.number);
+            state.tracker.leave(self.number);
+        }
+        if state.seats.values().all(|seat| seat.is_complete) {
             swarms.remove(&self.object);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn id(number: usize) -> NodeId {
-        format!("edge-{number}").parse().unwrap()
-    }
-
-    fn sharing(participants: usize) -> PieceAssignment {
-        let mut sharing = PieceAssignment::default();
-        for number in 0..participants {
-            assert!(sharing.join(&id(number), ""));
-        }
-        sharing
-    }
-
-    /// Returns how many of `pieces` each node is assigned when all nodes request all of them in order.
-    fn assigned_counts(
-        sharing: &mut PieceAssignment,
-        participants: usize,
-        pieces: Range<u32>,
-    ) -> Vec<usize> {
-        let mut assigned = vec![0; participants];
-        for piece in pieces {
-            let holder = sharing.holder(piece, &id(piece as usize % participants));
-            for (number, assigned) in assigned.iter_mut().enumerate() {
-                assert_eq!(sharing.holder(piece, &id(number)), holder);
-                *assigned += usize::from(id(number) == holder);
-            }
-        }
-        assigned
-    }
-
-    #[test]
-    fn a_piece_goes_to_each_region_once() {
-        let regions = ["eu", "eu", "eu", "us", "us", "asia"];
-        let mut sharing = PieceAssignment::default();
-        for (number, region) in regions.iter().enumerate() {
-            assert!(sharing.join(&id(number), region));
-        }
-        for piece in 0..60 {
-            let mut from: Vec<(usize, usize)> = Vec::new();
-            // The nodes reach each piece in a different order.
-            for turn in 0..regions.len() {
-                let requester = (turn * 5 + piece as usize) % regions.len();
-                let holder = sharing.holder(piece, &id(requester));
-                let holder = (0..regions.len()).find(|n| id(*n) == holder).unwrap();
-                from.push((requester, holder));
-            }
-            let assignee = from
-                .iter()
-                .find(|(requester, holder)| requester == holder)
-                .unwrap()
-                .0;
-            for region in ["eu", "us", "asia"] {
-                let across = from
-                    .iter()
-                    .filter(|(requester, holder)| {
-                        regions[*requester] == region && regions[*holder] != region
-                    })
-                    .count();
-                let expected = usize::from(regions[assignee] != region);
-                assert_eq!(across, expected, "{piece}, {region}: {from:?}");
-            }
-            // From any node, the referrals lead to the node that has the piece.
-            for (requester, _) in &from {
-                let mut at = *requester;
-                for _ in 0..regions.len() {
-                    at = from
-                        .iter()
-                        .find(|(requester, _)| *requester == at)
-                        .unwrap()
-                        .1;
-                }
-                assert_eq!(at, assignee, "{from:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn nodes_get_equal_shares_and_late_nodes_smaller_ones() {
-        let mut sharing = sharing(4);
-        assert!(sharing.is_shared());
-        assert_eq!(assigned_counts(&mut sharing, 4, 0..40), [10, 10, 10, 10]);
-        let of_one = (0..40).find(|piece| sharing.holder(*piece, &id(0)) == id(1));
-        // The first node to request a piece gets it from the shield, and the others from that node.
-        let piece = of_one.unwrap();
-        assert_eq!(sharing.report_late(piece, &id(1), &id(2)), None);
-        assert_eq!(sharing.report_late(piece, &id(1), &id(3)), Some(id(2)));
-        assert_eq!(sharing.report_late(piece, &id(2), &id(3)), None);
-        assert_eq!(sharing.report_late(piece, &id(2), &id(0)), Some(id(3)));
-        let assigned = assigned_counts(&mut sharing, 4, 40..100);
-        assert!(
-            assigned[1] > 0 && assigned[1] * 2 < assigned[0],
-            "{assigned:?}"
-        );
-        assert!(assigned[2].abs_diff(assigned[0]) <= 1, "{assigned:?}");
-    }
-
-    /// Regression test: one slow uplink out of ten made all nodes late at times, so it kept getting a ninth of the
-    /// pieces.
-    #[test]
-    fn a_node_that_is_always_late_gets_fewer_pieces_than_one_that_is_sometimes_late() {
-        let mut sharing = sharing(4);
-        let mut slow = 0;
-        for piece in 0..400 {
-            let assignee = (0..4).map(|number| sharing.holder(piece, &id(number)));
-            let assignee = assignee.last().unwrap();
-            let is_slow = assignee == id(1);
-            slow += u32::from(is_slow && piece >= 100);
-            if is_slow || piece % 4 == 0 {
-                let requester = if assignee == id(0) { id(2) } else { id(0) };
-                assert_eq!(sharing.report_late(piece, &assignee, &requester), None);
-            }
-        }
-        assert!((1..25).contains(&slow), "{slow} of 300");
-    }
-
-    #[test]
-    fn a_node_that_left_or_is_far_behind_gets_no_more_pieces() {
-        let mut sharing = sharing(3);
-        assert!(!sharing.leave(&id(2)));
-        for piece in 0..10 {
-            assert_ne!(sharing.holder(piece, &id(0)), id(2));
-        }
-        let far = 10 + LAG_PIECES_MAX + 1;
-        for piece in far..far + 10 {
-            assert_eq!(
-                sharing.holder(piece, &id(0)),
-                id(0),
-                "edge-1 is still at piece 0"
-            );
-        }
-        // A node that joins the swarm late is assigned some of the earlier pieces too.
-        let before: Vec<_> = (10..20)
-            .map(|piece| sharing.holder(piece, &id(1)))
-            .collect();
-        assert!(
-            before.contains(&id(0)) && before.contains(&id(1)),
-            "{before:?}"
-        );
-        assert!(!sharing.leave(&id(0)) && !sharing.is_shared());
-        assert!(sharing.leave(&id(1)));
-    }
-
-    #[test]
-    fn swarm_size_is_limited() {
-        let mut sharing = sharing(PARTICIPANTS_MAX);
-        assert!(!sharing.join(&id(PARTICIPANTS_MAX), ""));
-        assert!(sharing.join(&id(0), ""), "a second stream to the same node");
-        assert!(!sharing.leave(&id(0)));
-        assert_eq!(sharing.participants[0].streams, 1);
-    }
-
-    proptest! {
-        /// After any sequence of events, a piece has one holder at a time, and it is one of the requesting nodes. A
-        /// node that reports a late holder to the shield is served within as many rounds as there are other nodes.
-        #[test]
-        fn a_redirected_node_gets_the_piece(
-            participants in 2..8_usize,
-            events in prop::collection::vec((0..8_usize, 0..8_usize, 0..20_u32, 0..4_u8), 0..200),
-        ) {
-            let mut sharing = sharing(participants);
-            for (one, other, piece, kind) in events {
-                let (one, other) = (id(one % participants), id(other % participants));
-                match kind {
-                    0 if sharing.participants.iter().filter(|p| p.streams > 0).count() > 1 => {
-                        let number = sharing.index_of(&one).unwrap();
-                        if sharing.participants[number].streams > 0 {
-                            sharing.leave(&one);
-                        }
-                    }
-                    1 => {
-                        sharing.join(&one, "");
-                    }
-                    2 => {
-                        let first = sharing.holder(piece, &one);
-                        prop_assert_eq!(sharing.holder(piece, &other), first);
-                    }
-                    _ => {
-                        let mut late = other;
-                        let mut rounds = 0;
-                        while let Some(next) = sharing.report_late(piece, &late, &one) {
-                            prop_assert_ne!(&next, &one);
-                            late = next;
-                            rounds += 1;
-                            prop_assert!(rounds <= 1);
-                        }
-                        prop_assert_eq!(sharing.holder(piece, &one), one.clone());
-                    }
-                }
-                for participant in &sharing.participants {
-                    prop_assert!((SHARE_MIN..=1.0).contains(&participant.share));
-                }
-            }
         }
     }
 }

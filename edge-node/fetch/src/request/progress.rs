@@ -56,6 +56,10 @@ pub struct RequestProgress {
     pub(crate) is_listed_range: AtomicBool,
     /// Whether the request is for a range of a file that is too large to fetch whole, and slices may serve it.
     pub(crate) is_large: AtomicBool,
+    /// Whether slices have failed to serve the request.
+    pub(crate) has_tried_slices: AtomicBool,
+    /// The whole copy at peers that the request's slices come from, once one of them has needed it.
+    pub(crate) peer_file: OnceLock<Arc<OnceLock<super::peer_file::PeerFile>>>,
     /// The names of the request's credentials, determined on first use.
     pub(super) credentials: OnceLock<Vec<String>>,
     /// The request ID and trace context, created on first use.

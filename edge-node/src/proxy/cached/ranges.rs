@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use cache::{Source, deliver::cache_status::Fwd, entry::Entry, key};
+use cache::{deliver::cache_status::Fwd, entry::Entry, key};
 use fetch::{SiteRequest, SlicedResponse, SlicedResult};
 use http::Response;
 use runtime::request_error::ServeError;
-use state::metrics::Outcome;
 
 use crate::proxy::{
     Proxy,
@@ -64,26 +63,5 @@ impl Proxy {
         let opening = (self.fetcher()).open_slices(request, &first, body, from_disk, fetched);
         let payload = Payload::sliced(opening.await?, sliced.length, trace);
         Some(build_response(status, headers, payload))
-    }
-
-    /// Serves a range request with pieces from holders. Returns `None` if the holders cannot serve it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the object is taken down.
-    pub(super) async fn serve_from_holders(
-        &self,
-        request: &Arc<SiteRequest>,
-    ) -> Result<Option<Response<Payload>>, ServeError> {
-        let Some(range) = self.fetcher().fetch_from_holders(request).await? else {
-            return Ok(None);
-        };
-        let status = range.status;
-        let mut headers = range.headers;
-        let detail = range.from.to_string();
-        self.add_unstored_status(request, Fwd::Partial, status, &detail, &mut headers);
-        let trace = Trace::of(request, Outcome::Miss, Source::Peer, status);
-        let payload = Payload::sliced(range.body, range.length, trace);
-        Ok(Some(build_response(status, headers, payload)))
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cache::{
     coding::{encoder::Encoder, streaming},
     entry::growing::{BodyError, GrowingBody},
-    memory::stalled::{Buffers, OnClose, StalledResponses, WatchedSource},
+    memory::stalled::{Buffers, OnClose, PASS_BUFFER_BYTES, StalledResponses, WatchedSource},
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
@@ -34,10 +34,7 @@ pub(crate) use self::{
     trace::{Account, Trace},
 };
 
-/// The typical buffers between the origin and a client that does not read: a flow-control window or a read buffer, and
-/// the chunks in transit.
-const PASS_BUFFER_BYTES: u64 = 512 << 10;
-/// The same for a response from slices: the one that is being sent, and the next.
+/// The buffers of a response from slices: the one that is being sent, and the next.
 const SLICE_BUFFER_BYTES: u64 = 2 << 20;
 /// A response of up to this size fits into the buffers of its connection.
 const UNWATCHED_BYTES_MAX: u64 = 64 << 10;

@@ -1,6 +1,5 @@
 //! Errors of requests to peers.
 
-use cluster::membership::node::NodeId;
 use http::StatusCode;
 
 use crate::http_client::{self, Fault};
@@ -23,9 +22,6 @@ pub enum PeerError {
     /// The peer has not received the requested piece yet.
     #[error("does not have the piece yet")]
     NotYet,
-    /// The peer names another node that has the piece.
-    #[error("redirects the request for this piece to node {0}")]
-    Elsewhere(NodeId),
     /// The peer is overloaded.
     #[error("is busy")]
     Busy,
@@ -92,7 +88,6 @@ impl PeerError {
             Self::OtherVersion => "other",
             Self::TakenDown => "taken_down",
             Self::NotYet => "not_yet",
-            Self::Elsewhere(_) => "elsewhere",
             Self::Busy => "busy",
             Self::Ejected => "ejected",
             Self::Connect(_) => "connect",

@@ -27,11 +27,7 @@ pub const AUTHORS_HEADER: &str = "cdn-authors";
 pub(super) const PIECES_HASH_HEADER: &str = "cdn-pieces-hash";
 /// Response: the object's current age in milliseconds; `Age` has only seconds.
 const AGE_MS_HEADER: &str = "cdn-age-ms";
-/// Request header: the peer that was assigned the requested piece in a swarm and did not deliver it in time.
-pub const LATE_HEADER: &str = "cdn-late";
-/// Response: the peer that has the piece.
-pub const HOLDER_HEADER: &str = "cdn-holder";
-/// Response: `miss`, `stale`, `other`, `taken-down`, `not-yet` or `elsewhere` with a 404, `busy` with a 503.
+/// Response: `miss`, `stale`, `other`, `taken-down` or `not-yet` with a 404, `busy` with a 503.
 pub const RESULT_HEADER: &str = "cdn-answer";
 
 /// Builds the headers of a request for the pieces in `wanted`.

@@ -16,10 +16,6 @@
 //!
 //! A single piece can be requested while the peer is still receiving the object. If the piece has not arrived, the peer
 //! waits briefly for it, and then responds with `cdn-answer: not-yet`.
-//!
-//! In a [swarm](crate::transfer::swarm), a node that does not get a piece from its assigned peer requests it from the
-//! shield, and names that peer in `cdn-late`. The shield sends the piece, or responds with `cdn-answer: elsewhere` and
-//! names a node that has the piece in `cdn-holder`.
 
 use std::{ops::Range, time::Duration};
 
@@ -38,10 +34,7 @@ use tokio::time::Instant;
 
 use super::{
     PeerClient, PeerError,
-    headers::{
-        AUTHORS_HEADER, HOLDER_HEADER, LATE_HEADER, PIECES_HASH_HEADER, RESULT_HEADER, age_of,
-        parse_header, piece_request_headers,
-    },
+    headers::{AUTHORS_HEADER, PIECES_HASH_HEADER, RESULT_HEADER, age_of, piece_request_headers},
     pieces::{BodyReader, PieceRun, PieceStream},
 };
 use crate::http_client::RequestTimeouts;
@@ -117,10 +110,6 @@ impl PeerClient {
             PIECES_HASH_HEADER,
             HeaderValue::from_str(&hash).expect("hex digits are a valid header value"),
         );
-        let late = run.late.as_ref().map(|late| late.as_str());
-        if let Some(Ok(late)) = late.map(HeaderValue::from_str) {
-            headers.insert(LATE_HEADER, late);
-        }
         // On a link saturated with other pieces, each step of a handshake queues behind them. A probe detects a dead
         // peer sooner.
         let mut timeouts = self.timeouts(to);
@@ -151,11 +140,6 @@ impl PeerClient {
             (StatusCode::NOT_FOUND, Some(b"other")) => return Err(PeerError::OtherVersion),
             (StatusCode::NOT_FOUND, Some(b"taken-down")) => return Err(PeerError::TakenDown),
             (StatusCode::NOT_FOUND, Some(b"not-yet")) => return Err(PeerError::NotYet),
-            (StatusCode::NOT_FOUND, Some(b"elsewhere")) => {
-                let holder = parse_header(&head.headers, HOLDER_HEADER);
-                let invalid = || PeerError::InvalidResponse("missing cdn-holder header".into());
-                return Err(PeerError::Elsewhere(holder.ok_or_else(invalid)?));
-            }
             (StatusCode::NOT_FOUND, _) => return Err(PeerError::Miss),
             (other, _) => return Err(PeerError::from_status(other)),
         }

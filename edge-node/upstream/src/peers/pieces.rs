@@ -4,7 +4,6 @@ use std::{ops::Range, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use cluster::{
-    membership::node::NodeId,
     object::manifest::{Manifest, PIECE_BYTES, PieceHash, run_hash},
     timeouts::Timeouts,
 };
@@ -28,17 +27,14 @@ pub(crate) struct PieceRun {
     pub(super) first: u32,
     /// The hash and length of each piece, in order.
     pub(super) expected: Vec<(PieceHash, usize)>,
-    /// The peer that did not deliver the piece in time.
-    pub(super) late: Option<NodeId>,
 }
 
 impl PieceRun {
-    /// Creates a run of the single piece `index`. `late` is the peer that did not deliver it in time.
-    pub(crate) fn one(index: u32, hash: PieceHash, length: usize, late: Option<NodeId>) -> Self {
+    /// Creates a run of the single piece `index`.
+    pub(crate) fn one(index: u32, hash: PieceHash, length: usize) -> Self {
         Self {
             first: index,
             expected: vec![(hash, length)],
-            late,
         }
     }
 
@@ -51,7 +47,6 @@ impl PieceRun {
             expected: hashes
                 .map(|(hash, index)| (*hash, manifest.piece_length(index)))
                 .collect(),
-            late: None,
         }
     }
 
@@ -169,6 +164,8 @@ pub(crate) struct BodyReader {
     pub(crate) request: Option<PeerRequest>,
     /// The timeout between two reads.
     pub(crate) idle_timeout: Duration,
+    /// Whether a failed probe of the peer ends the body before that timeout.
+    pub(crate) is_probed: bool,
     /// The time allowed for a part, besides the time for its length.
     piece_base: Duration,
 }
@@ -182,6 +179,7 @@ impl BodyReader {
             idle_timeout: timeouts.between_bytes,
             piece_base: timeouts.piece_base,
             request: None,
+            is_probed: true,
         }
     }
 
@@ -219,7 +217,7 @@ impl BodyReader {
             }
             let frame = timeout_excluding_stalls(self.idle_timeout, self.incoming.frame());
             let frame = async { frame.await.ok_or(PeerError::Stalled) };
-            let frame = match &mut self.request {
+            let frame = match self.request.as_mut().filter(|_| self.is_probed) {
                 Some(request) => request.await_part(frame).await,
                 None => frame.await,
             };

@@ -172,7 +172,6 @@ impl PeerRequest {
                     | PeerError::OtherVersion
                     | PeerError::TakenDown
                     | PeerError::NotYet
-                    | PeerError::Elsewhere(_)
                     | PeerError::UnknownAuthor,
                 ) => health.succeeded(now),
                 Err(PeerError::Miss) => health.missed(now),

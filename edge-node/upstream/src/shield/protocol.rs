@@ -23,7 +23,8 @@
 //! `cdn-confirmed: VERSION` requests the body of one version, without any visitor's headers. The version is part of the
 //! key, so a shield of an older release refuses the request.
 //!
-//! `cdn-fellows: 1` says that the requester can get pieces from other nodes that fetch the object at the same time.
+//! `cdn-swarm: 1` says that the requester can get pieces from other nodes that fetch the object at the same time. Older
+//! releases have another header and protocol for that, so the whole body is forwarded between them and this one.
 //!
 //! `cdn-authors: 1` says that the requester verifies the [author](cluster::object::manifest::author) of an object. A
 //! body that is forwarded while it arrives can be signed only at its end, so the signature follows in a
@@ -51,7 +52,7 @@ pub(super) use self::{
 pub use self::{
     frame::{
         BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, OriginFault,
-        PADDED_WAIT_FRAME, PieceAt, Refusal, ShieldHead,
+        PADDED_WAIT_FRAME, PieceAt, Refusal, ShieldHead, SwarmStart,
     },
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{
@@ -98,9 +99,11 @@ pub enum ShieldBodyError {
 /// A part of a forwarded body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BodyPart {
-    /// The next bytes: of the body, or of the piece that was announced last.
+    /// The next bytes: of the body, or of the last piece that was announced without a holder.
     Bytes(Bytes),
-    /// The location of a piece. The rest of the body is transferred as pieces.
+    /// The rest of the body is transferred as pieces.
+    Swarm(SwarmStart),
+    /// The source of a piece.
     Piece(PieceAt),
 }
 
@@ -148,6 +151,12 @@ impl<Head> ShieldBody<Head> {
         self.label = label;
     }
 
+    /// Gives up the shield only after this `silence`, whatever its probes say.
+    pub(crate) fn tolerate(&mut self, silence: Duration) {
+        self.frames.is_probed = false;
+        self.frames.idle_timeout = silence;
+    }
+
     /// Returns the next part, with verified bytes; `None` after the end and after an error.
     ///
     /// # Errors
@@ -166,6 +175,7 @@ impl<Head> ShieldBody<Head> {
                     self.blocks += 1;
                     return Some(Ok(BodyPart::Bytes(bytes)));
                 }
+                Ok(Frame::Swarm(start)) => return Some(Ok(BodyPart::Swarm(start))),
                 Ok(Frame::Piece(at)) => return Some(Ok(BodyPart::Piece(at))),
                 Ok(Frame::Author(author)) => {
                     self.author = Some(*author);

@@ -31,21 +31,15 @@ use super::{
 };
 use crate::peers::{PeerError, Peers, PieceRun, PieceStream, selection::Candidate};
 
-/// Read-ahead budget in pieces (128 MiB) for all fetches of this node, beyond [`WINDOW_MIN`] each. When it is used up,
-/// a new download gets the minimum window.
-const READ_AHEAD_PIECES: usize = 128;
-
-/// The memory budget for pieces that fetches read ahead. Clones share it.
+/// The memory budget for pieces that fetches read ahead, beyond [`WINDOW_MIN`] each. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) struct ReadAheadBudget(Arc<Semaphore>);
 
-impl Default for ReadAheadBudget {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(READ_AHEAD_PIECES)))
-    }
-}
-
 impl ReadAheadBudget {
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Arc::new(Semaphore::new(bytes / PIECE_BYTES)))
+    }
+
     /// Returns the window for a new fetch of `pieces`, and the permit that reserves it.
     pub(super) fn window(&self, pieces: u32) -> (u32, Option<OwnedSemaphorePermit>) {
         let more = pieces.min(WINDOW_MAX).saturating_sub(WINDOW_MIN);
@@ -527,7 +521,8 @@ mod tests {
 
     #[tokio::test]
     async fn read_ahead_budget_is_reserved_and_released() {
-        let spare = ReadAheadBudget::default();
+        const READ_AHEAD_PIECES: usize = 128;
+        let spare = ReadAheadBudget::new(READ_AHEAD_PIECES * PIECE_BYTES);
         let mut retained = Vec::new();
         let full = WINDOW_MAX - WINDOW_MIN;
         for _ in 0..READ_AHEAD_PIECES as u32 / full {

@@ -15,7 +15,7 @@ use std::{
 use tokio::time::Instant;
 
 /// Minimum read-ahead window, in pieces buffered or in flight: two each from the first holder and three others.
-pub(super) const WINDOW_MIN: u32 = 8;
+pub const WINDOW_MIN: u32 = 8;
 /// Maximum read-ahead window, if memory allows: one second of a fast link, and enough for a holder with a tenth of the
 /// others' rate to take part.
 pub const WINDOW_MAX: u32 = 32;

@@ -208,3 +208,20 @@ async fn a_full_disk_stores_a_file_of_a_neighbour_only_when_it_is_popular() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_edge_keeps_the_pieces_of_all_small_ranges() {
+    let (origin, cluster) = crate::sites::rules::edge_with_rules("range_miss = 'part'").await;
+    let file = MockResponse::pattern(&Pattern::new(1, 8 * MIB));
+    origin.route(PATH, public(file).header("etag", "\"1\""));
+    for piece in [5, 1, 3, 5, 1, 3] {
+        let range = format!("bytes={}-{}", piece * MIB + 10, piece * MIB + 19);
+        let response = cluster.edges[0]
+            .get_with(PATH, &[("range", &range)])
+            .await
+            .unwrap();
+        assert_eq!((response.status, response.body.len()), (206, 10));
+    }
+    // The first range as it was sent, and three slices.
+    assert_eq!(origin.requests(), 1 + 3);
+}

@@ -184,21 +184,20 @@ impl Fetcher {
         if let Err(reason) = storable {
             debug!(uri = %request.head.uri, %reason, "response is not cacheable");
         }
+        let wants_slices = is_selection && request.wants_slices(&self.services, headers);
         // The client of `bytes=0-` may want only the start of a large object.
-        let is_open_range = is_selection
+        let is_open_range = wants_slices
             && matches!(extent, Extent::Whole(Some(length)) if length > RANGE_AHEAD_MAX)
-            && request.wanted_slices(&self.services).is_some()
             && validator::range_condition(headers).is_some()
             && !self
                 .services
                 .cache
                 .is_hit_for_pass(slice::no_slicing_key(request.object.key));
-        let is_for_slices = is_selection
+        let is_for_slices = wants_slices
             && !self.services.cache.is_cacheable(request.object.key)
             // `Last-Modified` alone does not prove that the request can be repeated: the link may be for one use.
             && storable.is_ok_and(|f| f.is_shareable() && f.basis != policy::Basis::Heuristic)
-            && validator::range_condition(headers).is_some()
-            && request.wanted_slices(&self.services).is_some();
+            && validator::range_condition(headers).is_some();
         let fits = match &extent {
             // `Connection` lists `Cache-Control` as hop-by-hop, so it would not be stored, but other nodes need it to
             // compute freshness.
@@ -207,13 +206,10 @@ impl Fetcher {
             _ if status >= StatusCode::BAD_REQUEST && request.is_prefetch() => false,
             Extent::Whole(_) if is_open_range => false,
             Extent::Whole(declared) => declared.or(length).is_none_or(|length| length <= limit),
-            // A partial response is stored only if it is fresh and fits in one piece.
+            // A partial response is stored only if it is fresh and its whole object is one piece.
             Extent::Part(part) => {
                 let fresh = storable.is_ok_and(|f| !f.no_cache && f.is_fresh(self.services.now()));
-                fresh
-                    && part.length() <= PIECE_BYTES as u64
-                    && !request.fills_whole()
-                    && !is_for_slices
+                fresh && part.of <= PIECE_BYTES as u64 && !request.fills_whole() && !is_for_slices
             }
             Extent::Unknown => false,
         };

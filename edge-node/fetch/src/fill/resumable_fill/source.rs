@@ -7,7 +7,7 @@ use http_body_util::BodyExt as _;
 use upstream::{
     origin::OriginBody,
     shield::{
-        protocol::{BodyPart, PieceAt, ShieldBody, ShieldBodyError},
+        protocol::{BodyPart, ShieldBody, ShieldBodyError, SwarmStart},
         route::ShieldTarget,
     },
     transfer::multi_source::MultiSourceFetch,
@@ -19,8 +19,8 @@ pub(crate) enum StopReason {
     SourceFailed(String),
     /// The source's own upstream failed. Another source may be tried if it can resume at this offset.
     UpstreamFailed(String),
-    /// The source switched to swarm distribution, starting with this piece.
-    Swarm(PieceAt),
+    /// The source switched to swarm distribution.
+    Swarm(SwarmStart),
     /// A permanent failure; no other source is tried.
     Fatal(BodyError),
 }
@@ -54,7 +54,10 @@ impl BodySource<'_> {
         match self {
             Self::Shield(incoming, _) => Some(match incoming.next().await? {
                 Ok(BodyPart::Bytes(bytes)) => Ok(bytes),
-                Ok(BodyPart::Piece(at)) => Err(StopReason::Swarm(at)),
+                Ok(BodyPart::Swarm(start)) => Err(StopReason::Swarm(start)),
+                Ok(BodyPart::Piece(_)) => Err(StopReason::SourceFailed(
+                    super::PIECE_OUT_OF_ORDER.to_owned(),
+                )),
                 Err(error) => Err(stop_reason(error)),
             }),
             Self::Holders(gathering, _) => {

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use upstream::{
     peers::PeerError,
     shield::{
-        protocol::{PieceAt, ShieldBody},
+        protocol::{ShieldBody, SwarmStart},
         route::ShieldTarget,
     },
     transfer::swarm::SwarmObject,
@@ -56,32 +56,32 @@ impl ResumableFill<'_> {
         Err(StopReason::Fatal(BodyError::Source(error)))
     }
 
-    /// Writes the pieces that `rest` distributes in a swarm, starting with `first`.
+    /// Writes the pieces that `rest` distributes in a swarm.
     pub(super) async fn write_from_piece(
         &mut self,
         rest: BodySource<'_>,
-        first: PieceAt,
+        start: SwarmStart,
     ) -> Result<(), StopReason> {
         match rest {
             BodySource::Shield(incoming, shield) => {
-                self.write_from_swarm(shield, *incoming, first).await
+                self.write_from_swarm(shield, *incoming, start).await
             }
             _ => Err(StopReason::SourceFailed(PIECE_OUT_OF_ORDER.to_owned())),
         }
     }
 
-    /// Writes the pieces that `shield` distributes, starting with `first`, as they arrive from the shield and
+    /// Writes the pieces that `shield` distributes, as they arrive from the shield and
     /// other nodes. Part of the first piece may already be written.
     async fn write_from_swarm(
         &mut self,
         shield: &ShieldTarget,
         incoming: ShieldBody,
-        first: PieceAt,
+        start: SwarmStart,
     ) -> Result<(), StopReason> {
         let request = self.request;
-        let offset = u64::from(first.index) * PIECE_BYTES as u64;
+        let offset = u64::from(start.first) * PIECE_BYTES as u64;
         let length = self.writing.entry().head.length;
-        let first_index = first.index;
+        let first_index = start.first;
         let is_next = (offset..offset + PIECE_BYTES as u64).contains(&self.writing.length());
         let Some(length) = length.filter(|length| is_next && offset < *length) else {
             return Err(StopReason::SourceFailed(PIECE_OUT_OF_ORDER.to_owned()));
@@ -93,9 +93,8 @@ impl ResumableFill<'_> {
             length,
         };
         let transfers = &self.fetcher.services.upstream.transfers;
-        let mut swarm = transfers.swarm(&swarm_spec, incoming, first);
-        while let Some(piece) = swarm.next().await {
-            let piece = piece.map_err(stop_reason)?;
+        let mut swarm = transfers.swarm(&swarm_spec, incoming, start);
+        while let Some(piece) = swarm.next().await.map_err(stop_reason)? {
             if let Some(verifier) = &self.verifier {
                 let checked = verifier.check(piece.index, &piece.hash);
                 checked.map_err(|error| self.eject(&shield.id, &error))?;

@@ -118,6 +118,15 @@ pub enum Refusal {
     SentOn,
 }
 
+/// The start of a node's part in a swarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwarmStart {
+    /// The swarm's number, for reports.
+    pub swarm: u64,
+    /// The first piece that was not sent before.
+    pub first: u32,
+}
+
 /// A piece of an object in a swarm, and the node that has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceAt {
@@ -160,7 +169,7 @@ impl Refusal {
 /// A part of a shield's response, written as its kind (one byte), its length (u32, little-endian) and its content. A
 /// response is one of these sequences, and [`Frame::Wait`] and [`Frame::Interim`] may come anywhere in it:
 ///
-/// - an object: `OwnHeaders`?, `Head`, `Block`*, `Piece`*, `Trailers`?, `Author`?, `End`;
+/// - an object: `OwnHeaders`?, `Head`, `Block`*, (`Swarm`, (`Piece` | `Block`)*)?, `Trailers`?, `Author`?, `End`;
 /// - a confirmation of the requester's copy: `OwnHeaders`?, `Author`?, `Same`;
 /// - a response for the requester alone: `Private`, `Block`*, `Trailers`?, `End`;
 /// - `Refused`.
@@ -177,7 +186,9 @@ pub enum Frame {
     Same(Box<ShieldHead>),
     /// Body bytes, preceded by their BLAKE3 hash.
     Block(Bytes),
-    /// The location of a piece. From the first such frame on, the rest of the body is transferred as pieces.
+    /// The rest of the body is transferred as pieces, in any order.
+    Swarm(SwarmStart),
+    /// The source of a piece.
     Piece(PieceAt),
     /// The author of the object. Sent only if the request has `cdn-authors`.
     Author(Box<Author>),
@@ -221,6 +232,7 @@ const TRAILERS: u8 = 12;
 const ORIGIN_ERROR: u8 = 13;
 const FILES: u8 = 14;
 const FILE: u8 = 15;
+const SWARM: u8 = 16;
 
 impl Frame {
     /// Appends the encoded frame to `out`.
@@ -243,6 +255,7 @@ impl Frame {
                 out.put(&bytes[..]);
                 return Ok(());
             }
+            Self::Swarm(start) => (SWARM, encoded(postcard::to_stdvec(start))?),
             Self::Piece(at) => (PIECE, encoded(postcard::to_stdvec(at))?),
             Self::Author(author) => (AUTHOR, encoded(postcard::to_stdvec(author))?),
             Self::End(total) => (END, total.to_le_bytes().to_vec()),
@@ -286,6 +299,7 @@ impl Frame {
                 }
                 Self::Block(payload)
             }
+            SWARM => Self::Swarm(postcard::from_bytes(&payload).map_err(invalid)?),
             PIECE => Self::Piece(postcard::from_bytes(&payload).map_err(invalid)?),
             AUTHOR => Self::Author(postcard::from_bytes(&payload).map_err(invalid)?),
             END if payload.len() == size_of::<u64>() => Self::End(payload.get_u64_le()),
@@ -388,6 +402,7 @@ pub(super) mod tests {
                 holder: Some("edge-2".parse().unwrap()),
             }),
             Frame::Author(Box::new(author())),
+            Frame::Swarm(SwarmStart { swarm: 9, first: 2 }),
             Frame::End(5),
             Frame::Failed("why".into()),
             Frame::Refused(Refusal::Crossed),

@@ -165,7 +165,7 @@ impl PrivateResponse {
                 }
                 return Some(Ok(Frame::data(bytes)));
             }
-            Some(Ok(BodyPart::Piece(_))) => {
+            Some(Ok(BodyPart::Swarm(_) | BodyPart::Piece(_))) => {
                 ShieldBodyError::Shield(invalid_response("unexpected frame".into()))
             }
             Some(Err(error)) => error,

@@ -30,7 +30,7 @@ pub const HAVE_HEADER: &str = "cdn-have";
 /// Request header: the piece from which to resume the body, if the requester's entity tag still matches.
 const FROM_HEADER: &str = "cdn-from";
 /// Request: the object may be distributed in a [swarm](crate::transfer::swarm).
-pub const SWARM_HEADER: &str = "cdn-fellows";
+pub const SWARM_HEADER: &str = "cdn-swarm";
 /// Request: whether the requester knows a second shield, or this request goes to it.
 const NEXT_HEADER: &str = "cdn-next";
 /// The `cdn-next` value for a first shield, if there is a second one.

@@ -1,0 +1,30 @@
+//! The whole copy at peers from which the slices of one response come.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, OnceLock},
+};
+
+use bytes::Bytes;
+use cache::entry::Head;
+use cluster::{membership::node::NodeId, object::manifest::Manifest};
+use tokio::sync::oneshot;
+
+use super::SiteRequest;
+
+/// A file whose manifest a peer has sent. Its pieces can then be requested by their hashes.
+pub(crate) struct PeerFile {
+    pub(crate) head: Head,
+    pub(crate) manifest: Arc<Manifest>,
+    /// The peer that sent the manifest.
+    pub(crate) sender: NodeId,
+    /// The pieces that follow the manifest in its response.
+    pub(crate) arriving: Mutex<BTreeMap<u32, oneshot::Receiver<Bytes>>>,
+}
+
+impl SiteRequest {
+    /// Returns the place for the file, which this request shares with those for its slices.
+    pub(crate) fn peer_file(&self) -> &Arc<OnceLock<PeerFile>> {
+        self.progress.peer_file.get_or_init(Arc::default)
+    }
+}
