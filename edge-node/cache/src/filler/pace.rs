@@ -8,12 +8,8 @@ use std::time::Duration;
 use http::{HeaderMap, header};
 use tokio::time::Instant;
 
-use crate::entry::content_length;
-
 /// A fill slows down when it is this far ahead of its first reader.
-const LEAD_BYTES_MAX: u64 = 2 << 20;
-/// A smaller body may be a segment, which a player needs as a whole.
-const FILM_BYTES_MIN: u64 = 16 << 20;
+const LEAD_BYTES_MAX: u64 = 8 << 20;
 /// Maximum time for a piece. A source that was slow at the start may have recovered.
 const PIECE_TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -26,12 +22,10 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns the pace of a body with these headers, if it is long video or audio.
+    /// Returns the pace of a body with these headers, if it is video or audio.
     pub(super) fn of(headers: &HeaderMap, now: Instant) -> Option<Self> {
         let media_type = headers.get(header::CONTENT_TYPE)?.as_bytes();
-        let is_media = media_type.starts_with(b"video/") || media_type.starts_with(b"audio/");
-        let is_long = content_length(headers).is_none_or(|length| length >= FILM_BYTES_MIN);
-        (is_media && is_long).then_some(Self {
+        (media_type.starts_with(b"video/") || media_type.starts_with(b"audio/")).then_some(Self {
             last_piece_at: now,
             measured: (0, Duration::ZERO),
             has_paused: false,
@@ -64,7 +58,7 @@ mod tests {
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, "video/mp4".parse().unwrap())]);
         let mut now = Instant::now();
         let mut pace = Pace::of(&headers, now).unwrap();
-        for (lead_mib, expected_ms) in [(1, 30), (2, 30), (3, 60), (10, 60), (1, 30), (9, 60)] {
+        for (lead_mib, expected_ms) in [(1, 30), (8, 30), (9, 60), (10, 60), (3, 30), (9, 60)] {
             let next = pace.after_piece(lead_mib << 20, now + Duration::from_millis(30));
             assert_eq!((next - now).as_millis(), expected_ms, "{lead_mib}");
             now = next;
