@@ -24,8 +24,8 @@ const DECLARED_BROADCAST_MAX: usize = 16;
 /// A key that was invalidated.
 struct InvalidatedKey {
     key: Key,
-    /// Whether the key represents several objects: all variants of a URL, or an object that may be stored in slices.
-    has_many_objects: bool,
+    /// Whether any edge may have a copy that its digest does not list under this key.
+    concerns_all: bool,
 }
 
 impl Invalidation {
@@ -51,7 +51,7 @@ impl Invalidation {
         }
         let keys = invalidated
             .iter()
-            .map(|d| (d.key, d.has_many_objects))
+            .map(|d| (d.key, d.concerns_all))
             .collect();
         let cause = request.purge_cause();
         tokio::join!(
@@ -61,7 +61,7 @@ impl Invalidation {
     }
 
     /// Notifies the affected nodes that these keys of the site of `request` have changed, except `informed_node`.
-    /// The flag with each key says whether it represents several objects.
+    /// The flag with each key says whether it concerns all edges.
     pub(crate) async fn broadcast_change(
         &self,
         request: &SiteRequest,
@@ -75,8 +75,8 @@ impl Invalidation {
         };
         let recipients: Vec<(Key, NodeId, String)> = keys
             .into_iter()
-            .flat_map(|(key, has_many_objects)| {
-                let concerned = shields.nodes_to_notify(request.site(), key, has_many_objects);
+            .flat_map(|(key, concerns_all)| {
+                let concerned = shields.nodes_to_notify(request.site(), key, concerns_all);
                 concerned.into_iter().map(move |(id, addr)| (key, id, addr))
             })
             .filter(|(_, id, _)| Some(id) != informed_node && !is_requester(id))
@@ -170,6 +170,8 @@ impl Invalidation {
         if !hosts.contains(&request.object.key_host) {
             hosts.push(request.object.key_host.clone());
         }
+        let is_cached =
+            |key| self.services.cache.has_page(key) || self.services.upstream.peers.is_listed(key);
         let mut invalidated = Vec::new();
         let own = iter::once(request.target().to_owned());
         for target in own.chain(named).chain(others) {
@@ -179,19 +181,16 @@ impl Invalidation {
                 let record = key::version_key(key);
                 invalidated.push(InvalidatedKey {
                     key,
-                    // Digests list slices, not their whole object, so every edge must be notified.
-                    has_many_objects: !request.rules.fills_whole()
-                        || self.services.cache.has_page(record)
-                        || self.services.upstream.peers.is_listed(record)
+                    // Digests list neither the whole object of slices, nor a copy that has just been made.
+                    concerns_all: !request.rules.fills_whole()
+                        || is_cached(key)
+                        || is_cached(record)
                         || MediaFile::of(&target).is_some_and(MediaFile::may_have_ranges),
                 });
             }
             let whole = request.url_of(&target).whole_key();
-            let has_many_objects = true;
-            invalidated.extend(whole.map(|key| InvalidatedKey {
-                key,
-                has_many_objects,
-            }));
+            let concerns_all = true;
+            invalidated.extend(whole.map(|key| InvalidatedKey { key, concerns_all }));
         }
         invalidated
     }

@@ -30,13 +30,13 @@ fn recipients(
 
 impl Shields {
     /// Returns the nodes to notify that the object `key` has changed, with their addresses: its shields, its holders,
-    /// and nodes with a distrusted digest, which may have it. With `has_many_keys`, `key` represents all of the site's
-    /// keys for one URL, and the list has all edges, up to [`NOTIFIED_MAX`].
+    /// and nodes with a distrusted digest, which may have it. With `concerns_all`, all other edges follow,
+    /// up to [`NOTIFIED_MAX`].
     pub fn nodes_to_notify(
         &self,
         site: &Site,
         key: Key,
-        has_many_keys: bool,
+        concerns_all: bool,
     ) -> Vec<(NodeId, String)> {
         let peers = &self.peers;
         if !peers.is_enabled() {
@@ -53,7 +53,8 @@ impl Shields {
             |id: &NodeId| advertises(&digests, id, key) || !peers.health().trusts_digest(id);
         let others = view
             .serving_edges()
-            .filter(|node| has_many_keys || may_hold(&node.id))
+            .filter(|node| may_hold(&node.id))
+            .chain(view.serving_edges().filter(|_| concerns_all))
             .map(|node| node.id.clone());
         recipients(peers.me(), shields, others)
             .into_iter()

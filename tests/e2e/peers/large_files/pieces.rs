@@ -225,3 +225,39 @@ async fn a_single_edge_keeps_the_pieces_of_all_small_ranges() {
     // The first range as it was sent, and three slices.
     assert_eq!(origin.requests(), 1 + 3);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reloaded_range_of_a_new_version_ends_the_old_copy() {
+    let fixture = Fixture::new(4 * MIB, public, |plan| plan).await;
+    for edge in 0..3 {
+        fixture.request(edge, None, None).await.unwrap();
+        crate::stored(fixture.edge(edge), PATH).await;
+        fixture.file.version.store(edge + 1, SeqCst);
+        let reload = [("range", "bytes=10-19"), ("cache-control", "no-cache")];
+        let response = fixture.edge(edge).get_with(PATH, &reload).await.unwrap();
+        let version = fixture.verify(&response, Some(&(10..20)));
+        assert!(fixture.read(edge, 3 * MIB..3 * MIB + 10).await >= version);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_invalidates_copies_that_no_digest_lists_yet() {
+    let fixture = Fixture::new(1_000, public, without_shields).await;
+    for edge in 0..3 {
+        fixture.request(edge, None, None).await.unwrap();
+    }
+    fixture.file.version.store(1, SeqCst);
+    let url = fixture.edge(1).url(PATH);
+    Client::new()
+        .send(Method::PUT, &url, &[("host", HOST)], Bytes::new())
+        .await
+        .unwrap();
+    for edge in 0..3 {
+        eventually("the edge serves the new version", async || {
+            ensure!(fixture.read(edge, 10..20).await == 1);
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+}

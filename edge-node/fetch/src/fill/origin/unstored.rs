@@ -60,6 +60,11 @@ impl Fetcher {
         if policy::is_error(status) && (has_fallback || filler.has_rescue()) {
             return fail_with(filler, request, response, leader);
         }
+        let is_replaced =
+            |entry: &Entry| Version::of(&entry.head.headers) != Version::of(response.headers());
+        if status == StatusCode::PARTIAL_CONTENT && stale.is_some_and(is_replaced) {
+            filler.forget_stored().await;
+        }
         let invalidation = &self.invalidation;
         let moment = Moment::unknown(now_ms);
         (invalidation.withdraw(request, status, moment, Some(&mut filler), Some(&shield.id))).await;

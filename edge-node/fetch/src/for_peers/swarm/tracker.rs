@@ -332,10 +332,11 @@ impl Tracker {
         let transfers = copies.wanting.filter_map(|to| {
             let node = &self.nodes[to];
             let capacity = &capacities[to];
-            let is_urgent = piece == node.next
-                && node
-                    .waiting_since
-                    .is_some_and(|since| now - since >= late_after);
+            let waited = node
+                .waiting_since
+                .filter(|_| piece == node.next)
+                .map_or(Duration::ZERO, |since| now - since);
+            let is_urgent = waited >= late_after;
             if capacity.downloads == 0 && !is_urgent {
                 return None;
             }
@@ -353,7 +354,12 @@ impl Tracker {
             let needs_seed =
                 sources.is_empty() || is_urgent || needs_help && seed.backlog < SEED_BACKLOG_MAX;
             let seed_sends = needs_seed && seed.uploads > 0 && !capacity.avoided.contains(SEED);
-            let from = member.or_else(|| seed_sends.then_some(SEED))?;
+            // Several hung holders could take turns for ever.
+            let from = if seed_sends && (member.is_none() || waited >= late_after * 2) {
+                SEED
+            } else {
+                member?
+            };
             Some(Transfer { to, piece, from })
         });
         transfers.min_by_key(|&Transfer { to, from, .. }| {
