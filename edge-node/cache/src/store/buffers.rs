@@ -6,8 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use cluster::object::manifest::PIECE_BYTES;
 
-use super::segment::HEADER_BYTES;
-
 /// The smallest buffer, and how many sizes there are, each twice the one before: none is more than half empty, so a
 /// slow client holds at most twice the memory that it needs.
 const SMALLEST: usize = 4 << 10;
@@ -16,7 +14,7 @@ const SIZES: usize = 6;
 /// per response in flight.
 const SPARE_MAX: usize = 16;
 /// The record of a full piece has a size class of its own, with fewer spare buffers.
-pub(super) const PIECE_RECORD_BYTES: usize = HEADER_BYTES + PIECE_BYTES;
+const PIECE_BUFFER_BYTES: usize = PIECE_BYTES + SMALLEST;
 const PIECE_CLASS: usize = SIZES;
 const SPARE_PIECES_MAX: usize = 4;
 
@@ -31,7 +29,10 @@ impl Buffers {
         let size = size_for(len);
         let (class, capacity) = match size {
             Some(class) => (Some(class), SMALLEST << class),
-            None => ((len == PIECE_RECORD_BYTES).then_some(PIECE_CLASS), len),
+            None if len > PIECE_BYTES && len <= PIECE_BUFFER_BYTES => {
+                (Some(PIECE_CLASS), PIECE_BUFFER_BYTES)
+            }
+            None => (None, len),
         };
         let spare = class.and_then(|class| self.spare(class).pop());
         let mut buffer = PooledBuffer {

@@ -21,11 +21,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::key::Key;
+use cluster::object::{key::Key, manifest::PIECE_BYTES};
 use runtime::sync::locked;
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::buffers::{Buffers, PIECE_RECORD_BYTES};
+use super::buffers::Buffers;
 
 /// Size of a record's header.
 pub(super) const HEADER_BYTES: usize = 64;
@@ -347,12 +347,12 @@ impl Segment {
 
     /// Reads the record of a piece. A full one gets a spare buffer, because a new one costs as much as the read. Blocks.
     pub(super) fn read_piece(&self, offset: u32, len: u32, buffers: &Buffers) -> io::Result<Bytes> {
-        if len as usize != PIECE_RECORD_BYTES {
+        if len as usize <= PIECE_BYTES {
             return self.read(offset, len);
         }
         let file = self.file()?;
         let mut result = Ok(());
-        let bytes = buffers.filled(PIECE_RECORD_BYTES, |bytes| {
+        let bytes = buffers.filled(len as usize, |bytes| {
             result = file.read_exact_at(bytes, u64::from(offset));
             result.is_ok()
         });
