@@ -52,10 +52,9 @@ impl Fetcher {
                 .sample(whole, &copy.head, &sender, Some(&copy.object)),
         );
         // The author has signed the whole file, and no slice of it.
-        copy.head.author = None;
-        if copy.head.fetched_by == self.services.me {
-            copy.head.fetched_by = sender.clone();
-        }
+        copy.head = copy
+            .head
+            .with_author(&sender, &self.services.me, &copy.object.manifest, None);
         cache.mark_cacheable(whole.object.key);
         let mut record = copy.head.clone();
         record

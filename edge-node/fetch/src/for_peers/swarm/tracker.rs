@@ -107,7 +107,7 @@ struct Copies {
     wanting: NodeSet,
 }
 
-/// What a node can do in one round of assignments.
+/// A node's free transfer slots and backlog in one round of assignments.
 #[derive(Clone, Copy, Default)]
 struct Capacity {
     uploads: usize,
