@@ -61,9 +61,11 @@ impl<T: Clone> Replica<T> {
     pub fn record_deletions(&mut self, before: &Self) {
         for (name, change) in &before.changes {
             let at_ms = change.at_ms.saturating_add((!change.is_deletion).into());
-            self.changes
-                .entry(name.clone())
-                .or_insert_with(|| LastChange::deletion(at_ms));
+            let deletion = LastChange {
+                is_adopted: change.is_deletion && change.is_adopted,
+                ..LastChange::deletion(at_ms)
+            };
+            self.changes.entry(name.clone()).or_insert(deletion);
         }
         prune_deletions(&mut self.changes);
     }

@@ -38,16 +38,23 @@ impl Replica<Site> {
     }
 
     /// Returns the newest of each site in this replica and in `others`. This replica wins ties. Of two sites that claim
-    /// a host, the newer one gets it.
+    /// a host, the newer one gets it. Whatever the times, a placeholder does not replace its site, and a configuration
+    /// file does not take back an adopted one.
     #[must_use]
     pub fn merged(&self, others: &[Self], secret: &ClusterSecret) -> Self {
-        let all = others.iter().chain([self]);
-        let undated = HashSet::<_>::from_iter(all.flat_map(|replica| replica.undated(secret)));
         let mut merged = self.clone();
-        for mut other in others.iter().cloned() {
+        let mut others = others.to_vec();
+        for (name, read_ms) in self.adopted_in(&others) {
+            for replica in others.iter_mut().chain([&mut merged]) {
+                replica.forget_file_since(name, read_ms);
+            }
+        }
+        let all = others.iter().chain([&merged]);
+        let undated = HashSet::<_>::from_iter(all.flat_map(|replica| replica.undated(secret)));
+        for mut other in others {
             // An outdated configuration file does not undo the changes that followed its definition.
             for (name, definition, at_ms) in &undated {
-                if let Some(change) = other.changes.get_mut(*name)
+                if let Some(change) = other.changes.get_mut(name)
                     && let Some(index) = change.earlier.iter().position(|one| one == definition)
                 {
                     let changes_since = (change.earlier.len() - index) as u64;
@@ -55,17 +62,51 @@ impl Replica<Site> {
                     change.is_undated = false;
                 }
             }
-            merged.merge_by(&other, |_, _, _| None);
+            merged.merge_by(&other, |_, site, own| {
+                if site.is_placeholder_for(own) {
+                    Some(false)
+                } else {
+                    own.is_placeholder_for(site).then_some(true)
+                }
+            });
         }
         merged.assign_hosts();
         merged
     }
 
+    /// Returns the sites that this replica has read from a configuration file although the API had adopted them, as
+    /// `others` know. Each comes with the time of that reading.
+    fn adopted_in(&self, others: &[Self]) -> Vec<(&String, u64)> {
+        let from_file = self.changes.iter().filter(|(_, change)| change.is_undated);
+        let adopted = from_file.filter(|(name, own)| {
+            let changes = others.iter().filter_map(|other| other.changes.get(*name));
+            let earlier = changes.filter(|change| change.at_ms < own.at_ms);
+            let last = earlier.max_by_key(|change| (change.at_ms, change.is_adopted));
+            last.is_some_and(|change| change.is_adopted)
+        });
+        adopted.map(|(name, own)| (name, own.at_ms)).collect()
+    }
+
+    /// Removes a site if it was read from a configuration file at `since_ms` or later.
+    fn forget_file_since(&mut self, name: &str, since_ms: u64) {
+        let change = self.changes.get(name);
+        if change.is_some_and(|change| change.is_undated && change.at_ms >= since_ms) {
+            self.changes.remove(name);
+            self.items.remove(name);
+        }
+    }
+
+    /// Checks whether `store` has a site from a configuration file that this replica knows to be adopted.
+    pub fn has_adoption_lost_by(&self, store: &Self) -> bool {
+        let mut adopted = self.changes.iter().filter(|(_, change)| change.is_adopted);
+        adopted.any(|(name, _)| store.changes.get(name).is_some_and(|own| own.is_undated))
+    }
+
     /// Returns the name, fingerprint and time of each site whose real age is unknown.
-    fn undated(&self, secret: &ClusterSecret) -> impl Iterator<Item = (&String, u32, u64)> {
+    fn undated(&self, secret: &ClusterSecret) -> impl Iterator<Item = (String, u32, u64)> {
         self.items.iter().filter_map(|(name, site)| {
             let change = self.changes.get(name).filter(|change| change.is_undated)?;
-            Some((name, fingerprint(site, secret), change.at_ms))
+            Some((name.clone(), fingerprint(site, secret), change.at_ms))
         })
     }
 

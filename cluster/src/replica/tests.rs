@@ -61,6 +61,51 @@ fn a_new_store_applies_a_changed_file_but_not_an_outdated_one() {
     );
 }
 
+/// Like [`sites`], with the flags `f` for a site from a file and `a` for an adopted one.
+fn flagged(text: &str) -> Replica<Site> {
+    let (site, flag) = text.rsplit_once(':').unwrap();
+    let mut replica = sites(site);
+    for change in replica.changes.values_mut() {
+        change.is_undated = flag == "f";
+        change.is_adopted = flag == "a";
+    }
+    replica
+}
+
+#[test]
+fn a_file_takes_back_only_a_site_that_had_returned_to_it() {
+    for (copies, expected) in [
+        ("a:y:2:a", "a:y:2:a"),
+        ("a:-:2:a", "a:-:2:a"),
+        ("a:y:2:a a:z:3:a", "a:z:3:a"),
+        // One edge has joined the new store, and one was offline during the adoption.
+        ("a:x:9:f a:y:2:a a:x:1:f", "a:y:2:a"),
+        ("a:y:2:a a:x:3:f", "a:x:9:f"),
+        ("a:y:2:", "a:x:9:f"),
+    ] {
+        let copies = Vec::from_iter(copies.split(' ').map(flagged));
+        let store = flagged("a:x:9:f");
+        let merged = store.merged(&copies, &secret());
+        assert_eq!(merged, flagged(expected), "{copies:?}");
+        assert_eq!(merged.has_adoption_lost_by(&store), merged != store);
+    }
+}
+
+#[test]
+fn a_placeholder_replaces_only_a_site_that_it_cannot_stand_for() {
+    let plain = sites("a:x:1");
+    let mut limited = sites("a:x:2");
+    let site = limited.items.get_mut("a").unwrap();
+    site.body_max = Some("1KiB".parse().unwrap());
+    let mut placeholder = sites("a:x:3");
+    placeholder.items = [("a".to_owned(), site.on_previous_release())].into();
+    for (winner, loser) in [(&limited, &placeholder), (&placeholder, &plain)] {
+        for (own, other) in [(winner, loser), (loser, winner)] {
+            assert_eq!(own.merged(std::slice::from_ref(other), &secret()), *winner);
+        }
+    }
+}
+
 #[test]
 fn copies_of_any_age_merge_into_the_last_state_in_any_order() {
     for seed in 0..100 {

@@ -37,6 +37,9 @@ const SOCKETS_SINCE: u32 = 13;
 /// The first generation that knows queries and search engines in access rules.
 const QUERIES_SINCE: u32 = 14;
 
+/// The generation of 0.3.0, whose edges take part in a recovery.
+const KEYS_OF_0_3: u32 = 14;
+
 /// The generation of 0.4.0, the first that knows `prefetch`.
 const PREFETCH_SINCE: u32 = 15;
 /// Maximum size of the redirects that earlier control planes can store.
@@ -198,6 +201,26 @@ impl Site {
         let placeholder = self.placeholder();
         let json = placeholder.json_without_later(generation);
         json.or_else(|| serde_json::to_vec(&placeholder).ok())
+    }
+
+    /// Returns the site as an edge of release 0.3.0 has it.
+    #[must_use]
+    pub fn on_previous_release(&self) -> Self {
+        let json = self.json_for(KEYS_OF_0_3);
+        let reduced = json.and_then(|json| serde_json::from_slice(&json).ok());
+        reduced.unwrap_or_else(|| self.clone())
+    }
+
+    /// Checks whether this is what an older node got instead of a site.
+    pub fn is_placeholder(&self) -> bool {
+        matches!(&self.origins[..], [origin] if origin.url == NO_ORIGIN)
+            && self.shield == Some(Shield::None)
+            && self.access == self.placeholder().access
+    }
+
+    /// Checks whether an edge of release 0.3.0 may have got this instead of `site`.
+    pub fn is_placeholder_for(&self, site: &Self) -> bool {
+        self.is_placeholder() && site.required_key(KEYS_OF_0_3).is_some()
     }
 
     /// Returns a site that keeps the hosts and certificates of this one, but denies every request and has no origin.

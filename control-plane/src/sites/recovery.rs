@@ -31,13 +31,21 @@ use crate::store::{
 /// The differences that a recovery makes, by site.
 pub(crate) type SiteChanges = BTreeMap<String, Vec<SiteDifference>>;
 
+/// What a recovery does with the sites.
+#[derive(Default)]
+pub(crate) struct SiteReport {
+    pub changes: SiteChanges,
+    /// The sites whose last definition is known only as an older edge's placeholder. They are not recovered.
+    pub placeholders: Vec<String>,
+}
+
 /// The changes of a recovery.
 struct Plan {
     /// The registry before them, but with the merged deletions.
     stored: StoredSites,
     version: u64,
     updates: Records,
-    changes: SiteChanges,
+    report: SiteReport,
 }
 
 impl Sites {
@@ -45,8 +53,8 @@ impl Sites {
     pub(crate) async fn preview_recovery(
         &self,
         sources: &Arc<Sources>,
-    ) -> Result<SiteChanges, OpenError> {
-        Ok(self.plan_recovery(sources).await?.changes)
+    ) -> Result<SiteReport, OpenError> {
+        Ok(self.plan_recovery(sources).await?.report)
     }
 
     /// Takes the newest of each site from `sources`. The set gets a new version in any case.
@@ -106,21 +114,33 @@ impl Sites {
 
         let version = next_version(stored.head.version, at_ms);
         let mut updates = Records::new();
-        let mut changes = SiteChanges::new();
+        let mut report = SiteReport::default();
         stored.head.superseded.deleted = merged.deletions();
         for (name, change) in merged.changes {
             let old = own.items.get(&name);
             let new = merged.items.get(&name);
-            if old != new {
-                changes.insert(name.clone(), diff::between(old, new));
-            } else if new.is_none() || own.changes.get(&name) == Some(&change) {
+            if old == new {
+                if new.is_none() || own.changes.get(&name) == Some(&change) {
+                    continue;
+                }
+            } else if new.is_some_and(Site::is_placeholder) {
+                report.placeholders.push(name);
                 continue;
+            } else {
+                report.changes.insert(name.clone(), diff::between(old, new));
             }
-            let existing = stored.records.get(&name);
+            let mut existing = stored.records.get(&name);
+            if change.is_adopted
+                && let Some(file) = existing.take().and_then(|record| record.in_file_of.clone())
+            {
+                stored.head.superseded.in_file.remove(&name);
+                stored.head.superseded.adopted.insert(name.clone(), file);
+            }
             let mut record = Record {
                 version,
                 at_ms,
                 changed: Some(LastChange {
+                    is_adopted: false,
                     earlier: Vec::new(),
                     ..change
                 }),
@@ -153,7 +173,7 @@ impl Sites {
             stored,
             version,
             updates,
-            changes,
+            report,
         })
     }
 
@@ -203,7 +223,7 @@ impl Sites {
                 .flat_map(|change| change.earlier.clone());
             let mut known = history
                 .chain(in_store)
-                .map(|site| fingerprint(&site, &self.secret))
+                .map(|site| fingerprint(&site.on_previous_release(), &self.secret))
                 .chain(on_edges);
             let definition = fingerprint(site, &self.secret);
             let mut at_ms = 0;
@@ -222,20 +242,21 @@ impl Sites {
 
 /// Returns the sites of a registry with their switches, as edges have them.
 fn replica(stored: &StoredSites) -> Replica<Site> {
-    let mut changes = stored.head.superseded.deleted.clone();
-    changes.extend(
-        stored
-            .records
-            .iter()
-            .map(|(name, record)| (name.clone(), record.last_change())),
-    );
+    let superseded = &stored.head.superseded;
+    let current =
+        (stored.records.iter()).map(|(name, record)| (name.clone(), record.last_change()));
+    let changes = superseded.deleted.clone().into_iter().chain(current);
+    let changes = changes.map(|(name, change)| {
+        let change = superseded.with_adoption(&name, change);
+        (name, change)
+    });
     let sites = stored.records.values().filter_map(|record| {
         let mut site =
             Arc::unwrap_or_clone(record.migrated_site().or_else(|| record.site.clone())?);
         site.set_switches(record.switches.clone());
         Some(site)
     });
-    Replica::of_sites(sites, changes, 0)
+    Replica::of_sites(sites, changes.collect(), 0)
 }
 
 /// Dates the changes that the owner has made `since_loss` after those of `others` that a wrong clock has put in the future.

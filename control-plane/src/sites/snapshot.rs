@@ -151,6 +151,14 @@ impl Superseded {
             || outdated.is_some_and(|outdated| *outdated == fingerprint(site, secret))
     }
 
+    /// Returns the last change of the site called `name` as other copies must know it.
+    pub(super) fn with_adoption(&self, name: &str, change: LastChange) -> LastChange {
+        LastChange {
+            is_adopted: self.adopted.contains_key(name),
+            ..change
+        }
+    }
+
     /// Updates the deletions with these records.
     pub(super) fn apply(&mut self, updates: &Records) {
         for (name, record) in updates {
@@ -407,9 +415,9 @@ impl Snapshot {
 
     /// Returns the last change of the site called `name`, which may be its deletion.
     pub(crate) fn last_change(&self, name: &str) -> Option<LastChange> {
-        self.record(name)
-            .map(Record::last_change)
-            .or_else(|| self.superseded.deleted.get(name).cloned())
+        let change = self.record(name).map(Record::last_change);
+        let change = change.or_else(|| self.superseded.deleted.get(name).cloned())?;
+        Some(self.superseded.with_adoption(name, change))
     }
 
     /// Returns the last changes of the sites `names`; without names, of all sites and deletions.
@@ -420,8 +428,9 @@ impl Snapshot {
             None => self
                 .sites
                 .iter()
-                .filter_map(|site| entry(site.name()))
-                .chain(self.superseded.deleted.clone())
+                .map(|site| site.name())
+                .chain(self.superseded.deleted.keys().map(String::as_str))
+                .filter_map(entry)
                 .collect(),
         }
     }

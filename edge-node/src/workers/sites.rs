@@ -197,7 +197,7 @@ fn next_sites(own: &Sites, new: StoredSiteSet, secret: &ClusterSecret) -> (Repli
             }
         }
         next = offered.merged(&[before.clone().resealed(secret)], secret);
-        if next.items != offered.items {
+        if next.items != offered.items || next.has_adoption_lost_by(&offered) {
             source = own.store;
         }
     }

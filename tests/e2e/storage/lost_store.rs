@@ -18,7 +18,7 @@ use runtime::clock::Clock;
 use serde_json::{Value, json};
 
 use crate::{
-    operations::doctor::doctor_prints,
+    operations::{doctor::doctor_prints, reload::reload},
     security::tokens::{call, command, create_token},
     started, text,
 };
@@ -467,6 +467,13 @@ async fn recover(control: &Node, options: &[&str]) {
     assert_eq!(code, 0, "{output}");
 }
 
+/// Removes the sites of a stopped edge, as if it were to join for the first time.
+fn forget_sites(edge: &Node) {
+    for name in ["sites.json", "sites-changes.json"] {
+        fs::remove_file(edge.data_dir.join(name)).unwrap();
+    }
+}
+
 async fn close_shop(control: &Node, origin: &Origin) {
     let site =
         json!({"hosts": ["shop.test"], "origins": [origin.url()], "access": [{"action": "deny"}]});
@@ -503,6 +510,90 @@ async fn a_rule_on_an_edge_of_the_last_release_wins_over_an_older_backup() {
     recover(control, &["--backup", text(&file)]).await;
     assert!(is_shop_closed(control).await);
     assert_eq!(status(edge, "shop").await.unwrap(), 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
+async fn an_edge_of_the_last_release_does_not_replace_settings_that_it_never_got() {
+    let (origin, mut cluster) = cluster(1).await;
+    let file = cluster.root.join("backup.json");
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &mut cluster.edges[0];
+    // That edge gets a placeholder for the first site, and the second one without its key.
+    let sites = [
+        ("shop", "body_max", json!("1KiB")),
+        ("blog", "origin_workers", json!(4)),
+    ];
+    for (name, key, value) in &sites {
+        let hosts = [format!("{name}.test")];
+        let site = json!({"hosts": hosts, "origins": [origin.url()], *key: value});
+        change(
+            control,
+            Method::PUT,
+            &format!("/v1/sites/{name}"),
+            None,
+            site,
+        )
+        .await;
+    }
+    edge.terminate().await.unwrap();
+    edge.run_with(&Release::V0_3.binaries());
+    forget_sites(edge);
+    edge.start().await.unwrap();
+    wait_for_file(edge, "sites.json", "\"deny\"").await;
+    assert_eq!(command(control, &["backup", text(&file)], None).await.0, 0);
+
+    lose_disk(control).await;
+    control.start().await.unwrap();
+    wait_for_finding(control, true).await;
+    let (_, output) = command(control, &["restore", "--from-edges", "--dry-run"], None).await;
+    assert!(output.contains("site shop is NOT recovered"), "{output}");
+    for options in [&["--backup", text(&file)][..], &[]] {
+        recover(control, options).await;
+        for (name, key, _) in &sites {
+            let (_, shown) = command(control, &["sites", "show", name], None).await;
+            assert!(shown.contains(key), "{options:?}: {shown}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_adopted_site_stays_adopted_after_a_loss() {
+    for is_changed in [false, true] {
+        let (origin, mut cluster) = cluster(1).await;
+        let control = cluster.control.as_mut().unwrap();
+        let edge = &mut cluster.edges[0];
+        // The edge joins afterwards, so it has never seen the file's definition replaced.
+        edge.terminate().await.unwrap();
+        forget_sites(edge);
+        let adopted = command(control, &["sites", "adopt", "site"], None).await;
+        assert_eq!(adopted.0, 0, "{}", adopted.1);
+        if is_changed {
+            let access = json!([{"action": "deny"}]);
+            let site = json!({"hosts": [HOST], "origins": [origin.url()], "access": access});
+            change(control, Method::PUT, "/v1/sites/site", None, site).await;
+        }
+        edge.start().await.unwrap();
+        wait_for_file(edge, "sites-changes.json", "is_adopted").await;
+
+        lose_disk(control).await;
+        control.start().await.unwrap();
+        wait_for_finding(control, true).await;
+        let expected = if is_changed { 403 } else { 200 };
+        assert_eq!(edge.get("/a").await.unwrap().status, expected);
+        recover(control, &[]).await;
+        wait_for_finding(control, false).await;
+        let (_, findings) = command(control, &["doctor"], None).await;
+        assert!(findings.contains("still defines"), "{findings}");
+
+        let mut config = control.read_config().unwrap();
+        config["site"][0]["name"] = "other".into();
+        config["site"][0]["hosts"] = vec!["other.test"].into();
+        control.write_config(&config).unwrap();
+        reload(control).await;
+        wait_for_site(edge, "other", true).await;
+        assert_eq!(edge.get("/a").await.unwrap().status, expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,7 +59,7 @@ pub(super) async fn run(
     is_dry_run: bool,
 ) -> Result<Recovery, ApiError> {
     let sources = Arc::new(sources);
-    let site_changes = app
+    let sites = app
         .sites
         .preview_recovery(&sources)
         .await
@@ -85,6 +85,12 @@ pub(super) async fn run(
         .map_err(conflict)?;
 
     let mut other_changes = certificates.notes.clone();
+    other_changes.extend(sites.placeholders.iter().map(|name| {
+        format!(
+            "site {name} is NOT recovered, because edges of an older release do not get its settings: start a newer \
+             edge that has it and repeat this command, or apply the site again"
+        )
+    }));
     other_changes.extend(
         certificates
             .replacements
@@ -101,13 +107,13 @@ pub(super) async fn run(
         format!("+ token {}{state}", token.name)
     }));
     let recovery = Recovery {
-        sites: site_changes.len(),
+        sites: sites.changes.len(),
         certificates: certificates.replacements.len(),
         untrusted: after
             .untrusted()
             .filter(|id| before.untrusted().all(|known| known != *id))
             .count(),
-        site_changes,
+        site_changes: sites.changes,
         other_changes,
         skipped,
         zone_conflict: zone_conflict(
@@ -129,7 +135,7 @@ pub(super) async fn run(
     for token in &tokens {
         app.keyring.restore(token).await?;
     }
-    if recovery.zone_conflict.is_none() {
+    if recovery.zone_conflict.is_none() && sites.placeholders.is_empty() {
         finish(app, &sources).await?;
     }
     info!(
