@@ -349,6 +349,33 @@ async fn a_hint_names_nothing_that_only_members_or_the_holders_of_a_link_can_fin
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_hint_names_no_file_of_a_page_that_an_ordinary_header_selects() {
+    let staff = [("user-agent", "staff")];
+    for keys in [
+        "key.headers = ['User-Agent']",
+        "rule = [{ path = '/staff', when.headers.User-Agent = 'guest', respond.status = 403 }]",
+    ] {
+        let (origin, cluster) = edge_with_rules(&format!("early_hints = true\n{keys}")).await;
+        let pages = [
+            ("/staff", "/staff.css", &staff[..]),
+            ("/", "/site.css", &[]),
+        ];
+        for (path, style, headers) in pages {
+            origin.route(path, page(&[style]));
+            origin.route(style, file(style, "shared", "max-age=600"));
+            for address in [1, 2] {
+                let browser = Browser::at(&cluster.edges[0], address).await;
+                browser.open(path, headers).await;
+                browser.load(style, path, &[]).await;
+            }
+        }
+        let guest = Browser::at(&cluster.edges[0], 3).await;
+        gets_hints(&guest, "/", STYLE).await;
+        assert_eq!(guest.open("/staff", &[]).await, [""; 0], "{keys}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_images_of_a_page_that_the_origin_calls_private_are_not_hinted() {
     let (origin, cluster) = after_two_visitors(|site| site.early_hints = Some(true)).await;
     let html = "<link rel=stylesheet href=/user-1.css><img src=/a.png>";

@@ -43,7 +43,11 @@ impl Fetcher {
         // A parameter that the cache key ignores may have unlocked the page.
         // A consent cookie may have added a tracker to the page, even if it is in the cache key.
         let key = request.site.whole_key.as_ref().unwrap_or(&request.site.key);
+        // Even a header that every browser sends may have selected another page.
+        let keyed = request.site.key.headers().iter();
+        let mut selecting = keyed.chain(&request.settings.headers.selecting);
         let is_guest = request.is_anonymous()
+            && !selecting.any(|name| request.head.headers.contains_key(name))
             && !key.has_unkeyed_cookie(&request.head.headers)
             && request.spelled_url().is_normal();
         let pages = &self.services.pages;

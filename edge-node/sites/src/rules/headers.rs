@@ -22,6 +22,8 @@ pub struct HeaderRules {
     request: Vec<(HeaderName, Edit)>,
     response: Vec<(HeaderName, Edit)>,
     cors: Vec<String>,
+    /// The request headers by which conditions choose the origin or the fixed response of a GET.
+    pub selecting: Vec<HeaderName>,
     /// Whether the response headers differ between requests.
     pub varies: bool,
     /// Whether a response header has the request's ID.
@@ -55,6 +57,7 @@ impl HeaderRules {
             (rules.clone().filter(|rule| rule.has_handler())).flat_map(|rule| &rule.when);
         let names =
             (conditions.filter(|when| when.splits_cache())).flat_map(|when| when.headers.keys());
+        let selecting = names.clone().filter_map(|name| name.parse().ok()).collect();
         let names = names.filter_map(|name| HeaderValue::try_from(name).ok());
         response.extend(names.map(|name| (header::VARY, Edit::Set(name))));
         let cors = rules
@@ -71,6 +74,7 @@ impl HeaderRules {
                 .any(|(_, edit)| matches!(edit, Edit::Fill(text) if text.contains("{request_id}"))),
             response,
             cors,
+            selecting,
         }
     }
 

@@ -47,8 +47,7 @@ pub(super) fn compare(change: &Change, versions: &Versions, robots: &Robots<'_>)
         findings.extend(undecided.clone().map(Finding::NotChecked));
     }
     if undecided::lacks_condition_values(change) {
-        let reason = "`when` of a rule: the sample has no header values";
-        findings.push(Finding::NotChecked(reason.to_owned()));
+        findings.push(Finding::NotChecked(undecided::CONDITION.to_owned()));
     }
     findings.extend(match (&change.before.decision, &change.after.decision) {
         // Either the request is from before that rule, or the sample does not show why it was allowed.

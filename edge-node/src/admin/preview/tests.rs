@@ -349,3 +349,24 @@ fn only_cache_hits_without_a_query_are_tried() {
     );
     assert_eq!(tried("default_ttl = '1m'"), [""; 0]);
 }
+
+#[test]
+fn a_request_whose_origin_depends_on_an_unknown_header_value_is_not_tried() {
+    let rule = "rule = [{ path = '/s/', when.headers.x-v = 'b', origins = ['http://192.0.2.11'] }]";
+    let after = format!("origins = ['http://192.0.2.10']\n{rule}");
+    for (target, headers, is_tried) in [
+        ("/s/1", &[("x-v", "b")][..], false),
+        ("/s/1", &[], true),
+        ("/other", &[("x-v", "b")], true),
+    ] {
+        let sample = Sample {
+            outcome: Outcome::Hit,
+            ..Sample::example("GET", target, headers, &[HTML])
+        };
+        let Comparison { report, trials } = compare(rule, &after, vec![sample]);
+        let preview = report.into_previews().remove("www").unwrap();
+        assert_eq!(trials.urls(1).len(), usize::from(is_tried), "{target}");
+        assert_eq!(preview.effects.len(), usize::from(is_tried), "{target}");
+        assert_eq!(preview.not_checked.is_empty(), is_tried, "{target}");
+    }
+}

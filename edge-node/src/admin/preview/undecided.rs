@@ -13,6 +13,16 @@ use crate::{
     telemetry::agents::is_robot,
 };
 
+/// The reason why a request is not checked against a condition.
+pub(super) const CONDITION: &str = "`when` of a rule: the sample has no header values";
+
+/// Checks whether a header value that the sample lacks selects the request's origin, before or after the change.
+pub(super) fn lacks_origin(change: &Change) -> bool {
+    let versions = [&change.before, &change.after].into_iter();
+    let mut names = versions.flat_map(|handling| &handling.settings.headers.selecting);
+    names.any(|name| lacks_header(&change.exchange, name.as_str()))
+}
+
 /// Checks whether the rules have changed, and the `when` of one needs a header value that the sample lacks.
 pub(super) fn lacks_condition_values(change: &Change) -> bool {
     let rules = &change.after.site.config.rule;

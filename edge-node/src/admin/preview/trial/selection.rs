@@ -16,6 +16,7 @@ use crate::{
         preview::{
             change::{Change, Finding},
             headers::edited,
+            undecided,
         },
         replay::{Decision, Handling, media_type},
     },
@@ -46,6 +47,9 @@ struct Candidate {
 impl Trials {
     /// Notes what must be tried for a request, and says how its way to the origin changes.
     pub(in crate::admin::preview) fn consider(&mut self, change: &Change) -> Option<Finding> {
+        if undecided::lacks_origin(change) {
+            return Some(Finding::NotChecked(undecided::CONDITION.to_owned()));
+        }
         let old = change.before.plan()?;
         let Some(new) = change.after.plan() else {
             if matches!(change.after.decision, Decision::Redirect { .. }) {
