@@ -109,7 +109,7 @@ kinds! {
         "The request body is too large. Split the purge into several requests.";
     /// The request's body is over the site's limit, or its default.
     BodyOverSiteLimit: Client, PAYLOAD_TOO_LARGE, "body-too-large",
-        "The request body is too large. The limit is the site's body_max.";
+        "The request body is too large. The limit is body_max of the site or its rule.";
     /// The request's body is over this node's limit.
     BodyOverNodeLimit: Client, PAYLOAD_TOO_LARGE, "body-too-large",
         "The request body is too large. The limit is this server's limits.body.";
@@ -132,7 +132,7 @@ kinds! {
         "The origin's response has invalid or conflicting Content-Length or Transfer-Encoding headers.";
     /// The origin did not respond in time.
     Timeout: Origin, GATEWAY_TIMEOUT, "origin-timeout",
-        "The origin did not respond in time. The limits are the site's connect_timeout and first_byte_timeout.";
+        "The origin did not respond in time. The limits are connect_timeout and first_byte_timeout of the site or its rule.";
     /// The site is in maintenance.
     Maintenance: Node, SERVICE_UNAVAILABLE, "maintenance", "The site is down for maintenance.";
     /// An access service has failed, so the request cannot be checked.
