@@ -1,12 +1,15 @@
 //! The merge of sites. No I/O.
 
-use std::{cmp::Reverse, collections::HashSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, HashSet},
+};
 
 use super::Replica;
 use crate::{
     crypto::secret::ClusterSecret,
     site::Site,
-    wire::{LastChanges, version_time_ms},
+    wire::{LastChange, LastChanges, version_time_ms},
 };
 
 /// Maximum number of earlier definitions that an edge remembers of a site.
@@ -16,11 +19,18 @@ impl Replica<Site> {
     /// Creates a replica of a site set with this `version`.
     pub fn of_sites(
         sites: impl IntoIterator<Item = Site>,
-        changes: LastChanges,
+        mut changes: LastChanges,
         version: u64,
     ) -> Self {
-        let items = sites.into_iter().map(|site| (site.name.clone(), site));
-        Self::new(items.collect(), changes, version_time_ms(version))
+        let items = BTreeMap::from_iter(sites.into_iter().map(|site| (site.name.clone(), site)));
+        let at_ms = version_time_ms(version);
+        for name in items.keys() {
+            changes.entry(name.clone()).or_insert_with(|| LastChange {
+                is_estimated: true,
+                ..LastChange::at(at_ms)
+            });
+        }
+        Self::new(items, changes, at_ms)
     }
 
     /// Encrypts the sites' secrets with the current cluster secret, so that equal sites compare as equal. A site that
@@ -43,7 +53,11 @@ impl Replica<Site> {
     #[must_use]
     pub fn merged(&self, others: &[Self], secret: &ClusterSecret) -> Self {
         let mut merged = self.clone();
+        let copies = Vec::from_iter(others.iter().chain([self]));
         let mut others = others.to_vec();
+        for replica in others.iter_mut().chain([&mut merged]) {
+            replica.restore_keys(&copies, secret);
+        }
         for (name, read_ms) in self.adopted_in(&others) {
             for replica in others.iter_mut().chain([&mut merged]) {
                 replica.forget_file_since(name, read_ms);
@@ -72,6 +86,28 @@ impl Replica<Site> {
         }
         merged.assign_hosts();
         merged
+    }
+
+    /// Gives the sites that an edge has kept from release 0.3.0 their newer keys, where one of the `copies` has them.
+    fn restore_keys(&mut self, copies: &[&Self], secret: &ClusterSecret) {
+        for (name, site) in &mut self.items {
+            let Some(own) = self.changes.get_mut(name).filter(|own| own.is_estimated) else {
+                continue;
+            };
+            let definition = fingerprint(site, secret);
+            let newest = copies
+                .iter()
+                .filter_map(|copy| copy.items.get(name).zip(copy.changes.get(name)))
+                .filter(|(_, change)| !change.is_estimated)
+                .filter(|(whole, _)| {
+                    fingerprint(&whole.on_previous_release(), secret) == definition
+                })
+                .max_by_key(|(_, change)| change.at_ms);
+            if let Some((whole, _)) = newest {
+                site.clone_from(whole);
+                own.is_estimated = false;
+            }
+        }
     }
 
     /// Returns the sites that this replica has read from a configuration file although the API had adopted them, as

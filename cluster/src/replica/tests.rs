@@ -107,6 +107,28 @@ fn a_placeholder_replaces_only_a_site_that_it_cannot_stand_for() {
 }
 
 #[test]
+fn an_upgraded_edge_does_not_remove_keys_that_it_never_got() {
+    let mut whole = sites("a:x:1");
+    whole.items.get_mut("a").unwrap().origin_workers = Some(4);
+    let upgraded = |text| {
+        let mut replica = sites(text);
+        replica.changes.get_mut("a").unwrap().is_estimated = true;
+        replica
+    };
+    for (copies, expected) in [
+        (vec![upgraded("a:x:9")], &whole),
+        (vec![upgraded("a:x:9"), upgraded("a:x:8")], &whole),
+        // The owner has removed the key, or changed the site.
+        (vec![sites("a:x:9")], &sites("a:x:0")),
+        (vec![upgraded("a:x:9"), sites("a:x:2")], &sites("a:x:0")),
+        (vec![upgraded("a:y:9")], &sites("a:y:0")),
+    ] {
+        let merged = whole.merged(&copies, &secret());
+        assert_eq!(merged.items, expected.items, "{copies:?}");
+    }
+}
+
+#[test]
 fn copies_of_any_age_merge_into_the_last_state_in_any_order() {
     for seed in 0..100 {
         let mut rng = SmallRng::seed_from_u64(seed);

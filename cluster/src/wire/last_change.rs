@@ -16,6 +16,9 @@ pub struct LastChange {
     /// Whether the time is only when a store read the site from a configuration file, which may be much older.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_undated: bool,
+    /// Whether the time is only that of the whole site set, because release 0.3.0 records no other.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_estimated: bool,
     /// Whether the API has adopted the site from a configuration file that still defines it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_adopted: bool,

@@ -10,7 +10,7 @@ use harness::{
     external::pebble::get_over_tls,
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{Process, Release, eventually, free_port},
+        process::{Binaries, Process, Release, eventually, free_port},
     },
 };
 use http::Method;
@@ -515,14 +515,25 @@ async fn a_rule_on_an_edge_of_the_last_release_wins_over_an_older_backup() {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
 async fn an_edge_of_the_last_release_does_not_replace_settings_that_it_never_got() {
+    recover_newer_settings(&Release::V0_3.binaries()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
+async fn an_edge_upgraded_after_a_loss_does_not_replace_settings_that_it_never_got() {
+    recover_newer_settings(Binaries::find().await.unwrap()).await;
+}
+
+/// Recovers sites with newer keys from a backup and an edge of the last release, which runs `programs` after the loss.
+async fn recover_newer_settings(programs: &Binaries) {
     let (origin, mut cluster) = cluster(1).await;
     let file = cluster.root.join("backup.json");
     let control = cluster.control.as_mut().unwrap();
     let edge = &mut cluster.edges[0];
-    // That edge gets a placeholder for the first site, and the second one without its key.
+    // That edge gets the first site without its key, and a placeholder for the second one.
     let sites = [
-        ("shop", "body_max", json!("1KiB")),
         ("blog", "origin_workers", json!(4)),
+        ("shop", "body_max", json!("1KiB")),
     ];
     for (name, key, value) in &sites {
         let hosts = [format!("{name}.test")];
@@ -545,6 +556,9 @@ async fn an_edge_of_the_last_release_does_not_replace_settings_that_it_never_got
 
     lose_disk(control).await;
     control.start().await.unwrap();
+    edge.terminate().await.unwrap();
+    edge.run_with(programs);
+    edge.start().await.unwrap();
     wait_for_finding(control, true).await;
     let (_, output) = command(control, &["restore", "--from-edges", "--dry-run"], None).await;
     assert!(output.contains("site shop is NOT recovered"), "{output}");
