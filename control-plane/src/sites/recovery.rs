@@ -39,6 +39,18 @@ pub(crate) struct SiteReport {
     pub placeholders: Vec<String>,
 }
 
+impl SiteReport {
+    /// Says for each placeholder how to get its site back.
+    pub(crate) fn placeholder_notes(&self) -> impl Iterator<Item = String> {
+        self.placeholders.iter().map(|name| {
+            format!(
+                "site {name} is NOT recovered, because edges of an older release do not get its settings: start a newer \
+                 edge that has it and repeat this command, or apply the site again"
+            )
+        })
+    }
+}
+
 /// The changes of a recovery.
 struct Plan {
     /// The registry before them, but with the merged deletions.
@@ -86,8 +98,14 @@ impl Sites {
         planning.await.map_err(|_| OpenError::Busy)?
     }
 
-    fn merge(&self, mut stored: StoredSites, sources: &Sources) -> Result<Plan, OpenError> {
-        let own = replica(&stored).resealed(&self.secret);
+    /// Returns the store's `own` sites, merged with those of the `sources` at the time `at_ms`.
+    fn newest(
+        &self,
+        own: &Replica<Site>,
+        stored: &StoredSites,
+        sources: &Sources,
+        at_ms: u64,
+    ) -> Result<Replica<Site>, OpenError> {
         let backup = replica(&StoredSites::of_backup(&sources.backup)?);
         let mut others = Vec::from_iter(sources.edges.values().map(|copies| {
             let sites = copies.sites.iter().map(|site| Site {
@@ -100,17 +118,18 @@ impl Sites {
         others.push(backup.resealed(&self.secret));
         for (index, copies) in sources.edges.values().enumerate() {
             if copies.site_changes.is_none() {
-                others[index].changes = self.assumed_changes(copies, &stored, &others, sources);
+                others[index].changes = self.assumed_changes(copies, stored, &others, sources);
             }
         }
+        let since_loss = sources.lost_before_ms..=at_ms;
+        let dated = after_future_changes(own.clone(), stored, &others, since_loss);
+        Ok(dated.merged(&others, &self.secret))
+    }
+
+    fn merge(&self, mut stored: StoredSites, sources: &Sources) -> Result<Plan, OpenError> {
+        let own = replica(&stored).resealed(&self.secret);
         let at_ms = self.clock.unix_ms();
-        let dated = after_future_changes(
-            own.clone(),
-            &stored,
-            &others,
-            sources.lost_before_ms..=at_ms,
-        );
-        let merged = dated.merged(&others, &self.secret);
+        let merged = self.newest(&own, &stored, sources, at_ms)?;
 
         let version = next_version(stored.head.version, at_ms);
         let mut updates = Records::new();

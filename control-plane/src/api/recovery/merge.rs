@@ -85,12 +85,7 @@ pub(super) async fn run(
         .map_err(conflict)?;
 
     let mut other_changes = certificates.notes.clone();
-    other_changes.extend(sites.placeholders.iter().map(|name| {
-        format!(
-            "site {name} is NOT recovered, because edges of an older release do not get its settings: start a newer \
-             edge that has it and repeat this command, or apply the site again"
-        )
-    }));
+    other_changes.extend(sites.placeholder_notes());
     other_changes.extend(
         certificates
             .replacements
