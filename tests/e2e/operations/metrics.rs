@@ -60,10 +60,13 @@ async fn every_node_exports_its_metrics() {
         }
     }
     let edge = &cluster.edges[0];
-    let hits = edge
-        .metric("edge_requests_total", &["site=\"site\"", "outcome=\"hit\""])
-        .await;
-    assert!(hits.unwrap() >= 1.0);
+    eventually("the hit is counted", async || {
+        let labels = ["site=\"site\"", "outcome=\"hit\""];
+        ensure!(edge.metric("edge_requests_total", &labels).await? >= 1.0);
+        Ok(())
+    })
+    .await
+    .unwrap();
     assert_eq!(
         edge.metric("edge_origin_requests_total", &["site=\"site\""])
             .await

@@ -63,8 +63,13 @@ async fn a_site_crawled_through_one_edge_is_served_to_the_others_by_peers() {
     }
     let again = mirror.fetch(&one.url(""), HOST, 8).await;
     assert_eq!(again.hits, mirror.files(), "{again}");
-    let answered = one.metric("edge_response_bytes_total", &[]).await.unwrap();
-    assert!(answered >= 2.0 * mirror.bytes() as f64, "{answered}");
+    eventually("the last response is counted", async || {
+        let sent = one.metric("edge_response_bytes_total", &[]).await?;
+        ensure!(sent >= 2.0 * mirror.bytes() as f64, "{sent}");
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

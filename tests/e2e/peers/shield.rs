@@ -347,11 +347,14 @@ async fn a_shield_forwards_stores_and_is_reported_as_the_source() {
     let response = two.get(&path).await.unwrap();
     assert_eq!(response.body, body.bytes());
     assert_eq!(origin.requests(), 1);
-    let bytes = one
-        .metric("edge_response_bytes_total", &["source=\"home\""])
-        .await
-        .unwrap();
-    assert!(bytes >= body.bytes().len() as f64, "{bytes}");
+    eventually("the response is counted", async || {
+        let labels = ["source=\"home\""];
+        let bytes = one.metric("edge_response_bytes_total", &labels).await?;
+        ensure!(bytes >= body.bytes().len() as f64, "{bytes}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     let filled = one
         .metric("edge_peer_requests_total", &["result=\"filled\""])
         .await
