@@ -166,12 +166,18 @@ async fn a_range_that_many_clients_request_is_fetched_once() {
         // The origin first gets the visitor's original range: once through the shield, or once from each edge.
         let firsts = if miss == RangeMiss::Whole { 1 } else { 3 };
         let needed = wholes + slices;
+        // The shield cuts a slice from the whole object if that has already reached it.
+        let least = if miss == RangeMiss::Whole {
+            wholes
+        } else {
+            slices
+        };
         let seen = origin.received(PATH);
         let seen = seen
             .iter()
             .map(|seen| [seen.header("range"), seen.header("via")]);
         assert!(
-            (needed + 1..=most * needed + firsts).contains(&requested),
+            (least + 1..=most * needed + firsts).contains(&requested),
             "{:?}",
             seen.collect::<Vec<_>>()
         );
