@@ -30,6 +30,8 @@ const SESSIONS_MAX: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that an edge may need for its first session after a start. Requests wait for that meanwhile.
 const RECONNECT_WAIT: Duration = Duration::from_secs(10);
+/// The time that an edge may need to find another peer after it has lost a session through one. Requests wait for that too.
+const NEXT_PEER_WAIT: Duration = Duration::from_secs(2);
 /// How long a draining session stays in use without a replacement: longer than a connector drains.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(35);
 /// The interval at which its idle connections are closed meanwhile, because the connector waits for them.
@@ -57,6 +59,8 @@ struct Tunnel {
     generation: u64,
     /// The source and the time of the last wrong token.
     wrong_token: Option<(IpAddr, Instant)>,
+    /// When the last session through a peer ended.
+    peer_lost: Option<Instant>,
 }
 
 impl Tunnel {
@@ -68,6 +72,13 @@ impl Tunnel {
 
     fn has_connector(&self) -> bool {
         self.active().any(|one| !one.is_through_peer)
+    }
+
+    /// Returns until when a request that has found no connector waits for a session through another peer.
+    fn next_peer_deadline(&self) -> Option<Instant> {
+        let uses_peer = self.sessions.iter().any(|one| one.is_through_peer);
+        let lost = uses_peer.then(Instant::now).or(self.peer_lost)?;
+        Some(lost + NEXT_PEER_WAIT)
     }
 }
 
@@ -99,6 +110,7 @@ impl Tunnels {
                     sessions: Vec::new(),
                     generation: rand::random(),
                     wrong_token: None,
+                    peer_lost: None,
                 });
             }
             has_changed
@@ -188,7 +200,26 @@ impl Tunnels {
             self.wait_for(name, has_session),
         )
         .await;
-        self.open(name, origin, confirmation, |_| true).await
+        let generation = self.generation(name);
+        let opened = self.open(name, origin, confirmation, |_| true).await;
+        let is_lost = matches!(&opened, Err(error) if error.refusal == Refusal::NoConnector);
+        if is_lost && self.finds_next_peer(name, generation).await {
+            return self.open(name, origin, confirmation, |_| true).await;
+        }
+        opened
+    }
+
+    /// Waits briefly if a peer has just failed. Returns whether the tunnel has sessions of a later `generation`.
+    async fn finds_next_peer(&self, name: &str, generation: u64) -> bool {
+        let deadline = (self.0.by_name.borrow().get(name)).and_then(Tunnel::next_peer_deadline);
+        let Some(deadline) = deadline else {
+            return false;
+        };
+        let is_replaced = |now: Option<&Tunnel>| {
+            now.is_some_and(|now| now.generation != generation && !now.sessions.is_empty())
+        };
+        let replacing = self.wait_for(name, is_replaced);
+        timeout_at(deadline, replacing).await.is_ok()
     }
 
     /// Opens a stream on the best of the `usable` sessions that can connect to the origin.
@@ -302,7 +333,12 @@ impl Tunnels {
                 () = this.drained(&name, secret, &session) => None,
             };
             let is_other = |other: &Arc<Session>| !Arc::ptr_eq(other, &session);
-            this.change(&name, secret, |tunnel| tunnel.sessions.retain(is_other));
+            this.change(&name, secret, |tunnel| {
+                tunnel.sessions.retain(is_other);
+                if session.is_through_peer {
+                    tunnel.peer_lost = Some(Instant::now());
+                }
+            });
             info!(tunnel = name, from, error, "tunnel disconnected");
         });
     }

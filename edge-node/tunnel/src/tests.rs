@@ -11,6 +11,7 @@ use runtime::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
     sync::{mpsc, watch},
+    task::AbortHandle,
     time::sleep,
 };
 
@@ -221,4 +222,45 @@ async fn a_proof_holds_only_for_its_secret_and_its_connection() {
     };
     let ((), introduced) = tokio::join!(posing, handshake::introduce(&mut near, &token, &BINDING));
     assert!(introduced.unwrap_err().to_string().contains("cannot prove"));
+}
+
+/// Gives `tunnels` a session through `lender`, and returns the task that serves it.
+async fn borrow(tunnels: &Tunnels, lender: &Tunnels) -> AbortHandle {
+    let (near, far) = duplex(64 << 10);
+    let lending = tokio::spawn(lender.clone().lend("home".to_owned(), Box::new(far)));
+    let peer = "lender".parse().unwrap();
+    tunnels
+        .borrow("home".to_owned(), Box::new(near), peer)
+        .await;
+    lending.abort_handle()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_briefly_for_another_peer_when_its_lender_fails() {
+    let (lender, token) = edge();
+    let _accepted = connect(&lender, &token).await;
+    let (tunnels, _) = edge();
+    // Past the wait after a start.
+    sleep(Duration::from_secs(60)).await;
+    let mut lending = borrow(&tunnels, &lender).await;
+    // The request comes before the edge has noticed the failure, or after.
+    for delay in [None, Some(Duration::from_millis(10))] {
+        dial(&tunnels).await.unwrap();
+        lending.abort();
+        if let Some(delay) = delay {
+            sleep(delay).await;
+        }
+        let replacing = async {
+            sleep(Duration::from_millis(500)).await;
+            borrow(&tunnels, &lender).await
+        };
+        let (dialled, next) = tokio::join!(dial(&tunnels), replacing);
+        assert_eq!(dialled.err(), None, "{delay:?}");
+        lending = next;
+    }
+
+    lending.abort();
+    assert_eq!(dial(&tunnels).await.err(), Some(Refusal::NoConnector));
+    let later = dial(&tunnels).now_or_never();
+    assert_eq!(later.map(Result::err), Some(Some(Refusal::NoConnector)));
 }
