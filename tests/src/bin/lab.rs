@@ -247,7 +247,7 @@ async fn run_cluster(
         edge.ready().await?;
     }
     cluster.settled().await?;
-    wait_for_routes(cluster).await?;
+    wait_for_routes(cluster, origin_region).await?;
     let tour = Tour::prepare(cluster, arguments).await?;
     println!(
         "{}",
@@ -398,8 +398,27 @@ fn report_problems(name: &str, log: &Log) {
 /// How long an edge may take to learn what another has cached. It usually takes about a second.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// An edge counts as nearest to the origin if its one-way delay is at most this much longer than the shortest.
+const NEAR_DELAY: Duration = Duration::from_millis(15);
+
+/// Returns the IDs of the edges that may make the last hop to the origin. Without delays, that is any edge.
+fn nearest_to_origin(cluster: &Cluster, origin: Region) -> Vec<&str> {
+    let delay = |edge: &Node| {
+        let region = edge.region.filter(|_| cluster.origin_link().is_some());
+        region.map_or(Duration::ZERO, |region| region.one_way(origin))
+    };
+    let limit = cluster.edges.iter().map(delay).min().unwrap_or_default() + NEAR_DELAY;
+    let nearest = cluster.edges.iter().filter(|edge| delay(edge) <= limit);
+    nearest.map(|edge| edge.id.as_str()).collect()
+}
+
 /// Waits until the edges have had time to measure their distances to the origin and to tell each other.
-async fn wait_for_routes(cluster: &Cluster) -> Result<()> {
+async fn wait_for_routes(cluster: &Cluster, origin: Region) -> Result<()> {
+    let nearest = nearest_to_origin(cluster, origin);
+    let is_right = |last_hop: &serde_json::Value| {
+        let why = last_hop["why"].as_str().unwrap_or_default();
+        why.contains("from the origin") && nearest.iter().any(|id| last_hop["id"] == *id)
+    };
     let begun = tokio::time::Instant::now();
     for edge in cluster.edges.iter().filter(|_| cluster.edges.len() > 1) {
         while begun.elapsed() < ANNOUNCE_TIMEOUT {
@@ -407,8 +426,8 @@ async fn wait_for_routes(cluster: &Cluster) -> Result<()> {
                 .get_admin("/explain?url=http://localhost/")
                 .await?
                 .json()?;
-            let why = explained["homes"]["cluster"][0]["why"].as_str();
-            if why.is_some_and(|why| why.contains("from the origin")) {
+            let last_hops = explained["homes"]["cluster"].as_array();
+            if last_hops.is_some_and(|all| !all.is_empty() && all.iter().all(is_right)) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
