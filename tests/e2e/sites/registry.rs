@@ -211,7 +211,10 @@ async fn a_deleted_site_leaves_no_metric_series_and_no_certificate() {
     site["tls"] = "internal".into();
     put(control, "api", &site).await;
     eventually("the edge has the site", async || {
-        ensure!(get(edge, "/0").await.status != 421);
+        // An open connection keeps the series of its last site, so this client is dropped at once.
+        let client = Client::new();
+        let response = client.get_with(&edge.url("/0"), &[("host", HOST)]).await?;
+        ensure!(response.status != 421);
         Ok(())
     })
     .await
