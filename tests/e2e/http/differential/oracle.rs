@@ -12,6 +12,8 @@
 //! No rule requires a cache hit or depends on timing, so a slow machine causes no violation unless its nodes take each
 //! other for failed.
 
+mod tests;
+
 use std::fmt;
 
 use super::{
@@ -582,13 +584,14 @@ impl Oracle<'_> {
         is_guessed && self.has_lifetime(exchange) && !self.has_permission(exchange) && !is_file
     }
 
-    /// Checks for any header or cookie that guests do not send, and that is in neither the cache key nor `Vary`.
+    /// Checks for any header or cookie that guests and edges do not send, and that is in neither the cache key nor
+    /// `Vary`.
     fn has_credentials(&self, request: &Request, response: &Response) -> bool {
         let is_personal =
             |name| name != "_ga" && !(self.site.has_currency_in_key() && name == "currency");
         let is_credential = |name: &str| match name {
             "cookie" => request.headers.cookies().any(|(name, _)| is_personal(name)),
-            "cache-control" | "host" | VISIT_ID => false,
+            "cache-control" | "host" | "sec-purpose" | VISIT_ID => false,
             _ => {
                 let others = VISITOR_HEADERS.map(|(name, _)| name);
                 ![&others[..], &SELECTORS, &PROXY_HEADERS]
