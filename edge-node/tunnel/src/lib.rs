@@ -7,8 +7,8 @@
 //! - `registry`: an edge's tunnels and their sessions;
 //! - `session` and `service`: the two ends of a session;
 //! - `handshake`: both ends prove the tunnel's secret;
-//! - `protocol`: the messages of a session, and its pings;
-//! - `stream`: an HTTP/2 stream as bytes.
+//! - `stream`: an HTTP/2 stream as bytes;
+//! - `protocol`: the messages of a session, and its pings.
 //!
 //! **Invariant:** nothing here parses the bytes between an edge and an origin.
 

@@ -30,8 +30,8 @@ const SESSIONS_MAX: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that an edge may need for its first session after a start. Requests wait for that meanwhile.
 const RECONNECT_WAIT: Duration = Duration::from_secs(10);
-/// The time that an edge may need to find another peer after it has lost a session through one. Requests wait for that too.
-const NEXT_PEER_WAIT: Duration = Duration::from_secs(2);
+/// The time that an edge may need to replace a lost session, by a connector's or a peer's. Requests wait for that too.
+const NEXT_SESSION_WAIT: Duration = Duration::from_secs(2);
 /// How long a draining session stays in use without a replacement: longer than a connector drains.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(35);
 /// The interval at which its idle connections are closed meanwhile, because the connector waits for them.
@@ -59,8 +59,8 @@ struct Tunnel {
     generation: u64,
     /// The source and the time of the last wrong token.
     wrong_token: Option<(IpAddr, Instant)>,
-    /// When the last session through a peer ended.
-    peer_lost: Option<Instant>,
+    /// When a session last ended.
+    session_lost: Option<Instant>,
 }
 
 impl Tunnel {
@@ -74,11 +74,15 @@ impl Tunnel {
         self.active().any(|one| !one.is_through_peer)
     }
 
-    /// Returns until when a request that has found no connector waits for a session through another peer.
-    fn next_peer_deadline(&self) -> Option<Instant> {
-        let uses_peer = self.sessions.iter().any(|one| one.is_through_peer);
-        let lost = uses_peer.then(Instant::now).or(self.peer_lost)?;
-        Some(lost + NEXT_PEER_WAIT)
+    /// Returns until when a request that has found no connector waits for another session.
+    fn next_session_deadline(&self) -> Option<Instant> {
+        // A session that has just failed may still be listed.
+        let lost = if self.sessions.is_empty() {
+            self.session_lost?
+        } else {
+            Instant::now()
+        };
+        Some(lost + NEXT_SESSION_WAIT)
     }
 }
 
@@ -110,7 +114,7 @@ impl Tunnels {
                     sessions: Vec::new(),
                     generation: rand::random(),
                     wrong_token: None,
-                    peer_lost: None,
+                    session_lost: None,
                 });
             }
             has_changed
@@ -203,15 +207,15 @@ impl Tunnels {
         let generation = self.generation(name);
         let opened = self.open(name, origin, confirmation, |_| true).await;
         let is_lost = matches!(&opened, Err(error) if error.refusal == Refusal::NoConnector);
-        if is_lost && self.finds_next_peer(name, generation).await {
+        if is_lost && self.finds_next_session(name, generation).await {
             return self.open(name, origin, confirmation, |_| true).await;
         }
         opened
     }
 
-    /// Waits briefly if a peer has just failed. Returns whether the tunnel has sessions of a later `generation`.
-    async fn finds_next_peer(&self, name: &str, generation: u64) -> bool {
-        let deadline = (self.0.by_name.borrow().get(name)).and_then(Tunnel::next_peer_deadline);
+    /// Waits briefly if a session has just failed. Returns whether the tunnel has sessions of a later `generation`.
+    async fn finds_next_session(&self, name: &str, generation: u64) -> bool {
+        let deadline = (self.0.by_name.borrow().get(name)).and_then(Tunnel::next_session_deadline);
         let Some(deadline) = deadline else {
             return false;
         };
@@ -335,9 +339,7 @@ impl Tunnels {
             let is_other = |other: &Arc<Session>| !Arc::ptr_eq(other, &session);
             this.change(&name, secret, |tunnel| {
                 tunnel.sessions.retain(is_other);
-                if session.is_through_peer {
-                    tunnel.peer_lost = Some(Instant::now());
-                }
+                tunnel.session_lost = Some(Instant::now());
             });
             info!(tunnel = name, from, error, "tunnel disconnected");
         });

@@ -164,7 +164,7 @@ async fn forward(
         let mut from_origin = BufReader::with_capacity(READ_BYTES, from_origin);
         match copy_buf(&mut from_origin, &mut to_edge).await {
             Ok(_) => to_edge.shutdown().await?,
-            Err(_) => to_edge.abort(),
+            Err(error) => to_edge.abort(&error),
         }
         Ok(())
     };

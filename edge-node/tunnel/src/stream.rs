@@ -1,5 +1,6 @@
 //! The two directions of an HTTP/2 stream as bytes. The end of a direction is a half-close. Trailers mean that the
-//! connection behind it was reset: unlike a reset of the stream, they arrive after the data.
+//! connection behind it was reset, or was itself a stream whose session is lost. Unlike a reset of the stream, they
+//! arrive after the data.
 
 use std::{
     io,
@@ -11,12 +12,20 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::{RecvStream, SendStream};
-use http::HeaderMap;
-use runtime::receive_window::{ReceiveWindow, WINDOW_MIN, WindowBudget};
+use http::{HeaderMap, HeaderValue};
+use runtime::{
+    causes::cause,
+    receive_window::{ReceiveWindow, WINDOW_MIN, WindowBudget},
+};
 use tokio::{
     io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf},
     time::Instant,
 };
+
+use crate::protocol::Refusal;
+
+/// The trailer by which a peer says that it has lost the session of a stream that it lent.
+const SESSION_LOST_TRAILER: &str = "cdn-session-lost";
 
 /// The receiving direction.
 pub(crate) struct Reader {
@@ -78,11 +87,16 @@ impl Reader {
             release(stream, self.window.record_read(data.len(), Instant::now));
             return Poll::Ready(Ok(Some(data)));
         }
-        if ready!(stream.poll_trailers(context).map_err(io::Error::other))?.is_some() {
-            self.source = Source::Failed;
-            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
-        }
-        Poll::Ready(Ok(None))
+        let Some(trailers) = ready!(stream.poll_trailers(context).map_err(io::Error::other))?
+        else {
+            return Poll::Ready(Ok(None));
+        };
+        self.source = Source::Failed;
+        Poll::Ready(Err(if trailers.contains_key(SESSION_LOST_TRAILER) {
+            io::Error::other(Refusal::NoConnector.because("the peer has lost its connector"))
+        } else {
+            io::ErrorKind::ConnectionReset.into()
+        }))
     }
 }
 
@@ -128,10 +142,14 @@ impl AsyncRead for Reader {
 pub(crate) struct Writer(pub(crate) SendStream<Bytes>);
 
 impl Writer {
-    /// Ends the direction so that the other end reads an error after the data.
-    pub(crate) fn abort(&mut self) {
+    /// Ends the direction so that the other end reads an error after the data, as this end has read `error`.
+    pub(crate) fn abort(&mut self, error: &io::Error) {
+        let mut trailers = HeaderMap::new();
+        if cause::<h2::Error>(error).is_some() {
+            trailers.insert(SESSION_LOST_TRAILER, HeaderValue::from(1));
+        }
         // If this fails, the stream has been reset, which is an error too.
-        let _ = self.0.send_trailers(HeaderMap::new());
+        let _ = self.0.send_trailers(trailers);
     }
 }
 

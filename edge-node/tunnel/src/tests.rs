@@ -236,6 +236,26 @@ async fn borrow(tunnels: &Tunnels, lender: &Tunnels) -> AbortHandle {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_waits_briefly_for_another_session_when_the_connector_is_lost() {
+    // The request comes before the edge has noticed the failure, or after.
+    for delay in [None, Some(Duration::from_millis(10))] {
+        let (tunnels, token) = edge();
+        // Past the wait after a start.
+        sleep(Duration::from_secs(60)).await;
+        drop(introduce(&tunnels, &token, BINDING).await.unwrap());
+        if let Some(delay) = delay {
+            sleep(delay).await;
+        }
+        let replacing = async {
+            sleep(Duration::from_millis(500)).await;
+            connect(&tunnels, &token).await
+        };
+        let (dialled, _accepted) = tokio::join!(dial(&tunnels), replacing);
+        assert_eq!(dialled.err(), None, "{delay:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_request_waits_briefly_for_another_peer_when_its_lender_fails() {
     let (lender, token) = edge();
     let _accepted = connect(&lender, &token).await;

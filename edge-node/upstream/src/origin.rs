@@ -617,7 +617,10 @@ impl Origins {
                 )
                 .await;
         }
-        let reply = sent?;
+        let reply = sent.map_err(|error| match &origin.tunnel {
+            Some(name) => through_tunnel::explain_timeout(&self.tunnels, name, error),
+            None => error,
+        })?;
         Ok((reply.response, reply.withheld))
     }
 }

@@ -214,6 +214,51 @@ async fn restarting_one_of_two_connectors_loses_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn when_a_connector_crashes_another_repeats_its_gets_but_not_its_posts() {
+    let origin = home().await;
+    let hanging = MockResponse::bytes("late").head_after(Duration::from_secs(600));
+    origin.route("/slow", hanging);
+    // The second edge reaches the tunnel through the first.
+    let (cluster, token) = with_tunnel(Plan::new(2, &origin.url()), 1).await;
+    let mut first = cluster.connect(&token, &origin.url(), 1).await.unwrap();
+    let statuses = async |method: Method| {
+        let send = async |edge: &Node| {
+            let url = edge.url(&format!("/slow?{}", edge.id));
+            let headers = [("host", HOST)];
+            let client = Client::new();
+            let sending = client.send(method.clone(), &url, &headers, Bytes::new());
+            sending.await.unwrap().status
+        };
+        join_all(cluster.edges.iter().map(send)).await
+    };
+    let crashing = async {
+        eventually("the origin has all requests", async || {
+            ensure!(origin.received("/slow").len() == 4);
+            Ok(())
+        })
+        .await
+        .unwrap();
+        origin.route("/slow", MockResponse::bytes("page"));
+        let second = cluster.connect(&token, &origin.url(), 1).await.unwrap();
+        first.kill9().await.unwrap();
+        second
+    };
+    let (gets, posts, _second) =
+        tokio::join!(statuses(Method::GET), statuses(Method::POST), crashing);
+    assert_eq!(gets, [200, 200]);
+    assert_eq!(posts, [502, 502]);
+    assert_eq!(origin.received("/slow").len(), 6);
+    for edge in &cluster.edges {
+        eventually("the log names the tunnel", async || {
+            ensure!(!edge.log().matching("its tunnel lost a session").is_empty());
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn upgrading_the_edges_loses_no_request() {
     let origin = home().await;
     let (mut cluster, token) = with_tunnel(Plan::new(2, &origin.url()), 1).await;

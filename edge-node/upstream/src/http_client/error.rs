@@ -384,10 +384,14 @@ pub(super) fn classify(error: &hyper::Error, counter: &ReadCounter) -> SendError
         Fault::ClosedEarly => Fault::from_tls_error(error).unwrap_or(Fault::ClosedEarly),
         fault => fault,
     };
+    let mut detail = error_chain(error);
+    if is_tunnel_lost {
+        detail = format!("its tunnel lost a session, see the connector's log: {detail}");
+    }
     SendError {
         reused: fault == Fault::ClosedEarly
             && (is_tunnel_lost || counter.is_reused_without_response()),
-        ..SendError::new(fault, error_chain(error))
+        ..SendError::new(fault, detail)
     }
 }
 

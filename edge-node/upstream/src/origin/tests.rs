@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cluster::site::credentials::OriginHeader;
+use cluster::{crypto::tunnel::TunnelSecret, site::credentials::OriginHeader};
 use futures_util::FutureExt as _;
 use http::header::CONTENT_LENGTH;
 use http_body::Frame;
@@ -470,4 +470,16 @@ async fn requests_queued_by_their_client_limit_count_as_congestion() {
     let mut next = Box::pin(fixture.origins.acquire_slot(&fixture.site, client, None));
     assert!((&mut next).now_or_never().is_none());
     assert!(fixture.origins.has_queued_requests("www"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_while_a_new_edge_waits_for_a_connector_names_the_tunnel() {
+    let mut fixture = Fixture::new(&["http://localhost:3000"]);
+    fixture.site.connect_timeout = Span(Duration::from_secs(3));
+    fixture.site.origins[0].tunnel = Some("home".to_owned());
+    let secrets = [("home".to_owned(), TunnelSecret::generate())];
+    fixture.origins.tunnels().set(&secrets.into());
+    let error = fixture.whole(get("/")).await.unwrap_err();
+    assert_eq!(error.kind, Fault::NoConnector);
+    assert_eq!(error.detail, "the tunnel home is not connected");
 }

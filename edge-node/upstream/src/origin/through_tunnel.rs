@@ -6,6 +6,25 @@ use async_trait::async_trait;
 use runtime::net::{BoxStream, Datagrams, DialedStream, Listener, Net};
 use tunnel::{Confirmation, Tunnels};
 
+use crate::http_client::{Fault, SendError};
+
+/// Gives a connection timeout in the tunnel `name` its cause, because no firewall in front of the origin is involved.
+pub(super) fn explain_timeout(tunnels: &Tunnels, name: &str, mut error: SendError) -> SendError {
+    if error.fault != Fault::ConnectTimeout {
+        return error;
+    }
+    if let Some(problem) = tunnels.problem(name) {
+        error.fault = problem.refusal.into();
+        error.detail = problem.detail;
+    } else {
+        error.detail = format!(
+            "{} through the tunnel {name}: check its connector and uplink first",
+            error.detail
+        );
+    }
+    error
+}
+
 /// The network behind a tunnel.
 pub(super) struct TunnelNet {
     pub(super) tunnels: Tunnels,
