@@ -23,6 +23,7 @@ use super::shield::settled;
 use crate::{
     SECOND,
     limits::long_lived::{EVENTS, open_idle},
+    stored,
 };
 
 const FRANKFURT: usize = 0;
@@ -161,6 +162,45 @@ async fn each_uncacheable_request_takes_the_link_and_reaches_the_origin_once() {
         .map(|request| request.body_hash)
         .collect();
     assert_eq!(hashes, [body.hash()]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conditions_apply_to_a_relayed_private_response_of_a_url_that_guests_share() {
+    let (origin, cluster) = world().await;
+    let conditions = [
+        (("if-none-match", "\"member\""), 304),
+        (("if-match", "\"other\""), 412),
+    ];
+    for (condition, status) in conditions {
+        let path = format!("/{status}");
+        origin.route_by(&path, move |request| {
+            let page = if request.header(condition.0).is_some() {
+                MockResponse::status(status)
+            } else if request.header("cookie").is_some() {
+                MockResponse::bytes("member")
+                    .header("etag", "\"member\"")
+                    .header("cache-control", "private")
+            } else {
+                MockResponse::bytes("guest")
+                    .header("last-modified", "Sun, 09 Sep 2001 01:46:40 GMT")
+            };
+            page.header("content-type", "text/html").into()
+        });
+        let singapore = &cluster.edges[SINGAPORE];
+        // The edge learns from a stale copy that the URL is cacheable, and then loses it. Only the relay gets a new one.
+        let control = cluster.control.as_ref().unwrap();
+        for soft in [true, false] {
+            stored(singapore, &path).await;
+            let purge = json!({ "site": "site", "urls": [path], "soft": soft });
+            let purged = control.send(Method::POST, "/v1/purges", &[], &purge).await;
+            assert_eq!(purged.unwrap().status, 200);
+        }
+        stored(&cluster.edges[VIRGINIA], &path).await;
+
+        let cookie = ("cookie", "session=1");
+        let response = singapore.get_with(&path, &[cookie, condition]).await;
+        assert_eq!(response.unwrap().status, status);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -145,7 +145,10 @@ impl Fetcher {
         match self.send_by_fastest_route(request, to_origin, slot).await {
             Ok(mut response) => {
                 self.mark(request, &mut response).await;
-                response.extensions_mut().insert(ConditionsSent);
+                // The requester removes the conditions if it knows the URL as cacheable, and must then evaluate them.
+                if forward::is_conditional(&request.head.headers) {
+                    response.extensions_mut().insert(ConditionsSent);
+                }
                 ShieldResult::Private(Box::new(response))
             }
             Err(error) => ShieldResult::Refused(refusal_of(request, &origin_error(error))),
