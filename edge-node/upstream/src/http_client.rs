@@ -369,6 +369,7 @@ impl Pool {
             };
             let sent_at = Instant::now();
             let mut response = pin!(connection.sender.try_send_request(request));
+            connection.driver.awaits_response = true;
             let sending = poll_fn(|context| {
                 connection.driver.poll(context);
                 response.as_mut().poll(context)
@@ -385,6 +386,11 @@ impl Pool {
                 }
                 Ok(response) => {
                     let round_trip = Some(sent_at.elapsed());
+                    connection.driver.awaits_response = false;
+                    if upload.is_unfinished() {
+                        let stall = upload.stalls(connection.counter.clone(), timeouts.head);
+                        connection.driver.close_if(stall);
+                    }
                     let lease = self.release(to, connection, login, response.headers());
                     // An upload must continue while the response is not read. A node's pieces are decrypted while
                     // earlier ones are verified.

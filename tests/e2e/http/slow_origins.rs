@@ -3,6 +3,7 @@
 use std::{fs, net::SocketAddr};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use harness::{
     clients::{
         client::{Client, post_h2c, raw, raw_status},
@@ -18,7 +19,10 @@ use http::Request;
 use http_body_util::{BodyExt as _, Empty};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use settings::quantity::Span;
-use tokio::net::TcpStream;
+use tokio::{
+    net::TcpStream,
+    time::{sleep, timeout},
+};
 
 use crate::{SECOND, installed, started};
 
@@ -71,7 +75,7 @@ async fn server_sent_events_are_streamed_and_do_not_time_out() {
             .unwrap();
         assert_eq!(first, "data: first\n\n");
         // Real time: the stream stays silent for longer than the timeout.
-        tokio::time::sleep(SECOND * 5 / 2).await;
+        sleep(SECOND * 5 / 2).await;
         source.send("data: 2\n\n").await.unwrap();
         visitor.until("data: 2\n\n").await.unwrap();
         other.send("data: second\n\n").await.unwrap();
@@ -293,11 +297,45 @@ async fn a_resumed_node_reads_buffered_data_before_timing_out() {
             Client::new().get_with(&url, &headers).await
         });
         // Real time: the timeout must expire while the edge is suspended.
-        tokio::time::sleep(SECOND / 2).await;
+        sleep(SECOND / 2).await;
         edge.process().freeze();
-        tokio::time::sleep(SECOND * 3 / 2).await;
+        sleep(SECOND * 3 / 2).await;
         edge.process().thaw();
         let response = getting.await.unwrap();
         assert!(response.unwrap().body == body, "{path}");
     }
+}
+
+/// Sends an endless upload until the edge closes the connection.
+async fn upload_until_closed(edge: SocketAddr) {
+    use tokio::io::AsyncWriteExt as _;
+    let mut stream = TcpStream::connect(edge).await.unwrap();
+    let head = format!("POST / HTTP/1.1\r\nhost: {HOST}\r\ncontent-length: 1000000000\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let chunk = vec![b'u'; 1 << 20];
+    while stream.write_all(&chunk).await.is_ok() {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_that_the_origin_stops_reading_does_not_stay_open() {
+    let refusal = "HTTP/1.1 413 Payload Too Large\r\ncontent-length: 0\r\n\r\n";
+    // What the origin sends, and whether it then keeps the connection open.
+    let endings = [("", false), ("", true), (refusal, false), (refusal, true)];
+    let is_closed = endings.map(async |(response, stays_open)| {
+        let origin = WireOrigin::start().await.unwrap();
+        let cluster = with_short_timeouts(&origin.url()).await;
+        let uploading = timeout(60 * SECOND, upload_until_closed(cluster.edges[0].http));
+        let ending = async {
+            let mut upstream = origin.accept().await.unwrap();
+            upstream.head().await.unwrap();
+            // Real time: the upload fills the buffers.
+            sleep(SECOND / 2).await;
+            // On a slow machine, the edge has given up by now.
+            let _ = upstream.send(response).await;
+            stays_open.then_some(upstream)
+        };
+        let (closed, _upstream) = tokio::join!(uploading, ending);
+        closed.is_ok()
+    });
+    assert_eq!(join_all(is_closed).await, [true; 4]);
 }

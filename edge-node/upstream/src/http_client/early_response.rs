@@ -14,11 +14,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// it shrink again.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// A stream whose writes block after a write error. The HTTP client then keeps reading until the response or EOF, and
-/// consumes no more of the request body.
+/// A stream that reports a write error only once everything has been read, and discards writes until then. Blocking
+/// them would not do: the HTTP client flushes before it closes, and so would never end.
 pub(super) struct EarlyResponseStream {
     stream: BoxStream,
     has_failed: bool,
+    is_at_eof: bool,
 }
 
 impl EarlyResponseStream {
@@ -26,16 +27,22 @@ impl EarlyResponseStream {
         Self {
             stream,
             has_failed: false,
+            is_at_eof: false,
         }
     }
 
+    /// Returns the result of `write`, or `discarded` between a failed write and EOF.
     fn write<T>(
         &mut self,
         context: &mut Context<'_>,
+        discarded: T,
         write: impl FnOnce(Pin<&mut BoxStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
+        if self.has_failed && self.is_at_eof {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
         if self.has_failed {
-            return Poll::Pending;
+            return Poll::Ready(Ok(discarded));
         }
         match write(Pin::new(&mut self.stream), context) {
             Poll::Ready(Err(_)) => {
@@ -56,13 +63,16 @@ impl AsyncRead for EarlyResponseStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let stream = Pin::new(&mut self.stream);
-        if buffer.remaining() <= READ_BYTES_MAX {
-            return stream.poll_read(context, buffer);
+        let room = buffer.remaining();
+        if room <= READ_BYTES_MAX {
+            ready!(stream.poll_read(context, buffer))?;
+        } else {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(READ_BYTES_MAX - 1));
+            ready!(stream.poll_read(context, &mut part))?;
+            let count = part.filled().len();
+            buffer.advance(count);
         }
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(READ_BYTES_MAX - 1));
-        ready!(stream.poll_read(context, &mut part))?;
-        let count = part.filled().len();
-        buffer.advance(count);
+        self.is_at_eof = room > 0 && buffer.remaining() == room;
         Poll::Ready(Ok(()))
     }
 }
@@ -73,7 +83,9 @@ impl AsyncWrite for EarlyResponseStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.write(context, |stream, context| stream.poll_write(context, bytes))
+        self.write(context, bytes.len(), |stream, context| {
+            stream.poll_write(context, bytes)
+        })
     }
 
     fn poll_write_vectored(
@@ -81,7 +93,8 @@ impl AsyncWrite for EarlyResponseStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.write(context, |stream, context| {
+        let length = slices.iter().map(|slice| slice.len()).sum();
+        self.write(context, length, |stream, context| {
             stream.poll_write_vectored(context, slices)
         })
     }
@@ -91,7 +104,7 @@ impl AsyncWrite for EarlyResponseStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.write(context, |stream, context| stream.poll_flush(context))
+        self.write(context, (), |stream, context| stream.poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode, Version, header};
 use http_body::{Body as _, Frame, SizeHint};
+use runtime::net::ReadCounter;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::{Body, BoxError, empty, idle_timeout::GRACE_PERIOD};
@@ -59,6 +60,7 @@ pub(super) fn track_upload(request: Request<Body>) -> (Request<Upload>, Upload) 
         on_interim,
         writer: None,
         touched: false,
+        has_ended: false,
         sender_is_late: false,
         last: Instant::now(),
     })));
@@ -89,6 +91,7 @@ struct UploadState {
     /// The waker of the connection's task, while the request body is held back for `100 Continue`.
     writer: Option<Waker>,
     touched: bool,
+    has_ended: bool,
     /// The connection is ready for more, but the sender of the body has nothing yet.
     sender_is_late: bool,
     last: Instant,
@@ -176,6 +179,34 @@ impl Upload {
             }
         }
     }
+
+    /// Checks whether the connection has yet to take a part of the body.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.with(|u| !u.has_ended && !u.body.is_end_stream())
+    }
+
+    /// Watches an upload that outlasts the response headers. Returns true once the server has neither read nor sent
+    /// anything for `timeout`, and false once the connection has let go of the body.
+    pub(super) fn stalls(
+        &self,
+        counter: Arc<ReadCounter>,
+        timeout: Duration,
+    ) -> impl Future<Output = bool> + use<> {
+        let state = Arc::downgrade(&self.0);
+        async move {
+            loop {
+                let bytes_read = counter.bytes_read();
+                sleep(timeout).await;
+                let Some(upload) = state.upgrade().map(Self) else {
+                    return false;
+                };
+                let is_blocked = upload.with(|u| !u.sender_is_late && u.last.elapsed() >= timeout);
+                if is_blocked && upload.is_unfinished() && counter.bytes_read() == bytes_read {
+                    return true;
+                }
+            }
+        }
+    }
 }
 
 impl http_body::Body for Upload {
@@ -210,6 +241,7 @@ impl http_body::Body for Upload {
             }
             u.touched = true;
             let polled = Pin::new(&mut u.body).poll_frame(cx);
+            u.has_ended = matches!(polled, Poll::Ready(None));
             u.sender_is_late = polled.is_pending();
             u.last = Instant::now();
             polled

@@ -1,9 +1,10 @@
 //! Protocol upgrades, and upgrade requests that must not be honoured.
 
+use anyhow::ensure;
 use harness::{
     clients::wire::{Wire, WireOrigin},
     doubles::origin::{MockResponse, Script},
-    nodes::cluster::Plan,
+    nodes::{cluster::Plan, process::eventually},
 };
 
 use super::{edge_and_origin, hints, raw_request};
@@ -43,6 +44,26 @@ async fn a_tunnel_starts_after_interim_responses_and_keeps_header_case() {
     client.send("last words").await.unwrap();
     client.end().await.unwrap();
     assert_eq!(upstream.rest().await.unwrap(), "last words");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_keeps_sending_to_a_closed_origin_is_disconnected() {
+    let (origin, cluster) = edge_and_origin().await;
+    let mut client = Wire::open(cluster.edges[0].http).await.unwrap();
+    client.send(raw_request("GET", "/", UPGRADE)).await.unwrap();
+    let mut upstream = origin.accept().await.unwrap();
+    upstream.head().await.unwrap();
+    let response = format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}\r\n");
+    upstream.send(response).await.unwrap();
+    client.head().await.unwrap();
+    drop(upstream);
+    assert_eq!(client.rest().await.unwrap(), "");
+    eventually("the edge closes the connection", async || {
+        ensure!(client.send("more").await.is_err());
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
 /// Tailscale and Docker upgrade a POST.
