@@ -23,6 +23,7 @@ use super::{
     error::truncated,
     extract::{JsonBody, PathName},
     location,
+    recovery::check_recovered,
     trust::check_trusted,
 };
 use crate::access::rights::Caller;
@@ -107,6 +108,7 @@ async fn create(
     JsonBody(TunnelRequest { name }): JsonBody<TunnelRequest>,
 ) -> Result<Response, ApiError> {
     check_trusted(&app)?;
+    check_recovered(&app, "may have this tunnel, whose token would stop working")?;
     check_tunnel_name(&name).map_err(|reason| ApiError::from_validation(("name", reason)))?;
     let token = new_token(&app, name.clone())
         .map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;

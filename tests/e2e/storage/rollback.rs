@@ -93,7 +93,11 @@ async fn edges_keep_later_sites_certificates_and_tunnels_until_the_store_is_reco
 
     roll_back(control, &snapshot).await;
     doctor_finds(control, &[ROLLED_BACK, "restore --from-edges"]).await;
-    for refused in [&["secret", "rotate"][..], &["sites", "maintenance", "site"]] {
+    for refused in [
+        &["secret", "rotate"][..],
+        &["sites", "maintenance", "site"],
+        &["tunnels", "create", "later"],
+    ] {
         let (code, output) = command(control, refused, None).await;
         assert!(
             code == 1 && output.contains("first recover the store"),
