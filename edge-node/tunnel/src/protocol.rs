@@ -94,6 +94,11 @@ impl Refusal {
 }
 
 impl TunnelError {
+    /// Returns the error of a peer that has lent a session which it no longer has.
+    pub(crate) fn lost_by_peer() -> Self {
+        Refusal::NoConnector.because("the peer has lost its connector")
+    }
+
     pub(crate) fn to_response(&self) -> Response<()> {
         let mut response = Response::new(());
         *response.status_mut() =

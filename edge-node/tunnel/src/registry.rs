@@ -252,8 +252,7 @@ impl Tunnels {
             }
         }
         let error = first_error.or_else(|| self.problem(name));
-        Err(error
-            .unwrap_or_else(|| Refusal::NoConnector.because("the peer has lost its connector")))
+        Err(error.unwrap_or_else(TunnelError::lost_by_peer))
     }
 
     async fn wait_for(&self, name: &str, condition: impl Fn(Option<&Tunnel>) -> bool) {

@@ -22,7 +22,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::protocol::Refusal;
+use crate::protocol::TunnelError;
 
 /// The trailer by which a peer says that it has lost the session of a stream that it lent.
 const SESSION_LOST_TRAILER: &str = "cdn-session-lost";
@@ -93,7 +93,7 @@ impl Reader {
         };
         self.source = Source::Failed;
         Poll::Ready(Err(if trailers.contains_key(SESSION_LOST_TRAILER) {
-            io::Error::other(Refusal::NoConnector.because("the peer has lost its connector"))
+            io::Error::other(TunnelError::lost_by_peer())
         } else {
             io::ErrorKind::ConnectionReset.into()
         }))

@@ -507,7 +507,8 @@ impl Origins {
             let response = match bucket::object_path(origin, bucket, parts) {
                 Ok(path) => {
                     let fetching = self.fetch_from_bucket(site, origin, bucket, &path, parts);
-                    let response = Box::pin(fetching).await?;
+                    let fetched = Box::pin(fetching).await;
+                    let response = fetched.map_err(|error| self.explain_timeout(origin, error))?;
                     self.failures.record_response(&site.name, &origin.url);
                     response
                 }
@@ -617,10 +618,7 @@ impl Origins {
                 )
                 .await;
         }
-        let reply = sent.map_err(|error| match &origin.tunnel {
-            Some(name) => through_tunnel::explain_timeout(&self.tunnels, name, error),
-            None => error,
-        })?;
+        let reply = sent.map_err(|error| self.explain_timeout(origin, error))?;
         Ok((reply.response, reply.withheld))
     }
 }

@@ -170,7 +170,9 @@ impl Origins {
             Ok(Err(error)) => (Fault::from_connect_error(&error), error.to_string()),
             Err(_) => {
                 let detail = format!("no connection within {CONNECT_TIMEOUT:?}");
-                (Fault::ConnectTimeout, detail)
+                let error = SendError::new(Fault::ConnectTimeout, detail);
+                let error = self.explain_timeout(origin, error);
+                (error.fault, error.detail)
             }
         };
         failures.record_failure(&site.name, origin.name(), fault, &detail);

@@ -70,10 +70,9 @@ impl Origins {
         let deadline = Instant::now() + timeout;
         let sending = timeout_at(deadline, self.exchange(site, service, request, timeout));
         let late = || {
-            SendError::new(
-                Fault::HeadTimeout,
-                format!("no response within {timeout:?}"),
-            )
+            let detail = format!("no response within {timeout:?}");
+            let outage = self.tunnel_outage(service);
+            outage.unwrap_or_else(|| SendError::new(Fault::HeadTimeout, detail))
         };
         let response = sending.await.unwrap_or_else(|_| Err(late()));
         let response = response.map_err(|error| CheckError::Failed(error.fault, error.detail))?;
@@ -157,7 +156,8 @@ impl Origins {
             Err(error) if error.reused => send(Reuse::Never).await,
             sent => sent,
         };
-        Ok(sent?.response)
+        let reply = sent.map_err(|error| self.explain_timeout(service, error))?;
+        Ok(reply.response)
     }
 }
 

@@ -482,4 +482,20 @@ async fn timeout_while_a_new_edge_waits_for_a_connector_names_the_tunnel() {
     let error = fixture.whole(get("/")).await.unwrap_err();
     assert_eq!(error.kind, Fault::NoConnector);
     assert_eq!(error.detail, "the tunnel home is not connected");
+
+    let site = &fixture.site;
+    let client = [192, 0, 2, 1].into();
+    let timeout = Duration::from_secs(3);
+    let checking = (fixture.origins).send_to_service(
+        site,
+        &site.origins[0],
+        Request::default(),
+        client,
+        timeout,
+    );
+    let error = checking.await.unwrap_err();
+    assert!(
+        matches!(error, CheckError::Failed(Fault::NoConnector, _)),
+        "{error:?}"
+    );
 }

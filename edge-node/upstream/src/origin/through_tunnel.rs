@@ -3,26 +3,36 @@
 use std::{io, net::SocketAddr, sync::Arc};
 
 use async_trait::async_trait;
+use cluster::site::origin::Origin;
 use runtime::net::{BoxStream, Datagrams, DialedStream, Listener, Net};
 use tunnel::{Confirmation, Tunnels};
 
+use super::Origins;
 use crate::http_client::{Fault, SendError};
 
-/// Gives a connection timeout in the tunnel `name` its cause, because no firewall in front of the origin is involved.
-pub(super) fn explain_timeout(tunnels: &Tunnels, name: &str, mut error: SendError) -> SendError {
-    if error.fault != Fault::ConnectTimeout {
-        return error;
+impl Origins {
+    /// Returns why `origin` cannot be reached, if it is behind a tunnel that is not connected.
+    pub(super) fn tunnel_outage(&self, origin: &Origin) -> Option<SendError> {
+        let problem = self.tunnels.problem(origin.tunnel.as_ref()?)?;
+        Some(SendError::new(problem.refusal.into(), problem.detail))
     }
-    if let Some(problem) = tunnels.problem(name) {
-        error.fault = problem.refusal.into();
-        error.detail = problem.detail;
-    } else {
-        error.detail = format!(
-            "{} through the tunnel {name}: check its connector and uplink first",
-            error.detail
-        );
+
+    /// Gives a connection timeout in a tunnel its cause, because no firewall in front of `origin` is involved.
+    pub(super) fn explain_timeout(&self, origin: &Origin, error: SendError) -> SendError {
+        let (Some(name), Fault::ConnectTimeout) = (&origin.tunnel, error.fault) else {
+            return error;
+        };
+        let explained = self.tunnel_outage(origin).unwrap_or_else(|| {
+            let detail = &error.detail;
+            let detail =
+                format!("{detail} through the tunnel {name}: check its connector and uplink first");
+            SendError::new(error.fault, detail)
+        });
+        SendError {
+            body: error.body,
+            ..explained
+        }
     }
-    error
 }
 
 /// The network behind a tunnel.
