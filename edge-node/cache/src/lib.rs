@@ -167,12 +167,13 @@ impl Cache {
             if !usable && recipient.cache_control.only_if_cached {
                 return Lookup::Unavailable;
             }
+            // Hit-for-pass may stem from another variant, such as a member's. That must not hide the guests' stale copy.
+            let has_variant = stale.is_some() && found.variants.is_some();
+            let is_passing =
+                || !has_variant && self.hit_for_pass().is_passing(request.key, Instant::now());
             // The response to a request with `no-store` must not be stored, so the request bypasses the cache (RFC 9111
             // §5.2.1.5).
-            if !usable
-                && (recipient.cache_control.no_store
-                    || self.hit_for_pass().is_passing(request.key, Instant::now()))
-            {
+            if !usable && (recipient.cache_control.no_store || is_passing()) {
                 return Lookup::Pass;
             }
             let Some(role) = self.claim(request, &found) else {

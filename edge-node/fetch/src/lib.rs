@@ -42,7 +42,7 @@ pub use self::{
     audit::{Auditor, Forgeries},
     fill::{
         Fetcher, FetcherConfig,
-        origin::FetchingShield,
+        origin::{FetchingShield, mark_if_conditions_ignored},
         origin_request::origin_error,
         slice::{SliceInputs, wanted_slices},
     },

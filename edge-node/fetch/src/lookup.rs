@@ -154,9 +154,8 @@ impl DeliveryInfo {
         headers: HeaderMap,
         fwd: Fwd,
     ) -> Option<Self> {
-        let permit = request
-            .confirmed(entry)
-            .filter(|_| policy::validator::is_same_response(&entry.head.headers, &headers))?;
+        request.freshen(&entry.head.headers, &headers, request.validity.now_ms)?;
+        let permit = request.confirmed(entry)?;
         Some(Self {
             own_headers: Some(Box::new(policy::confirmed::own_headers(headers))),
             ..Self::refreshed(permit, false, fwd)

@@ -11,7 +11,7 @@ use cache::{
     entry::{self, Entry},
     policy,
 };
-use fetch::{DeliveryInfo, SiteRequest, StoreResult, origin_error};
+use fetch::{DeliveryInfo, SiteRequest, StoreResult, mark_if_conditions_ignored, origin_error};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use runtime::request_error::{Kind, ServeError};
@@ -134,8 +134,11 @@ impl Proxy {
                 )
             }
             Ok(PassResponse {
-                response, moment, ..
+                mut response,
+                moment,
+                ..
             }) => {
+                mark_if_conditions_ignored(stored, &mut response);
                 let status = response.status();
                 self.fetcher().withdraw(request, status, moment).await;
                 return Ok(self.pass_fill_response(request, response, fwd));

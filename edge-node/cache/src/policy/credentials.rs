@@ -132,6 +132,14 @@ pub fn may_be_personal(freshness: &Freshness, headers: &impl HeaderLines, rules:
     !directives.public && directives.s_maxage.is_none_or(|seconds| seconds == 0)
 }
 
+/// Checks whether a response is no file, and the origin forbids sharing it. It may then differ between visitors although
+/// its validators do not.
+pub fn is_private_page(headers: &impl HeaderLines, rules: &Rules) -> bool {
+    let directives = GoverningDirectives::of(headers, &rules.targets).directives;
+    let is_private = directives.private || directives.no_store && !directives.must_understand;
+    is_private && !has_file_type(headers)
+}
+
 /// Checks whether a response is an image, a medium, a font, a style sheet, a script or a download.
 pub fn has_file_type(headers: &impl HeaderLines) -> bool {
     let name = header::CONTENT_TYPE;

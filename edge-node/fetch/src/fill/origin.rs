@@ -89,13 +89,14 @@ impl Fetcher {
         let headers = headers.unwrap_or_else(|| self.unconditional_headers(request));
         let is_head = method == Method::HEAD;
         let result = self.request_origin(Some(&filler), request, method, headers);
-        let (response, moment) = match result.await {
+        let (mut response, moment) = match result.await {
             Ok(result) => result,
             Err(error) => return filler.fail(error),
         };
+        mark_if_conditions_ignored(stored, &mut response);
         let status = response.status();
         if status == StatusCode::NOT_MODIFIED {
-            let fresh = policy::freshen(stored, response.headers(), targets, self.services.now());
+            let fresh = request.freshen(stored, response.headers(), self.services.now());
             let received = Received {
                 headers: response.headers(),
                 moment,
@@ -203,6 +204,18 @@ impl Fetcher {
         }
         request.progress.set_own_headers(withheld);
         filler.refresh(entry, head, Provenance::Origin).await;
+    }
+}
+
+/// Marks the `response` to a revalidation of `stored` if it is a 200 although its validators match. The origin then ignores
+/// this visitor's conditions, so no edge may evaluate them: the browser may hold the guests' page.
+pub fn mark_if_conditions_ignored(stored: &HeaderMap, response: &mut Response<OriginBody>) {
+    let sent = policy::conditional_headers(stored);
+    if response.status() == StatusCode::OK
+        && sent != (None, None)
+        && sent == policy::conditional_headers(response.headers())
+    {
+        response.extensions_mut().insert(ConditionsSent);
     }
 }
 

@@ -19,7 +19,7 @@ use upstream::{
 };
 
 use crate::{
-    fill::{Fetcher, origin_request::origin_error},
+    fill::{Fetcher, origin::mark_if_conditions_ignored, origin_request::origin_error},
     lookup::{DeliveryInfo, FetchResult, LookupResult, ROUNDS_MAX},
     request::SiteRequest,
 };
@@ -171,7 +171,7 @@ impl Fetcher {
         let headers = self
             .conditional_headers(request, stored)
             .filter(|_| is_worth_it)?;
-        let response = match self
+        let mut response = match self
             .request_origin(None, request, Method::GET, headers)
             .await
         {
@@ -179,6 +179,7 @@ impl Fetcher {
             Err(error) => return Some(ShieldResult::Refused(refusal_of(request, &error))),
         };
         if response.status() != StatusCode::NOT_MODIFIED {
+            mark_if_conditions_ignored(stored, &mut response);
             return Some(ShieldResult::Private(Box::new(response)));
         }
         let delivery =

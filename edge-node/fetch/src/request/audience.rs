@@ -14,7 +14,7 @@ use cache::{
     entry::{Entry, Head},
     key::spelling::SpelledUrl,
     policy::{
-        CacheControl, Freshness, RequestFacts, UnstorableReason, credentials,
+        self, CacheControl, Freshness, RequestFacts, UnstorableReason, credentials,
         media::{Mark, MediaFile},
     },
     sharing::PassReason,
@@ -111,6 +111,19 @@ impl SiteRequest {
     pub(crate) fn may_be_personalized(&self) -> bool {
         let has_guest_copy = self.progress.is_other_audience.load(Ordering::Relaxed);
         (has_guest_copy || self.rules.has_site_ttl()) && self.has_credentials()
+    }
+
+    /// Returns the `stored` headers updated by the origin's 304 to this request; `None` if that does not confirm the stored
+    /// response. A member's private page is not the one that guests got, whatever its validators.
+    pub(crate) fn freshen(
+        &self,
+        stored: &HeaderMap,
+        not_modified: &HeaderMap,
+        now_ms: u64,
+    ) -> Option<HeaderMap> {
+        let fresh = policy::freshen(stored, not_modified, &self.rules.targets, now_ms)?;
+        let is_own_page = credentials::is_private_page(&fresh, &self.rules) && !self.is_anonymous();
+        (!is_own_page).then_some(fresh)
     }
 
     /// Returns the credentials that count when the origin has revalidated the `stored` response for this request. None

@@ -13,7 +13,7 @@ use harness::{
 use tokio::net::TcpStream;
 
 use crate::{
-    alone_with_clock, heard_of, hit, installed,
+    alone_with_clock, expire, heard_of, hit, installed,
     peers::shield::{one_region, settled},
     sites::rules::{apply_rules, edge_with_rules, restart_with_rules},
     stored, text, unshared,
@@ -388,4 +388,76 @@ async fn a_304_that_makes_a_response_personal_does_not_change_the_copy_for_other
     .await
     .unwrap();
     assert_eq!(edge.get("/a").await.unwrap().header("x-user"), None);
+}
+
+/// Starts three edges with a stale copy of `/`. Guests get it with `headers`. Members get a private page with the same
+/// date, and a 304 only if the origin `evaluates_conditions` for them.
+async fn with_stale_guest_page(
+    headers: &'static [(&str, &str)],
+    evaluates_conditions: bool,
+) -> (Origin, Cluster) {
+    let origin = Origin::start().await.unwrap();
+    origin.route_by("/", move |seen| {
+        let page = if is_member(seen) {
+            let page = file("text/html", "member").header("cache-control", "private, no-cache");
+            if evaluates_conditions {
+                page
+            } else {
+                page.without_conditions()
+            }
+        } else {
+            let with = |page: MockResponse, (name, value): &(&str, &str)| page.header(name, *value);
+            headers.iter().fold(file("text/html", "guest"), with)
+        };
+        page.into()
+    });
+    let plan = Plan::new(3, &origin.url()).clock(origin.clock());
+    let cluster = settled(plan.site(|site| site.shield = None)).await;
+    for edge in &cluster.edges {
+        assert_eq!(edge.get("/").await.unwrap().text(), "guest");
+    }
+    expire(&cluster).await;
+    (origin, cluster)
+}
+
+const GUEST_LIFETIMES: [&[(&str, &str)]; 2] = [
+    &[("cache-control", "max-age=120")],
+    &[("cache-control", "public, no-cache")],
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_304_does_not_give_a_member_the_guest_page() {
+    for headers in GUEST_LIFETIMES {
+        let (_origin, cluster) = with_stale_guest_page(headers, true).await;
+        for edge in &cluster.edges {
+            let response = edge.get_with("/", &MEMBERS[..1]).await.unwrap();
+            assert_eq!(response.text(), "member", "{headers:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_the_guest_page_gets_no_304_that_the_origin_would_not_send() {
+    let condition = ("if-modified-since", "Mon, 01 Jan 2024 00:00:00 GMT");
+    for headers in GUEST_LIFETIMES {
+        let (_origin, cluster) = with_stale_guest_page(headers, false).await;
+        let response = cluster.edges[0]
+            .get_with("/", &[MEMBERS[0], condition])
+            .await;
+        assert_eq!(response.unwrap().text(), "member", "{headers:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_variant_does_not_hide_the_stale_guest_page_when_the_origin_fails() {
+    let headers = &[("cache-control", "max-age=120"), ("vary", "cookie")];
+    let (origin, cluster) = with_stale_guest_page(headers, true).await;
+    for edge in &cluster.edges {
+        let response = edge.get_with("/", &MEMBERS[..1]).await.unwrap();
+        assert_eq!(response.text(), "member");
+    }
+    origin.route("/", MockResponse::status(503));
+    for edge in &cluster.edges {
+        assert_eq!(edge.get("/").await.unwrap().text(), "guest");
+    }
 }

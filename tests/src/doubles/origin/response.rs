@@ -32,6 +32,7 @@ pub struct MockResponse {
     chunk_every: Duration,
     cut_after: Option<u64>,
     supports_ranges: bool,
+    supports_conditions: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -96,6 +97,7 @@ impl MockResponse {
             chunk_every: Duration::ZERO,
             cut_after: None,
             supports_ranges: true,
+            supports_conditions: true,
         }
     }
 
@@ -147,6 +149,13 @@ impl MockResponse {
     #[must_use]
     pub fn without_ranges(mut self) -> Self {
         self.supports_ranges = false;
+        self
+    }
+
+    /// Never as a 304, as from an origin that ignores conditions.
+    #[must_use]
+    pub fn without_conditions(mut self) -> Self {
+        self.supports_conditions = false;
         self
     }
 
@@ -319,7 +328,7 @@ fn selection(request: &ReceivedRequest, response: &MockResponse) -> Part {
         (None, Some(since)) => response.header_value("last-modified") == Some(since),
         (None, None) => false,
     };
-    if unchanged {
+    if unchanged && response.supports_conditions {
         return part(304, 0, 0);
     }
     let same = request

@@ -13,8 +13,8 @@ use crate::{
     peers::{BodyReader, PeerError},
 };
 
-/// A response extension that says that the origin got the visitor's conditional headers, so that no edge evaluates them
-/// again.
+/// A response extension that says that the origin got the visitor's conditional headers or would ignore them, so that no
+/// edge evaluates them.
 #[derive(Clone, Copy, Debug)]
 pub struct ConditionsSent;
 
