@@ -47,8 +47,8 @@ pub struct Timeouts {
     pub piece_base: Duration,
     /// How long requests are held back for one piece of a large object, which takes this long at 34 Mbit/s.
     pub first_piece: Duration,
-    /// How long a request with `Authorization` waits for the headers of another's response, which may cross an ocean.
-    pub authorized_wait: Duration,
+    /// How long requests wait for the headers of another's response that may be personal. It may have to cross an ocean.
+    pub personal_wait: Duration,
     /// Timeout for looking up an object on disk for another node. A slower lookup means that the disk is stalled.
     pub disk_lookup: Duration,
     /// Timeout for a piece that another node has requested, from the disk or from a fill. It is shorter than
@@ -101,7 +101,7 @@ impl Timeouts {
             between_bytes: ms(3_000),
             piece_base: ms(2_000),
             first_piece: ms(250),
-            authorized_wait: ms(1_000),
+            personal_wait: ms(1_000),
             disk_lookup: ms(250),
             piece_read: ms(1_000),
             notify: ms(250),

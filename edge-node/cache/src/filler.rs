@@ -19,6 +19,7 @@ use super::{
     entry::{Body, Entry, Head, Provenance},
     key,
     memory::Item,
+    sharing::Admitted,
     store::{self, IN_DIGEST},
     tiers::{Cache, CacheState},
     vary::{self, Vary},
@@ -116,7 +117,8 @@ impl Filler {
     }
 
     /// Updates the revalidated `entry` with a new `head`, whose source is `from`.
-    pub async fn refresh(mut self, entry: &Entry, head: Head, from: Provenance) {
+    pub async fn refresh(mut self, entry: &Entry, head: Admitted<Head>, from: Provenance) {
+        let head = head.into_inner();
         let object = entry.object;
         let key = entry.key;
         let body = entry.body.clone();

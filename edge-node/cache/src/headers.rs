@@ -10,6 +10,9 @@ pub trait HeaderLines {
     /// Returns the values of the headers with this name, in order.
     fn lines<'a>(&'a self, name: &'a HeaderName) -> impl Iterator<Item = &'a [u8]>;
 
+    /// Returns the names of the headers, in lower case. A name may be repeated.
+    fn line_names(&self) -> impl Iterator<Item = &[u8]>;
+
     /// Checks whether there is a header with this name.
     fn has(&self, name: &HeaderName) -> bool {
         self.lines(name).next().is_some()
@@ -25,6 +28,10 @@ pub trait HeaderLines {
 impl HeaderLines for HeaderMap {
     fn lines<'a>(&'a self, name: &'a HeaderName) -> impl Iterator<Item = &'a [u8]> {
         self.get_all(name).iter().map(HeaderValue::as_bytes)
+    }
+
+    fn line_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys().map(|name| name.as_str().as_bytes())
     }
 
     fn has(&self, name: &HeaderName) -> bool {

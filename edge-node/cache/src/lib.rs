@@ -7,7 +7,7 @@
 //!    reused ([`policy`]).
 //! 2. [`store`] is the disk tier, which holds records and knows nothing about HTTP; [`disks`] has one for each
 //!    disk. A [`dirty_marker`] is a time that survives a restart. [`usage`] has types for statistics.
-//! 3. An [`entry`] is a cached response, and [`sharing`] decides who gets it.
+//! 3. An [`entry`] is a cached response, and [`sharing`] decides what is stored, and who gets it.
 //! 4. The [`memory`] tier holds entries, and pieces of large bodies.
 //! 5. [`tiers`] is the state of the cache: both tiers, and the fills in progress.
 //! 6. A [`filler`] stores an object; [`coding`] compresses one; [`deliver`] turns an entry into a response.
@@ -55,6 +55,7 @@ use tokio::time::Instant;
 use self::{
     entry::Entry,
     memory::Item,
+    policy::credentials,
     sharing::{Decision, Occasion, PassReason, Permit, Recipient},
     tiers::{CacheState, fill::Fill, search::StoredMatch},
 };
@@ -66,7 +67,7 @@ pub use self::{
     },
     tiers::{
         Cache,
-        fill::{FillObserver, FillWaiter, Outcome},
+        fill::{FillObserver, FillStart, FillWaiter, Outcome},
         pieces::PinnedPieces,
     },
 };
@@ -212,6 +213,21 @@ impl Cache {
 
     /// Starts a fill, or joins the one in progress. Returns `None` if the cache has changed since `found`: retry.
     fn claim(&self, request: LookupRequest<'_>, found: &StoredMatch) -> Option<FillRole> {
+        let Recipient {
+            url,
+            headers,
+            rules,
+            ..
+        } = *request.recipient;
+        let is_shared =
+            |entry: &Entry| credentials::has_explicit_lifetime(&entry.head.freshness, rules);
+        let start = FillStart {
+            at: Instant::now(),
+            has_credentials: credentials::in_request(headers, url.rules, rules)
+                .next()
+                .is_some(),
+            replaces_shared: found.entry.as_deref().is_some_and(is_shared),
+        };
         let mut fills = self.fills();
         let in_progress = found.candidates.iter().find_map(|key| fills.get(key));
         let before = match in_progress {
@@ -256,11 +272,19 @@ impl Cache {
             return None;
         }
         let key = *found.candidates.first()?;
-        let fill = Fill::new(request.key, before);
+        let fill = Fill::new(request.key, start, before);
         fills.insert(key, fill.clone());
         drop(fills);
         let variants = found.variants.clone();
         Some(FillRole::Fill(Filler::new(self, key, variants, fill)))
+    }
+
+    /// Lets a guest take over `key` from requests with credentials that have no response yet. They still get theirs, but
+    /// store nothing.
+    pub fn cancel_fills_with_credentials(&self, key: Key) {
+        self.cancel_fills(|_, fill| {
+            fill.primary == key && fill.start.has_credentials && fill.outcome().is_none()
+        });
     }
 
     /// Starts a fill for `key`, unless it is stored, being fetched or hit-for-pass. Holds locks for a few instructions
@@ -273,7 +297,12 @@ impl Cache {
         if !self.is_absent_among(&fills, key) {
             return None;
         }
-        let fill = Fill::new(key, None);
+        let start = FillStart {
+            at: current,
+            has_credentials: false,
+            replaces_shared: false,
+        };
+        let fill = Fill::new(key, start, None);
         fills.insert(key, fill.clone());
         drop(fills);
         Some(Filler::new(self, key, None, fill))

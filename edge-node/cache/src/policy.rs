@@ -32,21 +32,17 @@ use std::fmt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 pub(crate) use self::reuse::{Reuse, explicit_stale_if_error, may_serve_on_error, reuse};
-use self::{
-    credentials::{is_guess, may_be_personal},
-    freshness::allows_heuristic,
-    headers::storable_headers,
-    reuse::STALE_IF_ERROR_DEFAULT,
-    targeted::GoverningDirectives,
-    validator::has_validator,
-};
 pub use self::{directives::CacheControl, freshness::Freshness, rules::Rules};
 pub use self::{
     freshness::Basis,
-    headers::{freshen, freshen_by_head, split_headers, strip_hop_by_hop},
+    headers::{freshen, split_headers, strip_hop_by_hop},
     reuse::{ValidationReason, is_error, stale_if_error},
     rules::Ttl,
     validator::conditional_headers,
+};
+use self::{
+    freshness::allows_heuristic, headers::storable_headers, reuse::STALE_IF_ERROR_DEFAULT,
+    targeted::GoverningDirectives, validator::has_validator,
 };
 use runtime::worded;
 
@@ -68,6 +64,8 @@ pub struct RequestFacts<'a> {
     pub credentials: Vec<String>,
     /// Whether `Cookie` is [no credential for a static file](credentials::has_only_page_cookies).
     pub has_only_page_cookies: bool,
+    /// Whether the URL may have a signature that the cache key [leaves out](Rules::may_ignore_signatures).
+    pub may_have_ignored_signature: bool,
     /// The request URL; `None` if it is not known.
     pub url: Option<SpelledUrl<'a>>,
     /// The request's `Cache-Control`, or `Pragma`.
@@ -85,9 +83,37 @@ impl<'a> RequestFacts<'a> {
             authorized: headers.contains_key(header::AUTHORIZATION),
             credentials: credentials.map(str::to_owned).collect(),
             has_only_page_cookies: credentials::has_only_page_cookies(headers, &key),
+            may_have_ignored_signature: false,
             url: None,
             cache_control: CacheControl::of_request(headers),
         }
+    }
+
+    /// Returns the facts for a response that was made for another request, and that this one has therefore not unlocked.
+    #[must_use]
+    pub fn for_copy(self) -> Self {
+        Self {
+            credentials: Vec::new(),
+            may_have_ignored_signature: false,
+            ..self
+        }
+    }
+
+    /// Checks whether a credential of the request may have unlocked a response.
+    pub fn has_credentials_for(
+        &self,
+        status: StatusCode,
+        headers: &impl HeaderLines,
+        rules: &Rules,
+    ) -> bool {
+        let has_only_page_cookies = || self.has_only_page_cookies;
+        credentials::any_for_response(
+            &self.credentials,
+            has_only_page_cookies,
+            status,
+            headers,
+            rules,
+        )
     }
 }
 
@@ -148,17 +174,17 @@ impl fmt::Display for UnstorableReason {
     }
 }
 
-/// Decides whether a shared cache may store this response (RFC 9111 §3), and returns its freshness if so.
+/// Decides whether HTTP allows a shared cache to store this response (RFC 9111 §3), and returns its freshness if so.
+/// [`admit`](crate::sharing::admit) adds the rule for credentials.
 ///
-/// `headers` are those received, before anything is stripped; `requested_ms` is when the request was sent. A response
-/// that is stale at once is storable if it can be validated. A response that sets a cookie is storable only if the
+/// A response that is stale at once is storable if it can be validated. A response that sets a cookie is storable only if the
 /// origin sends `public`, or names `Set-Cookie` in `no-cache="…"` or `private="…"`. The cookie itself is never stored
 /// ([`storable_headers`]), because frameworks often send `public` without knowing that other code sets cookies.
 ///
 /// # Errors
 ///
 /// Returns the first rule that forbids storing the response.
-pub fn storable(
+pub(crate) fn storable(
     request: &RequestFacts<'_>,
     status: StatusCode,
     headers: &impl HeaderLines,
@@ -202,31 +228,10 @@ pub fn storable(
     if !freshness.is_ever_reusable() && !has_validator(headers) {
         return Err(UnstorableReason::NeverReusable);
     }
-    let ignores_cookie =
-        request.has_only_page_cookies && credentials::is_static_file(status, headers, rules);
-    let is_cookie = |name: &String| name == header::COOKIE.as_str();
-    let mut sent = (request.credentials.iter()).filter(|name| !(ignores_cookie && is_cookie(name)));
-    // With `Vary: Cookie` the copy would be for this session alone, but it would outlast the session.
-    let has_cookie = sent.clone().any(is_cookie);
-    if has_cookie && freshness.basis == Basis::Heuristic {
-        return Err(UnstorableReason::Credentials);
-    }
-    if credentials::any_outside_vary(sent.clone(), headers) {
-        if is_guess(&freshness, rules) || may_be_personal(&freshness, headers, rules) {
-            return Err(UnstorableReason::Credentials);
-        }
-        // With `public, max-age=0`, the origin checks every request. A client's `max-stale` must not skip that.
-        let window = (directives.stale_while_revalidate).or(directives.stale_if_error);
-        freshness.must_revalidate |= freshness.lifetime.is_zero() && window.is_none();
-    }
     // `public` allows a stale copy even without a lifetime. The stored form has no other place for it.
-    let is_guest = sent.next().is_none();
-    if is_guest
-        && directives.public
-        && freshness.lifetime.is_zero()
-        && freshness.stale_if_error.is_zero()
-    {
-        freshness.stale_if_error = STALE_IF_ERROR_DEFAULT;
+    if directives.public && freshness.lifetime.is_zero() && freshness.stale_if_error.is_zero() {
+        let of_site = rules.stale_if_error.unwrap_or(STALE_IF_ERROR_DEFAULT);
+        freshness.stale_if_error = of_site.min(STALE_IF_ERROR_DEFAULT);
     }
     Ok(freshness)
 }

@@ -1,13 +1,16 @@
 //! Sharing: whether a visitor may get a stored response. Pure.
 //!
 //! Only [`decide`] creates a [`Permit`], and a response cannot be [built](crate::deliver::plan) from an entry without one.
+//! [`admit`] is its counterpart for what enters the cache.
 
+mod admission;
 #[cfg(test)]
 mod tests;
 
 use http::HeaderMap;
 use runtime::forwarded::HeaderSource;
 
+pub use self::admission::{Admitted, Renewal, admit, renew};
 use crate::{
     Validity,
     entry::Head,
@@ -175,25 +178,22 @@ fn is_confirmed(stored: &Head, rules: &Rules) -> bool {
 
 /// Checks whether the origin may have another response than `stored` for the credentials of `recipient`.
 fn may_depend_on_credentials(recipient: &Recipient<'_, impl HeaderSource>, stored: &Head) -> bool {
-    let key = recipient.url.rules;
     let rules = recipient.rules;
     let headers = &stored.headers;
-    if !credentials::is_for_guests(&stored.freshness, stored.status, headers, rules)
-        && !credentials::may_be_personal(&stored.freshness, headers, rules)
+    // Without a lifetime, only a validator would vouch for the response, and personal ones often have the same.
+    if stored.freshness.is_shareable()
+        && !credentials::is_for_guests(&stored.freshness, stored.status, headers, rules)
     {
         return false;
     }
-    if credentials::is_static_file(stored.status, headers, rules) {
-        credentials::any_outside_vary(
-            credentials::for_static_file(recipient.headers, key, rules),
-            headers,
-        )
-    } else {
-        credentials::any_outside_vary(
-            credentials::in_request(recipient.headers, key, rules),
-            headers,
-        )
-    }
+    let key = recipient.url.rules;
+    credentials::any_for_response(
+        credentials::in_request(recipient.headers, key, rules),
+        || credentials::has_only_page_cookies(recipient.headers, key),
+        stored.status,
+        headers,
+        rules,
+    )
 }
 
 /// Checks whether `stored` is a live playlist whose lifetime is from the site's rules.

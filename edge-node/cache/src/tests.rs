@@ -12,7 +12,7 @@ use std::{path::Path, sync::Mutex, time::Duration};
 use bytes::Bytes;
 use cluster::object::{digest::Holdings, manifest::PIECE_BYTES};
 use futures_util::StreamExt;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use runtime::forwarded::Scheme;
 
 use super::{
@@ -25,7 +25,8 @@ use super::{
 };
 use crate::{
     entry::growing::BodyError,
-    policy::{CacheControl, Rules},
+    policy::{CacheControl, RequestFacts, Rules, checked},
+    sharing::Admitted,
     tiers::body_reader::BodyReader,
 };
 
@@ -132,8 +133,16 @@ pub(crate) fn head(headers: HeaderMap, request: &HeaderMap) -> Head {
     }
 }
 
-fn plain() -> Head {
-    head(map(&[("cache-control", "max-age=60")]), &HeaderMap::new())
+/// Returns the head of a guest's response, as a fill stores it.
+fn admitted(mut headers: HeaderMap, request: &HeaderMap) -> Admitted<Head> {
+    headers.insert(&checked::MARK, checked::MARK_VALUE.parse().unwrap());
+    let guest = RequestFacts::of(&Method::GET, &HeaderMap::new());
+    let admitted = sharing::admit(&guest, StatusCode::OK, &headers, &Rules::default(), NOW);
+    admitted.unwrap().map(|_| head(headers, request))
+}
+
+fn plain() -> Admitted<Head> {
+    admitted(map(&[("cache-control", "max-age=60")]), &HeaderMap::new())
 }
 
 async fn read(entry: &Entry, cache: &Cache) -> Result<Vec<u8>, BodyError> {
@@ -176,7 +185,10 @@ async fn a_lookup_that_a_revalidation_overtakes_starts_no_second_one() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 1 << 20);
     let headers = HeaderMap::new();
-    let stale = head(map(&[("cache-control", "max-age=0")]), &headers);
+    let stale = admitted(
+        map(&[("cache-control", "max-age=0"), ("etag", "1")]),
+        &headers,
+    );
     let writing = filler(&cache).await.share(stale, Provenance::Origin);
     writing.commit_with(Bytes::from_static(b"body")).await;
     let site = TestSite::default();
@@ -190,10 +202,10 @@ async fn a_lookup_that_a_revalidation_overtakes_starts_no_second_one() {
     let Some(FillRole::Fill(first)) = cache.claim(request, &found) else {
         panic!("expected this request to start the revalidation");
     };
-    let fresh = Head {
+    let fresh = plain().map(|head| Head {
         fetched_at: NOW + 1,
-        ..plain()
-    };
+        ..head
+    });
     let entry = found.entry.as_ref().unwrap();
     first.refresh(entry, fresh, Provenance::Origin).await;
     assert!(cache.claim(request, &found).is_none());

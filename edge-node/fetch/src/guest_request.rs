@@ -15,7 +15,8 @@ use cache::{
     entry::content_length,
     headers::cookie,
     key,
-    policy::{self, CacheControl, RequestFacts, UnstorableReason, credentials, refusals::Refusal},
+    policy::{self, RequestFacts, UnstorableReason, credentials, refusals::Refusal},
+    sharing,
     vary::{self, Vary},
 };
 use cluster::site::access::Action;
@@ -86,20 +87,14 @@ impl Fetcher {
         let headers = response.headers();
         let rules = &request.rules;
         let now_ms = self.services.now();
-        let storable = |facts| policy::storable(facts, StatusCode::OK, headers, rules, now_ms);
         let guest = RequestFacts {
-            method: &Method::GET,
-            authorized: false,
-            credentials: Vec::new(),
-            has_only_page_cookies: true,
             url: Some(request.spelled_url()),
-            cache_control: CacheControl::default(),
+            ..RequestFacts::of(&Method::GET, &HeaderMap::new())
         };
-        let Ok(freshness) = storable(&guest) else {
+        let Ok(freshness) = sharing::admit(&guest, StatusCode::OK, headers, rules, now_ms) else {
             return false;
         };
-        let visitor = request.facts();
-        if storable(&visitor) != Err(UnstorableReason::Credentials) {
+        if request.admit(StatusCode::OK, headers) != Err(UnstorableReason::Credentials) {
             return false;
         }
         let names = request.named_credentials();
@@ -244,7 +239,9 @@ impl Fetcher {
         let response = self.send_to_origin(&guest, &host, request, origin_slot);
         let response = response.await.ok();
         let status = response.as_ref().map(Response::status);
-        let public = match response.filter(|response| guest.storable(response).is_ok()) {
+        let is_admitted =
+            |response: &Response<_>| guest.admit(response.status(), response.headers()).is_ok();
+        let public = match response.filter(is_admitted) {
             Some(response) => if_same(response, &witness.fingerprint).await,
             None => None,
         };

@@ -8,18 +8,18 @@
 use std::{sync::Arc, time::Duration};
 
 use cache::{
-    Cache, FillRole, FillWaiter, Filler, Lookup, LookupRequest, Outcome,
+    Cache, FillRole, FillStart, FillWaiter, Filler, Lookup, LookupRequest, Outcome,
     deliver::cache_status::Fwd,
     entry::{Entry, Provenance},
-    policy::{self, Basis, CacheControl, ValidationReason},
-    sharing::{Decision, PassReason, Permit, Recipient},
+    policy::{self, Basis, CacheControl, ValidationReason, credentials},
+    sharing::{Decision, PassReason, Permit, Recipient, Renewal},
     tiers::versions::VersionOrder,
 };
 use cluster::object::manifest::PIECE_BYTES;
 use http::{HeaderMap, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use state::metrics;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use upstream::origin::OriginBody;
 
 use super::{
@@ -154,7 +154,9 @@ impl DeliveryInfo {
         headers: HeaderMap,
         fwd: Fwd,
     ) -> Option<Self> {
-        request.freshen(&entry.head.headers, &headers, request.validity.now_ms)?;
+        if request.renew(&entry.head, &headers, request.validity.now_ms) == Renewal::Unconfirmed {
+            return None;
+        }
         let permit = request.confirmed(entry)?;
         Some(Self {
             own_headers: Some(Box::new(policy::confirmed::own_headers(headers))),
@@ -391,6 +393,7 @@ impl Fetcher {
         }
         let (mut fill, waiter) = self.begin_or_join(request, role, stored.as_ref());
         let leads = fill.is_some();
+        let follows_credentials = !leads && waiter.start().has_credentials;
         let cache_control = if waiter.is_ready() {
             request.cache_control.clone()
         } else {
@@ -439,6 +442,9 @@ impl Fetcher {
                 Some(entry) if let Some(permit) = request.fallback(&entry, self.services.now()) => {
                     FetchResult::StaleOnError(entry, permit, error)
                 }
+                // The error may be that visitor's own.
+                _ if follows_credentials && request.goes_alone() => FetchResult::Private(None),
+                _ if follows_credentials => FetchResult::Retry,
                 // The refusal was the leader's, and this request may fare better.
                 _ if error.kind == Kind::OriginOverloaded
                     && !leads
@@ -527,19 +533,7 @@ impl Fetcher {
         let outcome = async {
             match fill {
                 Some(fill) => fill.outcome(waiter).await,
-                // The other request may be a long poll, and its response is unlikely to be shared.
-                None if request.is_authorized()
-                    && stored.is_none()
-                    && request.rules.confirmed.is_none() =>
-                {
-                    timeout(
-                        self.services.upstream.timeouts.authorized_wait,
-                        waiter.outcome(),
-                    )
-                    .await
-                    .unwrap_or(Outcome::NotShared)
-                }
-                None => waiter.outcome().await,
+                None => self.follow(request, waiter).await,
             }
         };
         let is_fallback = |stored: &&Entry| request.fallback(stored, self.services.now()).is_some();
@@ -565,6 +559,46 @@ impl Fetcher {
             let detail = format!("no response within {} s", STALE_WAIT_MAX.as_secs());
             Outcome::Failed(ServeError::new(Kind::Timeout, detail))
         })
+    }
+
+    /// Waits for the outcome of another request's fill. If the response may be personal, the wait is short.
+    async fn follow(&self, request: &SiteRequest, waiter: FillWaiter) -> Outcome {
+        let start = waiter.start();
+        if !request.may_await_personal_response(start) {
+            return waiter.outcome().await;
+        }
+        let deadline = start.at + self.services.upstream.timeouts.personal_wait;
+        match timeout_at(deadline, waiter.outcome()).await {
+            Ok(outcome) => outcome,
+            Err(_) if request.has_credentials() => Outcome::NotShared,
+            Err(_) => {
+                let cache = &self.services.cache;
+                cache.cancel_fills_with_credentials(request.object.key);
+                Outcome::Retry
+            }
+        }
+    }
+}
+
+impl SiteRequest {
+    /// Checks whether the response of a fill may be only for its leader, or this request's only for itself. Either may be a
+    /// long poll or a slow account page.
+    fn may_await_personal_response(&self, fill: FillStart) -> bool {
+        let is_shareable = fill.replaces_shared
+            || self.is_for_shared_bytes()
+            || credentials::names_static_file(self.head.uri.path(), &self.rules);
+        !is_shareable && (fill.has_credentials || self.has_credentials())
+    }
+
+    /// Checks whether the request goes to the origin by itself after another's has failed. Otherwise each round would make
+    /// it wait for one more visitor's error.
+    fn goes_alone(&self) -> bool {
+        self.has_credentials() && !self.is_for_shared_bytes()
+    }
+
+    /// Checks whether the request is for a slice or a confirmed body, which are the same for all who may have them.
+    fn is_for_shared_bytes(&self) -> bool {
+        self.object.slice.is_some() || self.rules.confirmed.is_some()
     }
 }
 

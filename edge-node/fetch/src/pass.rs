@@ -9,6 +9,7 @@ use cache::{
     deliver::cache_status::Fwd,
     entry::Entry,
     policy::{self, Freshness, UnstorableReason},
+    sharing::Admitted,
 };
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use sites::rules::selection::Selection;
@@ -92,7 +93,7 @@ impl Fetcher {
         &self,
         request: &SiteRequest,
         response: &Response<OriginBody>,
-        storable: &Result<Freshness, UnstorableReason>,
+        storable: &Result<Admitted<Freshness>, UnstorableReason>,
     ) {
         let cache = &self.services.cache;
         let key = request.object.key;
@@ -175,6 +176,7 @@ impl SiteRequest {
             && location.is_some_and(|location| location == self.target())
             && Selection::of(self.site(), &Method::GET, &self.head.headers)
                 == self.decisions.selection
-            && (self.storable(response)).is_ok_and(|freshness| freshness.basis.is_explicit())
+            && (self.admit(response.status(), response.headers()))
+                .is_ok_and(|freshness| freshness.basis.is_explicit())
     }
 }

@@ -29,7 +29,7 @@ use cache::{
     },
     entry::{Body, Entry, growing::BodyError},
     key,
-    policy::{self, CacheControl, Freshness, RequestFacts, Rules, UnstorableReason, credentials},
+    policy::{CacheControl, RequestFacts, Rules, credentials},
     tiers::body_reader::BodyReader,
 };
 use cluster::{
@@ -37,7 +37,7 @@ use cluster::{
     object::key::Key,
     site::{Site, origin::Origin},
 };
-use http::{Method, Response, header};
+use http::{Method, header};
 use serve::{
     connection::interim_responses::InterimSender,
     visitor::{Visitor, identity::Identity},
@@ -52,7 +52,7 @@ use sites::{
 use state::{Services, metrics::SiteMetrics, purges::Purges};
 use upstream::{
     http_client::{OnInterim, login::Login},
-    origin::{OriginBody, overload::standing::Claim},
+    origin::overload::standing::Claim,
     shield::{protocol::Slice, route::Level},
 };
 
@@ -386,14 +386,6 @@ impl SiteRequest {
         self.may_be_signed() && forward::is_selective(headers)
     }
 
-    /// Returns the freshness of a response to this request, or the reason why a shared cache may not store it.
-    pub fn storable(&self, response: &Response<OriginBody>) -> Result<Freshness, UnstorableReason> {
-        let status = response.status();
-        let headers = response.headers();
-        let now_ms = self.validity.now_ms;
-        policy::storable(&self.facts(), status, headers, &self.rules, now_ms)
-    }
-
     /// Checks whether `entry`, which may be a part, covers the bytes that the request needs.
     pub(crate) fn is_satisfied_by(&self, entry: &Entry) -> bool {
         deliver::suffices(&self.head.method, &self.head.headers, entry)
@@ -426,6 +418,8 @@ impl SiteRequest {
                 &self.head.headers,
                 &self.site.key,
             ),
+            may_have_ignored_signature: self.rules.may_ignore_signatures
+                && self.spelled_url().has_opaque_ignored_parameter(),
             url: Some(self.spelled_url()),
             cache_control: self.cache_control.clone(),
         }

@@ -4,7 +4,8 @@ use std::{net::Ipv4Addr, sync::Arc};
 
 use cache::{
     key::spelling::SpelledUrl,
-    policy::{self, CacheControl, Freshness, RequestFacts, UnstorableReason, credentials},
+    policy::{CacheControl, Freshness, RequestFacts, UnstorableReason, credentials},
+    sharing::{self, Admitted},
 };
 use cluster::site::access::Action;
 use http::{HeaderMap, Method, StatusCode, header};
@@ -178,21 +179,25 @@ impl Handling {
         exchange: &Exchange,
     ) -> Result<Freshness, UnstorableReason> {
         let rules = &self.settings.rules;
+        let url = SpelledUrl {
+            scheme: exchange.sample.scheme,
+            host: &exchange.sample.host,
+            target: &exchange.sample.target,
+            rules: &self.site.key,
+        };
         let facts = RequestFacts {
             method: &Method::GET,
             authorized: request.contains_key(header::AUTHORIZATION),
             credentials: self.site.credentials(rules, request),
             has_only_page_cookies: credentials::has_only_page_cookies(request, &self.site.key),
-            url: Some(SpelledUrl {
-                scheme: exchange.sample.scheme,
-                host: &exchange.sample.host,
-                target: &exchange.sample.target,
-                rules: &self.site.key,
-            }),
+            may_have_ignored_signature: rules.may_ignore_signatures
+                && url.has_opaque_ignored_parameter(),
+            url: Some(url),
             cache_control: CacheControl::default(),
         };
         let at_ms = exchange.sample.at_ms;
-        policy::storable(&facts, exchange.status, &exchange.response, rules, at_ms)
+        sharing::admit(&facts, exchange.status, &exchange.response, rules, at_ms)
+            .map(Admitted::into_inner)
     }
 }
 

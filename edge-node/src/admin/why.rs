@@ -334,21 +334,13 @@ impl Case<'_> {
             }
             Decision::Serve(permit) if permit.reason() == ServeReason::StaleWhileRevalidate => {
                 let window_s = freshness.stale_while_revalidate.as_secs();
-                format!(
-                    "stale-while-revalidate of {window_s} s: served stale during revalidation"
-                )
+                format!("stale-while-revalidate of {window_s} s: served stale during revalidation")
             }
-            Decision::Serve(permit) if permit.reason() == ServeReason::StaleAccepted => "`max-stale` in the request: accepted stale".to_owned(),
+            Decision::Serve(permit) if permit.reason() == ServeReason::StaleAccepted => {
+                "`max-stale` in the request: accepted stale".to_owned()
+            }
             Decision::Revalidate(ValidationReason::Request) => {
                 "the request's Cache-Control or Pragma requires revalidation: honour_client_reload"
-                    .to_owned()
-            }
-            Decision::Revalidate(ValidationReason::Stale)
-                if freshness.must_revalidate
-                    && freshness.lifetime.is_zero()
-                    && !freshness.for_everybody =>
-            {
-                "generated for a request with cookies, or marked `proxy-revalidate`: never served stale"
                     .to_owned()
             }
             Decision::Revalidate(ValidationReason::Stale) if freshness.must_revalidate => format!(
@@ -384,7 +376,7 @@ impl Case<'_> {
             ),
             (
                 absent && self.is_authorized,
-                "Authorization in the request: the response is stored only if it has `public`, \
+                "Authorization in the request: the response is stored only if it has a lifetime and `public`, \
                  `s-maxage` or `must-revalidate`",
             ),
             (
@@ -692,7 +684,7 @@ mod tests {
                 None,
                 fetched,
                 format!(
-                    "{absent}; Authorization in the request: the response is stored only if it has \
+                    "{absent}; Authorization in the request: the response is stored only if it has a lifetime and \
                      `public`, `s-maxage` or `must-revalidate`"
                 ),
             ),

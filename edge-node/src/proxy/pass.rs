@@ -58,7 +58,7 @@ impl Proxy {
         self.fetcher()
             .invalidate(request, status, header_map, moment)
             .await;
-        let storable = may_store.then(|| request.storable(&response));
+        let storable = may_store.then(|| request.admit(status, header_map));
         if let Some(storable) = &storable {
             self.fetcher()
                 .update_hit_for_pass(request, &response, storable);

@@ -5,6 +5,7 @@ mod cookies;
 pub(crate) mod credentials;
 mod diagnostics;
 mod lost_hits;
+pub(crate) mod members;
 mod own_names;
 mod ranges;
 mod replicas;

@@ -4,6 +4,7 @@
 //! `TESTS_RELEASES` names the directory with the released programs; `.ci/run` builds them. Without it, these tests fail.
 
 mod from_0_3;
+mod from_0_4;
 mod late_0_2;
 
 use std::{

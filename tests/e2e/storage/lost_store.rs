@@ -490,8 +490,8 @@ async fn is_shop_closed(control: &Node) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
-async fn a_rule_on_an_edge_of_the_last_release_wins_over_an_older_backup() {
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
+async fn a_rule_on_an_edge_of_0_3_0_wins_over_an_older_backup() {
     let (origin, mut cluster) = cluster(1).await;
     let file = cluster.root.join("backup.json");
     let control = cluster.control.as_mut().unwrap();
@@ -513,18 +513,18 @@ async fn a_rule_on_an_edge_of_the_last_release_wins_over_an_older_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
-async fn an_edge_of_the_last_release_does_not_replace_settings_that_it_never_got() {
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
+async fn an_edge_of_0_3_0_does_not_replace_settings_that_it_never_got() {
     recover_newer_settings(&Release::V0_3.binaries()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs the released programs")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn an_edge_upgraded_after_a_loss_does_not_replace_settings_that_it_never_got() {
     recover_newer_settings(Binaries::find().await.unwrap()).await;
 }
 
-/// Recovers sites with newer keys from a backup and an edge of the last release, which runs `programs` after the loss.
+/// Recovers sites with newer keys from a backup and an edge of 0.3.0, which runs `programs` after the loss.
 async fn recover_newer_settings(programs: &Binaries) {
     let (origin, mut cluster) = cluster(1).await;
     let file = cluster.root.join("backup.json");

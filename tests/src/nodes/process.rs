@@ -63,6 +63,8 @@ pub enum Release {
     V0_2Late,
     /// 0.3.0.
     V0_3,
+    /// 0.4.0.
+    V0_4,
 }
 
 impl Release {
@@ -78,6 +80,7 @@ impl Release {
             Self::V0_2 => "9ba2bb40",
             Self::V0_2Late => "d4ab58aa",
             Self::V0_3 => "826e80f2",
+            Self::V0_4 => "618e0ebb",
         };
         let all = std::env::var_os("TESTS_RELEASES");
         let all =

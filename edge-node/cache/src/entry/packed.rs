@@ -131,6 +131,10 @@ impl HeaderLines for PackedHeaders {
     fn lines<'a>(&'a self, name: &'a HeaderName) -> impl Iterator<Item = &'a [u8]> {
         self.map().lines(name)
     }
+
+    fn line_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.map().line_names()
+    }
 }
 
 fn map_of(packed: &[u8]) -> HeaderMap {

@@ -25,6 +25,7 @@ use crate::{
         meta::Meta,
     },
     memory::{Item, budget::Reservation},
+    sharing::Admitted,
     store::{IN_DIGEST, Store, new_object_id},
     tiers::fill::Outcome,
 };
@@ -74,7 +75,8 @@ type SinglePiece = Option<Bytes>;
 impl Filler {
     /// Shares the response: all waiters read its body from now on. If `head` has `Vary`, the entry is stored under its
     /// variant's key.
-    pub fn share(mut self, head: Head, from: Provenance) -> BodyWriter {
+    pub fn share(mut self, head: Admitted<Head>, from: Provenance) -> BodyWriter {
+        let head = head.into_inner();
         let growing = GrowingBody::new(self.body_reach);
         let object = new_object_id();
         let key = self.storage_key(&head);

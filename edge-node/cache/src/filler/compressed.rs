@@ -9,12 +9,13 @@ use cluster::{
     membership::node::NodeId, object::manifest::PieceHash, purge::Position,
     site::compression::Coding,
 };
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::{
     entry::{Codings, CompressionResult, Entry, Head},
     key,
-    policy::{Freshness, Rules},
+    policy::{RequestFacts, Rules},
+    sharing::{Admitted, admit},
     tiers::Cache,
 };
 
@@ -48,7 +49,7 @@ impl Cache {
 
 /// Returns the head that is stored with a compressed body. The head is independent of any URL: key, freshness and
 /// purges are those of the uncompressed entry.
-pub fn head(coding: Coding, me: &NodeId, now_ms: u64) -> Head {
+pub fn head(coding: Coding, me: &NodeId, now_ms: u64) -> Admitted<Head> {
     let mut headers = HeaderMap::new();
     for (name, value) in [
         (header::CONTENT_ENCODING, coding.name()),
@@ -56,9 +57,18 @@ pub fn head(coding: Coding, me: &NodeId, now_ms: u64) -> Head {
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    Head {
+    let request = RequestFacts::of(&Method::GET, &HeaderMap::new());
+    let admitted = admit(
+        &request,
+        StatusCode::OK,
+        &headers,
+        &Rules::default(),
+        now_ms,
+    );
+    let admitted = admitted.expect("the headers have a lifetime");
+    admitted.map(|freshness| Head {
         status: StatusCode::OK,
-        freshness: Freshness::of(StatusCode::OK, &headers, &Rules::default(), now_ms),
+        freshness,
         headers: headers.into(),
         requested_ms: now_ms,
         selected_by: Vec::new(),
@@ -68,7 +78,7 @@ pub fn head(coding: Coding, me: &NodeId, now_ms: u64) -> Head {
         fetched_at: now_ms,
         as_of: Position::default(),
         author: None,
-    }
+    })
 }
 
 /// Checks whether a peer's object has the `Content-Encoding` of a compressed copy in `coding`.

@@ -10,6 +10,7 @@ use super::Filler;
 use crate::{
     entry::{Body, Entry, Head, Provenance, meta::SmallObject},
     memory::Item,
+    sharing::Admitted,
     store::{self, IN_DIGEST, QueueSlot, Store},
     tiers::fill::Outcome,
     vary::{self, Vary},
@@ -24,10 +25,10 @@ impl Filler {
     /// Returns `self` and `head` for the streaming path.
     pub async fn share_whole(
         self,
-        head: Head,
+        head: Admitted<Head>,
         from: Provenance,
         bytes: Bytes,
-    ) -> Result<(), Box<(Self, Head)>> {
+    ) -> Result<(), Box<(Self, Admitted<Head>)>> {
         if !self.is_one_step(&head, bytes.len()) {
             return Err(Box::new((self, head)));
         }
@@ -36,7 +37,7 @@ impl Filler {
     }
 
     /// Shares and stores a complete body: in one step if possible, otherwise on the streaming path.
-    pub async fn share_complete(self, head: Head, from: Provenance, bytes: Bytes) {
+    pub async fn share_complete(self, head: Admitted<Head>, from: Provenance, bytes: Bytes) {
         if !self.is_one_step(&head, bytes.len()) {
             // Boxed, because this future is large and rarely needed.
             return Box::pin(self.share(head, from).commit_with(bytes)).await;
@@ -53,7 +54,8 @@ impl Filler {
             && self.claimed == self.primary
     }
 
-    async fn share_in_one_step(mut self, mut head: Head, from: Provenance, bytes: Bytes) {
+    async fn share_in_one_step(mut self, head: Admitted<Head>, from: Provenance, bytes: Bytes) {
+        let mut head = head.into_inner();
         self.variants = None;
         head.length = Some(bytes.len() as u64);
         let SmallObject { head, meta, body } = SmallObject::new(head, bytes);

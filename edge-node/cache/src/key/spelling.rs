@@ -13,6 +13,10 @@ use crate::headers::HeaderLines;
 
 /// The query parameters that name a version.
 const VERSION_PARAMETERS: [&str; 4] = ["v", "ver", "version", "dpl"];
+/// The prefixes of query parameters that identify a campaign or a click.
+const TRACKING_PREFIXES: [&str; 8] = [
+    "utm_", "mtm_", "pk_", "mc_", "_ga", "_gl", "gbraid", "wbraid",
+];
 
 /// The URL of a request as the client spelled it, and the rules that normalise it.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +41,16 @@ impl SpelledUrl<'_> {
     pub fn has_opaque_query(&self) -> bool {
         self.target.split_once('?').is_some_and(|(_, query)| {
             !str::from_utf8(&self.rules.query_of(query)).is_ok_and(is_version)
+        })
+    }
+
+    /// Checks whether the cache key lacks a parameter that may be a signature or a token.
+    pub fn has_opaque_ignored_parameter(&self) -> bool {
+        let (_, query) = self.target.split_once('?').unwrap_or_default();
+        let mut parameters = query.split('&').filter(|parameter| !parameter.is_empty());
+        parameters.any(|parameter| {
+            let (name, _) = parameter.split_once('=').unwrap_or((parameter, ""));
+            !is_tracking(name) && self.rules.query_of(parameter).is_empty()
         })
     }
 
@@ -78,6 +92,11 @@ impl SpelledUrl<'_> {
         let (host, target) = url.split_at(url.find(['/', '?', '#']).unwrap_or(url.len()));
         host.eq_ignore_ascii_case(self.host).then_some(target)
     }
+}
+
+/// Checks whether a query parameter identifies a campaign or a click, and selects no content.
+pub fn is_tracking(name: &str) -> bool {
+    name.ends_with("clid") || (TRACKING_PREFIXES.iter()).any(|prefix| name.starts_with(prefix))
 }
 
 /// Checks whether a query is empty or names a version, so that it holds no signature or token.

@@ -1,21 +1,32 @@
 //! Responses that an earlier release may have stored for the wrong visitors, or for too long.
 //!
-//! This release adds the [`MARK`] to every response of such a kind. As a header, the mark is signed with the object, and
+//! This release adds the [`MARK`] to every response that it stores. As a header, the mark is signed with the object, and
 //! earlier releases pass it on.
 
-use http::{HeaderName, StatusCode};
+use std::sync::LazyLock;
+
+use http::{HeaderName, StatusCode, header};
 
 use super::{
     Basis, Freshness, Rules,
-    credentials::{is_guess, is_static_file, may_be_personal},
+    credentials::{has_explicit_lifetime, is_credential, is_listed, is_static_file},
     targeted::GoverningDirectives,
+    validator::has_validator,
 };
-use crate::headers::HeaderLines;
+use crate::{
+    headers::{HeaderLines, NameList, members},
+    key::KeyRules,
+};
 
 /// The header that names the rules under which a response was stored. Visitors do not get it.
 pub static MARK: HeaderName = HeaderName::from_static("cdn-checked");
-/// The value of the [`MARK`]. Releases up to 0.2.0 set none, later builds of 0.2.0 set 1, and 0.3.0 sets 2.
-pub const MARK_VALUE: &str = "3";
+/// The value of the [`MARK`]. Releases up to 0.2.0 set none, later builds of 0.2.0 set 1, 0.3.0 sets 2, and 0.4.0 sets 3,
+/// all only if the response has no explicit lifetime.
+pub const MARK_VALUE: &str = "4";
+
+/// Response headers that say nothing about a visitor.
+static IMPERSONAL: LazyLock<NameList> =
+    LazyLock::new(|| NameList::parse(include_str!("../../data/impersonal-headers.txt")));
 
 /// The possible fault of a response that lacks the current mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,21 +44,49 @@ pub fn doubt(
     headers: &impl HeaderLines,
     rules: &Rules,
 ) -> Option<Doubt> {
-    let lacks_lifetime = is_guess(freshness, rules) || !freshness.is_shareable();
-    let may_be_private = match headers.lines(&MARK).next() {
-        None => lacks_lifetime || is_wrong_in_0_2(freshness, headers, rules),
-        Some(b"1") => is_wrong_in_0_2(freshness, headers, rules),
-        Some(b"2") => false,
+    let mark = match headers.lines(&MARK).next() {
+        None => 0,
+        Some([digit @ b'1'..=b'3']) => digit - b'0',
         Some(_) => return None,
     };
+    let lacks_lifetime = !has_explicit_lifetime(freshness, rules);
+    let may_be_private = is_wrong_in_0_4(freshness, headers, rules)
+        || mark < 2 && is_wrong_in_0_2(freshness, headers, rules)
+        || mark < 1 && lacks_lifetime;
     if may_be_private && rules.forwards_credentials {
         Some(Doubt::Content)
-    } else if !lacks_lifetime {
+    } else if !lacks_lifetime || mark == 3 {
         None
     } else if is_static_file(status, headers, rules) || !rules.forwards_credentials {
         Some(Doubt::Permission)
     } else {
         Some(Doubt::Content)
+    }
+}
+
+/// Checks whether a response may be wrong under the rules of 0.4.0, which all earlier releases share.
+fn is_wrong_in_0_4(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
+    if !freshness.is_shareable()
+        || rules.may_ignore_signatures
+        || GoverningDirectives::of(headers, &rules.targets)
+            .directives
+            .private
+    {
+        return true;
+    }
+    if !has_validator(headers) && !headers.has(&header::CONTENT_LENGTH) {
+        // Any response to a HEAD may have renewed it.
+        return true;
+    }
+    if has_explicit_lifetime(freshness, rules) {
+        // The 304 for a request with credentials may have added headers.
+        let is_impersonal = |name: &[u8]| is_listed(name, IMPERSONAL.candidates(name));
+        has_validator(headers) && !headers.line_names().all(is_impersonal)
+    } else {
+        let name = header::VARY;
+        let varied = headers.lines(&name).flat_map(members);
+        let mut varied = varied.filter_map(|name| str::from_utf8(name).ok());
+        varied.any(|name| is_credential(name, &KeyRules::default()))
     }
 }
 
@@ -60,14 +99,5 @@ fn is_wrong_in_0_2(freshness: &Freshness, headers: &impl HeaderLines, rules: &Ru
         && (rules.has_sign_on
             || freshness.must_revalidate
             || has_window && directives().s_maxage.is_some());
-    let passed_for_public = || {
-        let own = directives();
-        own.s_maxage
-            .or(own.stale_while_revalidate)
-            .or(own.stale_if_error)
-            .is_some()
-    };
-    rules.has_loopback_twin
-        || is_overridden_login
-        || may_be_personal(freshness, headers, rules) && passed_for_public()
+    rules.has_loopback_twin || is_overridden_login
 }

@@ -1,4 +1,4 @@
-//! Credentials, and the rule that a guessed lifetime never shares what one of them unlocked.
+//! Credentials, and the lifetimes that hold for requests with them.
 //!
 //! An origin can take any request header for a login, so every header is a credential unless it is known to be none. A
 //! *guest* is a request without credentials.
@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use http::{HeaderName, StatusCode, header};
 use runtime::forwarded::HeaderSource;
 
-use super::{Basis, Freshness, Rules, targeted::GoverningDirectives};
+use super::{Basis, Freshness, Rules, media::MediaFile};
 use crate::{
     headers::{HeaderLines, NameList, cookie},
     key::KeyRules,
@@ -19,6 +19,19 @@ static NOT_CREDENTIALS: LazyLock<NameList> =
     LazyLock::new(|| NameList::parse(include_str!("../../data/harmless-headers.txt")));
 /// The header in which Android's in-app browsers name their application. Scripts use it to get a part of a page.
 const REQUESTED_WITH: &str = "x-requested-with";
+/// Request headers by which scripts select a part or a format of a page. They identify nobody, but a cache must tell their
+/// responses apart.
+#[rustfmt::skip]
+const SELECTORS: &[&str] = &["rsc", "next-router-*", "hx-request", "turbo-frame", "x-inertia", "x-pjax", REQUESTED_WITH];
+
+/// The extensions of files with one of the [`FILE_TYPES`], apart from those of a [`MediaFile`].
+#[rustfmt::skip]
+const FILE_EXTENSIONS: &[&str] = &[
+    "css", "js", "mjs", "wasm", "avif", "bmp", "gif", "ico", "jpeg", "jpg", "png", "svg", "webp", "eot", "otf", "ttf", "woff",
+    "woff2", "avi", "flac", "mkv", "ogg", "opus", "wav", "docx", "epub", "pdf", "pptx", "xlsx", "7z", "apk", "bin", "bz2",
+    "deb", "dmg", "exe", "gguf", "gz", "img", "iso", "jar", "msi", "rar", "rpm", "safetensors", "tar", "tgz", "whl", "xz",
+    "zip", "zst",
+];
 
 /// The media types of files, as opposed to pages and data. A final `*` matches any ending.
 #[rustfmt::skip]
@@ -81,13 +94,29 @@ pub fn is_credential(name: &str, key: &KeyRules) -> bool {
         && !key.harmless.has_header(name)
 }
 
-/// Checks whether a `response` may depend on one of these `credentials` without naming it in `Vary`.
-pub fn any_outside_vary(
+/// Checks whether one of a request's [`credentials`](in_request) may have unlocked a response. A name in `Vary` is no
+/// excuse for a credential: the copy would be for this session alone, but it would outlast the session.
+pub fn any_for_response(
     credentials: impl IntoIterator<Item = impl AsRef<str>>,
-    response: &impl HeaderLines,
+    has_only_page_cookies: impl Fn() -> bool,
+    status: StatusCode,
+    headers: &impl HeaderLines,
+    rules: &Rules,
 ) -> bool {
-    let is_named = |name: &str| response.lists(&header::VARY, name.as_bytes());
-    credentials.into_iter().any(|name| !is_named(name.as_ref()))
+    let is_harmless = |name: &str| {
+        if name == header::COOKIE {
+            is_static_file(status, headers, rules) && has_only_page_cookies()
+        } else {
+            is_listed(name.as_bytes(), SELECTORS) && headers.lists(&header::VARY, name.as_bytes())
+        }
+    };
+    (credentials.into_iter()).any(|name| !is_harmless(name.as_ref()))
+}
+
+/// Checks whether a response has a lifetime above zero by which the origin or the owner allows sharing it. `public` alone
+/// is no permission, because frameworks send it unasked.
+pub fn has_explicit_lifetime(freshness: &Freshness, rules: &Rules) -> bool {
+    freshness.is_shareable() && !is_guess(freshness, rules)
 }
 
 /// Checks whether a lifetime is neither the origin's nor the owner's permission to share a response.
@@ -121,23 +150,12 @@ pub fn is_static_file(status: StatusCode, headers: &impl HeaderLines, rules: &Ru
         && (rules.static_files || headers.has(&header::LAST_MODIFIED) && has_file_type(headers))
 }
 
-/// Checks whether a response is never fresh, and the origin does not say that it is the same for every visitor. Its
-/// validator proves nothing then: a personal page often has one ETag for all visitors. Nor does a stale window, which
-/// browsers use too.
-pub fn may_be_personal(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
-    if freshness.is_shareable() {
-        return false;
-    }
-    let directives = GoverningDirectives::of(headers, &rules.targets).directives;
-    !directives.public && directives.s_maxage.is_none_or(|seconds| seconds == 0)
-}
-
-/// Checks whether a response is no file, and the origin forbids sharing it. It may then differ between visitors although
-/// its validators do not.
-pub fn is_private_page(headers: &impl HeaderLines, rules: &Rules) -> bool {
-    let directives = GoverningDirectives::of(headers, &rules.targets).directives;
-    let is_private = directives.private || directives.no_store && !directives.must_understand;
-    is_private && !has_file_type(headers)
+/// Checks whether the response for `path` will probably be a [static file](is_static_file).
+pub fn names_static_file(path: &str, rules: &Rules) -> bool {
+    let extension = path.rsplit_once('.').map(|(_, extension)| extension);
+    rules.static_files
+        || MediaFile::of(path).is_some()
+        || extension.is_some_and(|extension| is_listed(extension.as_bytes(), FILE_EXTENSIONS))
 }
 
 /// Checks whether a response is an image, a medium, a font, a style sheet, a script or a download.
@@ -148,7 +166,7 @@ pub fn has_file_type(headers: &impl HeaderLines) -> bool {
     media_type.is_some_and(|media_type| is_listed(media_type.trim_ascii(), FILE_TYPES))
 }
 
-fn is_listed(name: &[u8], list: &[&str]) -> bool {
+pub(super) fn is_listed(name: &[u8], list: &[&str]) -> bool {
     list.iter().any(|listed| match listed.as_bytes() {
         [prefix @ .., b'*'] => {
             (name.get(..prefix.len())).is_some_and(|start| start.eq_ignore_ascii_case(prefix))

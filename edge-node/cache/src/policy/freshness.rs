@@ -75,18 +75,27 @@ impl Freshness {
     ) -> Self {
         let directives = &governing.directives;
         let (lifetime, basis) = lifetime(url, governing, status, headers, rules, requested_ms);
+        let lifetime = lifetime.min(rules.ttl_max);
+        let (while_revalidate, if_error) = if lifetime.is_zero() {
+            (
+                rules.stale_while_revalidate_without_lifetime,
+                rules.stale_if_error_without_lifetime,
+            )
+        } else {
+            (rules.stale_while_revalidate, rules.stale_if_error)
+        };
         let stale_while_revalidate = directives
             .stale_while_revalidate
-            .map_or(rules.stale_while_revalidate, secs);
+            .map_or(while_revalidate, secs);
         // A site that allows no lifetime and no stale response wants the origin to decide about every request.
-        let is_strict = rules.ttl_max.is_zero() && rules.stale_if_error == Some(Duration::ZERO);
+        let is_strict = rules.ttl_max.is_zero() && if_error == Some(Duration::ZERO);
         let of_origin = directives.stale_if_error.filter(|_| !is_strict);
-        let stale_if_error = of_origin.map(secs).or(rules.stale_if_error);
+        let stale_if_error = of_origin.map(secs).or(if_error);
         let has_window =
             !stale_while_revalidate.is_zero() || stale_if_error.is_some_and(|w| !w.is_zero());
         let mut freshness = Self {
             born_ms: born_ms(headers, requested_ms),
-            lifetime: lifetime.min(rules.ttl_max),
+            lifetime,
             basis,
             stale_while_revalidate: stale_while_revalidate.min(rules.ttl_max),
             stale_if_error: match stale_if_error {
@@ -173,11 +182,6 @@ impl Freshness {
     /// *cacheable*. The edge may modify or repeat a client's request only for such URLs.
     pub fn is_shareable(&self) -> bool {
         !self.no_cache && !self.lifetime.is_zero()
-    }
-
-    /// Checks whether any visitor may get the response instead of an error, even if it is not otherwise shareable.
-    pub fn is_shareable_on_error(&self) -> bool {
-        !self.stale_if_error.is_zero() && !self.must_revalidate
     }
 
     /// Returns the stale-if-error window that the origin or the site has set.
@@ -267,10 +271,6 @@ fn lifetime(
     if let Some(expires) = expires.map(|value| date(value).unwrap_or(0)).min() {
         let seconds = expires.saturating_sub(sent).min(SECONDS_MAX.into());
         return (Duration::from_secs(seconds), Basis::Expires);
-    }
-    // The origin shares the response and checks each request. A guess would only keep it from visitors with credentials.
-    if directives.public && directives.no_cache {
-        return (Duration::ZERO, Basis::Nothing);
     }
     if let Some(ttl) = ttl {
         return (ttl.lifetime, Basis::Site);

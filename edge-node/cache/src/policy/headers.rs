@@ -177,37 +177,10 @@ pub fn freshen(
     targets: &[HeaderName],
     received_ms: u64,
 ) -> Option<HeaderMap> {
-    is_same_response(stored, not_modified)
-        .then(|| updated(stored, not_modified, targets, received_ms))?
-}
-
-/// Returns the stored headers updated by a 200 to a HEAD (RFC 9111 §4.3.5); `None` unless its validators and
-/// `Content-Length`, where present, match the stored response of `length` bytes.
-pub fn freshen_by_head(
-    stored: &HeaderMap,
-    length: u64,
-    response: &HeaderMap,
-    targets: &[HeaderName],
-    received_ms: u64,
-) -> Option<HeaderMap> {
-    let same = |name| !response.contains_key(name) || response.get(name) == stored.get(name);
-    let same_length = response
-        .get(header::CONTENT_LENGTH)
-        .is_none_or(|value| value.as_bytes() == length.to_string().as_bytes());
-    if !(same(&header::ETAG) && same(&header::LAST_MODIFIED) && same_length) {
+    if !is_same_response(stored, not_modified) {
         return None;
     }
-    updated(stored, response, targets, received_ms)
-}
-
-/// Returns `stored` updated with the headers of `response` (RFC 9111 §3.2).
-fn updated(
-    stored: &HeaderMap,
-    response: &HeaderMap,
-    targets: &[HeaderName],
-    received_ms: u64,
-) -> Option<HeaderMap> {
-    let updates = storable_headers(response, targets, received_ms);
+    let updates = storable_headers(not_modified, targets, received_ms);
     let mut headers = stored.clone();
     headers.remove(header::AGE);
     for name in updates.keys() {
@@ -220,7 +193,7 @@ fn updated(
             headers.try_append(name.clone(), value.clone()).ok()?;
         }
     }
-    if is_weaker(stored, response)
+    if is_weaker(stored, not_modified)
         && let Some(tag) = stored.get(header::ETAG)
     {
         headers.insert(header::ETAG, tag.clone());
@@ -320,43 +293,6 @@ mod tests {
         let misdated = map(&[("date", "today")]);
         let expected = map(&[("date", "Sun, 06 Nov 1994 08:49:37 GMT")]);
         assert_eq!(storable_headers(&misdated, &[], NOW_MS), expected);
-    }
-
-    #[test]
-    fn matching_head_response_updates_stored_headers() {
-        // A HEAD response with matching validators updates the stored headers (RFC 9111 §4.3.5).
-        let stored = map(&[
-            ("etag", "\"a\""),
-            ("last-modified", "Sun, 06 Nov 1994 08:00:00 GMT"),
-            ("cache-control", "max-age=1"),
-            ("x-kept", "old"),
-        ]);
-        for (headers, about) in [
-            (vec![("cache-control", "max-age=9")], true),
-            (vec![("etag", "\"a\""), ("content-length", "5")], true),
-            (vec![("etag", "\"b\"")], false),
-            (vec![("etag", "W/\"a\"")], false),
-            (vec![("content-length", "6")], false),
-            (
-                vec![("last-modified", "Sun, 06 Nov 1994 08:00:01 GMT")],
-                false,
-            ),
-        ] {
-            let found = freshen_by_head(&stored, 5, &map(&headers), &[], NOW_MS);
-            assert_eq!(found.is_some(), about, "{headers:?}");
-        }
-        let updates = map(&[
-            ("cache-control", "max-age=9"),
-            ("x-new", "1"),
-            ("content-length", "5"),
-        ]);
-        let found = freshen_by_head(&stored, 5, &updates, &[], NOW_MS).unwrap();
-        assert_eq!(found["cache-control"], "max-age=9");
-        assert_eq!(
-            (&found["x-kept"], &found["x-new"]),
-            (&"old".parse().unwrap(), &"1".parse().unwrap())
-        );
-        assert!(!found.contains_key("content-length"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ const REFUSALS_MAX: usize = 14_000;
 /// Maximum number of characters of request header names in a reason.
 const NAMES_CHARS_MAX: usize = 100;
 /// The explanation of [`UnstorableReason::Credentials`].
-const UNLOCKED: &str = "a credential may have unlocked the response, and a guessed lifetime does not allow sharing it; \
+const UNLOCKED: &str = "a credential may have unlocked the response, and the origin gave no lifetime that allows sharing it; \
     if no response depends on it, list it in the site's harmless.cookies or harmless.headers";
 /// The explanation for a path on which no response may be fresh.
 const NO_LIFETIME: &str = "ttl_max is 0 for this path, as the preset app sets it outside the asset directories; if its \
@@ -128,6 +128,11 @@ fn describe(
         UnstorableReason::Method => "only responses to GET are stored".to_owned(),
         UnstorableReason::RequestNoStore => "the request had `no-store` in Cache-Control".to_owned(),
         UnstorableReason::Status => format!("responses with status {status} are never stored"),
+        UnstorableReason::Spelling if rules.may_ignore_signatures => {
+            "the last request spelled the URL differently from its cache key; on a site with share_bodies, a \
+             parameter outside the key may be a signature"
+                .to_owned()
+        }
         UnstorableReason::Spelling => format!(
             "the last request spelled the URL differently from its cache key, and the response (status \
              {status}) may depend on that; only 2xx responses without a URL in Refresh are shared between \

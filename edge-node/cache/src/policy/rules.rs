@@ -35,6 +35,10 @@ pub struct Rules {
     /// The `stale-if-error` window, if the origin sets none; `None`:
     /// [`STALE_IF_ERROR_DEFAULT`](super::reuse::STALE_IF_ERROR_DEFAULT).
     pub stale_if_error: Option<Duration>,
+    /// [`Self::stale_while_revalidate`] for a response without a lifetime, which may be personal.
+    pub stale_while_revalidate_without_lifetime: Duration,
+    /// [`Self::stale_if_error`] for a response without a lifetime.
+    pub stale_if_error_without_lifetime: Option<Duration>,
     /// Whether a response that may have been purged needs an explicit `stale-if-error` to replace an error.
     pub strict_purges: bool,
     /// Response headers whose directives replace `Cache-Control` and `Expires`, the most specific first (RFC 9213
@@ -46,6 +50,9 @@ pub struct Rules {
     pub whole_bytes_max: u64,
     /// Whether each request goes to the origin, and only [confirmed](super::confirmed) bodies come from the cache.
     pub share_bodies: bool,
+    /// Whether the site leaves parameters out of the key for the sake of another path with `share_bodies`. Here the origin
+    /// does not check each request, so a signature among them must not unlock a cached response.
+    pub may_ignore_signatures: bool,
     /// The version that the origin has confirmed, in the rules of a request for its body.
     pub confirmed: Option<Version>,
     /// Whether `Cookie` is removed from requests, and `Set-Cookie` from responses.
@@ -97,11 +104,14 @@ impl Default for Rules {
             heuristic: true,
             stale_while_revalidate: Duration::ZERO,
             stale_if_error: None,
+            stale_while_revalidate_without_lifetime: Duration::ZERO,
+            stale_if_error_without_lifetime: None,
             strict_purges: false,
             targets: vec![CDN_CACHE_CONTROL, SURROGATE_CONTROL],
             object_bytes_max: u64::MAX,
             whole_bytes_max: WHOLE_BYTES_DEFAULT,
             share_bodies: false,
+            may_ignore_signatures: false,
             confirmed: None,
             strip_cookies: false,
             withhold_cookies: false,

@@ -90,9 +90,19 @@ fn targeted(headers: &impl HeaderLines, header_name: &HeaderName) -> Option<Cach
 /// Parses `Surrogate-Control` (Edge Architecture Specification 1.0 §2.1): `no-store`, and `max-age=60` or
 /// `max-age=60+30`, where the second number is the stale-while-revalidate window. Fastly also uses the RFC 5861
 /// directives in it. Directives about content (`content="ESI/1.0"`) or for another surrogate (`max-age=60;other`) are
-/// ignored. Returns `None` if there is no caching directive.
+/// ignored.
+///
+/// Returns `None` if there is no caching directive, or if `Cache-Control` has `private`: sites add this header to all
+/// their responses, and rely on that.
 fn surrogate(headers: &impl HeaderLines) -> Option<CacheControl> {
-    let mut directives = CacheControl::default();
+    let general = CacheControl::of(headers);
+    if general.private {
+        return None;
+    }
+    let mut directives = CacheControl {
+        withheld: general.withheld,
+        ..CacheControl::default()
+    };
     let mut found = false;
     let name = SURROGATE_CONTROL;
     for member in headers.lines(&name).flat_map(members) {
@@ -229,13 +239,23 @@ mod tests {
             ("max-age=x", Some("max-age=0")),
             ("", None),
         ] {
-            let found = governing(&[("surrogate-control", value), ("cache-control", "private")]);
+            let found = governing(&[("surrogate-control", value), ("cache-control", "no-cache")]);
             assert_eq!(found.is_targeted(), expected.is_some(), "{value}");
             assert_eq!(
                 found.directives,
-                text(expected.unwrap_or("private")),
+                text(expected.unwrap_or("no-cache")),
                 "{value}"
             );
+        }
+        for (general, expected) in [
+            ("private", "private"),
+            ("private=x-user", "max-age=60, private=x-user"),
+        ] {
+            let found = governing(&[
+                ("surrogate-control", "max-age=60"),
+                ("cache-control", general),
+            ]);
+            assert_eq!(found.directives, text(expected));
         }
     }
 

@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 pub use super::dates::{date, date_value};
-use crate::headers::{HeaderLines, split_once};
+use crate::headers::{HeaderLines, number, split_once};
 
 /// An entity tag (RFC 9110 §8.8.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,6 +159,32 @@ pub fn is_same_response(stored: &HeaderMap, not_modified: &HeaderMap) -> bool {
     }
 }
 
+/// What a 200 to a HEAD shows about a stored response (RFC 9111 §4.3.5).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeadMatch {
+    /// A validator matches, and nothing differs.
+    Same,
+    /// A validator or the length differs.
+    Changed,
+    /// The response has no validator.
+    Unknown,
+}
+
+/// Compares the `response` to a HEAD with a `stored` one of `length` bytes.
+pub fn compare_head(stored: &HeaderMap, length: Option<u64>, response: &HeaderMap) -> HeadMatch {
+    let differs = |name| response.contains_key(name) && response.get(name) != stored.get(name);
+    let has_other_length = response
+        .get(header::CONTENT_LENGTH)
+        .is_some_and(|value| number(value.as_bytes()) != length);
+    if differs(&header::ETAG) || differs(&header::LAST_MODIFIED) || has_other_length {
+        HeadMatch::Changed
+    } else if has_validator(response) {
+        HeadMatch::Same
+    } else {
+        HeadMatch::Unknown
+    }
+}
+
 /// Returns the value of a header that has exactly one line.
 pub fn single_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a HeaderValue> {
     let mut lines = headers.get_all(name).iter();
@@ -174,6 +200,34 @@ mod tests {
 
     fn tag(text: &str) -> Option<(bool, &str)> {
         EntityTag::parse(text.as_bytes()).map(|t| (t.weak, std::str::from_utf8(t.opaque).unwrap()))
+    }
+
+    #[test]
+    fn a_200_to_a_head_confirms_a_response_only_with_a_matching_validator() {
+        let modified = ("last-modified", "Sun, 06 Nov 1994 08:00:00 GMT");
+        let stored = map(&[("etag", "\"a\""), modified]);
+        for (headers, expected) in [
+            (
+                vec![("etag", "\"a\""), ("content-length", "5")],
+                HeadMatch::Same,
+            ),
+            (vec![modified], HeadMatch::Same),
+            (vec![("cache-control", "max-age=9")], HeadMatch::Unknown),
+            (vec![("content-length", "5")], HeadMatch::Unknown),
+            (vec![("etag", "\"b\""), modified], HeadMatch::Changed),
+            (vec![("etag", "W/\"a\"")], HeadMatch::Changed),
+            (vec![("content-length", "6")], HeadMatch::Changed),
+            (
+                vec![("last-modified", "Sun, 06 Nov 1994 08:00:01 GMT")],
+                HeadMatch::Changed,
+            ),
+        ] {
+            assert_eq!(
+                compare_head(&stored, Some(5), &map(&headers)),
+                expected,
+                "{headers:?}"
+            );
+        }
     }
 
     #[test]

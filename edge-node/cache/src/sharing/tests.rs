@@ -14,7 +14,7 @@ const OLD: &str = "last-modified: Tue, 06 Nov 1984 08:49:37 GMT";
 const NEW: &str = "last-modified: Sun, 06 Nov 1994 08:49:37 GMT";
 const IMAGE: &str = "content-type: image/png";
 
-fn headers(lines: &[&str]) -> HeaderMap {
+pub(super) fn headers(lines: &[&str]) -> HeaderMap {
     map(&Vec::from_iter(
         lines.iter().filter_map(|line| line.split_once(": ")),
     ))
@@ -99,12 +99,75 @@ fn the_decision_names_its_reason() {
         ),
         (&[OLD, IMAGE, "cdn-checked: 2"], "", Failure, earlier),
         (&[minute, "cdn-checked: 2"], "", Lookup, fresh),
+        (&["cache-control: public"], "cookie: id=1", Lookup, personal),
+        (
+            &["cache-control: public, no-cache"],
+            "authorization: a",
+            Lookup,
+            personal,
+        ),
     ] {
         assert_eq!(
             decision(response, request, occasion, 5),
             expected,
             "{response:?} for {request:?} at {occasion:?}"
         );
+    }
+}
+
+#[test]
+fn what_0_4_may_have_stored_wrongly_is_not_served() {
+    let minute = "cache-control: max-age=60";
+    let etag = "etag: \"1\"";
+    let marked = "cdn-checked: 3";
+    let length = "content-length: 1";
+    for (response, is_served) in [
+        (&[minute, etag, "server: a", "x-amz-id-2: a"][..], true),
+        (&[minute, length, "x-user: ann"], true),
+        (&[OLD, marked, "vary: Accept-Encoding", "x-app: 1"], true),
+        (
+            &["cache-control: public, max-age=0", IMAGE, OLD, marked],
+            false,
+        ),
+        (&[minute, etag, "x-user: ann"], false),
+        (&[OLD, IMAGE, marked, "vary: X-Api-Key"], false),
+        (&["cache-control: stale-if-error=9", length, marked], false),
+        (&[minute], false),
+        (
+            &[
+                "cache-control: private",
+                "surrogate-control: max-age=9",
+                length,
+            ],
+            false,
+        ),
+    ] {
+        let site = TestSite::default();
+        let guest = HeaderMap::new();
+        let received = headers(response);
+        let mut as_read_then = received.clone();
+        if received.contains_key("surrogate-control") {
+            as_read_then.remove("cache-control");
+        }
+        let stored = Head {
+            freshness: policy::Freshness::of(StatusCode::OK, &as_read_then, &site.rules, NOW_MS),
+            requested_ms: NOW_MS,
+            ..head(received, &guest)
+        };
+        let recipient = site.recipient("/", &guest);
+        let found = decide(
+            &recipient,
+            &stored,
+            Validity::Good,
+            Occasion::Lookup,
+            NOW_MS,
+        );
+        let expected = if is_served {
+            Decision::Serve(Permit(ServeReason::Fresh))
+        } else {
+            Decision::Pass(PassReason::Gone)
+        };
+        assert_eq!(found, expected, "{response:?}");
     }
 }
 

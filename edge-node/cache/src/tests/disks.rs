@@ -48,8 +48,8 @@ fn body(n: usize) -> Vec<u8> {
 
 async fn store(cache: &Cache, key: Key, body: Vec<u8>) {
     let filler = cache.claim_absent(key, Instant::now()).unwrap();
-    let mut head = plain();
-    head.length = Some(body.len() as u64);
+    let length = Some(body.len() as u64);
+    let head = plain().map(|head| Head { length, ..head });
     let writing = filler.share(head, Provenance::Origin);
     writing.commit_with(body.into()).await;
 }

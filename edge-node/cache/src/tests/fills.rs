@@ -117,13 +117,11 @@ async fn truncated_body_is_an_error_and_is_not_stored() {
 }
 
 /// Returns the head for a body of `length` bytes with this SHA-256.
-fn with_digest(digest: &str, length: usize) -> Head {
+fn with_digest(digest: &str, length: usize) -> Admitted<Head> {
     let digest = format!("sha-256=:{digest}:");
     let headers = map(&[("cache-control", "max-age=60"), ("repr-digest", &digest)]);
-    Head {
-        length: Some(length as u64),
-        ..head(headers, &HeaderMap::new())
-    }
+    let length = Some(length as u64);
+    admitted(headers, &HeaderMap::new()).map(|head| Head { length, ..head })
 }
 
 #[tokio::test]

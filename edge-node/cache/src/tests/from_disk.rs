@@ -62,7 +62,7 @@ fn fill_memory(cache: &Cache) {
     for n in 0..400 {
         let body = Body::Whole(Bytes::from(vec![0; 4 << 10]));
         let key = Key(1000 + n);
-        let entry = Entry::new(key, 1, plain(), body, Provenance::Origin);
+        let entry = Entry::new(key, 1, plain().into_inner(), body, Provenance::Origin);
         cache
             .shared
             .memory
@@ -169,10 +169,10 @@ async fn a_small_body_on_disk_is_known_by_its_crc_and_has_a_hash_for_peers() {
         "the key is already claimed"
     );
     let waiter = filler.follow();
-    let head = Head {
+    let head = plain().map(|head| Head {
         length: Some(1000),
-        ..plain()
-    };
+        ..head
+    });
     let meta = Meta::encode_small(&head, &body).unwrap();
     for (changed, expected) in [(None, true), (Some(0), false), (Some(999), false)] {
         let mut read = body.to_vec();

@@ -215,7 +215,13 @@ fn reading_a_large_file_does_not_evict_small_objects() {
     let piece = Bytes::from(vec![0; PIECE_BYTES]);
     let small = |n: u64| {
         let body = Body::Whole(piece.slice(..4096));
-        let entry = Entry::new(Key(n.into()), n, plain(), body, Provenance::Origin);
+        let entry = Entry::new(
+            Key(n.into()),
+            n,
+            plain().into_inner(),
+            body,
+            Provenance::Origin,
+        );
         Item::Entry(Arc::new(entry))
     };
     let mut requests = 0;

@@ -14,7 +14,7 @@ async fn variants_coexist_and_survive_a_restart() {
         let Lookup::Absent(filler) = lookup(&cache, request).await else {
             panic!("expected a miss")
         };
-        let mut writing = filler.share(head(response(), request), Provenance::Origin);
+        let mut writing = filler.share(admitted(response(), request), Provenance::Origin);
         let body = request["accept-language"].as_bytes().to_vec();
         writing.write(body.into()).await.unwrap();
         writing.commit().await;
@@ -47,7 +47,7 @@ async fn an_invalidation_during_the_fill_of_a_variant_is_not_undone() {
     let varied = |value: &'static str| {
         let request = map(&[("accept-language", value)]);
         let response = map(&[("cache-control", "max-age=60"), ("vary", "accept-language")]);
-        (head(response, &request), request)
+        (admitted(response, &request), request)
     };
     let (german, german_request) = varied("de");
     let writing = filler(&cache).await.share(german, Provenance::Origin);
@@ -78,7 +78,7 @@ async fn a_variant_that_is_only_on_disk_is_found() {
     let cache = open_with(dir.path(), 1 << 20, 1 << 30);
     assert!(!cache.has_page(KEY));
     let filler = filler(&cache).await;
-    let mut writing = filler.share(head(response, &request), Provenance::Origin);
+    let mut writing = filler.share(admitted(response, &request), Provenance::Origin);
     writing.write(pattern(300 << 10).into()).await.unwrap();
     writing.commit().await;
     cache.clear_memory();
@@ -101,7 +101,7 @@ async fn a_key_has_a_bounded_number_of_variants() {
             panic!("expected a miss for variant {n}")
         };
         let response = map(&[("cache-control", "max-age=60"), ("vary", "user-agent")]);
-        let writing = filler.share(head(response, &request(n)), Provenance::Origin);
+        let writing = filler.share(admitted(response, &request(n)), Provenance::Origin);
         writing.commit().await;
     }
     let newest = lookup(&cache, &request(VARIANTS_MAX)).await;

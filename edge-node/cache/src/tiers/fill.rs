@@ -26,10 +26,22 @@ pub enum Outcome {
     Failed(ServeError),
 }
 
+/// What is known about a fill when it starts.
+#[derive(Clone, Copy, Debug)]
+pub struct FillStart {
+    /// When the fill started.
+    pub at: Instant,
+    /// Whether the leading request has credentials, so that its delay and its error may be its own.
+    pub has_credentials: bool,
+    /// Whether the fill replaces a response that was the same for all visitors.
+    pub replaces_shared: bool,
+}
+
 /// One fetch in progress.
 pub(crate) struct Fill {
     /// The key of its URL.
     pub(crate) primary: Key,
+    pub(crate) start: FillStart,
     /// Whether the fill was cancelled, so that its object must not be stored.
     is_cancelled: AtomicBool,
     /// The fill that this one replaced while it was still being written to disk.
@@ -57,9 +69,10 @@ pub struct FillProgress {
 }
 
 impl Fill {
-    pub(crate) fn new(primary: Key, before: Option<Arc<Self>>) -> Arc<Self> {
+    pub(crate) fn new(primary: Key, start: FillStart, before: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self {
             primary,
+            start,
             is_cancelled: AtomicBool::new(false),
             replaced: before,
             state: Mutex::new(State::Running {
@@ -78,9 +91,9 @@ impl Fill {
                     outcome: None,
                 };
                 let waiters = waiters.get_or_insert_with(|| watch::Sender::new(initial()));
-                FillWaiter::Pending(waiters.subscribe())
+                FillWaiter::Pending(waiters.subscribe(), self.start)
             }
-            State::Ended(outcome) => FillWaiter::Ready(outcome.clone()),
+            State::Ended(outcome) => FillWaiter::Ready(outcome.clone(), self.start),
         }
     }
 
@@ -167,16 +180,22 @@ impl Fill {
 /// A waiter's handle on the outcome of a fill.
 pub enum FillWaiter {
     /// The outcome is not known yet.
-    Pending(watch::Receiver<FillProgress>),
+    Pending(watch::Receiver<FillProgress>, FillStart),
     /// The outcome is known.
-    Ready(Outcome),
+    Ready(Outcome, FillStart),
 }
 
 impl FillWaiter {
+    /// Returns what was known about the fill when it started.
+    pub fn start(&self) -> FillStart {
+        let (Self::Pending(_, start) | Self::Ready(_, start)) = self;
+        *start
+    }
+
     /// Returns the fill's level ([`Filler::set_reach`](crate::Filler::set_reach)), which decides whether a request may
     /// wait for it without a deadlock. The level is known as soon as the fill begins; `None` if the fill has ended.
     pub async fn reach(&mut self) -> Option<u8> {
-        let Self::Pending(progress) = self else {
+        let Self::Pending(progress, _) = self else {
             return None;
         };
         let level =
@@ -187,16 +206,16 @@ impl FillWaiter {
     /// Checks whether the outcome is already known, which means that the upstream request predates this request.
     pub fn is_ready(&self) -> bool {
         match self {
-            Self::Pending(progress) => progress.borrow().outcome.is_some(),
-            Self::Ready(_) => true,
+            Self::Pending(progress, _) => progress.borrow().outcome.is_some(),
+            Self::Ready(..) => true,
         }
     }
 
     /// Waits for the outcome.
     pub async fn outcome(self) -> Outcome {
         let mut progress = match self {
-            Self::Pending(progress) => progress,
-            Self::Ready(outcome) => return outcome,
+            Self::Pending(progress, _) => progress,
+            Self::Ready(outcome, _) => return outcome,
         };
         let ended = progress
             .wait_for(|progress| progress.outcome.is_some())

@@ -9,8 +9,12 @@ use std::sync::atomic::Ordering;
 use cache::{
     Filler,
     entry::{Entry, Head, Provenance},
-    policy::{self, UnstorableReason, refusals::Refusal},
-    vary,
+    policy::{
+        self, Freshness,
+        refusals::Refusal,
+        validator::{self, HeadMatch},
+    },
+    sharing::Renewal,
 };
 use cluster::membership::node::NodeId;
 use http::{HeaderMap, Method, Response, StatusCode};
@@ -36,12 +40,6 @@ pub(crate) struct StorableRange {
     pub(crate) moment: Moment,
     /// The version, if the slices are those of a confirmed body.
     pub(crate) confirmed: Option<policy::version::Version>,
-}
-
-/// The headers of a response that confirms a stored entry, and the moment of its request.
-struct Received<'a> {
-    headers: &'a HeaderMap,
-    moment: Moment,
 }
 
 impl Fetcher {
@@ -84,7 +82,6 @@ impl Fetcher {
         leader: LeaderSender,
     ) {
         let stored = &entry.head.headers;
-        let targets = &request.rules.targets;
         let headers = self.conditional_headers(request, stored);
         let headers = headers.unwrap_or_else(|| self.unconditional_headers(request));
         let is_head = method == Method::HEAD;
@@ -96,12 +93,7 @@ impl Fetcher {
         mark_if_conditions_ignored(stored, &mut response);
         let status = response.status();
         if status == StatusCode::NOT_MODIFIED {
-            let fresh = request.freshen(stored, response.headers(), self.services.now());
-            let received = Received {
-                headers: response.headers(),
-                moment,
-            };
-            self.renew(filler, request, entry, fresh, received, leader)
+            self.renew(filler, request, entry, response.headers(), moment, leader)
                 .await;
         } else if policy::is_error(status) && request.fallback(entry, self.services.now()).is_some()
         {
@@ -114,22 +106,14 @@ impl Fetcher {
             self.fill_from_response(filler, request, response, moment, leader)
                 .await;
         } else {
-            let length = entry.length().filter(|_| status == StatusCode::OK);
-            let fresh = length.and_then(|length| {
-                let now_ms = self.services.now();
-                policy::freshen_by_head(stored, length, response.headers(), targets, now_ms)
-            });
-            if fresh.is_some() {
-                let received = Received {
-                    headers: response.headers(),
-                    moment,
-                };
+            let comparison = (status == StatusCode::OK)
+                .then(|| validator::compare_head(stored, entry.length(), response.headers()));
+            if comparison == Some(HeadMatch::Same) {
                 return self
-                    .renew(filler, request, entry, fresh, received, leader)
+                    .renew(filler, request, entry, response.headers(), moment, leader)
                     .await;
             }
-            // RFC 9111 §4.3.5: the origin has a different representation than the stored one.
-            if status == StatusCode::OK {
+            if comparison == Some(HeadMatch::Changed) {
                 // Copies on other nodes are outdated too.
                 let before_ms = moment.ms.saturating_sub(1);
                 let cache = &self.services.cache;
@@ -143,44 +127,39 @@ impl Fetcher {
         }
     }
 
-    /// Refreshes `entry` with `fresh`, its headers after merging the `received` ones. If they may not be stored, only
-    /// this request is served with them. If `fresh` is `None` or varies by more headers, the object
-    /// is fetched again.
+    /// Applies the `received` headers, with which the origin has validated `entry` for the request sent at `moment`.
     async fn renew(
         &self,
         mut filler: Filler,
         request: &SiteRequest,
         entry: &Entry,
-        fresh: Option<HeaderMap>,
-        Received {
-            headers: received,
-            moment,
-        }: Received<'_>,
+        received: &HeaderMap,
+        moment: Moment,
         leader: LeaderSender,
     ) {
-        // If the new `Vary` names more headers, refetch: the entry is only known to match those that selected it.
-        let Some(headers) =
-            fresh.and_then(|fresh| vary::with_stored_vary(&entry.head.headers, fresh))
-        else {
-            filler.forget_stored().await;
-            if request.head.method == Method::HEAD {
-                return filler.retry_lookups();
-            }
-            return Box::pin(self.fetch(filler, request, leader)).await;
-        };
-        marks::record_if_unshared(request, &headers);
-        let facts = request.renewing_facts(&entry.head, &headers);
         let status = entry.head.status;
         let rules = &*request.rules;
         let (_, withheld) = policy::split_headers(received, &rules.targets, moment.ms);
-        let freshness = match policy::storable(&facts, status, &headers, rules, moment.ms) {
-            Ok(freshness) => freshness,
-            Err(reason) => {
+        match request.renew(&entry.head, received, moment.ms) {
+            Renewal::Shared(renewed) => {
+                let head = renewed.map(|(headers, freshness)| {
+                    marks::record_if_unshared(request, &headers);
+                    self.renewed_head(request, entry, headers, freshness, moment)
+                });
+                let own_headers = if request.has_credentials() {
+                    policy::confirmed::own_headers(received.clone())
+                } else {
+                    withheld
+                };
+                request.progress.set_own_headers(own_headers);
+                filler.refresh(entry, head, Provenance::Origin).await;
+            }
+            Renewal::Own(headers, reason) => {
                 let refusal = Refusal::of(reason, status, &headers, rules, self.services.now());
                 self.refusals.record(request.object.key, refusal);
                 let response = self.last_response(request, entry, headers, withheld);
-                // Guests can still revalidate the entry.
-                if reason != UnstorableReason::Credentials {
+                // Otherwise other requests can still revalidate the entry.
+                if reason.is_persistent() {
                     (self.invalidation)
                         .drop_outdated(request, status, reason, &mut filler)
                         .await;
@@ -188,22 +167,40 @@ impl Fetcher {
                 if let Some(response) = response {
                     let _ = leader.send(response);
                 }
-                return filler.retry_lookups();
+                filler.retry_lookups();
             }
-        };
-        let mut head = Head {
+            Renewal::Unconfirmed => {
+                filler.forget_stored().await;
+                if request.head.method == Method::HEAD {
+                    return filler.retry_lookups();
+                }
+                Box::pin(self.fetch(filler, request, leader)).await;
+            }
+        }
+    }
+
+    /// Builds the `Head` of `entry` after its renewal.
+    fn renewed_head(
+        &self,
+        request: &SiteRequest,
+        entry: &Entry,
+        headers: HeaderMap,
+        freshness: Freshness,
+        moment: Moment,
+    ) -> Head {
+        let head = Head {
             length: entry.length(),
             selected_by: entry.head.selected_by.clone(),
-            ..self.head(request, status, headers, freshness, moment)
+            ..self.head(request, entry.head.status, headers, freshness, moment)
         };
         let author = entry.head.author.as_ref();
         // Keep the entry's authorship if another node fetched it, or vouched for some of its stored headers.
         let is_vouched = author.is_some_and(|author| author.voucher.is_some());
         if is_vouched || entry.head.fetched_by != self.services.me {
-            head = head.with_authorship_of(&entry.head);
+            head.with_authorship_of(&entry.head)
+        } else {
+            head
         }
-        request.progress.set_own_headers(withheld);
-        filler.refresh(entry, head, Provenance::Origin).await;
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::{mem, ops::Range};
 
-use cache::{entry::Head, memory::budget::Reservation};
+use cache::{entry::Head, memory::budget::Reservation, sharing::Admitted};
 use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
 use runtime::sync::locked;
 use upstream::peers::{PeerObject, selection::Candidate};
@@ -25,7 +25,7 @@ pub(crate) struct PeerCopy {
     /// The object, with the pieces of the peer's first response.
     pub(crate) object: PeerObject,
     /// The object's status, headers and cache metadata.
-    pub(crate) head: Head,
+    pub(crate) head: Admitted<Head>,
     /// The pieces that the request needs.
     pub(crate) pieces: Range<u32>,
     /// The memory for the pieces in transit.

@@ -54,9 +54,9 @@ impl Fetcher {
         // The author has signed the whole file, and no slice of it.
         copy.head = copy
             .head
-            .with_author(&sender, &self.services.me, &copy.object.manifest, None);
+            .map(|head| head.with_author(&sender, &self.services.me, &copy.object.manifest, None));
         cache.mark_cacheable(whole.object.key);
-        let mut record = copy.head.clone();
+        let mut record = Head::clone(&copy.head);
         record
             .headers
             .insert(header::CONTENT_LENGTH, copy.object.manifest.length.into());
@@ -131,7 +131,8 @@ impl Fetcher {
         let Some((holder, bytes)) = found else {
             return Err(filler);
         };
-        let head = slice::head_of(&file.head, piece, file.manifest.length);
+        let head =
+            (file.head.clone()).map(|whole| slice::head_of(whole, piece, file.manifest.length));
         filler
             .share_complete(head, Provenance::Peer(holder), bytes)
             .await;

@@ -6,8 +6,7 @@ use std::{ops::Range, time::Duration};
 use cache::{
     BodyWriter, Filler, Validity,
     entry::{self, Head, Provenance},
-    policy,
-    sharing::{self, Occasion},
+    sharing::{self, Admitted, Occasion},
 };
 use cluster::{
     membership::node::NodeId,
@@ -216,10 +215,12 @@ impl Fetcher {
             debug!(peer = %holder.id, "peer's object cannot serve this request");
             return Ok(None);
         };
-        let head = head.clamp_dates(purge_position, self.services.now());
         // Clone the object's author, because a later audit needs it too.
         let author = object.author.clone();
-        let head = head.with_author(&holder.id, &self.services.me, &object.manifest, author);
+        let head = head.map(|head| {
+            head.clamp_dates(purge_position, self.services.now())
+                .with_author(&holder.id, &self.services.me, &object.manifest, author)
+        });
         let length = object.manifest.length;
         let pieces = if may_be_range {
             pieces::pieces(&request.head.headers, &head.headers, length)
@@ -258,17 +259,16 @@ impl Fetcher {
         request: &SiteRequest,
         peer: &NodeId,
         object: &PeerObject,
-    ) -> Option<Head> {
+    ) -> Option<Admitted<Head>> {
         let now_ms = self.services.clock.unix_ms();
-        // The response was not made for this request, so its credentials have unlocked nothing.
-        let mut facts = request.facts();
+        let facts = request.facts().for_copy();
         let rules = &*request.rules;
-        facts.credentials.clear();
         let distrust = self.services.cache.distrusted();
         let (headers, then_ms) = headers_with_age(&object.manifest, object.age, now_ms);
         let status = entry::status_of(&object.manifest);
-        let freshness = policy::storable(&facts, status, &headers, rules, then_ms).ok()?;
-        let head = Head::from_manifest(&object.manifest, headers, freshness, then_ms);
+        let admitted = sharing::admit(&facts, status, &headers, rules, then_ms).ok()?;
+        let head = admitted
+            .map(|freshness| Head::from_manifest(&object.manifest, headers, freshness, then_ms));
         // Purges are checked below, by the position that the peer reports.
         sharing::decide(
             &request.recipient(),

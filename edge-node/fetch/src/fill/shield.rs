@@ -9,7 +9,8 @@ use cache::{
     Filler,
     entry::{self, Entry, Head, Provenance},
     key,
-    policy::{self, RequestFacts},
+    policy::{CacheControl, checked},
+    sharing::{self, Admitted},
 };
 use cluster::{
     object::{
@@ -246,14 +247,13 @@ impl Fetcher {
             ShieldResponse::Object(incoming)
                 if !self.is_newer_at_shield(request, &incoming.head) => {}
             ShieldResponse::Object(mut incoming) => {
-                let credentials = request.facts().credentials;
-                let head =
-                    self.head_from_shield(request, &incoming.head, purge_position, credentials);
+                let head = self.head_from_shield(request, &incoming.head, purge_position);
                 let own_headers = incoming.head.own_headers.take();
                 let Some(head) = head else {
                     debug!(home = %shield.id, "shield's object cannot be stored for this request");
                     let is_streamed = !incoming.head.length.is_some_and(is_swarm_sized);
-                    let Some(own_headers) = own_headers.filter(|_| is_streamed) else {
+                    let is_usable = is_streamed && !may_be_anothers_file(&incoming.head.about);
+                    let Some(own_headers) = own_headers.filter(|_| is_usable) else {
                         return ControlFlow::Break(Some((filler, leader)));
                     };
                     // The shield has already sent this request to the origin, so pass its response on rather than
@@ -318,14 +318,16 @@ impl Fetcher {
         reply: ShieldHead,
         shield: &ShieldTarget,
         purge_position: Position,
-    ) -> Option<Head> {
-        let credentials = request.renewing_credentials(&entry.head);
-        let mut head = self.head_from_shield(request, &reply, purge_position, credentials)?;
-        let tags = [&head, &entry.head].map(|head| head.headers.get(header::ETAG));
+    ) -> Option<Admitted<Head>> {
+        let head = self.head_from_shield(request, &reply, purge_position)?;
+        let tags = [&*head, &entry.head].map(|head| head.headers.get(header::ETAG));
         if head.selected_by != entry.head.selected_by || tags[0] != tags[1] {
             return None;
         }
-        head.length = entry.length();
+        let head = head.map(|head| Head {
+            length: entry.length(),
+            ..head
+        });
         let peers = &self.services.upstream.peers;
         let key = request.object.key;
         let stored = entry.manifest()?;
@@ -343,15 +345,17 @@ impl Fetcher {
         };
         let me = &self.services.me;
         if let author @ Some(_) = reply.author.and_then(verify) {
-            return Some(head.with_author(&shield.id, me, &manifest, author));
+            return Some(head.map(|head| head.with_author(&shield.id, me, &manifest, author)));
         }
         // A shield cannot sign an object that it is still fetching, so keep the stored author if the response is the
         // same.
         if manifest.is_same_response(&stored) {
-            return Some(head.with_authorship_of(&entry.head));
+            return Some(head.map(|head| head.with_authorship_of(&entry.head)));
         }
-        head.fetched_by = entry.head.fetched_by.clone();
-        let head = head.with_author(&shield.id, me, &manifest, None);
+        let head = head.map(|mut head| {
+            head.fetched_by = entry.head.fetched_by.clone();
+            head.with_author(&shield.id, me, &manifest, None)
+        });
         (!peers.requires_signatures(&shield.id)).then_some(head)
     }
 
@@ -450,35 +454,37 @@ impl Fetcher {
             || self.is_newer(request, &entry::headers_of(&reply.about), as_of, "home")
     }
 
-    /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request. The
-    /// `credentials` count if the origin responded to this very request.
+    /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request.
     fn head_from_shield(
         &self,
         request: &SiteRequest,
         reply: &ShieldHead,
         purge_position: Position,
-        mut credentials: Vec<String>,
-    ) -> Option<Head> {
+    ) -> Option<Admitted<Head>> {
         let rules = &*request.rules;
         let now_ms = self.services.now();
         let age = Duration::from_millis(reply.age_ms);
         let (mut headers, then_ms) = headers_with_age(&reply.about, age, now_ms);
         let status = entry::status_of(&reply.about);
-        credentials.retain(|_| reply.own_headers.is_some());
-        let facts = RequestFacts {
-            credentials,
-            ..request.facts()
+        let facts = if reply.own_headers.is_some() {
+            request.facts()
+        } else {
+            request.facts().for_copy()
         };
-        let freshness = policy::storable(&facts, status, &headers, rules, then_ms).ok()?;
-        let freshness = freshness.with_exact_age(age, now_ms);
+        let admitted = sharing::admit(&facts, status, &headers, rules, then_ms).ok()?;
         let has_age = |(name, _): &(String, _)| name == header::AGE.as_str();
         if reply.own_headers.is_some() && !reply.about.fields.iter().any(has_age) {
             // The visitor gets `Age` only if the origin sent it, just as if this node had fetched the response itself.
             headers.remove(header::AGE);
         }
-        let head = Head::from_manifest(&reply.about, headers, freshness, then_ms);
-        let mut head = head.clamp_dates(purge_position, now_ms);
-        head.length = reply.length;
+        let head = admitted.map(|freshness| {
+            let freshness = freshness.with_exact_age(age, now_ms);
+            let head = Head::from_manifest(&reply.about, headers, freshness, then_ms);
+            Head {
+                length: reply.length,
+                ..head.clamp_dates(purge_position, now_ms)
+            }
+        });
         let is_fresh = reply.asked_for_you || request.decide_fetched(&head).fresh().is_some();
         // A response that the origin sent for this very request cannot predate a known change to the object. Later
         // changes cancel the fill.
@@ -492,7 +498,7 @@ impl Fetcher {
         &self,
         mut filler: Filler,
         request: &SiteRequest,
-        mut head: Head,
+        mut head: Admitted<Head>,
         mut incoming: ShieldBody,
         shield: &ShieldTarget,
         others: &[ShieldTarget],
@@ -562,11 +568,11 @@ impl Fetcher {
     fn with_verified_author(
         &self,
         request: &SiteRequest,
-        head: Head,
+        head: Admitted<Head>,
         incoming: &mut ShieldBody,
         shield: &ShieldTarget,
         body: &Bytes,
-    ) -> Option<Head> {
+    ) -> Option<Admitted<Head>> {
         let manifest = Manifest {
             length: body.len() as u64,
             pieces: piece_hashes(body),
@@ -574,8 +580,16 @@ impl Fetcher {
         };
         let author = incoming.author.take();
         let author = self.verify_author_from_shield(request, &shield.id, &manifest, author);
-        Some(head.with_author(&shield.id, &self.services.me, &manifest, author.ok()?))
+        let author = author.ok()?;
+        Some(head.map(|head| head.with_author(&shield.id, &self.services.me, &manifest, author)))
     }
+}
+
+/// Checks whether a shield of an earlier release may have revalidated another visitor's file for this request.
+fn may_be_anothers_file(manifest: &Manifest) -> bool {
+    let headers = entry::headers_of(manifest);
+    let is_current = (headers.get(&checked::MARK)).is_some_and(|mark| mark == checked::MARK_VALUE);
+    !is_current && CacheControl::of(&headers).public
 }
 
 /// Converts an object that a shield fetched for this request into a response that is not stored or shared.

@@ -94,10 +94,9 @@ pub(crate) fn bytes_of(piece: u32, length: u64) -> Range<u64> {
     pieces::bytes_of(&(piece..piece.saturating_add(1)), length)
 }
 
-/// Returns the head of a slice that is cut from the `whole` file of `length` bytes.
-pub(crate) fn head_of(whole: &Head, piece: u32, length: u64) -> Head {
+/// Converts the `head` of a whole file of `length` bytes to that of a slice.
+pub(crate) fn head_of(mut head: Head, piece: u32, length: u64) -> Head {
     let bytes = bytes_of(piece, length);
-    let mut head = whole.clone();
     head.headers.remove(CONTENT_DIGEST);
     head.headers
         .insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());

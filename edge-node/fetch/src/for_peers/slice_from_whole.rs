@@ -68,7 +68,7 @@ impl Fetcher {
             .into_stream()
             .try_collect::<BytesMut>();
         let body = timeout(WAIT_MAX, reading).await.ok()?.ok()?.freeze();
-        let head = head_of(&whole.head, slice.piece, length);
+        let head = head_of(whole.head.clone(), slice.piece, length);
         let outcome = if arrived < length {
             Outcome::Collapsed
         } else {

@@ -88,16 +88,7 @@ impl Invalidation {
             }
             return;
         }
-        // With `public, no-cache`, the origin decides about each visitor. Many clients send their login only after a 401.
-        let is_checked_each_time = || {
-            let stored = cache.find_nonblocking(whole, |_| request.head.headers.clone(), moment.ms);
-            stored.is_some_and(|stored| {
-                stored.head.freshness.no_cache && stored.head.freshness.for_everybody
-            })
-        };
-        if withdrawn == Withdrawal::Forbidden
-            && (request.may_be_personalized() || is_checked_each_time())
-        {
+        if withdrawn == Withdrawal::Forbidden && request.may_be_personalized() {
             return;
         }
         // Most missing pages never existed, so other nodes need not be notified.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cache::policy::{
-    self, Basis, CacheControl, Freshness, UnstorableReason,
+    Basis, CacheControl, UnstorableReason,
     media::{MARK, Mark, MediaFile, has_playlist_type},
     part::Extent,
 };
@@ -63,7 +63,8 @@ pub(crate) async fn mark(
         return set_mark(response.headers_mut(), Mark::Live(LIFETIME_MAX));
     };
     // The end of a long playlist matters only if a mark would shorten its lifetime.
-    let is_cached = freshness(request, response.headers())
+    let is_cached = request
+        .admit(StatusCode::OK, response.headers())
         .is_ok_and(|freshness| freshness.is_shareable() && !freshness.basis.is_explicit());
     let (bytes, _slot) = peek(response.body_mut(), is_cached.then_some(&reader.long_reads)).await;
     let playlist = reader
@@ -81,7 +82,7 @@ pub(crate) fn record_if_unshared(request: &SiteRequest, headers: &HeaderMap) {
         return;
     };
     let now_ms = request.validity.now_ms;
-    let is_unshared = match freshness(request, headers) {
+    let is_unshared = match request.admit(StatusCode::OK, headers) {
         Ok(freshness) => {
             !freshness.is_shareable()
                 || freshness.basis == Basis::Heuristic && freshness.lifetime < reload_time
@@ -94,17 +95,6 @@ pub(crate) fn record_if_unshared(request: &SiteRequest, headers: &HeaderMap) {
             .observations
             .record_unshared_reload(request.visitor_tag(), now_ms);
     }
-}
-
-fn freshness(request: &SiteRequest, headers: &HeaderMap) -> Result<Freshness, UnstorableReason> {
-    let now_ms = request.validity.now_ms;
-    policy::storable(
-        &request.facts(),
-        StatusCode::OK,
-        headers,
-        &request.rules,
-        now_ms,
-    )
 }
 
 fn set_mark(headers: &mut HeaderMap, mark: Mark) {

@@ -8,10 +8,7 @@ use std::sync::Arc;
 
 use cache::{
     deliver::range::{self, Ranges},
-    policy::{
-        self,
-        version::{Version, whole_length},
-    },
+    policy::version::{Version, whole_length},
 };
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use upstream::origin::OriginBody;
@@ -89,8 +86,7 @@ impl Fetcher {
             | StatusCode::NOT_IMPLEMENTED => return Confirmation::Unusable,
             _ => return Confirmation::Final,
         };
-        let may_share = rules.share_bodies
-            || policy::storable(&request.facts(), StatusCode::OK, headers, rules, now_ms).is_ok();
+        let may_share = rules.share_bodies || request.admit(StatusCode::OK, headers).is_ok();
         let Some(version) = Version::strong(headers).filter(|_| may_share) else {
             if !is_range {
                 return Confirmation::Final;

@@ -11,16 +11,16 @@ use std::{
 
 use cache::{
     Cache, Outcome,
-    entry::{Entry, Head},
+    entry::Entry,
     key::spelling::SpelledUrl,
     policy::{
-        self, CacheControl, Freshness, RequestFacts, UnstorableReason, credentials,
+        UnstorableReason, credentials,
         media::{Mark, MediaFile},
     },
     sharing::PassReason,
 };
 use cluster::{object::key::Key, wire::CredentialName};
-use http::{HeaderMap, Response, header};
+use http::{Response, header};
 use upstream::origin::OriginBody;
 
 use super::{SiteRequest, player::is_blocking_reload};
@@ -111,49 +111,6 @@ impl SiteRequest {
     pub(crate) fn may_be_personalized(&self) -> bool {
         let has_guest_copy = self.progress.is_other_audience.load(Ordering::Relaxed);
         (has_guest_copy || self.rules.has_site_ttl()) && self.has_credentials()
-    }
-
-    /// Returns the `stored` headers updated by the origin's 304 to this request; `None` if that does not confirm the stored
-    /// response. A member's private page is not the one that guests got, whatever its validators.
-    pub(crate) fn freshen(
-        &self,
-        stored: &HeaderMap,
-        not_modified: &HeaderMap,
-        now_ms: u64,
-    ) -> Option<HeaderMap> {
-        let fresh = policy::freshen(stored, not_modified, &self.rules.targets, now_ms)?;
-        let is_own_page = credentials::is_private_page(&fresh, &self.rules) && !self.is_anonymous();
-        (!is_own_page).then_some(fresh)
-    }
-
-    /// Returns the credentials that count when the origin has revalidated the `stored` response for this request. None
-    /// do if any visitor may already get it in place of an error. A guess is renewed only by a guest, because the
-    /// origin may have closed the URL to guests since.
-    pub(crate) fn renewing_credentials(&self, stored: &Head) -> Vec<String> {
-        let freshness = &stored.freshness;
-        if freshness.is_shareable_on_error() && !credentials::is_guess(freshness, &self.rules) {
-            Vec::new()
-        } else {
-            self.facts().credentials
-        }
-    }
-
-    /// Returns the facts by which the `renewed` headers of the `stored` response are judged. The request's own cache
-    /// directives must not affect the copy for others, and the origin may have made the response personal.
-    pub(crate) fn renewing_facts(&self, stored: &Head, renewed: &HeaderMap) -> RequestFacts<'_> {
-        let freshness = Freshness::of(stored.status, renewed, &self.rules, self.validity.now_ms);
-        let credentials = if credentials::may_be_personal(&freshness, renewed, &self.rules)
-            || credentials::is_guess(&freshness, &self.rules)
-        {
-            self.facts().credentials
-        } else {
-            self.renewing_credentials(stored)
-        };
-        RequestFacts {
-            credentials,
-            cache_control: CacheControl::default(),
-            ..self.facts()
-        }
     }
 
     /// Checks whether the origin gets nothing by which it could recognise a member, not even in the cache key.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cache::{entry::Head, memory::budget::Reservation};
+use cache::{entry::Head, memory::budget::Reservation, sharing::Admitted};
 use cluster::{membership::node::NodeId, object::manifest::Manifest};
 use tokio::sync::oneshot;
 
@@ -14,7 +14,7 @@ use super::SiteRequest;
 
 /// A file whose manifest a peer has sent. Its pieces can then be requested by their hashes.
 pub(crate) struct PeerFile {
-    pub(crate) head: Head,
+    pub(crate) head: Admitted<Head>,
     pub(crate) manifest: Arc<Manifest>,
     /// The peer that sent the manifest.
     pub(crate) sender: NodeId,

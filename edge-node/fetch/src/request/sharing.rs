@@ -1,17 +1,38 @@
-//! The inputs that a request gives to [`sharing::decide`] on each occasion.
+//! The inputs that a request gives to [`sharing::decide`] on each occasion, and to [`sharing::admit`].
 
 use std::sync::Arc;
 
 use cache::{
     PurgeCheck as _, Validity,
     entry::{Entry, Head},
-    policy::CacheControl,
-    sharing::{self, Decision, Occasion, Permit, Recipient},
+    policy::{CacheControl, Freshness, RequestFacts, UnstorableReason},
+    sharing::{self, Admitted, Decision, Occasion, Permit, Recipient, Renewal},
 };
+use http::{HeaderMap, StatusCode};
 
 use super::SiteRequest;
 
 impl SiteRequest {
+    /// Returns the freshness of the origin's response to this request, or the reason why it may not be stored.
+    pub fn admit(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Result<Admitted<Freshness>, UnstorableReason> {
+        let now_ms = self.validity.now_ms;
+        sharing::admit(&self.facts(), status, headers, &self.rules, now_ms)
+    }
+
+    /// Returns the effect of the `received` headers, with which the origin has validated `stored` for this request.
+    pub(crate) fn renew(&self, stored: &Head, received: &HeaderMap, requested_ms: u64) -> Renewal {
+        // The request's own directives must not affect the copy for others.
+        let facts = RequestFacts {
+            cache_control: CacheControl::default(),
+            ..self.facts()
+        };
+        sharing::renew(&facts, stored, received, &self.rules, requested_ms)
+    }
+
     pub(crate) fn recipient(&self) -> Recipient<'_> {
         Recipient {
             url: self.spelled_url(),

@@ -3,16 +3,20 @@
 use std::{
     borrow::Cow,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use cache::policy::rules::{Rules, Ttl};
+use cache::{
+    key::spelling::is_tracking,
+    policy::rules::{Rules, Ttl},
+};
 use cluster::site::{
     RuleSource, Site,
     path_pattern::PathPattern,
     preset::Preset,
     respond::FixedResponse,
-    rules::{PathRule, RangeMiss, Statuses},
+    rules::{PathRule, Pattern, RangeMiss, Statuses},
 };
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use settings::quantity::{self, Span};
@@ -302,6 +306,8 @@ impl PathSettings {
         let with_origins = origin_site(site, &matching);
         let origins = (with_origins.as_ref()).map_or(&site.origins, |own| &own.origins);
         rules.forwards_credentials = origins.iter().any(|origin| origin.s3.is_none());
+        limit_stale_periods(&mut rules, for_cache);
+        rules.may_ignore_signatures = !rules.share_bodies && may_ignore_signatures(site);
         rules.has_loopback_twin = context.has_loopback_twin;
         rules.has_sign_on = service_pages::services(site).next().is_some();
         if matches.is_service_path || service_pages::is_service(site, origins) {
@@ -388,6 +394,32 @@ fn for_origin_requests(site: &Site) -> Site {
         redirects: None,
         ..site.clone()
     }
+}
+
+/// Sets the stale periods for responses without a lifetime. These may be personal, so the periods apply to them only if
+/// one of the `matching` rules for a path asks for that. A period of zero always applies.
+fn limit_stale_periods(rules: &mut Rules, matching: &[Arc<CompiledRule>]) {
+    let period = |of: fn(&PathRule) -> Option<Span>| {
+        let general = matching.iter().find_map(|rule| of(&rule.written))?.0;
+        let mut for_paths = matching
+            .iter()
+            .filter(|rule| rule.source != RuleSource::Site);
+        match for_paths.find_map(|rule| of(&rule.written)) {
+            Some(Span(Duration::ZERO)) => Some(Duration::ZERO),
+            Some(_) => Some(general),
+            None => general.is_zero().then_some(general),
+        }
+    };
+    rules.stale_while_revalidate_without_lifetime =
+        period(|rule| rule.stale_while_revalidate).unwrap_or_default();
+    rules.stale_if_error_without_lifetime = period(|rule| rule.stale_if_error);
+}
+
+/// Checks whether a site may leave signatures out of the cache key, so that signed URLs share a body.
+fn may_ignore_signatures(site: &Site) -> bool {
+    let is_opaque = |name: &Pattern| !is_tracking(&name.to_string());
+    (site.rule.iter()).any(|rule| rule.share_bodies == Some(true))
+        && (site.query.only.is_some() || site.query.ignore.iter().any(is_opaque))
 }
 
 /// Checks whether the owner or the preset says that the path of the `matching` rules has static files.

@@ -3,20 +3,15 @@
 use std::collections::HashMap;
 
 use cache::{
-    headers::cookie::cookies,
-    key::KeyRules,
+    headers::{HeaderLines as _, cookie::cookies},
+    key::{KeyRules, spelling},
     policy::credentials::{self, is_credential},
 };
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, header};
 use state::metrics::Outcome;
 
 use super::change::{Change, Finding};
 use crate::admin::replay::{Exchange, Handling};
-
-/// The prefixes of query parameters that identify a campaign or a click, and select no content.
-const TRACKING: [&str; 8] = [
-    "utm_", "mtm_", "pk_", "mc_", "_ga", "_gl", "gbraid", "wbraid",
-];
 
 /// A response to a guest, by host and target.
 pub(super) type GuestResponses<'a> = HashMap<(&'a str, &'a str), &'a Exchange>;
@@ -98,8 +93,9 @@ fn is_shared(handling: &Handling, response: &Exchange) -> bool {
     };
     let headers = &response.response;
     let names = site.credentials(rules, sent);
+    let is_in_vary = |name: &String| headers.lists(&header::VARY, name.as_bytes());
     let is_kept_apart = !names.is_empty()
-        && (!credentials::any_outside_vary(&names, headers)
+        && (names.iter().all(is_in_vary)
             || credentials::is_for_guests(&freshness, response.status, headers, rules));
     let is_authorized = sent.contains_key("authorization");
     freshness.is_shareable() && !is_kept_apart && (freshness.for_everybody || !is_authorized)
@@ -116,8 +112,7 @@ fn is_cached(handling: &Handling, exchange: &Exchange) -> bool {
 fn dropped_parameter(change: &Change) -> Option<&str> {
     let is_in_key = |handling: &Handling, pair| !handling.site.key.query_of(pair).is_empty();
     let is_tracking = |name: &str| {
-        name.ends_with("clid")
-            || TRACKING.iter().any(|prefix| name.starts_with(prefix))
+        spelling::is_tracking(name)
             // In an API, `ref` usually is a branch.
             || matches!(name, "ref" | "referrer") && change.exchange.is_page()
     };

@@ -231,7 +231,7 @@ impl Compressor {
             metrics.compressed(coding, Effort::Cached.label());
         }
         let body = Body::Whole(bytes.clone());
-        let object = Entry::new(key, 0, head.clone(), body, from.clone());
+        let object = Entry::new(key, 0, Head::clone(&head), body, from.clone());
         let copy = with_compressed_body(entry, coding, &object);
         filler.share_complete(head, from, bytes).await;
         Some(CompressionResult::Entry(copy))

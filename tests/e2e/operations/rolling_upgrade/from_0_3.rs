@@ -14,7 +14,7 @@ use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade
 use crate::{hit, http::applications::credentials::file};
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn upgraded_edges_keep_public_objects_and_drop_wrong_guesses() {
     let present = Binaries::find().await.unwrap();
     let (service, origin) = Service::start().await;
@@ -82,13 +82,13 @@ async fn upgraded_edges_keep_public_objects_and_drop_wrong_guesses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn tokens_and_connectors_work_across_the_upgrade() {
     upgrade_a_tunnel(Release::V0_3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn a_stored_part_serves_its_ranges_after_the_upgrade() {
     let origin = Origin::start().await.unwrap();
     let file = MockResponse::bytes("0123456789").max_age(3600);

@@ -258,13 +258,13 @@ fn a_possibly_personalized_response_is_not_served_stale_on_errors() {
             refused,
         ),
         (vec![cookie], vec![("last-modified", DATE.1), DATE], refused),
-        (vec![cookie], vec![("vary", "cookie"), etag], Ok(false)),
-        (vec![cookie], vec![cc("public, max-age=0"), etag], Ok(false)),
+        (vec![cookie], vec![("vary", "cookie"), etag], refused),
+        (vec![cookie], vec![cc("public, max-age=0"), etag], refused),
         (vec![cookie], vec![cc("max-age=1")], Ok(true)),
     ] {
         let facts = RequestFacts::of(&Method::GET, &map(&request));
         let rules = Rules::default();
-        let stored = storable(&facts, StatusCode::OK, &map(&headers), &rules, NOW_MS);
+        let stored = crate::sharing::admit(&facts, StatusCode::OK, &map(&headers), &rules, NOW_MS);
         let directives = CacheControl::default();
         let now_ms = NOW_MS + 2_000;
         let found = stored.map(|stored| may_serve_on_error(&stored, &directives, &rules, now_ms));

@@ -3,56 +3,6 @@
 use super::*;
 
 #[test]
-fn responses_to_requests_with_credentials_get_no_heuristic_lifetime() {
-    let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
-    let cookie = ("cookie", "id=1");
-    let key = ("x-api-key", "1");
-    let cc = |value| ("cache-control", value);
-    for (default_ttl_s, sent, received, is_stored) in [
-        (60, vec![cookie], vec![DATE], false),
-        (60, vec![key], vec![("etag", "\"a\"")], false),
-        (60, vec![cookie], vec![cc("public")], false),
-        (60, vec![("cookie", "_ga=1")], vec![DATE], true),
-        (0, vec![cookie], vec![modified], false),
-        (0, vec![key], vec![modified, cc("public")], false),
-        (0, vec![("x-forwarded-user", "a")], vec![modified], false),
-        (
-            0,
-            vec![("authorization", "a")],
-            vec![modified, cc("must-revalidate")],
-            false,
-        ),
-        (0, vec![("sec-fetch-dest", "image")], vec![modified], true),
-        // The origin's permission
-        (0, vec![cookie, key], vec![cc("max-age=9")], true),
-        // A heuristic lifetime would outlast the session.
-        (0, vec![cookie], vec![modified, ("vary", "Cookie")], false),
-        // `Vary` must name every credential.
-        (60, vec![cookie], vec![("vary", "Accept, Cookie")], true),
-        (0, vec![key], vec![modified, ("vary", "X-Api-Key")], true),
-        (
-            0,
-            vec![cookie, key],
-            vec![modified, ("vary", "Cookie")],
-            false,
-        ),
-        // Never fresh
-        (0, vec![key], vec![("etag", "\"a\"")], false),
-        (0, vec![key], vec![modified, cc("no-cache")], false),
-        (0, vec![key], vec![modified, cc("public, max-age=0")], true),
-    ] {
-        let rules = Rules {
-            default_ttl: Duration::from_secs(default_ttl_s),
-            ..Rules::default()
-        };
-        let request = RequestFacts::of(&Method::GET, &map(&sent));
-        let found = storable(&request, StatusCode::OK, &map(&received), &rules, NOW_MS);
-        let expected = (!is_stored).then_some(UnstorableReason::Credentials);
-        assert_eq!(found.err(), expected, "{sent:?} {received:?}");
-    }
-}
-
-#[test]
 fn with_a_heuristic_lifetime_only_static_files_serve_requests_with_credentials() {
     let modified = ("last-modified", "Sun, 06 Nov 1994 07:09:37 GMT");
     let kind = |value| ("content-type", value);
@@ -190,6 +140,22 @@ fn storability_follows_the_shared_cache_rules_of_rfc_9111() {
             Some(UnstorableReason::Private),
         ),
         (200, vec![cc("private=\"x-a\", max-age=60")], None),
+        // `private` wins over `Surrogate-Control`, but not over a targeted header (RFC 9213 §2.2).
+        (
+            200,
+            vec![cc("private"), ("surrogate-control", "max-age=60")],
+            Some(UnstorableReason::Private),
+        ),
+        (
+            200,
+            vec![cc("no-store"), ("surrogate-control", "max-age=60")],
+            None,
+        ),
+        (
+            200,
+            vec![cc("private"), ("cdn-cache-control", "max-age=60")],
+            None,
+        ),
         // `must-understand` overrides `no-store` if the cache knows the status (RFC 9111 §5.2.2.3).
         (200, vec![cc("must-understand, no-store, max-age=60")], None),
         (

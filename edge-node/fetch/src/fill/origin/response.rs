@@ -8,6 +8,7 @@ use cache::{
     coding::choice,
     entry::{self, Head, Provenance, growing::BodyError},
     policy::{self, Freshness, UnstorableReason, checked, part::Extent, validator},
+    sharing::{self, Admitted},
     vary::{self, Vary},
 };
 use cluster::object::integrity::CONTENT_DIGEST;
@@ -61,13 +62,13 @@ impl Fetcher {
             let _ = leader.send(response);
             return filler.retry_lookups();
         }
-        let Some(freshness) = decision.storable.ok().filter(|_| decision.fits) else {
+        let Some(admitted) = decision.storable.ok().filter(|_| decision.fits) else {
             return self
                 .leave_unstored(filler, request, response, decision, leader, None)
                 .await;
         };
         let (parts, body) = response.into_parts();
-        let (head, expected) = self.head_to_store(request, &parts, decision, freshness, moment);
+        let (head, expected) = self.head_to_store(request, &parts, decision, admitted, moment);
         // Boxed, so that only a cacheable response pays for the state of storing it.
         Box::pin(self.store_body(filler, request, head, body, expected)).await;
     }
@@ -77,7 +78,7 @@ impl Fetcher {
         &self,
         filler: Filler,
         request: &SiteRequest,
-        head: Head,
+        head: Admitted<Head>,
         body: OriginBody,
         expected: Option<u64>,
     ) {
@@ -123,26 +124,28 @@ impl Fetcher {
         request: &SiteRequest,
         parts: &Parts,
         decision: StoreDecision,
-        freshness: Freshness,
+        admitted: Admitted<Freshness>,
         moment: Moment,
-    ) -> (Head, Option<u64>) {
+    ) -> (Admitted<Head>, Option<u64>) {
         let StoreDecision {
             status,
             length,
             extent,
             ..
         } = decision;
-        let (headers, withheld) = self.split_headers(request, parts.status, &parts.headers);
+        let (mut headers, withheld) = self.split_headers(request, parts.status, &parts.headers);
         request.progress.set_own_headers(withheld);
-        let mut head = self.head(request, status, headers, freshness, moment);
         let expected = match &extent {
             Extent::Whole(declared) => *declared,
             Extent::Part(_) | Extent::Unknown => None,
         };
-        head.length = expected.or(length);
         if expected.is_some() && expected != length {
-            head.headers.remove(header::CONTENT_LENGTH);
+            headers.remove(header::CONTENT_LENGTH);
         }
+        let head = admitted.map(|freshness| Head {
+            length: expected.or(length),
+            ..self.head(request, status, headers, freshness, moment)
+        });
         (head, expected)
     }
 
@@ -173,8 +176,7 @@ impl Fetcher {
         } else {
             status
         };
-        let storable =
-            policy::storable(&request.facts(), status, headers, &request.rules, moment.ms);
+        let storable = sharing::admit(&request.facts(), status, headers, &request.rules, moment.ms);
         if let Err(reason) = storable {
             debug!(uri = %request.head.uri, %reason, "response is not cacheable");
         }
@@ -252,10 +254,8 @@ impl Fetcher {
             Vary::Headers(header_map) => vary::normal_values(&header_map, &request.head.headers),
             Vary::None | Vary::Any => Vec::new(),
         };
-        if checked::doubt(&freshness, status, &headers, &request.rules).is_some() {
-            let value = HeaderValue::from_static(checked::MARK_VALUE);
-            headers.insert(&checked::MARK, value);
-        }
+        let mark = HeaderValue::from_static(checked::MARK_VALUE);
+        headers.insert(&checked::MARK, mark);
         Head {
             freshness,
             status,
@@ -287,7 +287,7 @@ pub(super) struct StoreDecision {
     /// How much of the object the response contains.
     pub(super) extent: Extent,
     /// The freshness, or the reason why the response may not be stored.
-    pub(super) storable: Result<Freshness, UnstorableReason>,
+    pub(super) storable: Result<Admitted<Freshness>, UnstorableReason>,
     /// Whether the response's length and extent allow storing it.
     fits: bool,
     /// Whether the response is a 206 or 304 caused by the visitor's own `Range` or conditional headers.

@@ -202,7 +202,7 @@ impl Fetcher {
         } else if request.is_sliced(length, cache) {
             let (stored, _) =
                 policy::split_headers(headers, &request.rules.targets, decision.moment.ms);
-            let mut head = self.head(request, StatusCode::OK, stored, freshness, decision.moment);
+            let mut head = self.head(request, StatusCode::OK, stored, *freshness, decision.moment);
             if response.extensions().get::<FetchingShield>().is_some() {
                 // The shield may have had the range in its cache.
                 head.fetched_at = head

@@ -3,7 +3,7 @@
 
 use std::{iter, net::Ipv4Addr, sync::Arc};
 
-use cache::{entry, policy};
+use cache::entry;
 use cluster::object::manifest::{Manifest, PIECE_BYTES};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use sites::forward;
@@ -178,12 +178,10 @@ impl ResumableFill<'_> {
             }
         };
         let status = StatusCode::OK;
-        let now = self.fetcher.services.now();
         let (resent, _) = self
             .fetcher
             .split_headers(request, response.status(), header_map);
-        let may_be_shared = self.has_known_bytes()
-            || policy::storable(&request.facts(), status, header_map, &request.rules, now).is_ok();
+        let may_be_shared = self.has_known_bytes() || request.admit(status, header_map).is_ok();
         if !may_be_shared || !self.is_continued_by(status.as_u16(), &resent) {
             return Err(CHANGED.to_owned());
         }

@@ -1,0 +1,133 @@
+//! Admission: what a response may store or renew. Pure.
+//!
+//! A request with credentials may read the cache, but its response enters it only with an
+//! [explicit lifetime](credentials::has_explicit_lifetime). Only [`admit`] creates an [`Admitted`], and a
+//! [`Filler`](crate::Filler) writes nothing else.
+
+#[cfg(test)]
+mod tests;
+
+use std::ops::Deref;
+
+use http::{HeaderMap, StatusCode, header};
+
+use crate::{
+    entry::Head,
+    headers::HeaderLines,
+    policy::{self, Freshness, RequestFacts, Rules, UnstorableReason, credentials},
+    vary,
+};
+
+/// A response, or its freshness, that [`admit`] has allowed into the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Admitted<T>(T);
+
+/// The effect of a 304, or of a matching response to HEAD, on a stored response.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Renewal {
+    /// The stored response gets these headers and this freshness.
+    Shared(Admitted<(HeaderMap, Freshness)>),
+    /// Only this request gets the stored body, with these headers.
+    Own(HeaderMap, UnstorableReason),
+    /// The origin may have another body for this request.
+    Unconfirmed,
+}
+
+/// Decides whether the response to `request`, which was sent at `requested_ms`, may enter the cache. `headers` are those
+/// received, before anything is stripped.
+///
+/// # Errors
+///
+/// Returns the first rule that forbids storing the response.
+pub fn admit(
+    request: &RequestFacts<'_>,
+    status: StatusCode,
+    headers: &impl HeaderLines,
+    rules: &Rules,
+    requested_ms: u64,
+) -> Result<Admitted<Freshness>, UnstorableReason> {
+    let freshness = policy::storable(request, status, headers, rules, requested_ms)?;
+    if request.has_credentials_for(status, headers, rules)
+        && !credentials::has_explicit_lifetime(&freshness, rules)
+    {
+        return Err(UnstorableReason::Credentials);
+    }
+    if request.may_have_ignored_signature {
+        return Err(UnstorableReason::Spelling);
+    }
+    Ok(Admitted(freshness))
+}
+
+/// Applies [`admit`] to the `received` headers with which the origin has validated the `stored` response for `request`.
+///
+/// Personal responses often have the same validators for all visitors. So for a request with credentials, the `received`
+/// headers need a lifetime of their own, and only that lifetime is stored.
+pub fn renew(
+    request: &RequestFacts<'_>,
+    stored: &Head,
+    received: &HeaderMap,
+    rules: &Rules,
+    requested_ms: u64,
+) -> Renewal {
+    let freshen = |headers: &HeaderMap, received: &HeaderMap| {
+        let fresh = policy::freshen(headers, received, &rules.targets, requested_ms)?;
+        // The stored response is only known to match the request headers that selected it.
+        vary::with_stored_vary(headers, fresh)
+    };
+    let judge = |headers: &HeaderMap| admit(request, stored.status, headers, rules, requested_ms);
+    let share = |headers: HeaderMap| match judge(&headers) {
+        Ok(admitted) => Renewal::Shared(admitted.map(|freshness| (headers, freshness))),
+        Err(reason) => Renewal::Own(headers, reason),
+    };
+    let Some(merged) = freshen(&stored.headers, received) else {
+        return Renewal::Unconfirmed;
+    };
+    if !request.has_credentials_for(stored.status, &merged, rules) {
+        return share(merged);
+    }
+
+    let is_lifetime = |name: &header::HeaderName| {
+        matches!(
+            *name,
+            header::CACHE_CONTROL | header::EXPIRES | header::DATE | header::AGE
+        ) || rules.targets.contains(name)
+    };
+    let mut own = merged.clone();
+    policy::headers::remove(&mut own, |name| {
+        is_lifetime(name) && !received.contains_key(name)
+    });
+    match judge(&own) {
+        Ok(_) => {
+            let mut lifetime = received.clone();
+            policy::headers::remove(&mut lifetime, |name| !is_lifetime(name));
+            freshen(&stored.headers, &lifetime).map_or(Renewal::Unconfirmed, share)
+        }
+        // The request would have got this response while it was fresh, but only a guest may renew a guess.
+        Err(reason @ UnstorableReason::Credentials)
+            if credentials::is_guess(&stored.freshness, rules) =>
+        {
+            Renewal::Own(merged, reason)
+        }
+        Err(_) => Renewal::Unconfirmed,
+    }
+}
+
+impl<T> Admitted<T> {
+    /// Adds to the response, or converts it to another form.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Admitted<U> {
+        Admitted(convert(self.0))
+    }
+
+    /// Returns the response without its admission.
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
+impl<T> Deref for Admitted<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
