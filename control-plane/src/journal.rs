@@ -15,7 +15,7 @@ use std::{
 };
 
 use cluster::{
-    site::hidden::{HIDDEN, HIDDEN_KEYS},
+    site::hidden::{self, HIDDEN},
     wire::SiteDifference,
 };
 use runtime::{conditions::Condition, sync::locked};
@@ -90,15 +90,14 @@ impl Entry {
         matches!(&*self.kind, "token" | "invitation")
     }
 
-    /// Hides values from readers without a token. A stored value may be cut-off JSON, so all of it is hidden if it
-    /// or its field mentions one of the [`HIDDEN_KEYS`].
+    /// Hides the values that are not listed as safe. A truncated value is hidden too, because it may be JSON of any keys.
     pub(crate) fn hide(&mut self) {
         for one in &mut self.diff {
             for value in one.removed.iter_mut().chain(&mut one.added) {
-                let text = format!("{} {value}", one.field);
-                if HIDDEN_KEYS.iter().any(|key| text.contains(key)) {
+                if value.as_str().is_some_and(|text| text.ends_with(" bytes)")) {
                     *value = HIDDEN.into();
                 }
+                hidden::hide(&one.field, value);
             }
         }
     }

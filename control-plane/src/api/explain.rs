@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{
     Json,
     extract::State,
-    http::{StatusCode, Uri},
+    http::{HeaderMap, StatusCode, Uri},
 };
 use cluster::{
     membership::node::NodeId,
@@ -17,8 +17,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
 
-use super::{ApiError, App, extract::Pairs};
-use crate::nodes::edge_client::query::{EdgeQuery, QueryResult};
+use super::{ApiError, App, authentication::sees_secrets, extract::Pairs};
+use crate::{
+    access::rights::Caller,
+    nodes::edge_client::query::{EdgeQuery, QueryResult},
+};
 
 /// Timeout for an edge's response.
 const EDGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,6 +31,14 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 pub(super) const CONCURRENT_EXPLAINS_MAX: usize = 4;
 /// The allowed query parameters.
 const PARAMETERS: [&str; 4] = ["url", "method", "client", "header"];
+/// The sentences of an edge that can quote hidden settings: how each begins, and the text after which it is cut.
+const QUOTING_SENTENCES: [(&str, &str); 5] = [
+    ("access rule ", ": "),
+    ("taken down", ": "),
+    ("redirected with", " to "),
+    ("the origin gets", " gets "),
+    ("after a 404", " gets "),
+];
 
 /// The response to `GET /v1/explain`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -84,6 +95,8 @@ pub(crate) struct FailedEdge {
 /// Queries all live edges, and responds with their combined explanations.
 pub(super) async fn explain(
     State(app): State<Arc<App>>,
+    caller: Caller,
+    headers: HeaderMap,
     uri: Uri,
     Pairs(pairs): Pairs,
 ) -> Result<Json<Explanation>, ApiError> {
@@ -109,7 +122,14 @@ pub(super) async fn explain(
         bytes_max: RESPONSE_BYTES_MAX,
     };
     let responses = app.edges.query_all(app.live_edges(), inquiry).await;
-    combine(format!("{scheme}{url}"), responses).map(Json)
+    let mut explanation = combine(format!("{scheme}{url}"), responses)?;
+    if !sees_secrets(&caller, &headers) {
+        for edge in &mut explanation.edges {
+            hide_settings(&mut edge.then);
+            edge.why.iter_mut().for_each(hide_settings);
+        }
+    }
+    Ok(Json(explanation))
 }
 
 /// Checks whether `url` starts with a scheme. Its path or query may contain another URL, which does not count.
@@ -196,18 +216,20 @@ impl EdgeExplanation {
             ttl_s: stored.as_ref().map(|stored| stored.ttl_s),
             grace_s: stored.map(|stored| stored.stale_while_revalidate_s),
             then: reported.then,
-            why: reported.why.into_iter().map(hide_values).collect(),
+            why: reported.why,
         }
     }
 }
 
-/// Cuts a reason before the header values of an access rule, which edges of 0.2.0 do not hide.
-fn hide_values(reason: String) -> String {
-    match reason.match_indices(": ").nth(1) {
-        Some((at, _)) if reason.starts_with("access rule") && !reason.contains(HIDDEN) => {
-            format!("{}: {HIDDEN}", &reason[..at])
+/// Cuts a sentence before the settings that it quotes. Edges show the targets of redirects and rewrites, and older
+/// edges also show parts of access rules.
+fn hide_settings(sentence: &mut String) {
+    for (start, separator) in QUOTING_SENTENCES {
+        if sentence.starts_with(start)
+            && let Some(at) = sentence.find(separator)
+        {
+            sentence.replace_range(at + separator.len().., HIDDEN);
         }
-        _ => reason,
     }
 }
 
@@ -329,19 +351,30 @@ mod tests {
     }
 
     #[test]
-    fn header_values_from_older_edges_are_hidden() {
-        let rule = "access rule 1 of site a: a request with X-Key";
-        let hidden = format!("{rule}: {HIDDEN}");
-        assert_eq!(
-            hide_values(format!("{rule}: 3f9c and X-B: 2a is denied")),
-            hidden
-        );
-        for reason in [
-            format!("{hidden} is denied with 403"),
-            format!("{rule} is denied with 403"),
-            "not stored 3 s ago: Cache-Control: private".to_owned(),
+    fn sentences_are_cut_before_the_settings_that_they_quote() {
+        for (kept, quoted) in [
+            (
+                "access rule 1 of site a: ",
+                "a request with X-Key: 3f9c is denied",
+            ),
+            (
+                "access rule 2: ",
+                "a request whose query has key=3f9c needs a signed link",
+            ),
+            (
+                "taken down by site a: ",
+                "url /a?key=3f9c: copyright (a court)",
+            ),
+            ("redirected with 302 to ", "https://b.test/?key=3f9c"),
+            ("after a 404, the origin gets ", "/a?key=3f9c"),
         ] {
-            assert_eq!(hide_values(reason.clone()), reason);
+            let mut sentence = format!("{kept}{quoted}");
+            hide_settings(&mut sentence);
+            assert_eq!(sentence, format!("{kept}{HIDDEN}"));
         }
+        let other = "not stored 3 s ago: Cache-Control: private";
+        let mut sentence = other.to_owned();
+        hide_settings(&mut sentence);
+        assert_eq!(sentence, other);
     }
 }

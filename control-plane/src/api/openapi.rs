@@ -50,7 +50,7 @@ pub(super) fn document() -> Value {
                             then on, they need a token. The name after `token` is the role that \
                             the token needs; an admin token can do everything. With \
                             `public_read = false` in the configuration, reading needs a token too. \
-                            Without a read or admin token, header values read `{hidden}`. \
+                            Without a read or admin token, a site's possible secrets read `{hidden}`. \
                             `PURGE`, `BAN`, `PURGEKEYS` and `PURGETAGS` at any path purge as in \
                             Varnish and its plugins; OpenAPI cannot describe these methods.",
         },

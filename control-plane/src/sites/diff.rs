@@ -194,4 +194,29 @@ mod tests {
         assert_eq!(found.len(), DIFFERENCES_MAX + 1);
         assert_eq!(found.last().unwrap().field, "and 701 more");
     }
+
+    #[test]
+    fn a_hidden_diff_has_only_the_values_that_are_listed_as_safe() {
+        let origins: Vec<_> = (0..30)
+            .map(|n| serde_json::json!({"url": format!("http://o{n}"), "s3": {"bucket": "b", "key_id": "314159"}}))
+            .collect();
+        let mut before = Site::new("a", &["a.test"], &[]);
+        before.origins = serde_json::from_value(origins.into()).unwrap();
+        let mut after = before.clone();
+        // A reordered list is one value, which is truncated.
+        after.origins.reverse();
+        after.hosts.push("b.test".into());
+        let rule = "action = 'allow'\npaths = ['/314159']\nquery.pass = '314159'";
+        after.access.push(toml::from_str(rule).unwrap());
+
+        let mut entry = crate::journal::Entry::new(0, "ops", "site", "changed", "a");
+        entry.diff = between(Some(&before), Some(&after));
+        entry.hide();
+        let shown = serde_json::to_string(&entry).unwrap();
+        assert!(!shown.contains("314159"), "{shown}");
+        assert!(
+            shown.contains("b.test") && shown.contains("allow"),
+            "{shown}"
+        );
+    }
 }

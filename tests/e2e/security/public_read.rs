@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::tokens::{call, command, create_token};
 use crate::{sites::registry, started};
 
-/// Part of every header value in [`site`].
+/// Part of every secret value in [`site`].
 const SECRET: &str = "s3cr3t";
 
 fn site(origin: &Origin, generation: u8) -> Value {
@@ -27,9 +27,14 @@ fn site(origin: &Origin, generation: u8) -> Value {
     site["headers"] = json!({"X-Out": value});
     // The long value makes the journal store the rule as cut-off text.
     site["rule"] = json!([{"headers": {"A": value, "B": "b".repeat(2_000)}, "request_headers": {"X-Rule": value}}]);
+    site["redirects"] = json!(format!("/moved https://other.test/?key={value}"));
     site["access"] = json!([
         {"action": "allow", "paths": ["/admin/"], "headers": {"X-Key": value}},
-        {"action": "deny", "paths": ["/admin/"]},
+        {"action": "allow", "query": {"pass": value}},
+        {"action": "allow", "query": [value]},
+        {"action": "allow", "paths": [format!("/{value}/")]},
+        {"action": "deny", "paths": ["/admin/"], "except": {"paths": [format!("/admin/{value}/")]}},
+        {"action": "limit", "rate": "1000/s", "paths": ["/limited"], "query": {"key": format!("{SECRET}*")}},
         {"action": "deny", "headers": {"X-Denied": format!("{SECRET}*")}},
         {"action": "limit", "rate": "1000/s", "headers": {"X-Limited": format!("{SECRET}*")}},
     ]);
@@ -46,7 +51,7 @@ async fn read(control: &Node, path: &str, headers: &[(&str, &str)]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn header_values_need_a_token_for_all_sites() {
+async fn secret_values_need_a_token_for_all_sites() {
     let origin = Origin::start().await.unwrap();
     let cluster = registry::cluster(0, &origin).await;
     let control = cluster.control.as_ref().unwrap();
@@ -133,7 +138,7 @@ async fn header_values_need_a_token_for_all_sites() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn live_changes_show_header_values_only_with_a_token() {
+async fn live_changes_show_secret_values_only_with_a_token() {
     let origin = Origin::start().await.unwrap();
     let cluster = registry::cluster(0, &origin).await;
     let control = cluster.control.as_ref().unwrap();
@@ -208,6 +213,35 @@ async fn edges_apply_header_values_but_hide_them_in_explain() {
         assert!(
             !explained.contains(SECRET) && !combined.contains(SECRET),
             "{explained} {combined}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_quotes_redirects_and_access_rules_only_with_a_token() {
+    let origin = Origin::start().await.unwrap();
+    let cluster = registry::cluster(1, &origin).await;
+    let control = cluster.control.as_ref().unwrap();
+    registry::put(control, "api", &site(&origin, 1)).await;
+    let admin = create_token(control, &["--name", "ops", "--role", "admin"], None).await;
+    let bearer = format!("Bearer {admin}");
+    let explain = |path: &str| format!("/v1/explain?url=http://{}{path}", registry::HOST);
+    eventually("an administrator sees the target", async || {
+        let headers = [("authorization", &*bearer)];
+        let target = explain("/moved");
+        let shown = control.send(Method::GET, &target, &headers, &Value::Null);
+        ensure!(shown.await?.text().contains(SECRET));
+        Ok(())
+    })
+    .await
+    .unwrap();
+
+    for path in ["/moved", "/admin/a", "/limited?key=s3cr3t"] {
+        let shown: Value = serde_json::from_str(&read(control, &explain(path), &[]).await).unwrap();
+        let edges = shown["edges"].to_string();
+        assert!(
+            edges.contains("{hidden}") && !edges.contains(SECRET),
+            "{edges}"
         );
     }
 }
