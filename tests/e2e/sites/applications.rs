@@ -1,6 +1,8 @@
-//! Real applications behind a preset with no other rules, or behind their site from the manual.
+//! Real applications behind default settings, a preset, or their site from the manual.
 
 mod apt;
+mod django;
+mod express;
 mod gitea;
 mod nextjs;
 mod synapse;
@@ -11,7 +13,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cluster::site::preset::Preset;
+use anyhow::Result;
+use cluster::site::{Site, preset::Preset};
 use harness::{
     external::browser::Page,
     nodes::{
@@ -43,22 +46,41 @@ pub(super) fn documented_sites(name: &str, replacements: &[(String, String)]) ->
     file["site"].as_array().unwrap().clone()
 }
 
-/// Starts three edges and a control plane for `host`, once the origin on `port` accepts connections.
+/// Starts a cluster for `host` with a preset.
 async fn cluster_for(preset: Preset, host: &str, port: u16) -> Cluster {
-    let connect = async || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?);
-    eventually("the origin listens", connect).await.unwrap();
-    let plan = Plan::new(3, &format!("http://127.0.0.1:{port}")).site(|site| {
+    cluster_with(port, |site| {
         site.hosts = vec![host.to_owned()];
-        site.shield = None;
         site.preset = Some(preset);
         if preset == Preset::Wordpress {
             // Longer than any test waits, so that only a purge can change a cached page.
             site.default_ttl = Span(600 * SECOND);
         }
+    })
+    .await
+}
+
+/// Starts three edges and a control plane, once the origin on `port` accepts connections.
+async fn cluster_with(port: u16, change: impl FnOnce(&mut Site)) -> Cluster {
+    let connect = async || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?);
+    eventually("the origin listens", connect).await.unwrap();
+    let plan = Plan::new(3, &format!("http://127.0.0.1:{port}")).site(|site| {
+        site.shield = None;
+        change(site);
     });
     let cluster = started(plan).await;
     cluster.settled().await.unwrap();
     cluster
+}
+
+/// Runs a scenario with default settings and with `preset = "app"`, and panics with the failures of both.
+async fn with_defaults_and_app(scenario: impl AsyncFn(Option<Preset>) -> Result<()>) {
+    let mut failures = Vec::new();
+    for preset in [None, Some(Preset::App)] {
+        if let Err(error) = scenario(preset).await {
+            failures.push(format!("preset {preset:?}: {error:#}"));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
 /// Starts a browser that connects to `edge` for every host.
