@@ -2,16 +2,16 @@
 #
 # From source, in the root of the repository:
 #
-#   docker build -f deploy/Dockerfile --target skerry-edge -t skerry-edge:0.4.0 .
-#   docker build -f deploy/Dockerfile --target skerry-control -t skerry-control:0.4.0 .
+#   docker build -f deploy/Dockerfile --target skerry-edge -t skerry-edge:0.5.0 .
+#   docker build -f deploy/Dockerfile --target skerry-control -t skerry-control:0.5.0 .
 #
 # With --build-arg CDN_COMMIT="$(git log -1 --abbrev=10 --format='%h %cs')", the programs' --version shows the commit.
 #
 # From a directory with finished programs, LICENSE-APACHE, LICENSE-MIT, and the output of deploy/dependencies as
 # LICENSE-THIRD-PARTY:
 #
-#   docker build -f deploy/Dockerfile --target prebuilt-edge -t skerry-edge:0.4.0 DIR
-#   docker build -f deploy/Dockerfile --target prebuilt-control -t skerry-control:0.4.0 DIR
+#   docker build -f deploy/Dockerfile --target prebuilt-edge -t skerry-edge:0.5.0 DIR
+#   docker build -f deploy/Dockerfile --target prebuilt-control -t skerry-control:0.5.0 DIR
 #
 # These two targets run no command, so they need no emulator for another --platform. They come first, because the
 # classic builder builds every stage above its target. For that builder, there is also no `syntax` line or cache mount.

@@ -68,7 +68,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: control
-          image: skerry-control:0.4.0
+          image: skerry-control:0.5.0
           args: [serve, --config, /etc/cdn/control-plane.toml]
           env:
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
@@ -121,7 +121,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: edge
-          image: skerry-edge:0.4.0
+          image: skerry-edge:0.5.0
           # setpriv starts the edge as the user 10001, with only the capability to bind ports below 1024.
           command: [setpriv, --reuid=10001, --regid=10001, --clear-groups, --inh-caps=+net_bind_service,
                     --ambient-caps=+net_bind_service, edge-node]

@@ -1,4 +1,4 @@
-//! Build script that adds the source commit to `--version`: `0.4.0 (1a2b3c4d5e 2026-12-24)`. It also sets the
+//! Build script that adds the source commit to `--version`: `0.5.0 (1a2b3c4d5e 2026-12-24)`. It also sets the
 //! allocator's options. Both programs share this file. For the control plane it embeds the files of the control room.
 //!
 //! The commit comes from the variable `CDN_COMMIT` (image builds have no repository), from git in a checkout, or from

@@ -3,7 +3,7 @@
 
 services:
   edge:
-    image: ${SKERRY_EDGE_IMAGE:-skerry-edge:0.4.0}
+    image: ${SKERRY_EDGE_IMAGE:-skerry-edge:0.5.0}
     restart: always # after `docker kill -s HUP`, unless-stopped would not restart a container
     # The edge sees its visitors' addresses, over IPv6 too, and the machine's firewall applies.
     network_mode: host

@@ -31,7 +31,7 @@ services:
 
   control:
     <<: *service
-    image: ${SKERRY_CONTROL_IMAGE:-skerry-control:0.4.0}
+    image: ${SKERRY_CONTROL_IMAGE:-skerry-control:0.5.0}
     command: [serve, --config, /etc/cdn/control-plane.toml]
     environment:
       CONTROL_PLANE_NODE__ID: control
@@ -48,7 +48,7 @@ services:
 
   edge:
     <<: *service
-    image: ${SKERRY_EDGE_IMAGE:-skerry-edge:0.4.0}
+    image: ${SKERRY_EDGE_IMAGE:-skerry-edge:0.5.0}
     # setpriv starts the edge as the user 10001, with only the capability to bind ports below 1024.
     user: "0"
     cap_add: [SETUID, SETGID, NET_BIND_SERVICE]
