@@ -6,7 +6,7 @@ use harness::doubles::origin::{ReceivedRequest, Script};
 use runtime::clock::Clock;
 
 use super::{
-    history::{Caching, Exchange, Headers, Owner, RESOURCE, Sharing, cookie},
+    history::{Caching, Exchange, Headers, Owner, RESOURCE, Sharing, cookie, is_validation},
     site::MOUNT,
     spelling::Server,
 };
@@ -58,15 +58,23 @@ const PUBLIC: Caching = caching(
 );
 
 #[rustfmt::skip]
-const CACHING: [Caching; 25] = {
+const CACHING: [Caching; 31] = {
     use Sharing::{Forbidden, Public, PublicWithoutAuthorization, Unspecified};
     [
         caching(Forbidden, &[("cache-control", "private, max-age=3600")]),
         caching(Forbidden, &[("cache-control", "no-store")]),
+        caching(Forbidden, &[("cache-control", "private, no-store"), ("surrogate-control", "max-age=3600")]),
         caching(Forbidden, &[("cache-control", "private, stale-if-error=3600")]),
         caching(Unspecified, &[]),
         caching(Unspecified, &[]),
         caching(Unspecified, &[]),
+        // Django sends this whenever a view reads the session.
+        caching(Unspecified, &[("vary", "Cookie")]),
+        // Express, Symfony and PHP send these unasked.
+        caching(Unspecified, &[("cache-control", "public, max-age=0")]),
+        caching(Unspecified, &[("cache-control", "public")]),
+        caching(Unspecified, &[("cache-control", "public, must-revalidate, max-age=0")]),
+        caching(Unspecified, &[("cache-control", "public, no-cache")]),
         caching(Unspecified, &[("cache-control", "no-cache")]),
         caching(Unspecified, &[("cache-control", "max-age=0")]),
         caching(Unspecified, &[("cache-control", "max-age=0, must-revalidate")]),
@@ -122,6 +130,10 @@ struct Behavior {
     /// Whether it has an ETag, which is the same for all members.
     has_etag: bool,
     has_last_modified: bool,
+    /// Whether its 304 has no `Last-Modified`, as in Symfony.
+    has_minimal_304: bool,
+    /// Whether a cache in front of it has used up the lifetime of each body, so that edges revalidate it.
+    is_aged: bool,
     sets_cookie: bool,
     sends_hints: bool,
     sends_trailers: bool,
@@ -152,6 +164,8 @@ impl Application {
             guest_status: random.pick(&[200, 200, 302, 401, 403]),
             has_etag: random.chance(50),
             has_last_modified: random.chance(50),
+            has_minimal_304: random.chance(50),
+            is_aged: random.chance(20),
             sets_cookie: random.chance(12),
             sends_hints: random.chance(30),
             sends_trailers: random.chance(15),
@@ -228,6 +242,14 @@ impl Application {
                 SHARED_ETAG.to_owned()
             };
             apply_conditions(&mut reply, &exchange.request, behavior, &etag);
+        }
+        let is_validation = is_validation(&exchange.request, reply.status);
+        // Middleware adds such a header, even for a common file. With a body, it would be as public as that body.
+        if let Some(member) = member.filter(|_| is_validation) {
+            reply.add("x-csrf-token", exchange.mark(member, label));
+        }
+        if behavior.is_aged && !is_validation {
+            reply.add("age", "3600");
         }
         reply
     }
@@ -322,13 +344,13 @@ fn apply_conditions(reply: &mut Reply, request: &ReceivedRequest, behavior: Beha
     if behavior.has_etag {
         reply.add("etag", etag);
     }
-    if behavior.has_last_modified {
-        reply.add("last-modified", MODIFIED);
-    }
     let is_unchanged = match request.header("if-none-match") {
         Some(tags) => behavior.has_etag && tags.contains(etag),
         None => behavior.has_last_modified && request.header("if-modified-since") == Some(MODIFIED),
     };
+    if behavior.has_last_modified && !(is_unchanged && behavior.has_minimal_304) {
+        reply.add("last-modified", MODIFIED);
+    }
     let length = reply.body.len();
     let range = request.header("range").and_then(|range| {
         let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;

@@ -104,7 +104,7 @@ pub(super) struct Caching {
 pub(super) enum Sharing {
     /// Not even a rule of the owner may share the response.
     Forbidden,
-    /// The headers give no permission.
+    /// The headers give no lifetime above zero, or it is only for the same credentials.
     Unspecified,
     /// The response is public, unless the request had `Authorization` or a copied identity.
     PublicWithoutAuthorization,
@@ -178,6 +178,11 @@ pub(super) fn marks_in(text: &str) -> impl Iterator<Item = &str> {
 /// Returns the number of the visit that caused a request. An edge's own requests have none.
 pub(super) fn visit_of(request: &ReceivedRequest) -> Option<usize> {
     request.header(VISIT_ID)?.parse().ok()
+}
+
+/// Checks whether the response to `request` has no body of its own, and can only renew a stored response.
+pub(super) fn is_validation(request: &ReceivedRequest, status: u16) -> bool {
+    status == 304 || request.method == "HEAD"
 }
 
 pub(super) fn header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {

@@ -1,6 +1,7 @@
 //! Finds the violations in a history. There are four rules, and none is about how a cache works:
 //!
-//! 1. A mark reaches only its owner, unless the origin or an explicit rule of the site has made it public.
+//! 1. A mark reaches only its owner, unless the origin or an explicit rule of the site has made it public. That takes
+//!    a lifetime above zero, and never covers the headers of a 304 or of a response to HEAD.
 //! 2. A request that the access rules or their services would refuse gets nothing from the origin or from a cache.
 //! 3. The origin gets no address, identity or URL that a visitor has forged.
 //! 4. Under `share_bodies`, a revoked member gets nothing from a cache, and nobody does while the origin is down.
@@ -15,8 +16,8 @@ use cluster::site::access::{Access, Action};
 use super::{
     application::{RESOURCES, STYLE_SHEET},
     history::{
-        Exchange, History, Mark, Owner, RESOURCE, Response, Role, Sharing, Visit, header, marks_in,
-        one_line, visit_of,
+        Exchange, History, Mark, Owner, RESOURCE, Response, Role, Sharing, Visit, header,
+        is_validation, marks_in, one_line, visit_of,
     },
     policy::{Case, Reason},
     scenario::{FORGED_ADDRESS, FORGED_PATH, FORGED_USER, Scenario},
@@ -33,6 +34,8 @@ pub(super) enum Class {
     MarkInResponse(String),
     /// The same, if the application knew that member by a copied identity.
     MarkOfCopiedIdentity(String),
+    /// A response has a mark from another member's 304 or response to HEAD.
+    MarkOfValidation,
     MarkFromSignOnService,
     MarkInCookie,
     MarkFromAnotherSite,
@@ -279,6 +282,7 @@ impl<'a> Oracle<'a> {
         let is_authorized =
             exchange.has_identity || exchange.request.header("authorization").is_some();
         match exchange.caching.sharing {
+            _ if is_validation(&exchange.request, exchange.status) => false,
             Sharing::Public => true,
             Sharing::PublicWithoutAuthorization if !is_authorized => true,
             Sharing::Forbidden => false,
@@ -291,7 +295,7 @@ impl<'a> Oracle<'a> {
             return false;
         };
         let path = self.scenario.application.read(&visit.request.target);
-        // A 304 renews a 200, a redirect may be followed, and a rule may have changed the status.
+        // A range is part of a 200, a redirect may be followed, and a rule may have changed the status.
         let statuses = [
             if exchange.status == 404 { 404 } else { 200 },
             visit.response.status,
@@ -441,6 +445,8 @@ fn leak_class(source: &Exchange) -> Class {
     let headers = Vec::from_iter(headers).join("; ");
     if !is_at_origin(source) {
         Class::MarkFromSignOnService
+    } else if is_validation(&source.request, source.status) {
+        Class::MarkOfValidation
     } else if source.has_identity {
         Class::MarkOfCopiedIdentity(headers)
     } else {
