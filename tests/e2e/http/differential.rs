@@ -15,7 +15,8 @@
 //! | variable | default | meaning |
 //! | --- | --- | --- |
 //! | `DIFFERENTIAL_SEED` | 0 | seed of the first scenario; each further scenario has the next seed |
-//! | `DIFFERENTIAL_SCENARIOS` | 48 | number of scenarios |
+//! | `DIFFERENTIAL_SCENARIOS` | 51 | number of scenarios |
+//! | `DIFFERENTIAL_MINUTES` | none | runs each test for this long, instead of a number of scenarios |
 //! | `DIFFERENTIAL_EXAMPLES` | 2 | histories printed for each class of violation |
 
 mod application;
@@ -34,23 +35,34 @@ mod runner;
 mod secrets;
 mod site;
 
-use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::Instant,
+};
 
 use self::{
     generator::Scenario,
     oracle::Class,
     runner::{Layout, Route, Testbed},
+    site::Site,
 };
 use crate::number_from_env;
 
 /// The number of scenarios in the normal tier: three for each site.
-const SCENARIOS_DEFAULT: u64 = 48;
+const SCENARIOS_DEFAULT: u64 = 3 * Site::ALL.len() as u64;
 /// The number of scenarios in the slow tier.
 const SCENARIOS_SLOW: u64 = 160;
 const EXAMPLES_DEFAULT: u64 = 2;
+/// The number of seeds that the summary lists for each class of violation.
+const LISTED_SEEDS_MAX: usize = 8;
 /// Runs in progress at a time. Each has its own URL.
 const CONCURRENT_RUNS: usize = 16;
 /// Differential tests in progress at a time. Each keeps several nodes busy, so more would not finish sooner. On two
@@ -61,6 +73,12 @@ const CONCURRENT_TESTS: usize = 2;
 async fn turn() -> SemaphorePermit<'static> {
     static TURNS: Semaphore = Semaphore::const_new(CONCURRENT_TESTS);
     TURNS.acquire().await.unwrap()
+}
+
+/// Returns the time after which a test starts no further scenario, if `DIFFERENTIAL_MINUTES` is set.
+fn deadline() -> Option<Instant> {
+    let minutes = number_from_env("DIFFERENTIAL_MINUTES")?;
+    Some(Instant::now() + Duration::from_mins(minutes))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,7 +134,11 @@ async fn check_scenarios(first: u64, count: u64, layout: Layout) {
 
     let _turn = turn().await;
     let testbed = Arc::new(Box::pin(Testbed::start(layout)).await);
-    let runs = (first..first + count).flat_map(|seed| {
+    let deadline = deadline();
+    let end = deadline.map_or(first + count, |_| u64::MAX);
+    let seeds =
+        (first..end).take_while(|_| deadline.is_none_or(|deadline| Instant::now() < deadline));
+    let runs = seeds.flat_map(|seed| {
         let scenario = Arc::new(Scenario::generate(seed, layout == Layout::Checked));
         let routes =
             Route::all().filter(move |route| layout == Layout::Near || route.is_measured());
@@ -150,6 +172,7 @@ struct Outcome {
 
 /// The first violation of a class in one run.
 struct Failure {
+    seed: u64,
     route: Route,
     /// The violation, the scenario and the history.
     description: String,
@@ -160,6 +183,7 @@ async fn check(testbed: Arc<Testbed>, scenario: Arc<Scenario>, route: Route) -> 
     let mut failures = BTreeMap::new();
     for violation in oracle::violations(scenario.site, &scenario.application, &history) {
         failures.entry(violation.class).or_insert_with(|| Failure {
+            seed: scenario.seed,
             route,
             description: format!(
                 "{violation}\n{route}, DIFFERENTIAL_SEED={} DIFFERENTIAL_SCENARIOS=1, site {:?}\n{:?}\n{history}",
@@ -188,7 +212,14 @@ fn report(failures: BTreeMap<Class, Vec<Failure>>) -> String {
         for failure in &failures {
             *routes.entry(failure.route.to_string()).or_default() += 1;
         }
-        writeln!(summary, "{class:?}: {} runs {routes:?}", failures.len()).unwrap();
+        let seeds = BTreeSet::from_iter(failures.iter().map(|failure| failure.seed));
+        let seeds = Vec::from_iter(seeds.into_iter().take(LISTED_SEEDS_MAX));
+        let runs = failures.len();
+        writeln!(
+            summary,
+            "{class:?}: {runs} runs {routes:?}, seeds such as {seeds:?}"
+        )
+        .unwrap();
     }
     details + "\n" + &summary
 }

@@ -34,7 +34,7 @@ pub(super) struct Application {
     pub(super) last_modified: bool,
     /// Who gets `Set-Cookie`.
     pub(super) sets_cookie: Option<Audience>,
-    /// The number of initial responses that are stale on arrival, because of their `Age`.
+    /// The number of initial responses that are stale on arrival, because of their `Age`. A response to HEAD never is.
     pub(super) aged_responses: usize,
     pub(super) support: Support,
     /// Whether a 304 omits the headers that RFC 9110 §15.4.5 does not require.
@@ -127,7 +127,7 @@ impl Application {
         if (self.sets_cookie).is_some_and(|audience| audience.includes(request)) {
             headers.set("set-cookie", format!("token={}", state.requests));
         }
-        if state.requests < self.aged_responses {
+        if state.requests < self.aged_responses && request.method != "HEAD" {
             headers.set("age", LIFETIME_S);
         }
         if page.status == 200 && request.method != "POST" {
@@ -149,7 +149,9 @@ impl Application {
     pub(super) fn response(&self, request: &Request, full: &Response) -> Response {
         let mut response = select(request, full, self.support);
         if response.status == 304 && self.minimal_304 {
-            response.headers = response.headers.without(&[VIEW, "content-type"]);
+            response.headers = response
+                .headers
+                .without(&[VIEW, "content-type", "last-modified"]);
         }
         response
     }

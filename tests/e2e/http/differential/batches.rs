@@ -11,18 +11,15 @@ use std::{
     collections::BTreeMap,
     fmt::{Debug, Write as _},
     ops::Range,
-    time::Duration,
 };
 
 use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
 
-use super::{EXAMPLES_DEFAULT, turn};
+use super::{EXAMPLES_DEFAULT, LISTED_SEEDS_MAX, deadline, turn};
 use crate::number_from_env;
 
 const CONCURRENT_BATCHES: usize = 2;
-/// The number of seeds that the summary lists for each class of violation.
-const LISTED_SEEDS_MAX: usize = 8;
 
 /// The result of one scenario.
 pub(super) struct Outcome<Class, Event> {
@@ -44,8 +41,7 @@ pub(super) async fn check<Class: Clone + Debug + Ord, Event: Debug + Ord>(
     let _turn = turn().await;
     let first = number_from_env("DIFFERENTIAL_SEED").unwrap_or(0);
     let count = number_from_env("DIFFERENTIAL_SCENARIOS").unwrap_or(scenarios_default);
-    let minutes = number_from_env("DIFFERENTIAL_MINUTES");
-    let deadline = minutes.map(|minutes| Instant::now() + Duration::from_secs(60 * minutes));
+    let deadline = deadline();
     let end = deadline.map_or(first + count, |_| u64::MAX);
 
     let batches = (first / batch_seeds..end.div_ceil(batch_seeds))

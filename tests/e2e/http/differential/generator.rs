@@ -66,13 +66,27 @@ pub(super) const STALE: [Caching; 4] = [
     &[("cache-control", "public, max-age=0, must-revalidate")],
     &[("expires", "Thu, 19 Nov 1981 08:52:00 GMT")],
 ];
-pub(super) const UNCACHEABLE: [Caching; 4] = [
+/// Headers that frameworks send unasked with any file, even a personal one.
+pub(super) const PUBLIC_WITHOUT_LIFETIME: [Caching; 4] = [
+    // Express's `sendFile`.
+    &[("cache-control", "public, max-age=0")],
+    // Symfony's `BinaryFileResponse`.
+    &[("cache-control", "public")],
+    // PHP's PDF libraries.
+    &[("cache-control", "public, must-revalidate, max-age=0")],
+    &[("cache-control", "public, no-cache")],
+];
+pub(super) const UNCACHEABLE: [Caching; 5] = [
     &[("cache-control", "no-store")],
     &[("cache-control", "private")],
     &[("cache-control", "private, max-age=3600")],
     &[
         ("cache-control", "max-age=3600"),
         ("cdn-cache-control", "no-store"),
+    ],
+    &[
+        ("cache-control", "private, no-store"),
+        ("surrogate-control", "max-age=3600"),
     ],
 ];
 
@@ -115,10 +129,10 @@ impl Scenario {
         // Edges guess no lifetime for a URL with a query other than a version.
         let single = [generator.pick(&["~page", "~page", "~page?v=2", SUFFIXES[0]])];
         let suffixes: &[_] = if respells { &SUFFIXES } else { &single };
-        let application = if generator.chance(35) {
-            generator.protected_file(site, login)
-        } else {
-            generator.application(site, login, suffixes)
+        let application = match generator.0.random_range(0..100) {
+            0..25 => generator.protected_file(site, login),
+            25..55 => generator.public_page(site, login),
+            _ => generator.application(site, login, suffixes),
         };
         let steps = generator.steps(&application, login, suffixes);
         Self {
@@ -130,24 +144,48 @@ impl Scenario {
     }
 }
 
+/// Returns the HEAD request of an uptime monitor.
+fn monitor(suffix: &str) -> Step {
+    let request = Request {
+        method: "HEAD".into(),
+        target: format!("/{suffix}"),
+        headers: Headers::from_iter([("user-agent", "monitor")]),
+    };
+    Step::Requests(vec![PlannedRequest {
+        visitor: 0,
+        edge: 0,
+        request,
+    }])
+}
+
 struct Generator(SmallRng);
 
 impl Generator {
-    /// Returns a web server's static file behind a login, by cookie or by the header `login`.
+    /// Returns a file behind a login, by cookie or by the header `login`. A web server sends the same file to all
+    /// members. A framework may send each their own, with the same modification time.
     fn protected_file(&mut self, site: Site, login: &'static str) -> Application {
         let guests = self.pick(&[Audience::SignedOut, Audience::Without(login)]);
         let refusal = Page {
             status: self.pick(&[302, 401, 403]),
             caching: &[],
         };
+        let is_personal = self.chance(40);
         let caching: Caching = match site {
+            _ if is_personal => self.pick(&PUBLIC_WITHOUT_LIFETIME),
             Site::Nextjs => &[("cache-control", "max-age=0, s-maxage=3600")],
             _ => self.pick::<Caching>(&[&[], &[], &[], &[("cache-control", "must-revalidate")]]),
         };
+        let mut application = self.application(site, login, &SUFFIXES[..1]);
+        // The owner's rule would let an edge join the ranges of different members.
+        application.support.ranges &= !(is_personal && site.has_override());
         Application {
             inputs: guests.header().into_iter().collect(),
-            personal_body: false,
-            vary: None,
+            personal_body: is_personal,
+            // Django names the cookie whenever a view reads the session.
+            vary: guests
+                .header()
+                .filter(|_| self.chance(30))
+                .map(str::to_owned),
             page: Page {
                 status: 200,
                 caching,
@@ -157,7 +195,30 @@ impl Generator {
             content: Content::Document,
             last_modified: true,
             sets_cookie: None,
-            ..self.application(site, login, &SUFFIXES[..1])
+            ..application
+        }
+    }
+
+    /// Returns a page with a lifetime that soon ends, to which middleware adds a personal header. Like most PHP pages,
+    /// it may have no validators.
+    fn public_page(&mut self, site: Site, login: &'static str) -> Application {
+        let application = self.application(site, login, &SUFFIXES[..1]);
+        let has_validators = self.chance(70);
+        Application {
+            inputs: vec![self.pick(&["cookie", login])],
+            personal_body: false,
+            vary: None,
+            page: Page {
+                status: 200,
+                caching: self.pick(&FRESH),
+            },
+            exception: None,
+            content: Content::Document,
+            etag: application.etag.filter(|_| has_validators),
+            last_modified: application.last_modified && has_validators,
+            sets_cookie: None,
+            aged_responses: self.pick(&[1, 3, 5]),
+            ..application
         }
     }
 
@@ -193,21 +254,22 @@ impl Generator {
             1 | 2 => Content::Counter,
             _ => Content::Document,
         };
-        // A strong validator that stays the same for different bodies of one variant lets any cache join their ranges.
         let revision_identifies_body =
             content != Content::Counter && (declares_inputs || !personal_body);
         let weak_etag = self.chance(25);
-        let etag = if (revision_identifies_body || weak_etag) && self.chance(60) {
-            Etag::PerRevision
-        } else {
-            Etag::PerBody
-        };
+        let etag = self.pick(&[
+            None,
+            None,
+            Some(Etag::PerBody),
+            Some(Etag::PerRevision),
+            Some(Etag::PerRevision),
+        ]);
+        let last_modified = self.chance(40);
+        // A strong validator that stays the same for different bodies of one variant lets any cache join their ranges.
+        let has_strong_collision = !revision_identifies_body
+            && (last_modified || etag == Some(Etag::PerRevision) && !weak_etag);
         let page = Page {
-            status: if self.chance(75) {
-                200
-            } else {
-                self.pick(&[204, 301, 302, 308, 403, 404, 410, 500])
-            },
+            status: self.status(site),
             caching: self.caching(site),
         };
         let sets_cookie = self.pick(&[
@@ -223,20 +285,30 @@ impl Generator {
             exception,
             canonical: (suffixes.len() > 1 && self.chance(60)).then(|| self.pick(&suffixes[..3])),
             content,
-            etag: self.chance(75).then_some(etag),
+            etag,
             weak_etag,
-            last_modified: revision_identifies_body && self.chance(50),
+            last_modified,
             sets_cookie: self.chance(25).then_some(sets_cookie),
-            aged_responses: self.pick(&[0, 0, 0, 1, 3]),
+            aged_responses: self.pick(&[0, 0, 1, 1, 3]),
             support: Support {
                 conditions: self.chance(85),
-                ranges: self.chance(80),
+                ranges: !has_strong_collision && self.chance(90),
             },
             minimal_304: self.chance(50),
             body_bytes: self.body_bytes(site),
             compressible: self.chance(30),
             chunked: self.chance(20),
             early_hints: self.chance(15),
+        }
+    }
+
+    fn status(&mut self, site: Site) -> u16 {
+        // After a 404, the preset `static` requests other URLs in search of an index file.
+        let missing = if site == Site::Static { 410 } else { 404 };
+        if self.chance(75) {
+            200
+        } else {
+            self.pick(&[204, 301, 302, 308, 403, missing, 410, 500])
         }
     }
 
@@ -263,7 +335,14 @@ impl Generator {
         if self.chance(if has_ttl { 60 } else { 25 }) {
             return &[];
         }
-        let group = self.pick::<&[Caching]>(&[&FRESH, &FRESH, &STALE, &UNCACHEABLE]);
+        let group = self.pick::<&[Caching]>(&[
+            &FRESH,
+            &FRESH,
+            &FRESH,
+            &STALE,
+            &PUBLIC_WITHOUT_LIFETIME,
+            &UNCACHEABLE,
+        ]);
         self.pick(group)
     }
 
@@ -284,9 +363,10 @@ impl Generator {
             .map(|visitor| self.visitor(visitor, login))
             .collect();
         let range_percent = self.pick(&[0, 15, 70]);
+        let monitor_percent = self.pick(&[0, 50, 50]);
         let mut steps = Vec::new();
         let mut revision = 0;
-        for _ in 0..self.0.random_range(3..10) {
+        for _ in 0..self.0.random_range(4..10) {
             if self.chance(8) {
                 steps.push(Step::Edit);
                 revision += 1;
@@ -315,6 +395,9 @@ impl Generator {
                 });
             }
             steps.push(Step::Requests(requests));
+            if self.chance(monitor_percent) {
+                steps.push(monitor(suffixes[0]));
+            }
         }
         steps
     }

@@ -76,6 +76,21 @@ impl Exchange {
         self.request.headers.get(VISIT_ID)?.parse().ok()
     }
 
+    /// Checks whether the response has no body of its own, and can only renew a stored response.
+    pub(super) fn is_validation(&self) -> bool {
+        self.response.status == 304 || self.request.method == "HEAD"
+    }
+
+    /// Checks whether the origin's validator is that of `stored` (RFC 9111 §4.3.4).
+    pub(super) fn validates(&self, stored: &Response) -> bool {
+        let name = if stored.headers.has("etag") {
+            "etag"
+        } else {
+            "last-modified"
+        };
+        stored.headers.has(name) && stored.headers.get(name) == self.full.headers.get(name)
+    }
+
     /// Checks whether an edge has sent the request to test if a file is public.
     pub(super) fn is_guest_request(&self) -> bool {
         self.request.headers.get("x-forwarded-for") == Some("192.88.99.0")

@@ -4,8 +4,9 @@
 //!   has had a cacheable response.
 //! - A visitor receives a response that the origin made for that request, or one that RFC 9111 and the site's rules
 //!   allow to be shared with it.
-//! - A guess never shares what a credential unlocked, whatever RFC 9111 allows. Lifetimes from `Last-Modified`,
-//!   `default_ttl`, `ttl` and presets are guesses.
+//! - A member is a visitor with credentials. Whatever RFC 9111 allows, a member's response is shared only with a
+//!   lifetime above zero that is no guess. Lifetimes from `Last-Modified`, `default_ttl`, `ttl` and presets are guesses.
+//! - A member's 304 or HEAD response passes on only such a lifetime. A member never revalidates a response without one.
 //! - An identity from an access service counts like `Authorization`. A request that it refuses goes no further.
 //! - The result of a followed redirect is shared only if the redirect may be.
 //!
@@ -61,15 +62,19 @@ pub(super) enum Class {
     RepeatedRequest,
     /// The origin received a request that no visitor sent, for a URL not known to be cacheable.
     InventedRequest,
+    /// A member's request had the validator of a stored response without a lifetime.
+    RevalidatedWithoutLifetime,
     /// An uncacheable response, its cookie or its early hints did not reach the visitor.
     LostResponse,
     /// A visitor received another visitor's uncacheable response, cookie or early hints.
     SharedPrivateResponse,
     /// A response to a request with credentials was shared without the origin's or the owner's permission.
     SharedByGuess,
+    /// A header of a member's 304 or HEAD response reached another visitor.
+    SharedValidation,
     /// The result of a redirect was shared, although the redirect may not be.
     SharedAfterRedirect,
-    /// A visitor with credentials received a guest's page because of a guess.
+    /// A visitor with credentials received a guest's response that has no lifetime, or a page with a guessed one.
     PageOfGuest,
     /// The response was made for a different URL or cache key.
     WrongKey,
@@ -164,6 +169,7 @@ impl Oracle<'_> {
             return Err(Class::NotRefused.with(format!("visit {}", visit.id)));
         }
         check_forwarding(visit, &exchange.request)?;
+        self.check_validators(visit, exchange)?;
 
         let received = visit.response.as_ref().ok().and_then(Response::exchange_id);
         let mut same_visit = earlier.iter().filter(|e| e.visit_id() == Some(visit.id));
@@ -192,6 +198,25 @@ impl Oracle<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Checks that an edge has added a validator to a member's request only if it may have a response with a lifetime.
+    fn check_validators(&self, visit: &Visit, exchange: &Exchange) -> Result<(), Violation> {
+        let request = &exchange.request;
+        let is_added = |name| {
+            request.headers.has(name)
+                && request.headers.get(name) != visit.request.headers.get(name)
+        };
+        let is_revalidation = is_added("if-none-match") || is_added("if-modified-since");
+        let has_copy = self.history.exchanges[..exchange.id].iter().any(|earlier| {
+            self.key(&earlier.request) == self.key(request)
+                && self.is_storable(earlier)
+                && self.has_lifetime(earlier)
+        });
+        if is_revalidation && self.has_credentials(request) && !has_copy {
+            return Err(Class::RevalidatedWithoutLifetime.with(difference(&visit.request, request)));
+        }
+        Ok(())
     }
 
     /// Checks whether a guest request is marked, has no credentials, and is for a small static file that two visitors
@@ -289,7 +314,10 @@ impl Oracle<'_> {
         for latest in candidates {
             result = result.or_else(|_| {
                 self.check_sharing(latest, visit)?;
-                self.check_freshness(latest, visit, response)?;
+                let mut renewals = self.renewals(latest, visit);
+                if !renewals.any(|renewal| self.check_freshness(renewal, visit).is_ok()) {
+                    self.check_freshness(latest, visit)?;
+                }
                 self.check_representation(latest, visit, response)
             });
         }
@@ -331,6 +359,7 @@ impl Oracle<'_> {
         let theirs = &exchange.request;
         let ours = &visit.request;
         let differs = |name| theirs.headers.get(name) != ours.headers.get(name);
+        let replaces_error = exchange.full.status < 300 && self.has_origin_failed(visit);
         let class = if self.key(theirs) != self.key(ours) {
             Class::WrongKey
         } else if exchange.full.headers.list("vary").any(differs) {
@@ -341,9 +370,11 @@ impl Oracle<'_> {
             Class::SharedAfterRedirect
         } else if self.is_unlocked(exchange) {
             Class::SharedByGuess
+        } else if exchange.is_validation() && self.has_credentials(theirs) {
+            Class::SharedValidation
         } else if self.site.bypasses(ours) || !self.is_storable(exchange) {
             Class::SharedPrivateResponse
-        } else if self.is_for_guests(exchange) && self.has_credentials(ours, &exchange.full) {
+        } else if self.is_for_guests(exchange) && self.has_credentials(ours) && !replaces_error {
             Class::PageOfGuest
         } else {
             return Ok(());
@@ -352,17 +383,10 @@ impl Oracle<'_> {
     }
 
     /// Checks that `visit` may use a response that `latest` sent or last validated.
-    fn check_freshness(
-        &self,
-        latest: &Exchange,
-        visit: &Visit,
-        response: &Response,
-    ) -> Result<(), Violation> {
-        // Sites have `stale_if_error` by default. The error is the application's, or a timeout on a slow machine.
-        let status = response.headers.get("cache-status").unwrap_or_default();
-        let origin_failed = status.contains("origin-timeout")
-            || (self.exchanges_before(visit)).any(|e| e.response.status >= 500);
-        if latest.visit_id() == Some(visit.id) || origin_failed && self.may_be_stale(latest) {
+    fn check_freshness(&self, latest: &Exchange, visit: &Visit) -> Result<(), Violation> {
+        // Sites have `stale_if_error` by default.
+        let replaces_error = self.has_origin_failed(visit) && self.may_be_stale(latest);
+        if latest.visit_id() == Some(visit.id) || replaces_error {
             return Ok(());
         }
         // RFC 9111 §4.4. Other edges are notified without a guarantee.
@@ -385,6 +409,25 @@ impl Oracle<'_> {
         Err(class.with(format!("uses exchange {}", latest.id)))
     }
 
+    /// Checks for an error of the application, or a timeout on a slow machine.
+    fn has_origin_failed(&self, visit: &Visit) -> bool {
+        let response = visit.response.as_ref().ok();
+        let status = response.and_then(|response| response.headers.get("cache-status"));
+        status.is_some_and(|status| status.contains("origin-timeout"))
+            || (self.exchanges_before(visit)).any(|e| e.response.status >= 500)
+    }
+
+    /// Returns the members' validations that may have renewed `stored`. A cached response does not name them.
+    fn renewals(&self, stored: &Exchange, visit: &Visit) -> impl Iterator<Item = &Exchange> {
+        self.exchanges_before(visit).filter(move |renewal| {
+            renewal.is_validation()
+                && self.has_credentials(&renewal.request)
+                && self.is_storable(renewal)
+                && self.key(&renewal.request) == self.key(&stored.request)
+                && renewal.validates(&stored.full)
+        })
+    }
+
     /// Checks that the content and each header come from an exchange that `visit` may use: `latest`, or an earlier
     /// one that `latest` validated.
     fn check_representation(
@@ -396,10 +439,10 @@ impl Oracle<'_> {
         let is_own = latest.visit_id() == Some(visit.id);
         // A full response to the visitor's own request replaces whatever is stored.
         let replaces = is_own && latest.request.method == "GET" && latest.response.status == 200;
-        let check_source = |matches: &dyn Fn(&Response) -> bool, otherwise: Violation| {
+        let check_source = |matches: &dyn Fn(&Exchange) -> bool, otherwise: Violation| {
             let sources = self.exchanges_before(visit).filter(|source| {
-                (source.id == latest.id || !replaces && validates(latest, &source.full))
-                    && matches(&source.full)
+                (source.id == latest.id || !replaces && latest.validates(&source.full))
+                    && matches(source)
             });
             let mut result = Err(otherwise);
             for source in sources {
@@ -412,8 +455,12 @@ impl Oracle<'_> {
         required.ranges &= is_own || !self.application.chunked;
         let expected = self.application.response(&visit.request, &latest.full);
         let is_chunked = self.application.chunked;
+        let has_content = |source: &Exchange| {
+            (response.body.is_empty() || !source.is_validation())
+                && has_content_of(&source.full, is_chunked, required, &visit.request, response)
+        };
         check_source(
-            &|full| has_content_of(full, is_chunked, required, &visit.request, response),
+            &has_content,
             Class::WrongContent.with(format!("expected {expected}")),
         )?;
         for name in END_TO_END {
@@ -435,9 +482,11 @@ impl Oracle<'_> {
                 412 | 416 => actual.is_none() || name != VIEW,
                 _ => false,
             };
-            if !is_optional {
+            let is_renewed = name == "cache-control"
+                && (self.renewals(latest, visit)).any(|renewal| matches(&renewal.full));
+            if !is_optional && !is_renewed {
                 check_source(
-                    &matches,
+                    &|source| matches(&source.full),
                     Class::WrongHeader.with(format!("{name}: {actual:?}")),
                 )?;
             }
@@ -490,7 +539,7 @@ impl Oracle<'_> {
         let response = &exchange.full;
         let says = |directive| has_edge_directive(response, directive);
         // A validation may renew a stored response although it sets a cookie: the cookie is not stored.
-        let is_validation = exchange.response.status == 304 || request.method == "HEAD";
+        let stores_cookie = self.keeps_cookie(true, response) && !exchange.is_validation();
         let is_forbidden = request.method == "POST"
             || self.site.bypasses(request)
             || self.is_unlocked(exchange)
@@ -498,7 +547,7 @@ impl Oracle<'_> {
             || says("no-store")
             || says("private")
             || response.headers.get("vary") == Some("*")
-            || self.keeps_cookie(true, response) && !says("public") && !is_validation
+            || stores_cookie && !says("public")
             || self.is_authorized(request)
                 && !(says("public") || says("s-maxage") || says("must-revalidate"));
         let has_validator = response.headers.has("etag") || response.headers.has("last-modified");
@@ -536,6 +585,9 @@ impl Oracle<'_> {
 
     fn has_lifetime(&self, exchange: &Exchange) -> bool {
         let response = &exchange.full;
+        if self.site == Site::App {
+            return false;
+        }
         if self.is_overridden(response) {
             return true;
         }
@@ -543,7 +595,11 @@ impl Oracle<'_> {
             return has_positive_lifetime(response);
         }
         let has_site_ttl = match self.site {
-            Site::DefaultTtl => HEURISTICALLY_CACHEABLE.contains(&response.status),
+            // RFC 9111 §4.2.2: `public` allows a guess for any status.
+            Site::DefaultTtl => {
+                HEURISTICALLY_CACHEABLE.contains(&response.status)
+                    || has_edge_directive(response, "public")
+            }
             site => site.has_ttl() && response.status < 300,
         };
         // Nothing gives a lifetime to a plain 302.
@@ -560,19 +616,17 @@ impl Oracle<'_> {
         if self.is_overridden(response) {
             return self.site == Site::TtlOverride;
         }
-        let says = |directive| has_edge_directive(response, directive);
-        has_explicit_lifetime(response)
-            && (self.has_lifetime(exchange) || says("public"))
-            && !(self.site == Site::Nextjs && says("s-maxage"))
-            && !(self.site == Site::Wordpress && self.has_lifetime(exchange))
+        has_positive_lifetime(response)
+            && !matches!(self.site, Site::Wordpress | Site::App)
+            && !(self.site == Site::Nextjs && has_edge_directive(response, "s-maxage"))
     }
 
-    /// Checks whether a credential may have unlocked the response, and only a guess would share it.
+    /// Checks whether a credential may have unlocked the response, and nothing permits sharing it.
     fn is_unlocked(&self, exchange: &Exchange) -> bool {
-        !self.has_permission(exchange) && self.has_credentials(&exchange.request, &exchange.full)
+        !self.has_permission(exchange) && self.has_credentials(&exchange.request)
     }
 
-    /// Checks whether a response with a guessed lifetime is a page, which may differ for a visitor with credentials.
+    /// Checks whether a response may differ for a member: it has no lifetime, or is a page with a guessed one.
     fn is_for_guests(&self, exchange: &Exchange) -> bool {
         let response = &exchange.full;
         let is_file = response.status == 200
@@ -581,12 +635,11 @@ impl Oracle<'_> {
         let is_guessed = self.is_overridden(response)
             || !has_explicit_lifetime(response)
             || self.site == Site::Wordpress;
-        is_guessed && self.has_lifetime(exchange) && !self.has_permission(exchange) && !is_file
+        !self.has_lifetime(exchange) || is_guessed && !self.has_permission(exchange) && !is_file
     }
 
-    /// Checks for any header or cookie that guests and edges do not send, and that is in neither the cache key nor
-    /// `Vary`.
-    fn has_credentials(&self, request: &Request, response: &Response) -> bool {
+    /// Checks for any header or cookie that guests and edges do not send, and that is not in the cache key.
+    fn has_credentials(&self, request: &Request) -> bool {
         let is_personal =
             |name| name != "_ga" && !(self.site.has_currency_in_key() && name == "currency");
         let is_credential = |name: &str| match name {
@@ -599,8 +652,7 @@ impl Oracle<'_> {
                     .contains(&name)
             }
         };
-        let is_in_vary = |name| response.headers.list("vary").any(|listed| listed == name);
-        (request.headers.iter()).any(|(name, _)| is_credential(name) && !is_in_vary(name))
+        request.headers.iter().any(|(name, _)| is_credential(name))
     }
 
     fn key<'r>(&self, request: &'r Request) -> (String, Option<&'r str>) {
@@ -622,17 +674,6 @@ impl Oracle<'_> {
         }
         format!("{path}?{}", parameters.join("&"))
     }
-}
-
-/// Checks whether `exchange` can update a stored response (RFC 9111 §4.3.4). HEAD needs no validator for that (§4.3.5).
-fn validates(exchange: &Exchange, stored: &Response) -> bool {
-    let name = if stored.headers.has("etag") {
-        "etag"
-    } else {
-        "last-modified"
-    };
-    (stored.headers.has(name) || exchange.request.method == "HEAD")
-        && stored.headers.get(name) == exchange.full.headers.get(name)
 }
 
 /// Checks whether `actual` is the weak entity tag that compression makes of `sent`. It may have a suffix.

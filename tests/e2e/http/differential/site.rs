@@ -45,10 +45,12 @@ pub(super) enum Site {
     Wordpress,
     Nextjs,
     Apt,
+    /// The preset's `ttl_max` makes every lifetime zero.
+    App,
 }
 
 impl Site {
-    pub(super) const ALL: [Self; 16] = [
+    pub(super) const ALL: [Self; 17] = [
         Self::Default,
         Self::DefaultTtl,
         Self::RuleTtl,
@@ -65,6 +67,7 @@ impl Site {
         Self::Wordpress,
         Self::Nextjs,
         Self::Apt,
+        Self::App,
     ];
 
     /// Returns the site's cache rules as TOML.
@@ -89,7 +92,7 @@ impl Site {
             Self::RedirectsWithOverride => {
                 Self::Redirects.rules() + "\nrule = [{ ttl_override = '1h' }]"
             }
-            Self::Static | Self::Wordpress | Self::Nextjs | Self::Apt => {
+            Self::Static | Self::Wordpress | Self::Nextjs | Self::Apt | Self::App => {
                 format!("preset = '{self:?}'").to_lowercase()
             }
         }
