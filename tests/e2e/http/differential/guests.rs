@@ -48,13 +48,15 @@ const LAYOUTS: [Layout; 6] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_are_reused_only_with_permission() {
-    use Settings::{Default, NoHeuristic, StaleIfError, StaticFiles};
+    use Settings::{Default, NoHeuristic, StaleIfError, StalePeriods, StaleRule, StaticFiles};
     check(&[
         Default,
         Default,
         Default,
         NoHeuristic,
         StaleIfError,
+        StalePeriods,
+        StaleRule,
         StaticFiles,
     ])
     .await;

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, time::Duration};
 use super::site::FILES;
 use crate::http::differential::{
     application::{LIFETIME_S, State, Support, modification_date, short_hash},
-    generator::{Caching, FRESH, STALE, UNCACHEABLE},
+    generator::{Caching, FRESH, PUBLIC_WITHOUT_LIFETIME, STALE, UNCACHEABLE},
     history::{Headers, Request, Response},
     random::Random,
 };
@@ -14,15 +14,12 @@ use crate::http::differential::{
 pub(super) const ENTRY_POINTS: usize = 4;
 
 /// Headers that allow a stale copy.
-const STALE_ALLOWED: [Caching; 4] = [
-    &[("cache-control", "public")],
-    &[("cache-control", "public, max-age=0")],
+const STALE_ALLOWED: [Caching; 2] = [
     &[("cache-control", "max-age=0, stale-if-error=3600")],
     &[("cache-control", "max-age=0, stale-while-revalidate=3600")],
 ];
-const REVALIDATED: [Caching; 4] = [
+const REVALIDATED: [Caching; 3] = [
     &[("cache-control", "no-cache")],
-    &[("cache-control", "public, no-cache")],
     &[("cache-control", "no-cache, stale-if-error=3600")],
     &[("cache-control", "must-revalidate")],
 ];
@@ -46,8 +43,10 @@ pub(super) struct Resource {
     input: Input,
     has_vary: bool,
     caching: Caching,
-    /// Whether `Age` has used up the origin's lifetime on arrival.
-    is_aged: bool,
+    /// The number of initial steps in which `Age` has used up the origin's lifetime on arrival.
+    aged_steps: u64,
+    /// Whether different bodies have the same validators, as when those come from a file's size and time.
+    has_colliding_validators: bool,
     has_etag: bool,
     has_last_modified: bool,
     sets_cookie: bool,
@@ -142,8 +141,13 @@ impl Application {
             },
             has_vary: random.chance(60),
             caching: random.pick(group),
-            is_aged: group == FRESH && random.chance(45),
-            has_etag: random.chance(80),
+            aged_steps: if group == FRESH {
+                random.pick(&[0, 0, 0, 4, 8, u64::MAX, u64::MAX])
+            } else {
+                0
+            },
+            has_colliding_validators: random.chance(35),
+            has_etag: random.chance(70),
             has_last_modified: random.chance(if kind.is_file() { 70 } else { 30 }),
             sets_cookie: random.chance(6),
         });
@@ -170,6 +174,7 @@ fn caching_group(random: &mut Random, kind: Kind) -> &'static [Caching] {
             &FRESH,
             &STALE,
             &STALE_ALLOWED,
+            &PUBLIC_WITHOUT_LIFETIME,
             &REVALIDATED,
             &UNCACHEABLE,
         ]),
@@ -195,12 +200,17 @@ impl Resource {
         {
             headers.set("vary", name);
         }
-        if self.is_aged {
+        if state.revision < self.aged_steps {
             headers.set("age", LIFETIME_S);
         }
         if self.has_etag {
             let prefix = if self.kind.is_file() { "" } else { "W/" };
-            headers.set("etag", format!("{prefix}\"{}\"", short_hash(&label)));
+            let version = if self.has_colliding_validators {
+                &self.target
+            } else {
+                &label
+            };
+            headers.set("etag", format!("{prefix}\"{}\"", short_hash(version)));
         }
         if self.has_last_modified {
             headers.set("last-modified", modification_date(0));
@@ -215,12 +225,19 @@ impl Resource {
         }
     }
 
-    /// Returns the parts of HTTP that apply to `request`. The origin sends a 304 only if the body is the same.
+    /// Returns the parts of HTTP that apply to `request`. Without collisions, a 304 means that the body is the same.
     pub(super) fn support(&self, request: &Request) -> Support {
         Support {
-            conditions: self.input == Input::Nothing || request.headers.has("if-none-match"),
+            conditions: self.has_colliding_validators
+                || self.input == Input::Nothing
+                || request.headers.has("if-none-match"),
             ranges: self.kind.is_file(),
         }
+    }
+
+    /// Checks whether its path or its lifetime lets an edge expect a response that members can share.
+    pub(super) fn looks_shareable(&self) -> bool {
+        self.kind.is_file() || FRESH.contains(&self.caching)
     }
 
     /// Returns the links that a browser or player follows. A player stays with the first rendition.

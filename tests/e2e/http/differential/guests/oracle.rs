@@ -1,8 +1,9 @@
-//! Finds the violations in a history. There are two rules:
+//! Finds the violations in a history. There are three rules:
 //!
 //! 1. A visitor gets the response that the origin made or validated for that request, or one that may be reused.
 //! 2. A request that no visitor made is marked, and the site allows it. It is for a link that visitors follow in a
 //!    shareable response, repeats a shareable request, or tests a file under `static_files`. Health probes are exempt.
+//! 3. The error and the delay of a member's request are its own, and a member does not depend on a guest's delay.
 //!
 //! No rule requires a hit, a prefetch or a stale copy. A slow machine can only excuse a stale copy.
 
@@ -10,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     permission::{Refusal, StoredResponse},
-    scenario::Scenario,
+    scenario::{Scenario, is_member},
     site::Settings,
 };
 use crate::http::differential::history::{Exchange, History, Response, Tick, Visit};
@@ -21,10 +22,15 @@ const STALE_WAIT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Class {
     Reused(Refusal, Occasion),
-    /// The status or the body is not that of the exchange which the response names.
+    /// The origin has confirmed a validator, but the body came from a response that this request must not revalidate.
+    Revalidated(Refusal),
+    /// The status or the body is not that of the exchange which the response names, or of one with its validator.
     WrongContent,
     /// The response sets a cookie that was made for another request.
     WrongCookie,
+    /// The visitor got an edge's error because a member's request failed.
+    InheritedError,
+    /// There was no complete response, for example because the request waited for another visitor's.
     NoResponse,
     /// The origin got a request that no visitor made, despite `prefetch = false`.
     PrefetchIsOff,
@@ -140,30 +146,78 @@ impl<'a> Oracle<'a> {
     fn check_visit(&self, visit: &Visit) -> Result<(), Class> {
         let response = visit.response.as_ref().map_err(|_| Class::NoResponse)?;
         let Some(id) = response.exchange_id() else {
-            // An edge's own error has nobody's secret.
-            return (response.status >= 500)
-                .then_some(())
-                .ok_or(Class::WrongContent);
+            return self.check_edge_error(visit, response);
         };
         let source = &self.history.exchanges[id];
         if !is_for(source, visit) {
             let result = self
-                .stored(source)
+                .stored(source, visit.finished)
                 .check_reuse(&visit.request, self.has_failed(visit));
             result.map_err(|refusal| {
                 Class::Reused(refusal, self.occasion(visit, response, source))
             })?;
         }
         // Visitors request only the range that is the whole body.
-        if ![source.full.status, 206].contains(&response.status)
-            || response.body != source.full.body
-        {
+        if ![source.full.status, 206].contains(&response.status) {
             return Err(Class::WrongContent);
+        }
+        if visit.request.method == "GET" {
+            self.check_body(visit, response, source)?;
         }
         let cookie = response.headers.get("set-cookie");
         let mut own = (self.history.exchanges.iter()).filter(|exchange| is_for(exchange, visit));
         if cookie.is_some() && !own.any(|own| own.full.headers.get("set-cookie") == cookie) {
             return Err(Class::WrongCookie);
+        }
+        Ok(())
+    }
+
+    /// Checks that the body is that of `latest`, or of a response that `latest` has validated and `visit` may use.
+    fn check_body(
+        &self,
+        visit: &Visit,
+        response: &Response,
+        latest: &Exchange,
+    ) -> Result<(), Class> {
+        if !latest.is_validation() && response.body == latest.full.body {
+            return Ok(());
+        }
+        // An edge also confirms a file with a range of one byte.
+        let is_confirmation = latest.is_validation() || latest.response.status == 206;
+        let exchanges = self.exchanges(&visit.request.target, visit.finished);
+        let sources = exchanges.filter(|source| {
+            is_confirmation
+                && !source.is_validation()
+                && latest.validates(&source.full)
+                && response.body == source.full.body
+        });
+        let mut result = Err(Class::WrongContent);
+        for source in sources {
+            let stored = self.stored(source, visit.finished);
+            let permission = stored.check_revalidation(&visit.request, self.has_failed(visit));
+            result = result.or(permission.map_err(Class::Revalidated));
+        }
+        result
+    }
+
+    /// Checks a response that an edge has made. It may be due to the failure of the visitor's own request, or a guest's.
+    fn check_edge_error(&self, visit: &Visit, response: &Response) -> Result<(), Class> {
+        if response.status < 500 {
+            return Err(Class::WrongContent);
+        }
+        if visit.request.headers.get("cache-control") == Some("only-if-cached") {
+            return Ok(());
+        }
+        let is_concurrent = |exchange: &Exchange| {
+            (exchange.visit_id()).is_some_and(|id| self.history.visits[id].finished > visit.sent)
+        };
+        let exchanges = self.exchanges(&visit.request.target, visit.finished);
+        let (of_members, others): (Vec<_>, Vec<_>) = exchanges
+            .filter(|exchange| is_failure(exchange))
+            .partition(|exchange| is_member(&exchange.request.headers) && !is_for(exchange, visit));
+        // A guest's request may have outlived its visitor, who got a stale copy.
+        if others.is_empty() && of_members.into_iter().any(is_concurrent) {
+            return Err(Class::InheritedError);
         }
         Ok(())
     }
@@ -222,16 +276,21 @@ impl<'a> Oracle<'a> {
                 .then_some(())
                 .ok_or(Class::GuestRequestWithoutStaticFiles);
         }
+        let is_shareable = |one| {
+            self.stored(one, exchange.received)
+                .check_shareable()
+                .is_ok()
+        };
         // Edges spread popular objects.
         let mut earlier = self.exchanges(target, exchange.received);
-        if earlier.any(|one| !is_prefetch(one) && self.stored(one).check_shareable().is_ok()) {
+        if earlier.any(|one| !is_prefetch(one) && is_shareable(one)) {
             return Ok(());
         }
         let mut resources = self.scenario.application.resources.iter();
         let parent = resources.find(|resource| resource.followed_links().contains(target));
         let parent = parent.ok_or(Class::UnneededPrefetch)?;
         let mut responses = self.exchanges(&parent.target, exchange.received);
-        if responses.any(|parent| self.stored(parent).check_shareable().is_ok()) {
+        if responses.any(is_shareable) {
             Ok(())
         } else {
             Err(Class::PrefetchFromUnshareableResponse)
@@ -252,11 +311,15 @@ impl<'a> Oracle<'a> {
         format!("{resource:?}\nlinked from {parent:?}\n{history}")
     }
 
-    const fn stored(&self, exchange: &'a Exchange) -> StoredResponse<'a> {
-        StoredResponse {
+    fn stored(&self, exchange: &'a Exchange, now: Tick) -> StoredResponse<'a> {
+        let mut stored = StoredResponse {
             scenario: self.scenario,
             exchange,
-        }
+            is_renewed: false,
+        };
+        let mut others = self.exchanges(&exchange.request.target, now);
+        stored.is_renewed = others.any(|other| stored.is_renewed_by(other));
+        stored
     }
 
     fn visits(&self, target: &str, until: Tick) -> impl Iterator<Item = &'a Visit> {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use harness::doubles::origin::{ReceivedRequest, Script};
+use harness::doubles::origin::{MockResponse, ReceivedRequest, Script};
+use tokio::sync::watch;
 
 use super::{application::Application, scenario::Fault};
 use crate::http::differential::{
@@ -11,10 +12,10 @@ use crate::http::differential::{
     runner::serialize,
 };
 
-/// The duration of [`Fault::Delay`].
+/// The shortest duration of [`Fault::Delay`].
 const DELAY: Duration = Duration::from_millis(6_500);
-/// The status with which [`Fault::Disconnect`] is recorded.
-const DISCONNECTED: u16 = 599;
+/// The status with which [`Fault::Disconnect`] and [`Fault::Garbage`] are recorded.
+const NO_RESPONSE: u16 = 599;
 
 #[derive(Default)]
 pub(super) struct Run {
@@ -24,6 +25,8 @@ pub(super) struct Run {
     pub(super) exchanges: Vec<Exchange>,
     /// The fault of each visit so far.
     faults: Vec<Option<Fault>>,
+    /// Becomes true when the origin may send the response that has [`Fault::Delay`].
+    pub(super) gate: watch::Sender<bool>,
     clock: Tick,
 }
 
@@ -59,7 +62,7 @@ impl Run {
         };
         let mut full = match (fault, resource) {
             (Some(Fault::Status(status)), _) => error(status, id),
-            (Some(Fault::Disconnect), _) => error(DISCONNECTED, id),
+            (Some(Fault::Disconnect | Fault::Garbage), _) => error(NO_RESPONSE, id),
             (_, Some(resource)) => resource.full_response(&request, state),
             (_, None) => error(404, id),
         };
@@ -67,7 +70,16 @@ impl Run {
         let support = resource.map(|resource| resource.support(&request));
         let response = select(&request, &full, support.unwrap_or_default());
         let is_chunked = resource.is_some_and(|resource| resource.is_chunked);
+        let latency = resource.map_or(Duration::ZERO, |resource| resource.latency);
+        let is_held = resource.is_some_and(|resource| !resource.looks_shareable());
         let bytes = serialize(response.clone(), None, is_chunked).concat();
+        let script = match fault {
+            Some(Fault::Disconnect) => Script::Close,
+            Some(Fault::Garbage) => Script::Parts(vec![(latency, "Warning\r\n\r\n".into())]),
+            Some(Fault::Delay) if is_held => self.held(&full, response.status).into(),
+            Some(Fault::Delay) => Script::Parts(vec![(DELAY, bytes.into())]),
+            _ => Script::Parts(vec![(latency, bytes.into())]),
+        };
         self.exchanges.push(Exchange {
             id,
             received,
@@ -77,12 +89,17 @@ impl Run {
             response,
             is_redirected: false,
         });
-        let delay = match fault {
-            Some(Fault::Disconnect) => return Script::Close,
-            Some(Fault::Delay) => DELAY,
-            _ => resource.map_or(Duration::ZERO, |resource| resource.latency),
-        };
-        Script::Parts(vec![(delay, bytes.into())])
+        script
+    }
+
+    /// Returns a response of this `status`, which is sent once [`DELAY`] has passed and the gate is open.
+    fn held(&self, full: &Response, status: u16) -> MockResponse {
+        let mut response = MockResponse::bytes(full.body.clone()).with_status(status);
+        for (name, value) in full.headers.iter() {
+            response = response.header(name, value);
+        }
+        let response = response.without_conditions().without_ranges();
+        response.head_after(DELAY).held(self.gate.subscribe())
     }
 }
 

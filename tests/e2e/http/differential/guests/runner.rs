@@ -1,13 +1,13 @@
 //! Runs a scenario on a testbed, and records its history.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     application::Resource,
-    scenario::{Scenario, View},
+    scenario::{Fault, Scenario, View},
     testbed::Testbed,
 };
 use crate::http::differential::{
@@ -15,21 +15,14 @@ use crate::http::differential::{
     history::{History, Request, VISIT_ID, Visit},
 };
 
+/// The head start of views with a fault, so that edges coalesce the others with them. No check depends on it.
+const HEAD_START: Duration = Duration::from_millis(10);
+
 pub(super) async fn run(testbed: &Testbed, scenario: &Scenario) -> History {
     let mut visits = Vec::new();
     for views in &scenario.steps {
         testbed.run_of(scenario).step += 1;
-        let browsing = scenario
-            .visitors
-            .iter()
-            .enumerate()
-            .filter_map(|(number, visitor)| {
-                let view = views.iter().find(|view| view.visitor == number)?;
-                // An edge may close a connection that has been idle since an earlier step.
-                let client = Client::new(visitor.address, visitor.protocol);
-                Some(browse(testbed, scenario, client, view))
-            });
-        visits.extend(join_all(browsing).await.into_iter().flatten());
+        visits.extend(step(testbed, scenario, views).await);
     }
     visits.sort_by_key(|visit| visit.id);
     History {
@@ -39,13 +32,35 @@ pub(super) async fn run(testbed: &Testbed, scenario: &Scenario) -> History {
     }
 }
 
+/// Runs concurrent views. If an edge makes one wait for a delayed view although it must not, both time out.
+async fn step(testbed: &Testbed, scenario: &Scenario, views: &[View]) -> Vec<Visit> {
+    let delayed = views.iter().find(|view| view.fault == Some(Fault::Delay));
+    let has_fault = views.iter().any(|view| view.fault.is_some());
+    let start = async |view: &View| {
+        if has_fault && view.fault.is_none() {
+            sleep(HEAD_START).await;
+        }
+        browse(testbed, scenario, view).await
+    };
+    let (independent, others): (Vec<_>, Vec<_>) = (views.iter())
+        .partition(|view| delayed.is_some_and(|delayed| scenario.must_not_wait(view, delayed)));
+    let independent = async {
+        let visits = join_all(independent.into_iter().map(&start)).await;
+        if delayed.is_some() {
+            testbed.run_of(scenario).gate.send_replace(true);
+        }
+        visits
+    };
+    let others = join_all(others.into_iter().map(&start));
+    let (others, independent) = tokio::join!(others, independent);
+    others.into_iter().chain(independent).flatten().collect()
+}
+
 /// Requests the entry point of `view`, and then its links, as a browser or player does.
-async fn browse(
-    testbed: &Testbed,
-    scenario: &Scenario,
-    mut client: Client,
-    view: &View,
-) -> Vec<Visit> {
+async fn browse(testbed: &Testbed, scenario: &Scenario, view: &View) -> Vec<Visit> {
+    let visitor = &scenario.visitors[view.visitor];
+    // An edge may close a connection that has been idle since an earlier step.
+    let mut client = Client::new(visitor.address, visitor.protocol);
     let application = &scenario.application;
     let edge = testbed.edge(view.edge);
     let mut queue = VecDeque::from([(&application.entry_points[view.entry_point], None)]);
@@ -58,7 +73,9 @@ async fn browse(
         let sent = testbed.run_of(scenario).tick();
         let began = Instant::now();
         let (hints, response) = client.send(edge.http, &request).await;
-        if view.follows_links && (response.as_ref()).is_ok_and(|response| response.status < 300) {
+        let has_links = (response.as_ref())
+            .is_ok_and(|response| response.status < 300 && !response.body.is_empty());
+        if view.follows_links && has_links {
             let links = resource.followed_links().iter();
             queue.extend(links.map(|link| (link, Some(target.as_str()))));
         }
@@ -96,7 +113,7 @@ fn request(
         headers.set(name, value);
     }
     Request {
-        method: "GET".into(),
+        method: view.method.into(),
         target: resource.target.clone(),
         headers,
     }

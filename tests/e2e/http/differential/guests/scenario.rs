@@ -13,6 +13,7 @@ use crate::http::differential::{
 const VISITORS: u8 = 5;
 const STEPS: usize = 16;
 
+const SESSION_COOKIE: &str = "session";
 pub(super) const ANALYTICS_COOKIE: &str = "_ga";
 /// Cookies of a consent banner, a marketing script and a load balancer. They change pages, but not static files.
 pub(super) const PAGE_COOKIES: [&str; 3] = ["CookieConsent", "hubspotutk", "SERVERID"];
@@ -47,6 +48,7 @@ pub(super) struct View {
     pub(super) visitor: usize,
     pub(super) edge: usize,
     pub(super) entry_point: usize,
+    pub(super) method: &'static str,
     pub(super) follows_links: bool,
     pub(super) header: Option<(&'static str, &'static str)>,
     pub(super) fault: Option<Fault>,
@@ -57,14 +59,17 @@ pub(super) struct View {
 pub(super) enum Fault {
     Status(u16),
     Disconnect,
-    /// The response takes longer than an edge with a stale copy waits.
+    /// The response is not HTTP, as when a script prints a warning before its headers.
+    Garbage,
+    /// The response takes longer than an edge with a stale copy waits. It also comes only after the end of all views
+    /// that [must not wait](Scenario::must_not_wait) for it.
     Delay,
 }
 
 impl Scenario {
     pub(super) fn generate(seed: u64, settings: &[Settings]) -> Self {
         let random = &mut Random::new(seed);
-        let member_percent = random.pick(&[0, 0, 20, 20, 90]);
+        let member_percent = random.pick(&[0, 20, 20, 60, 90]);
         Self {
             seed,
             application: Application::generate(random),
@@ -75,6 +80,21 @@ impl Scenario {
             site: Site::generate(random, seed, settings),
         }
     }
+
+    /// Checks whether `view` must end although the origin holds back the response for `delayed`.
+    pub(super) fn must_not_wait(&self, view: &View, delayed: &View) -> bool {
+        let target = &self.application.entry_points[delayed.entry_point];
+        let resource = self.application.resource(target).unwrap();
+        let has_member = [view, delayed]
+            .iter()
+            .any(|view| is_member(&self.visitors[view.visitor].headers));
+        view.visitor != delayed.visitor && has_member && !resource.looks_shareable()
+    }
+}
+
+/// Checks whether a request has a cookie that is a credential for every kind of resource.
+pub(super) fn is_member(headers: &Headers) -> bool {
+    headers.cookie(SESSION_COOKIE).is_some()
 }
 
 fn visitor(random: &mut Random, seed: u64, number: u8, member_percent: usize) -> Visitor {
@@ -87,7 +107,7 @@ fn visitor(random: &mut Random, seed: u64, number: u8, member_percent: usize) ->
     let cookies = [
         (30, ANALYTICS_COOKIE),
         (20, random.pick(&PAGE_COOKIES)),
-        (member_percent, "session"),
+        (member_percent, SESSION_COOKIE),
     ];
     let cookies = cookies
         .iter()
@@ -106,14 +126,23 @@ fn visitor(random: &mut Random, seed: u64, number: u8, member_percent: usize) ->
 fn steps(random: &mut Random) -> Vec<Vec<View>> {
     let usual_edge = random.below(EDGES);
     let fault_percent = random.pick(&[0, 10, 25]);
-    // A delay takes real time, so there is only one. It comes when the caches are filled.
-    let delayed_step = STEPS / 2 + random.below(STEPS / 2 - 1);
+    let head_percent = random.pick(&[0, 5, 30]);
+    // A delay takes real time, so there is only one. It comes when the caches are empty, or filled.
+    let delayed_step = if random.chance(30) {
+        0
+    } else {
+        STEPS / 2 + random.below(STEPS / 2 - 1)
+    };
     let mut steps = Vec::new();
     for step in 0..STEPS {
         let mut visitors = Vec::from_iter(0..usize::from(VISITORS));
         random.shuffle(&mut visitors);
-        visitors.truncate(random.pick(&[1, 1, 3, 5]));
-        let common_entry_point = random.chance(40).then(|| random.below(ENTRY_POINTS));
+        // Requests are coalesced most often before an edge knows that their responses are uncacheable.
+        let is_crowd = random.chance(if step < 2 { 70 } else { 15 });
+        if !is_crowd {
+            visitors.truncate(random.pick(&[1, 1, 1, 3, 5]));
+        }
+        let common_entry_point = is_crowd.then(|| random.below(ENTRY_POINTS));
         let mut views = Vec::from_iter(visitors.into_iter().map(|visitor| View {
             visitor,
             edge: if random.chance(25) {
@@ -122,6 +151,11 @@ fn steps(random: &mut Random) -> Vec<Vec<View>> {
                 usual_edge
             },
             entry_point: common_entry_point.unwrap_or_else(|| random.below(ENTRY_POINTS)),
+            method: if random.chance(head_percent) {
+                "HEAD"
+            } else {
+                "GET"
+            },
             follows_links: random.chance(if step < STEPS / 4 { 85 } else { 30 }),
             header: random.chance(20).then(|| random.pick(&OPTIONAL_HEADERS)),
             fault: random.chance(fault_percent).then(|| error(random)),
@@ -136,8 +170,8 @@ fn steps(random: &mut Random) -> Vec<Vec<View>> {
 }
 
 fn error(random: &mut Random) -> Fault {
-    if random.chance(15) {
-        Fault::Disconnect
+    if random.chance(35) {
+        random.pick(&[Fault::Disconnect, Fault::Garbage, Fault::Garbage])
     } else {
         Fault::Status(random.pick(&[403, 429, 429, 500, 503]))
     }

@@ -19,7 +19,12 @@ pub(super) struct Site {
 pub(super) enum Settings {
     Default,
     NoHeuristic,
+    /// `stale_if_error` with its default value.
     StaleIfError,
+    /// `stale_if_error` and `stale_while_revalidate`.
+    StalePeriods,
+    /// The same in a rule, where they also apply to responses without a lifetime.
+    StaleRule,
     StaticFiles,
     /// `heuristic = false` and `prefetch = false`.
     Strict,
@@ -51,7 +56,11 @@ impl Site {
         let settings = match self.settings {
             Settings::Default => "",
             Settings::NoHeuristic => "heuristic = false",
-            Settings::StaleIfError => "stale_if_error = '1h'",
+            Settings::StaleIfError => "stale_if_error = '1d'",
+            Settings::StalePeriods => "stale_if_error = '7d'\nstale_while_revalidate = '1d'",
+            Settings::StaleRule => {
+                "rule = [{ stale_if_error = '7d', stale_while_revalidate = '1d' }]"
+            }
             Settings::StaticFiles => {
                 &format!("rule = [{{ path = '{FILES}', static_files = true }}]")
             }
