@@ -5,7 +5,7 @@ mod basics;
 mod compression;
 mod differential;
 pub(crate) mod early_hints;
-mod head_requests;
+pub(crate) mod head_requests;
 pub(crate) mod http3;
 mod malformed;
 mod passthrough;

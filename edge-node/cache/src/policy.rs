@@ -59,6 +59,8 @@ pub struct RequestFacts<'a> {
     pub method: &'a Method,
     /// Whether the request has `Authorization`.
     pub authorized: bool,
+    /// Whether the request has an identity from an access service, which the owner's rule for a path may not foresee.
+    pub has_identity: bool,
     /// The names of the request's [credentials](credentials::in_request). With any, the response may be personal
     /// without saying so.
     pub credentials: Vec<String>,
@@ -81,6 +83,7 @@ impl<'a> RequestFacts<'a> {
         Self {
             method,
             authorized: headers.contains_key(header::AUTHORIZATION),
+            has_identity: false,
             credentials: credentials.map(str::to_owned).collect(),
             has_only_page_cookies: credentials::has_only_page_cookies(headers, &key),
             may_have_ignored_signature: false,
@@ -94,6 +97,7 @@ impl<'a> RequestFacts<'a> {
     pub fn for_copy(self) -> Self {
         Self {
             credentials: Vec::new(),
+            has_identity: false,
             may_have_ignored_signature: false,
             ..self
         }
@@ -275,6 +279,19 @@ pub fn limit_to_redirect(headers: &mut HeaderMap, rules: &Rules) {
     if !(has_lifetime || directives.no_cache || directives.no_store || directives.private) {
         headers.insert(governing.header, HeaderValue::from_static("no-cache"));
     }
+}
+
+/// Checks whether the origin has given a response a lifetime above zero, whatever the site's rules make of it.
+pub(crate) fn has_own_lifetime(
+    status: StatusCode,
+    headers: &impl HeaderLines,
+    rules: &Rules,
+    requested_ms: u64,
+) -> bool {
+    let governing = GoverningDirectives::of(headers, &rules.targets);
+    let no_rules = Rules::default();
+    let own = Freshness::from_parts(None, &governing, status, headers, &no_rules, requested_ms);
+    own.basis.is_explicit() && own.is_shareable()
 }
 
 /// Checks whether a response is never fresh and is no file, like that to a long poll.

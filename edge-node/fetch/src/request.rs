@@ -141,6 +141,8 @@ pub(crate) struct Requester {
     pub(crate) node: Option<NodeId>,
     /// Whether the requesting node knows another shield that it may be referred to.
     pub(crate) may_be_referred: bool,
+    /// Whether the node has requested a slice, which it does only if it knows that the URL is cacheable.
+    pub(crate) wants_slice: bool,
     /// The callback for interim responses, set if the node forwarded a visitor's request. Such a node also gets
     /// responses that are not stored.
     pub(crate) forwarder: Option<OnInterim>,
@@ -151,6 +153,7 @@ impl Requester {
         level: Level::Client,
         node: None,
         may_be_referred: false,
+        wants_slice: false,
         forwarder: None,
     };
 }
@@ -413,6 +416,7 @@ impl SiteRequest {
         RequestFacts {
             method: &Method::GET,
             authorized: self.is_authorized(),
+            has_identity: self.site.access.has_identity(&self.head.headers),
             credentials: self.credential_names().map(str::to_owned).collect(),
             has_only_page_cookies: credentials::has_only_page_cookies(
                 &self.head.headers,

@@ -188,6 +188,7 @@ impl Handling {
         let facts = RequestFacts {
             method: &Method::GET,
             authorized: request.contains_key(header::AUTHORIZATION),
+            has_identity: self.site.access.has_identity(request),
             credentials: self.site.credentials(rules, request),
             has_only_page_cookies: credentials::has_only_page_cookies(request, &self.site.key),
             may_have_ignored_signature: rules.may_ignore_signatures

@@ -16,7 +16,7 @@ use http::Method;
 
 use crate::{SECOND, alone, installed, peers::shield, started, stored};
 
-async fn head(edge: &Node, path: &str, headers: &[(&str, &str)]) -> Response {
+pub(crate) async fn head(edge: &Node, path: &str, headers: &[(&str, &str)]) -> Response {
     let mut all = vec![("host", HOST)];
     all.extend(headers);
     let client = Client::new();

@@ -161,7 +161,7 @@ async fn googles_default_for_private_objects_does_not_prevent_caching() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_permission_is_reported_and_keeps_the_cached_copy() {
-    let (bucket, cluster) = scripted_bucket("stale_if_error = '1h'").await;
+    let (bucket, cluster) = scripted_bucket("rule = [{ stale_if_error = '1h' }]").await;
     let edge = &cluster.edges[0];
     bucket.route(
         "/b/a",

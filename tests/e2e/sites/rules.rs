@@ -130,9 +130,9 @@ async fn an_error_is_cached_for_the_ttl_of_its_status_rule() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stale_response_is_used_within_the_sites_windows() {
+async fn a_stale_response_is_used_within_the_windows_of_its_rule() {
     let (origin, cluster) = edge_with_rules(
-        "stale_if_error = '1h'\n[[rule]]\npath = '/strict/'\nstale_if_error = '0s'\n\
+        "[[rule]]\nstale_if_error = '1h'\n[[rule]]\npath = '/strict/'\nstale_if_error = '0s'\n\
          [[rule]]\npath = '/swift/'\nstale_while_revalidate = '1h'",
     )
     .await;

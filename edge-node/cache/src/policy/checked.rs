@@ -68,6 +68,7 @@ pub fn doubt(
 fn is_wrong_in_0_4(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
     if !freshness.is_shareable()
         || rules.may_ignore_signatures
+        || rules.has_sign_on && freshness.basis == Basis::Rule
         || GoverningDirectives::of(headers, &rules.targets)
             .directives
             .private
@@ -96,8 +97,6 @@ fn is_wrong_in_0_2(freshness: &Freshness, headers: &impl HeaderLines, rules: &Ru
     let has_window =
         !freshness.stale_while_revalidate.is_zero() || !freshness.explicit_window().is_zero();
     let is_overridden_login = freshness.basis == Basis::Rule
-        && (rules.has_sign_on
-            || freshness.must_revalidate
-            || has_window && directives().s_maxage.is_some());
+        && (freshness.must_revalidate || has_window && directives().s_maxage.is_some());
     rules.has_loopback_twin || is_overridden_login
 }

@@ -65,7 +65,7 @@ pub struct Rules {
     pub replaced_headers: Vec<HeaderName>,
     /// Whether an [overriding](Ttl::overrides) lifetime is only a [guess](super::credentials::is_guess).
     pub override_is_guess: bool,
-    /// Whether the site has a sign-on service. Nodes before 0.3.0 let an override store its users' responses.
+    /// Whether the site has a sign-on service. Nodes before 0.5.0 let an override store its users' responses.
     pub has_sign_on: bool,
     /// Whether a tunnel leads to the port of the site's origin at several loopback addresses. Connectors before 0.3.0
     /// took these for one server.

@@ -47,9 +47,10 @@ pub fn admit(
     requested_ms: u64,
 ) -> Result<Admitted<Freshness>, UnstorableReason> {
     let freshness = policy::storable(request, status, headers, rules, requested_ms)?;
-    if request.has_credentials_for(status, headers, rules)
-        && !credentials::has_explicit_lifetime(&freshness, rules)
-    {
+    let has_lifetime = credentials::has_explicit_lifetime(&freshness, rules)
+        && (!request.has_identity
+            || policy::has_own_lifetime(status, headers, rules, requested_ms));
+    if !has_lifetime && request.has_credentials_for(status, headers, rules) {
         return Err(UnstorableReason::Credentials);
     }
     if request.may_have_ignored_signature {

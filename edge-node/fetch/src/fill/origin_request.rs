@@ -131,10 +131,8 @@ impl Fetcher {
     /// Checks whether the URL of `request` is known to be cacheable. Until it is, the origin gets the visitor's request
     /// unchanged, and only once. A peer's digest is no proof, because digests have false positives.
     pub(crate) fn is_known_cacheable(&self, request: &SiteRequest) -> bool {
-        // Another node requests a slice only if it knows that the URL is cacheable.
-        let is_vouched_for = request.object.slice.is_some() && request.requester.node.is_some()
-            || request.rules.confirmed.is_some();
-        is_vouched_for
+        request.requester.wants_slice
+            || request.rules.confirmed.is_some()
             || self.services.cache.is_cacheable(request.object_key()) && !request.is_authorized()
     }
 

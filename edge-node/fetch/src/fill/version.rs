@@ -2,7 +2,7 @@
 
 use cache::{
     entry::{content_length, growing::BodyError},
-    policy::validator::EntityTag,
+    policy::{checked, validator::EntityTag},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use upstream::http_client::Fault;
@@ -38,7 +38,7 @@ pub(crate) fn describes_resent_body(stored: &HeaderMap, resent: &HeaderMap) -> b
     }
     let names = stored.keys().chain(resent.keys());
     names
-        .filter(|name| !INCIDENTAL.contains(name))
+        .filter(|name| !INCIDENTAL.contains(name) && **name != checked::MARK)
         .all(is_equal)
 }
 

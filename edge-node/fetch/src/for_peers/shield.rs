@@ -506,6 +506,7 @@ impl PeerService {
             level: fill_request.level,
             node: Some(fill_request.requester),
             may_be_referred: protocol::may_be_redirected(&fill_request.fields),
+            wants_slice: slice.is_some(),
             forwarder,
         };
         if let Some(version) = confirmed {

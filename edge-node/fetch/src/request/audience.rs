@@ -162,7 +162,12 @@ impl SiteRequest {
                 Group::Authorized
             }
             UnstorableReason::Credentials => Group::Credentials,
-            _ if reason.is_persistent() && self.may_be_personalized() => Group::Credentials,
+            _ if !reason.is_persistent() => return false,
+            _ if self.may_be_personalized() => Group::Credentials,
+            // One visitor's invalid credentials must not end the coalescing of the others.
+            _ if self.has_credentials() && !response.status().is_client_error() => {
+                Group::Credentials
+            }
             _ => return false,
         };
         cache.start_hit_for_pass(self.marker(group));

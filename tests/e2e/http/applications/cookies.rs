@@ -92,10 +92,11 @@ async fn cookies_in_the_key_and_analytics_cookies_do_not_count() {
     origin.route_by("/vary", |seen| {
         greeting(seen).header("vary", "Cookie").into()
     });
-    for (headers, user) in [(ALICE, "alice"), (GUEST, "guest")] {
-        assert_eq!(hit(edge, "/vary", headers).await.text(), user);
+    assert_eq!(hit(edge, "/vary", GUEST).await.text(), "guest");
+    for _ in 0..2 {
+        assert_eq!(page(edge, "/vary", ALICE).await, "alice");
     }
-    assert_eq!(origin.requests(), 3);
+    assert_eq!(origin.requests(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]

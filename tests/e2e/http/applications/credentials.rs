@@ -366,7 +366,7 @@ async fn a_request_with_only_harmless_headers_and_cookies_is_a_guests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_304_that_makes_a_response_personal_does_not_change_the_copy_for_others() {
-    let (origin, cluster) = edge_with_rules("").await;
+    let (origin, cluster) = alone_with_clock().await;
     let edge = &cluster.edges[0];
     origin.route_by("/a", |seen| {
         let response = MockResponse::bytes("a").header("etag", "\"1\"");
@@ -375,18 +375,14 @@ async fn a_304_that_makes_a_response_personal_does_not_change_the_copy_for_other
                 response.header("cache-control", "max-age=0, stale-while-revalidate=600");
             personal.header("x-user", "ann").into()
         } else {
-            response.header("cache-control", "public, max-age=0").into()
+            response.max_age(120).into()
         }
     });
-    eventually("a member revalidates the guests' copy", async || {
-        edge.get("/a").await?;
-        edge.get_with("/a", &MEMBERS[..1]).await?;
-        let last = origin.received("/a").pop();
-        anyhow::ensure!(last.is_some_and(|seen| seen.header("if-none-match").is_some()));
-        Ok(())
-    })
-    .await
-    .unwrap();
+    stored(edge, "/a").await;
+    expire(&cluster).await;
+    let own = edge.get_with("/a", &MEMBERS[..1]).await.unwrap();
+    assert_eq!(own.header("x-user"), Some("ann"));
+    assert!(origin.received("/a")[1].header("if-none-match").is_some());
     assert_eq!(edge.get("/a").await.unwrap().header("x-user"), None);
 }
 

@@ -5,18 +5,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use harness::{
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
-    nodes::{
-        cluster::{Cluster, Node, Plan},
-        process::eventually,
-    },
+    nodes::cluster::{Cluster, Plan},
 };
-use http::Method;
-use serde_json::Value;
 use tokio::sync::watch;
 
-use super::credentials::file;
+use super::{cookies::in_flight, credentials::file};
 use crate::{
     expire, hit,
+    http::head_requests::head,
     peers::shield::settled,
     reached,
     sites::rules::{apply_rules, cluster_with_rules, edge_with_rules},
@@ -49,15 +45,6 @@ async fn cluster_with_clock(rules: &str) -> (Origin, Cluster) {
         apply_rules(site, rules);
     });
     (origin, settled(plan).await)
-}
-
-async fn requests_in_flight(edge: &Node, count: f64) {
-    eventually("the requests have arrived", async || {
-        anyhow::ensure!(edge.metric("edge_requests_in_flight", &[]).await? >= count);
-        Ok(())
-    })
-    .await
-    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -201,7 +188,7 @@ async fn nobody_gets_the_error_of_a_members_request() {
         let others = async {
             reached(&origin, path, 1).await;
             let fail = async {
-                requests_in_flight(edge, 3.0).await;
+                in_flight(edge, 3.0).await;
                 release.send_replace(true);
             };
             tokio::join!(edge.get_with(path, &[BOB]), edge.get(path), fail)
@@ -269,11 +256,7 @@ async fn a_head_without_a_validator_neither_renews_nor_drops_a_page() {
     let new = MockResponse::bytes("new").max_age(120);
     for (then, expected) in [(MockResponse::status(503), "old"), (new.clone(), "new")] {
         origin.route("/", new.clone());
-        let monitor = edge
-            .send(Method::HEAD, "/", &[], &Value::Null)
-            .await
-            .unwrap();
-        assert_eq!(monitor.status, 200);
+        assert_eq!(head(edge, "/", &[]).await.status, 200);
         origin.route("/", then);
         assert_eq!(edge.get("/").await.unwrap().text(), expected);
     }

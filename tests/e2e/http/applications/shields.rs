@@ -136,12 +136,12 @@ async fn set_cookie_on_a_shared_response_reaches_only_the_original_visitor() {
     let path = path_at(shield, "validated").await;
     origin.route_by(&path, |seen| {
         let page = MockResponse::bytes("page").header("cache-control", "public, no-cache");
-        let cookie = format!("id={}", seen.header("x-visit").unwrap());
+        let cookie = format!("id={}", seen.header("user-agent").unwrap());
         let page = page.header("etag", "\"1\"").header("set-cookie", cookie);
         page.into()
     });
     for (n, edge) in [first, first, shield, second].into_iter().enumerate() {
-        let visit = [("x-visit", &*n.to_string())];
+        let visit = [("user-agent", &*n.to_string())];
         let response = edge.get_with(&path, &visit).await.unwrap();
         assert_eq!(response.text(), "page");
         assert_eq!(response.header("set-cookie"), Some(&*format!("id={n}")));

@@ -8,15 +8,16 @@ use harness::{
         process::{Binaries, Release},
     },
 };
-use http::Method;
-use serde_json::Value;
 
 use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade};
 use crate::{
     hit,
-    http::applications::{
-        credentials::file,
-        members::{own_file, visitor},
+    http::{
+        applications::{
+            credentials::file,
+            members::{own_file, visitor},
+        },
+        head_requests::head,
     },
     sites::rules::apply_rules,
 };
@@ -60,10 +61,7 @@ async fn cache_mistakes(origin: &Origin, cluster: &Cluster) {
     origin.route("/news", chunked("new"));
     for edge in &cluster.edges {
         edge.get_with("/page", &[ANN, RELOAD]).await.unwrap();
-        let monitor = edge
-            .send(Method::HEAD, "/news", &[RELOAD], &Value::Null)
-            .await;
-        assert_eq!(monitor.unwrap().status, 200);
+        assert_eq!(head(edge, "/news", &[RELOAD]).await.status, 200);
         assert_eq!(edge.get("/file").await.unwrap().text(), "ann");
         assert_eq!(edge.get("/token").await.unwrap().text(), "old");
     }

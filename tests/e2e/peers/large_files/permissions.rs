@@ -57,16 +57,17 @@ async fn assert_only_the_origin_admits(fixture: &Fixture) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn token_holders_share_a_download_in_progress() {
+async fn share_bodies_lets_token_holders_share_a_download_in_progress() {
     let fixture = Fixture::new(
         4 * MIB,
         |response| revalidated(response).slowly(128 << 10, SECOND / 20),
-        |plan| plan,
+        sharing_bodies,
     )
     .await;
     join_all((0..12).map(|number| pull(&fixture, number, None))).await;
     assert_eq!(fixture.sent_mib(), 4);
-    assert_eq!(fixture.origin.received(PATH).len(), 12);
+    // One request for each visitor's permission, and one for the body.
+    assert_eq!(fixture.origin.received(PATH).len(), 13);
     // A guest's 401 does not evict the file.
     fixture.file.are_tokens_revoked.store(true, SeqCst);
     assert_eq!(fixture.request(0, None, None).await.unwrap().status, 401);
@@ -128,14 +129,16 @@ async fn share_bodies_checks_each_request_despite_a_lifetime() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_rule_private_bodies_are_not_shared() {
-    let fixture = Fixture::new(2 * MIB, private, |plan| plan).await;
-    for number in 0..6 {
-        pull(&fixture, number, None).await;
-        pull(&fixture, number, Some(0..MIB)).await;
+async fn without_the_rule_token_holders_share_no_body_without_a_lifetime() {
+    for headers in [private, revalidated] {
+        let fixture = Fixture::new(2 * MIB, headers, |plan| plan).await;
+        for number in 0..6 {
+            pull(&fixture, number, None).await;
+            pull(&fixture, number, Some(0..MIB)).await;
+        }
+        assert_eq!(fixture.sent_mib(), 6 * 3);
+        assert_eq!(fixture.origin.received(PATH).len(), 12);
     }
-    assert_eq!(fixture.sent_mib(), 6 * 3);
-    assert_eq!(fixture.origin.received(PATH).len(), 12);
 }
 
 #[tokio::test(flavor = "multi_thread")]

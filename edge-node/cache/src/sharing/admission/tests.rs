@@ -123,6 +123,24 @@ fn a_request_with_credentials_stores_only_an_explicit_lifetime() {
 }
 
 #[test]
+fn an_override_does_not_share_the_response_for_a_copied_identity() {
+    let request = RequestFacts {
+        authorized: true,
+        has_identity: true,
+        ..facts(&["remote-user: ann"])
+    };
+    for (directives, is_stored) in [
+        ("cache-control: public", false),
+        ("cache-control: public, max-age=0", false),
+        ("cache-control: public, max-age=1", true),
+    ] {
+        let response = headers(&[directives, OLD]);
+        let found = admit(&request, StatusCode::OK, &response, &with_ttl(true), NOW_MS);
+        assert_eq!(found.is_ok(), is_stored, "{directives}");
+    }
+}
+
+#[test]
 fn a_304_for_credentials_needs_a_lifetime_of_its_own() {
     let plain = &Rules::default();
     let page = &[ETAG, MINUTE][..];
