@@ -166,7 +166,8 @@ pub fn has_file_type(headers: &impl HeaderLines) -> bool {
     media_type.is_some_and(|media_type| is_listed(media_type.trim_ascii(), FILE_TYPES))
 }
 
-pub(super) fn is_listed(name: &[u8], list: &[&str]) -> bool {
+/// Checks whether `name` is in `list`, ignoring case. A final `*` in the list matches any ending.
+pub(crate) fn is_listed(name: &[u8], list: &[&str]) -> bool {
     list.iter().any(|listed| match listed.as_bytes() {
         [prefix @ .., b'*'] => {
             (name.get(..prefix.len())).is_some_and(|start| start.eq_ignore_ascii_case(prefix))

@@ -9,7 +9,7 @@ mod tests;
 
 use std::ops::Deref;
 
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, HeaderName, StatusCode, header};
 
 use crate::{
     entry::Head,
@@ -17,6 +17,13 @@ use crate::{
     policy::{self, Freshness, RequestFacts, Rules, UnstorableReason, credentials},
     vary,
 };
+
+/// The headers of a site's security policy. A final `*` matches any ending.
+#[rustfmt::skip]
+const POLICY_HEADERS: &[&str] = &[
+    "access-control-*", "content-security-policy*", "cross-origin-*", "permissions-policy", "referrer-policy",
+    "strict-transport-security", "x-content-type-options", "x-frame-options", "x-robots-tag",
+];
 
 /// A response, or its freshness, that [`admit`] has allowed into the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,30 +94,41 @@ pub fn renew(
         return share(merged);
     }
 
-    let is_lifetime = |name: &header::HeaderName| {
-        matches!(
-            *name,
-            header::CACHE_CONTROL | header::EXPIRES | header::DATE | header::AGE
-        ) || rules.targets.contains(name)
+    let sets_lifetime = |name: &HeaderName| {
+        name == header::CACHE_CONTROL || name == header::EXPIRES || rules.targets.contains(name)
     };
     let mut own = merged.clone();
     policy::headers::remove(&mut own, |name| {
-        is_lifetime(name) && !received.contains_key(name)
+        sets_lifetime(name) && !received.contains_key(name)
     });
-    match judge(&own) {
-        Ok(_) => {
-            let mut lifetime = received.clone();
-            policy::headers::remove(&mut lifetime, |name| !is_lifetime(name));
-            freshen(&stored.headers, &lifetime).map_or(Renewal::Unconfirmed, share)
+    let Err(reason) = judge(&own) else {
+        if changes_policy(&stored.headers, received) {
+            return Renewal::Own(merged, UnstorableReason::Credentials);
         }
-        // The request would have got this response while it was fresh, but only a guest may renew a guess.
-        Err(reason @ UnstorableReason::Credentials)
-            if credentials::is_guess(&stored.freshness, rules) =>
-        {
-            Renewal::Own(merged, reason)
-        }
-        Err(_) => Renewal::Unconfirmed,
+        let mut lifetime = received.clone();
+        policy::headers::remove(&mut lifetime, |name| {
+            !sets_lifetime(name) && name != header::DATE && name != header::AGE
+        });
+        return freshen(&stored.headers, &lifetime).map_or(Renewal::Unconfirmed, share);
+    };
+    // The request would have got the stored response while it was fresh, and the origin does not object to that.
+    let is_unchanged = !received.keys().any(sets_lifetime)
+        || reason == UnstorableReason::Credentials
+            && credentials::is_guess(&stored.freshness, rules);
+    if is_unchanged {
+        Renewal::Own(merged, UnstorableReason::Credentials)
+    } else {
+        Renewal::Unconfirmed
     }
+}
+
+/// Checks whether the `received` headers have another security policy than the `stored` ones. If only requests with
+/// credentials renewed the response, it would keep the old policy for good.
+fn changes_policy(stored: &HeaderMap, received: &HeaderMap) -> bool {
+    received.keys().any(|name| {
+        credentials::is_listed(name.as_str().as_bytes(), POLICY_HEADERS)
+            && stored.get_all(name) != received.get_all(name)
+    })
 }
 
 impl<T> Admitted<T> {

@@ -10,7 +10,7 @@ use cache::{
     Filler,
     entry::{Entry, Head, Provenance},
     policy::{
-        self, Freshness,
+        self, Freshness, credentials,
         refusals::Refusal,
         validator::{self, HeadMatch},
     },
@@ -158,8 +158,8 @@ impl Fetcher {
                 let refusal = Refusal::of(reason, status, &headers, rules, self.services.now());
                 self.refusals.record(request.object.key, refusal);
                 let response = self.last_response(request, entry, headers, withheld);
-                // Otherwise other requests can still revalidate the entry.
-                if reason.is_persistent() {
+                // A guest can still renew a guess. Any other entry makes way for the next whole response.
+                if reason.is_persistent() || !credentials::is_guess(&entry.head.freshness, rules) {
                     (self.invalidation)
                         .drop_outdated(request, status, reason, &mut filler)
                         .await;

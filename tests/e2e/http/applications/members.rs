@@ -112,6 +112,38 @@ async fn a_members_304_without_a_lifetime_does_not_keep_a_closed_page_public() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn members_get_hits_again_although_the_origins_304_omits_the_lifetime() {
+    let (origin, cluster) = cluster_with_clock("").await;
+    origin.route_by("/app.js", |seen| {
+        let script = MockResponse::bytes("script").header("etag", "\"1\"");
+        match seen.header("if-none-match") {
+            Some(_) => script.into(),
+            None => script.max_age(120).into(),
+        }
+    });
+    for _ in 0..2 {
+        for edge in &cluster.edges {
+            assert_eq!(hit(edge, "/app.js", &[ANN]).await.text(), "script");
+        }
+        expire(&cluster).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_security_policy_reaches_a_file_that_only_members_request() {
+    let (origin, cluster) = cluster_with_clock("").await;
+    for policy in ["default-src *", "default-src 'self'"] {
+        let script = file("text/javascript", "script").max_age(120);
+        origin.route("/app.js", script.header("content-security-policy", policy));
+        for edge in &cluster.edges {
+            let response = hit(edge, "/app.js", &[ANN]).await;
+            assert_eq!(response.header("content-security-policy"), Some(policy));
+        }
+        expire(&cluster).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn vary_does_not_let_a_guess_store_a_members_page() {
     let (origin, cluster) = cluster_with_rules("rule = [{ path = '/', ttl = '1h' }]").await;
     for (member, name) in [(ANN, "Cookie"), (("x-api-key", "1"), "X-Api-Key")] {

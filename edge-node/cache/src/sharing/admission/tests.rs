@@ -148,7 +148,14 @@ fn a_304_for_credentials_needs_a_lifetime_of_its_own() {
     for (rules, stored, request, received, expected) in [
         (plain, page, "", &[][..], "shared"),
         (plain, page, MEMBER, &[MINUTE], "shared"),
-        (plain, page, MEMBER, &[], "unconfirmed"),
+        (plain, page, MEMBER, &[], "own"),
+        (
+            plain,
+            page,
+            MEMBER,
+            &[MINUTE, "x-frame-options: deny"],
+            "own",
+        ),
         (
             plain,
             page,
