@@ -116,7 +116,7 @@ fn bench_policy(criterion: &mut Criterion) {
         let request = RequestFacts::of(&method, &HeaderMap::new());
         bench.iter(|| {
             let headers = black_box(&headers);
-            cache::sharing::admit(&request, StatusCode::OK, headers, &rules, NOW_MS)
+            sharing::admit(&request, StatusCode::OK, headers, &rules, NOW_MS)
         });
     });
     criterion.bench_function("policy: reuse", |bench| {

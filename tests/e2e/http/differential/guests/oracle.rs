@@ -195,7 +195,7 @@ impl<'a> Oracle<'a> {
         for source in sources {
             let stored = self.stored(source, visit.finished);
             let permission = stored.check_revalidation(&visit.request, self.has_failed(visit));
-            result = result.or(permission.map_err(Class::Revalidated));
+            result = result.or_else(|_| permission.map_err(Class::Revalidated));
         }
         result
     }
