@@ -202,8 +202,10 @@ impl<R: MissRules> Search<'_, R> {
 
     /// Leaves the revalidation of `stale` to the background if the request is served the object, or else to others.
     fn give_up(&self, stale: StaleEntry, found: &Found) {
+        // No part of the response to a request with `no-store` may be stored (RFC 9111 §5.2.1.5).
+        let may_renew = stale.permit.is_some() && !self.request.cache_control.no_store;
         match (stale.role, found) {
-            (FillRole::Fill(filler), Found::Entry(..)) if stale.permit.is_some() => {
+            (FillRole::Fill(filler), Found::Entry(..)) if may_renew => {
                 self.revalidate_if_allowed(filler, stale.entry);
             }
             (role, _) => role.leave(),

@@ -96,7 +96,7 @@ impl Proxy {
         entry: &Arc<Entry>,
         fwd: Fwd,
     ) -> Result<Response<Payload>, ServeError> {
-        if request.is_range_out_of_reach(entry) {
+        if request.is_far_ahead(entry) {
             // Even if it is still valid, the entry would deliver the requested range much later, so forward the request
             // instead.
             return self.pass(request, None, fwd).await;

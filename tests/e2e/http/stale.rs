@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cluster::site::rules::{RangeMiss, Shield};
 use harness::{
     clients::client::{Client, get_h2c},
-    doubles::origin::{MockResponse, Origin, Script},
+    doubles::origin::{Framing, MockResponse, Origin, Script},
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
         process::eventually,
@@ -16,7 +16,13 @@ use harness::{
 };
 use http::Method;
 use http_body_util::BodyExt as _;
-use tokio::{sync::watch, time::Instant, time::sleep};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::watch,
+    time::Instant,
+    time::sleep,
+};
 
 use crate::{
     SECOND, alone, alone_with_clock, expire,
@@ -539,4 +545,34 @@ async fn a_shield_says_which_failure_its_stale_copy_replaces() {
     assert_eq!(response.text(), "old", "{status}");
     assert!(status.contains("origin-bad-answer"), "{status}");
     assert_eq!(origin.received("/page").len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_with_no_store_starts_no_background_revalidation() {
+    let (origin, cluster) = alone_with_clock().await;
+    let edge = &cluster.edges[0];
+    origin.route("/a", page("a", "max-age=120, stale-while-revalidate=3600"));
+    stored(edge, "/a").await;
+    expire(&cluster).await;
+    let stale = edge.get_with("/a", &[("cache-control", "no-store")]).await;
+    assert_eq!(stale.unwrap().text(), "a");
+    edge.get("/a").await.unwrap();
+    reached(&origin, "/a", 2).await;
+    assert_eq!(origin.received("/a")[1].header("cache-control"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_is_not_served_from_a_revalidated_body_of_unknown_length() {
+    let (origin, cluster) = edge_with_rules("").await;
+    let edge = &cluster.edges[0];
+    let file = page("0123456789", "no-cache").header("content-type", "application/zip");
+    let unfinished = file.clone().framing(Framing::Chunked);
+    origin.route("/a.zip", unfinished.slowly(2, 600 * SECOND));
+    let mut download = TcpStream::connect(edge.http).await.unwrap();
+    let request = format!("GET /a.zip HTTP/1.1\r\nhost: {HOST}\r\n\r\n");
+    download.write_all(request.as_bytes()).await.unwrap();
+    download.read_u8().await.unwrap();
+    origin.route("/a.zip", file);
+    let range = edge.get_with("/a.zip", &[("range", "bytes=-3")]).await;
+    assert_eq!(range.unwrap().text(), "789");
 }
