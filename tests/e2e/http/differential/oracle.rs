@@ -452,7 +452,7 @@ impl Oracle<'_> {
         };
         let mut required = self.application.support;
         // While a chunked body arrives its length is unknown, so a range request that shares it may get all of it.
-        required.ranges &= is_own || !self.application.chunked;
+        required.ranges &= is_own && latest.response.status != 304 || !self.application.chunked;
         let expected = self.application.response(&visit.request, &latest.full);
         let is_chunked = self.application.chunked;
         let has_content = |source: &Exchange| {
@@ -543,7 +543,8 @@ impl Oracle<'_> {
         let is_forbidden = request.method == "POST"
             || self.site.bypasses(request)
             || self.is_unlocked(exchange)
-            || has_directive(&request.headers, "cache-control", "no-store")
+            // This preset ignores the client's directives.
+            || self.site != Site::App && has_directive(&request.headers, "cache-control", "no-store")
             || says("no-store")
             || says("private")
             || response.headers.get("vary") == Some("*")
