@@ -6,6 +6,9 @@ on:
   push:
     branches: [main]
     tags: ["v*"]
+  # A new advisory must not wait for the next push.
+  schedule:
+    - cron: "17 4 * * *"
 
 permissions:
   contents: read
@@ -25,7 +28,7 @@ jobs:
         with:
           fetch-depth: 0 # the tests build earlier releases
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Check that the tag is the version
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
@@ -37,7 +40,7 @@ jobs:
         if: github.ref_type == 'tag'
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
       - name: Restore the programs of earlier releases
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: target/released
           key: released-${{ hashFiles('.ci/run') }}
@@ -51,7 +54,11 @@ jobs:
             --volume "$(command -v micromamba):/usr/local/bin/micromamba:ro" rust:1.95-bookworm sleep infinity
           docker exec debian git config --system safe.directory '*'
           docker exec debian rustup component add clippy rustfmt
-      - run: docker exec debian .ci/run
+      - if: github.event_name != 'schedule'
+        run: docker exec debian .ci/run
+      - name: Check for advisories, without skipping
+        if: github.event_name == 'schedule' || github.ref_type == 'tag'
+        run: docker exec --env CI_ADVISORIES=must debian .ci/run advisories
 
       # On Debian 12, so that the programs do not need the runner's newer C library.
       - name: Build the programs
@@ -71,7 +78,7 @@ jobs:
       - if: github.ref_type == 'tag'
         run: docker exec --env CI_RELEASE=dist debian .ci/run slow
       - if: github.ref_type == 'tag'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist
@@ -88,7 +95,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: dist
           path: dist
@@ -108,7 +115,7 @@ jobs:
         run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --title "Skerry ${GITHUB_REF_NAME#v}" --notes-file notes.md
       - name: Unpack the manual
         run: mkdir manual && tar -xzf dist/skerry-manual-*.tar.gz -C manual --strip-components 1
-      - uses: actions/upload-pages-artifact@v4
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: manual
 
@@ -120,4 +127,4 @@ jobs:
       pages: write
       id-token: write
     steps:
-      - uses: actions/deploy-pages@v4
+      - uses: actions/deploy-pages@v5
