@@ -524,8 +524,11 @@ fn has_content_of(
             && (matches!(response.status, 304 | 412 | 416)
                 || expected.body == response.body && length_agrees)
     };
+    // RFC 9110 §13.1.1: a cache may leave preconditions to the origin, so a range that fails too may be reported instead.
+    let fails_twice = response.status == 416 && select(request, full, required).status == 412;
     (!is_encoded || request.headers.has("accept-encoding"))
-        && (matches(required.conditions, required.ranges)
+        && (fails_twice && matches(false, true)
+            || matches(required.conditions, required.ranges)
             || matches(required.conditions, true)
             || matches(true, required.ranges)
             || matches(true, true))
