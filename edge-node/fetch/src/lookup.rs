@@ -264,6 +264,11 @@ impl Fetcher {
         if in_slices() && cache.is_absent(query.key) && !passes() {
             return LookupResult::MissingSlices;
         }
+        let skips_fill = || passes() && !request.may_be_public_file(cache);
+        // This spares a private response the fill that the lookup would start.
+        if skips_fill() && cache.is_absent(query.key) && !request.cache_control.only_if_cached {
+            return LookupResult::Pass(Fwd::UriMiss);
+        }
         let found = cache.lookup(query).await;
         if let Lookup::Fresh(entry, _) | Lookup::Stale { entry, .. } = &found
             && self.drop_if_unusable(request, entry).await
@@ -294,7 +299,7 @@ impl Fetcher {
             Lookup::Filling(_) if passes() || request.is_unshared_reload(cache) => {
                 LookupResult::Pass(Fwd::UriMiss)
             }
-            Lookup::Absent(filler) if passes() && !request.may_be_public_file(cache) => {
+            Lookup::Absent(filler) if skips_fill() => {
                 filler.retry_lookups();
                 LookupResult::Pass(Fwd::UriMiss)
             }

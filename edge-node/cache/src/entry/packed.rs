@@ -11,7 +11,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Serialize, Serializer, ser::SerializeSeq};
 
-use crate::headers::HeaderLines;
+use crate::{
+    headers::HeaderLines,
+    policy::checked::{MARK, MARK_VALUE},
+};
 
 /// Headers, packed or as a map; dereferences to a map either way.
 #[derive(Clone, Default)]
@@ -140,6 +143,11 @@ impl HeaderLines for PackedHeaders {
 fn map_of(packed: &[u8]) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(unpacked(packed).count());
     for (name, value) in unpacked(packed) {
+        // Every response has this header, so it is worth not copying.
+        if name == MARK.as_str().as_bytes() && value == MARK_VALUE.as_bytes() {
+            headers.append(&MARK, HeaderValue::from_static(MARK_VALUE));
+            continue;
+        }
         let name = HeaderName::from_bytes(name);
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value)) {
             headers.append(name, value);

@@ -67,7 +67,12 @@ impl Fetcher {
                 .leave_unstored(filler, request, response, decision, leader, None)
                 .await;
         };
-        let (parts, body) = response.into_parts();
+        let (mut parts, body) = response.into_parts();
+        // The stored headers have no spare capacity, so the mark is added before they are copied.
+        (parts.headers).insert(
+            &checked::MARK,
+            HeaderValue::from_static(checked::MARK_VALUE),
+        );
         let (head, expected) = self.head_to_store(request, &parts, decision, admitted, moment);
         // Boxed, so that only a cacheable response pays for the state of storing it.
         Box::pin(self.store_body(filler, request, head, body, expected)).await;
