@@ -159,7 +159,7 @@ pub fn is_same_response(stored: &HeaderMap, not_modified: &HeaderMap) -> bool {
     }
 }
 
-/// What a 200 to a HEAD shows about a stored response (RFC 9111 §4.3.5).
+/// The result of comparing a 200 to a HEAD with a stored response (RFC 9111 §4.3.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadMatch {
     /// A validator matches, and nothing differs.

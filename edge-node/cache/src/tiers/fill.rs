@@ -26,7 +26,7 @@ pub enum Outcome {
     Failed(ServeError),
 }
 
-/// What is known about a fill when it starts.
+/// The properties of a fill that are fixed at its start.
 #[derive(Clone, Copy, Debug)]
 pub struct FillStart {
     /// When the fill started.
@@ -186,7 +186,7 @@ pub enum FillWaiter {
 }
 
 impl FillWaiter {
-    /// Returns what was known about the fill when it started.
+    /// Returns the properties of the fill that were fixed at its start.
     pub fn start(&self) -> FillStart {
         let (Self::Pending(_, start) | Self::Ready(_, start)) = self;
         *start

@@ -1,4 +1,4 @@
-//! What the response to a request with credentials may store or renew.
+//! Tests of storing and renewing responses for requests with credentials.
 
 use std::time::Duration;
 
