@@ -187,7 +187,7 @@ services:
     ports: ["127.0.0.1:${SINGAPORE_PORT:-8083}:${SINGAPORE_PORT:-8083}"]
 
   prometheus:
-    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.42.0}
+    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.13.5}
     restart: unless-stopped
     command:
       - --config.file=/etc/prometheus/prometheus.yml

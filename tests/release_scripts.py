@@ -29,7 +29,7 @@ class Dependencies(unittest.TestCase):
             self.assertIn(owner, self.notices)
 
     def test_the_bill_marks_the_patched_crates(self):
-        self.assertEqual([name for name, component in self.components.items() if "pedigree" in component], ["h2", "http"])
+        self.assertEqual([name for name, component in self.components.items() if "pedigree" in component], ["h2", "http", "hyper"])
 
     def test_the_graph_reaches_every_component(self):
         graph = {node["ref"]: node["dependsOn"] for node in self.bill["dependencies"]}

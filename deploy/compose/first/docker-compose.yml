@@ -84,7 +84,7 @@ services:
   prometheus:
     <<: *service
     profiles: [prometheus, grafana]
-    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.42.0}
+    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.13.5}
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus

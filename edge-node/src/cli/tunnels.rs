@@ -131,7 +131,7 @@ fn proxies(variables: impl Iterator<Item = (String, String)>) -> Matcher {
         .https(get("HTTPS_PROXY"))
         .all(fallback.unwrap_or_default())
         .no(Vec::from_iter(exceptions).join(","))
-        .build()
+        .build_lossy()
 }
 
 /// Prints the token of one of this edge's tunnels.
