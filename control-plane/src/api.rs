@@ -73,14 +73,13 @@ use cluster::{
     },
     purge_dialects::is_purge,
     site::Site,
-    timeouts::Timeouts,
     wire::{
         ADMISSIONS, CERTIFICATES, CONTROL_PLANES, EDGES, EXPLAIN, INVITATIONS, JOIN, MAC_HEADER,
         MISBEHAVIOUR_REPORTS, NODES, PEERS, PREVIEW, PURGES, REQUESTS, SEALED_CERTIFICATES, SITES,
         SUMMARIES, TOP, TRUST, USAGE, WARM,
     },
 };
-use runtime::{clock::Clock, task::spawn_blocking};
+use runtime::{clock::Clock, task::spawn_blocking, timer::TimeLimit};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 pub(crate) use self::{certificates::ROOT as CERTIFICATE_AUTHORITY, error::ApiError};
@@ -121,7 +120,7 @@ use crate::{
 
 /// Timeout for producing a response. Nearly all are served from snapshots; a purge waits for edges for up to
 /// [`crate::purge_log::receipts::WAIT_MAX`].
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: TimeLimit = TimeLimit::from_secs(15);
 /// Timeout for a change of sites, which may validate and write all of them.
 const SITE_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -134,7 +133,7 @@ pub(crate) fn response_timeout(method: &Method, path: &str) -> Duration {
     {
         SITE_CHANGE_TIMEOUT
     } else {
-        RESPONSE_TIMEOUT
+        RESPONSE_TIMEOUT.get()
     }
 }
 
@@ -182,8 +181,6 @@ pub(crate) struct App {
     pub keyring: Keyring,
     pub gossip: Arc<GossipStats>,
     pub clock: Clock,
-    /// The timeouts between nodes.
-    pub timeouts: Timeouts,
     /// State shared between requests.
     pub requests: RequestState,
 }

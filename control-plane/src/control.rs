@@ -15,7 +15,6 @@ use cluster::{
         Membership,
         node::{NodeInfo, Phase},
     },
-    timeouts::Timeouts,
     tls::{accept::Acceptor, tickets::Tickets},
     wire::{ControlPlane, SITES, TRUST, Trust},
 };
@@ -55,15 +54,13 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// this time.
 const HANDOVER_DRAIN: Duration = Duration::from_secs(3);
 
-/// The network, the clock and the timeouts that a control plane runs with; tests pass their own.
+/// The network and the clock that a control plane runs with; tests pass their own.
 #[derive(Clone, Debug)]
 pub struct Environment {
     /// The network.
     pub net: Arc<dyn Net>,
     /// The wall clock.
     pub clock: Clock,
-    /// The timeouts between nodes.
-    pub timeouts: Timeouts,
 }
 
 /// The way in which a control plane shuts down.

@@ -14,10 +14,9 @@ pub(crate) mod webhook;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
-use runtime::{clock::Clock, sync::locked};
+use runtime::{clock::Clock, sync::locked, timer::TimeLimit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -39,7 +38,7 @@ const PROBLEMS_MAX: usize = 100;
 /// The ID of the problem that most edges have another secret than this control plane.
 pub(crate) const OLDER_SECRET: &str = "older-secret";
 /// How long a request waits for a new check: less than the CLI's response timeout.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
+const CHECK_TIMEOUT: TimeLimit = TimeLimit::from_secs(9);
 
 /// The reason for a check. A periodic one tests fewer hosts and origins, so that idle traffic does not grow with them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,7 +146,7 @@ impl Doctor {
         if !is_new(&reports.borrow()) {
             self.check_requested.notify_one();
         }
-        let found = timeout(CHECK_TIMEOUT, reports.wait_for(is_new)).await;
+        let found = timeout(CHECK_TIMEOUT.get(), reports.wait_for(is_new)).await;
         found.ok()?.ok().map(|report| report.clone())
     }
 
@@ -200,6 +199,8 @@ fn build_report(facts: &Facts, before: &Report) -> Report {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

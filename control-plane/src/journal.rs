@@ -11,14 +11,13 @@ mod edges;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
-    time::Duration,
 };
 
 use cluster::{
     site::hidden::{self, HIDDEN},
     wire::SiteDifference,
 };
-use runtime::{conditions::Condition, sync::locked};
+use runtime::{conditions::Condition, sync::locked, timer::TimeLimit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -47,7 +46,7 @@ const ENTRIES_MAX: usize = 40;
 /// Bytes reserved for the conditions of a commit that carries entries.
 const CONDITION_BYTES_MAX: usize = 1 << 10;
 /// Store timeout for an entry that is committed on its own.
-const ADD_TIMEOUT: Duration = Duration::from_secs(1);
+const ADD_TIMEOUT: TimeLimit = TimeLimit::from_secs(1);
 
 /// A journal entry. Reads as `by` `what` `subject`, for example "ops changed shop".
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -183,7 +182,7 @@ impl Journal {
     pub(crate) async fn add(&self, entry: Entry) {
         let mut changes = Vec::new();
         add_to_commit(&mut changes, &[entry]);
-        let added = timeout(ADD_TIMEOUT, self.store.commit(Vec::new(), changes)).await;
+        let added = timeout(ADD_TIMEOUT.get(), self.store.commit(Vec::new(), changes)).await;
         let reason = match added {
             Ok(Ok(_)) => return,
             Ok(Err(error)) => error.to_string(),

@@ -88,7 +88,6 @@ impl Cluster {
         let environment = Environment {
             net: Arc::new(SystemNet),
             clock: Clock::system(),
-            timeouts: Default::default(),
         };
         let control = Control::build(config, environment).await.unwrap();
         let (stop, stopped) = oneshot::channel();

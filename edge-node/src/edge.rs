@@ -14,7 +14,7 @@ use std::{future::Future, io, net::SocketAddr, pin::Pin, sync::Arc, time::Durati
 
 use arc_swap::ArcSwap;
 use cache::{Cache, policy::refusals::Refusals, store::OpenError};
-use cluster::{crypto::identity::NodeKey, membership::MembershipError, timeouts::Timeouts};
+use cluster::{crypto::identity::NodeKey, membership::MembershipError};
 use fetch::{Auditor, Forgeries};
 use runtime::{
     clock::Clock,
@@ -59,15 +59,13 @@ use crate::{
 /// How long the admin listener outlives the others at shutdown: just enough for a last scrape.
 const ADMIN_DRAIN: Duration = Duration::from_secs(1);
 
-/// The network, the clock, the timeouts and the distances of a node; tests pass their own.
+/// The network, the clock and the distances of a node; tests pass their own.
 #[derive(Clone)]
 pub struct Environment {
     /// The network.
     pub net: Arc<dyn Net>,
     /// The wall clock.
     pub clock: Clock,
-    /// The timeouts between nodes.
-    pub timeouts: Arc<Timeouts>,
     /// The source of round-trip times to peers and origins.
     pub distances: Distances,
 }
@@ -78,7 +76,6 @@ impl Environment {
         Self {
             net: Arc::new(SystemNet),
             clock: Clock::system(),
-            timeouts: Arc::new(Timeouts::system()),
             distances: Distances::system(),
         }
     }
@@ -373,7 +370,7 @@ impl LocalState {
             let released = predecessor.release().await;
             released.map_err(StartError::Predecessor)?;
         }
-        let cache = startup::cache(config, &environment.timeouts, boot_ms).await?;
+        let cache = startup::cache(config, boot_ms).await?;
         let sites = startup::sites(config).await?;
         let records = startup::records(config, &sites, clock, &metrics).await?;
         let held = cache.store().data_dir().directory_lock();

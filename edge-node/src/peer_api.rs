@@ -51,7 +51,6 @@ use cluster::{
         node::{DigestVersion, NodeId},
     },
     object::key::Key,
-    timeouts::Timeouts,
     wire::{self, WarmBatch},
 };
 use fetch::{Auditor, Fetcher, FillRequest, PeerService, Prefetcher};
@@ -104,7 +103,6 @@ pub(crate) struct PeerApi {
     verifier: Verifier,
     metrics: Arc<Metrics>,
     clock: Clock,
-    timeouts: Arc<Timeouts>,
     warmer: Warmer,
     announcer: Announcer,
     tunnels: tunnel::Tunnels,
@@ -149,7 +147,6 @@ impl PeerApi {
         membership: Weak<Membership>,
     ) -> Self {
         Self {
-            timeouts: fetcher.services().upstream.timeouts.clone(),
             announcer: fetcher.services().announcer.clone(),
             tunnels: fetcher.services().upstream.origins.tunnels().clone(),
             windows: fetcher.services().upstream.windows.clone(),
@@ -409,7 +406,7 @@ impl PeerApi {
         };
         self.metrics.count_peer_response(label);
         let padding = padding::first_packet(version, &self.uploads);
-        let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, padding);
+        let transfer = Transfer::new(self.metrics.clone(), upload, padding);
         response_with(StatusCode::OK, PeerBody::Fill(start(), transfer))
     }
 
@@ -423,7 +420,7 @@ impl PeerApi {
         };
         self.metrics.count_peer_response("pass");
         let padding = padding::first_packet(Version::HTTP_2, &self.uploads);
-        let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, padding);
+        let transfer = Transfer::new(self.metrics.clone(), upload, padding);
         let body = PeerBody::Pass(self.service.pass(request), transfer.uncounted());
         response_with(StatusCode::OK, body)
     }

@@ -38,6 +38,7 @@ use cluster::{
 use futures_util::future::join_all;
 use runtime::{
     clock::Clock, conditions::Condition, net::Net, process::json_file, task::spawn_blocking,
+    timer::TimeLimit,
 };
 use tokio::{
     sync::watch,
@@ -51,7 +52,7 @@ use self::authority::{ControlPlaneEvidence, are_replaced, control_plane_evidence
 /// The file in the data directory that stores the trust list.
 pub(crate) const FILE: &str = "trust.json";
 /// Timeout for the node at a configured control plane address to present its key.
-const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const KEY_CHECK_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Maximum time for an edge to learn of an untrusted node, in milliseconds, including clock skew. After a restart, the
 /// edge does not know when it actually learned of it.
 const PROPAGATION_MAX_MS: u64 = 60_000;
@@ -240,7 +241,7 @@ impl TrustState {
         let checks = urls.iter().map(|url| async move {
             let url = url.parse::<http::Uri>().ok()?;
             let at = format!("{}:{}", url.host()?, url.port_u16().unwrap_or(80));
-            let found = timeout(KEY_CHECK_TIMEOUT, links.identify(&**net, &at)).await;
+            let found = timeout(KEY_CHECK_TIMEOUT.get(), links.identify(&**net, &at)).await;
             found.ok()?.ok()
         });
         join_all(checks).await.into_iter().flatten().collect()
@@ -397,13 +398,7 @@ mod tests {
         };
         let store = Store::open(&store, Arc::new(|_| {})).unwrap();
         let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-        let cache = Cache::new(
-            Memory::new(1 << 20),
-            store,
-            holdings,
-            1 << 20,
-            &Default::default(),
-        );
+        let cache = Cache::new(Memory::new(1 << 20), store, holdings, 1 << 20);
         let secret = ClusterSecret::from_bytes(b"0123456789abcdef").unwrap();
         let links = Links::new(LinksParts {
             me: "edge".parse().unwrap(),

@@ -140,8 +140,8 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("temporary paths are UTF-8")
 }
 
-/// Returns the path of an installed program, and panics if it is missing. A test that calls this must be ignored
-/// without the feature `external`, or be in the slow tier.
+/// Returns the path of an installed program, or of one in the directory `TESTS_PROGRAMS`, and panics if it is missing. A
+/// test that calls this must be ignored without the feature `external`, or be in the slow tier.
 fn installed(program: &str) -> PathBuf {
     let directories = [
         "/usr/bin",
@@ -149,7 +149,9 @@ fn installed(program: &str) -> PathBuf {
         "/usr/local/bin",
         "/usr/lib/cgi-bin",
     ];
-    let mut paths = directories.iter().map(|dir| Path::new(dir).join(program));
+    let preferred = std::env::var_os("TESTS_PROGRAMS").map(PathBuf::from);
+    let all = preferred.into_iter().chain(directories.map(PathBuf::from));
+    let mut paths = all.map(|dir| dir.join(program));
     let found = paths.find(|path| path.is_file());
     found.unwrap_or_else(|| panic!("this test needs {program}, which is not in {directories:?}"))
 }

@@ -9,6 +9,7 @@ use edge_node::{
     edge::{Edge, Environment},
 };
 use harness::{
+    clients::cache_status::CacheStatus,
     nodes::cluster::HOST,
     simulation::{SimNet, sim_clock},
 };
@@ -20,6 +21,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use runtime::net::Net;
+use serde_json::Value;
 use tokio::time::sleep;
 
 /// Runs an edge with this configuration on `net`, until its host crashes.
@@ -28,7 +30,6 @@ pub(crate) async fn run_edge(config: &str, net: Arc<dyn Net>) -> Result<()> {
     let environment = Environment {
         net,
         clock,
-        timeouts: Arc::default(),
         distances: Default::default(),
     };
     let config = toml::from_str::<ConfigFile>(config)?.check("edge")?;
@@ -43,6 +44,24 @@ pub(crate) async fn run_edge(config: &str, net: Arc<dyn Net>) -> Result<()> {
         }
     };
     Box::pin(edge.run(std::future::pending())).await;
+    Ok(())
+}
+
+/// Runs a control plane with this configuration, until its host crashes.
+pub(crate) async fn run_control(config: &str) -> Result<()> {
+    use control_plane::{
+        config::ConfigFile,
+        control::{Control, Environment},
+    };
+    let environment = Environment {
+        net: Arc::new(SimNet),
+        clock: sim_clock(),
+    };
+    let config = toml::from_str::<ConfigFile>(config)?.check("control")?;
+    Control::build(config, environment)
+        .await?
+        .run(std::future::pending())
+        .await;
     Ok(())
 }
 
@@ -78,6 +97,25 @@ pub(crate) struct SimResponse {
     pub(crate) body: Result<Bytes>,
 }
 
+impl SimResponse {
+    /// Returns the body as text, or the reason why it is incomplete.
+    pub(crate) fn text(&self) -> String {
+        match &self.body {
+            Ok(body) => String::from_utf8_lossy(body).into_owned(),
+            Err(error) => format!("{error:#}"),
+        }
+    }
+
+    pub(crate) fn cache_status(&self) -> CacheStatus {
+        let header = self.headers.get("cache-status");
+        CacheStatus::parse(
+            header
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default(),
+        )
+    }
+}
+
 /// Sends one request over a connection of its own.
 pub(crate) async fn send(at: &str, request: Request<Full<Bytes>>) -> Result<SimResponse> {
     let stream = SimNet.connect(at).await.context("no connection")?;
@@ -98,6 +136,20 @@ pub(crate) async fn send(at: &str, request: Request<Full<Bytes>>) -> Result<SimR
 pub(crate) async fn get(at: &str, path: &str) -> Result<SimResponse> {
     let request = Request::get(path).header("host", HOST);
     send(at, request.body(Full::default())?).await
+}
+
+/// Returns the JSON at `path` on the admin listener of `edge`.
+pub(crate) async fn admin(edge: &str, path: &str) -> Result<Value> {
+    let body = get(&format!("{edge}:9090"), path).await?.body?;
+    Ok(serde_json::from_slice(&body)?)
+}
+
+/// Returns the sum of the series of a metric that start with `prefix`.
+pub(crate) async fn metric(edge: &str, prefix: &str) -> Result<usize> {
+    let text = get(&format!("{edge}:9090"), "/metrics").await?.body?;
+    let lines = str::from_utf8(&text)?.lines();
+    let values = lines.filter_map(|line| line.strip_prefix(prefix)?.rsplit(' ').next());
+    values.map(|value| Ok(value.parse::<usize>()?)).sum()
 }
 
 /// Ends a task when it is dropped.

@@ -15,4 +15,6 @@ mod steering;
 #[cfg(test)]
 mod tables;
 #[cfg(test)]
+mod timers;
+#[cfg(test)]
 mod timing;

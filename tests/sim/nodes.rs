@@ -13,17 +13,17 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use harness::{
-    clients::cache_status::{CacheStatus, Source},
+    clients::cache_status::Source,
     nodes::cluster::write_secret,
     pattern::Pattern,
-    simulation::{SimNet, Simulation, sim_clock},
+    simulation::{SimNet, Simulation},
 };
 use http::{Request, Response};
 use http_body_util::Full;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::hosts::{self, SimResponse, run_edge, serve};
+use crate::hosts::{self, SimResponse, run_control, run_edge, serve};
 
 const EDGES: [&str; 3] = ["edge-1", "edge-2", "edge-3"];
 const OBJECTS: u64 = 24;
@@ -123,24 +123,6 @@ impl World {
     }
 }
 
-async fn run_control(config: &str) -> Result<()> {
-    use control_plane::{
-        config::ConfigFile,
-        control::{Control, Environment},
-    };
-    let environment = Environment {
-        net: Arc::new(SimNet),
-        clock: sim_clock(),
-        timeouts: Default::default(),
-    };
-    let config = toml::from_str::<ConfigFile>(config)?.check("control")?;
-    Control::build(config, environment)
-        .await?
-        .run(std::future::pending())
-        .await;
-    Ok(())
-}
-
 async fn origin(requests: Arc<AtomicU64>) -> turmoil::Result {
     serve(move |request| {
         requests.fetch_add(1, Ordering::Relaxed);
@@ -225,13 +207,10 @@ async fn get(at: &str, path: &str) -> Result<SimResponse> {
 async fn fetch(edge: &str, n: u64) -> Result<Source> {
     let response = get(&format!("{edge}:8080"), &format!("/{n}")).await?;
     ensure!(response.status == 200, "status {}", response.status);
+    let source = response.cache_status().source();
     let body = response.body?;
     ensure!(body == object(n).bytes(), "{} wrong bytes", body.len());
-    let header = response
-        .headers
-        .get("cache-status")
-        .and_then(|v| v.to_str().ok());
-    Ok(CacheStatus::parse(header.unwrap_or_default()).source())
+    Ok(source)
 }
 
 /// Returns the edge's peers, each with the number of objects in its digest.

@@ -7,20 +7,19 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
-use cluster::timeouts::Timeouts;
+use cluster::timeouts;
 use harness::{
-    clients::cache_status::{CacheStatus, Source},
+    clients::cache_status::Source,
     nodes::cluster::{HOST, write_secret},
     simulation::{SimNet, Simulation},
 };
 use http::Response;
 use http_body_util::Full;
-use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::hosts::{get, run_edge, serve};
+use crate::hosts::{admin, get, metric, run_edge, serve};
 
 const MS: Duration = Duration::from_millis(1);
 /// Real time per simulated millisecond: disks are real.
@@ -118,23 +117,8 @@ async fn origin(requests: OriginRequests) -> turmoil::Result {
 async fn visit(edge: &str, path: &str) -> Result<(Source, Duration)> {
     let begun = Instant::now();
     let response = get(&format!("{edge}:8080"), path).await?;
-    ensure!(response.body? == path, "{path} at {edge}: wrong body");
-    let status = response.headers.get("cache-status");
-    let status = CacheStatus::parse(status.context("no Cache-Status")?.to_str()?);
-    Ok((status.source(), begun.elapsed()))
-}
-
-async fn admin(edge: &str, path: &str) -> Result<Value> {
-    let body = get(&format!("{edge}:9090"), path).await?.body?;
-    Ok(serde_json::from_slice(&body)?)
-}
-
-/// Returns the sum of the series of a metric that start with `prefix`.
-async fn metric(edge: &str, prefix: &str) -> Result<usize> {
-    let text = get(&format!("{edge}:9090"), "/metrics").await?.body?;
-    let lines = str::from_utf8(&text)?.lines();
-    let values = lines.filter_map(|line| line.strip_prefix(prefix)?.rsplit(' ').next());
-    values.map(|value| Ok(value.parse::<usize>()?)).sum()
+    ensure!(response.text() == path, "{path} at {edge}: wrong body");
+    Ok((response.cache_status().source(), begun.elapsed()))
 }
 
 /// Returns the shields that `edge` would try for `path`, in order.
@@ -249,7 +233,7 @@ fn only_the_first_requests_wait_for_a_hung_shield() {
             waits.push(took.saturating_sub(usual * 2));
         }
         // A probe starts 50 ms after the first request, and its result is checked every 50 ms.
-        let pause = Timeouts::default().pause;
+        let pause = timeouts::PAUSE.get();
         let detection = pause - usual * 2..pause + 150 * MS;
         ensure!(detection.contains(&waits[0]), "{waits:?}");
         ensure!(waits[1..].iter().all(Duration::is_zero), "{waits:?}");

@@ -4,7 +4,7 @@
 //! intervals with `tokio::time::Instant`, or with a [`Moment`] to include time while the machine is suspended.
 
 use std::{
-    env, fs,
+    fs,
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering},
@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::debug_by_name;
+use crate::{debug_by_name, process::test_variable};
 
 /// The environment variable with which tests move the clock of a running node. It names a file whose length is the
 /// offset in milliseconds, because a length changes atomically.
@@ -31,7 +31,7 @@ impl Clock {
         reason = "this is the one place that reads the clock"
     )]
     pub fn system() -> Self {
-        let Some(path) = env::var_os(TEST_OFFSET) else {
+        let Some(path) = test_variable::read(TEST_OFFSET) else {
             return Self(Arc::new(SystemTime::now));
         };
         Self(Arc::new(move || {

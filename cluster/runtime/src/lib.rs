@@ -1,6 +1,7 @@
 //! Infrastructure that both programs run on. It knows nothing about caches or clusters.
 //!
 //! - [`net`], [`clock`] and [`timer`] are passed as arguments everywhere, so that a simulation can replace them.
+//!   Tests of real processes use a [`process::test_variable`].
 //! - [`process`] handles logging, signals, systemd, files in the data directory, and passing sockets to a new process.
 //! - [`clients`] counts connections per address, and [`forwarded`] reads the headers that proxies add.
 //! - [`request_error`] lists the errors that a request can end with; the listeners, the cache and the proxy all raise them.

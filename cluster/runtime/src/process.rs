@@ -12,6 +12,7 @@ pub mod notify;
 pub mod reload;
 pub mod replace;
 pub mod sockets;
+pub mod test_variable;
 pub mod write_behind;
 
 use std::{

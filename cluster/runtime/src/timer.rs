@@ -1,6 +1,7 @@
-//! Timers: one for deadlines that move, and a timeout that a stall of this process cannot use up.
+//! Time limits, a timer for deadlines that move, and a timeout that a stall of this process cannot use up.
 
 use std::{
+    fmt,
     pin::{Pin, pin},
     task::{Context, Poll, ready},
     time::Duration,
@@ -8,8 +9,41 @@ use std::{
 
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
+use crate::process::test_variable;
+
+/// The environment variable with which tests lengthen every [`TimeLimit`] of a process, by a number of milliseconds.
+pub const TEST_SLACK: &str = "CDN_TEST_TIMEOUT_SLACK";
 /// Number of slices that a timeout is split into. A stall of this process, however long, uses up only one slice.
 const SLICES: u32 = 16;
+
+/// The time after which another process or a disk counts as late or failed.
+#[derive(Clone, Copy)]
+pub struct TimeLimit(pub Duration);
+
+impl TimeLimit {
+    /// Returns a limit of this many milliseconds.
+    pub const fn from_millis(millis: u64) -> Self {
+        Self(Duration::from_millis(millis))
+    }
+
+    /// Returns a limit of this many seconds.
+    pub const fn from_secs(seconds: u64) -> Self {
+        Self(Duration::from_secs(seconds))
+    }
+
+    /// Returns how long to wait. Tests add [`TEST_SLACK`], so that a busy machine changes no decision.
+    #[inline]
+    pub fn get(self) -> Duration {
+        let slack_ms = test_variable::read(TEST_SLACK).and_then(|ms| ms.to_str()?.parse().ok());
+        self.0 + Duration::from_millis(slack_ms.unwrap_or(0))
+    }
+}
+
+impl fmt::Debug for TimeLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(f)
+    }
+}
 
 /// Waits up to `longest` for `future`, not counting stalls of this process.
 pub async fn timeout_excluding_stalls<F: Future>(

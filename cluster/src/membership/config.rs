@@ -36,7 +36,7 @@ pub struct MembershipConfig {
     pub secret: ClusterSecret,
     /// Time between two gossip rounds.
     pub interval: Duration,
-    /// The [margin](crate::timeouts::Timeouts::gossip_margin) before a silent node is declared dead.
+    /// The [margin](crate::timeouts::GOSSIP_MARGIN) before a silent node is declared dead.
     pub margin: Duration,
 }
 

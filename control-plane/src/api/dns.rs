@@ -1,7 +1,7 @@
 //! `GET /v1/dns`: the DNS records to create, whether they are in place, and where name servers send visitors.
 //! `GET /v1/dns/explain?client=IP`: where they send one visitor, and why.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use axum::{Json, extract::State, http::StatusCode};
 use cluster::{
@@ -9,6 +9,7 @@ use cluster::{
     membership::node::NodeId,
     wire::{CertificateState, CertificateStatus, STEERING, Zone},
 };
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use steering::{
@@ -33,7 +34,7 @@ pub(crate) const DNS: &str = "/v1/dns";
 /// The API path that explains the choice for one visitor.
 pub(crate) const DNS_EXPLAIN: &str = "/v1/dns/explain";
 /// Timeout for a name server's response.
-const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
+const NAME_SERVER_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Maximum number of name servers that are queried.
 const NAME_SERVERS_MAX: usize = 3;
 
@@ -269,7 +270,7 @@ async fn query_name_servers<T: DeserializeOwned>(app: &App, target: &str) -> Opt
         .collect();
     let query = EdgeQuery {
         target,
-        timeout: NAME_SERVER_TIMEOUT,
+        timeout: NAME_SERVER_TIMEOUT.get(),
         bytes_max: REPORT_BYTES_MAX,
     };
     let responses = app.edges.query_all(servers, query).await;

@@ -1,7 +1,7 @@
 //! `POST /v1/nodes/{id}/drain` takes an edge out of service, and `DELETE` puts it back. The edge itself holds this
 //! state: it lasts until the edge process exits, and is unaffected by control plane restarts.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::{
     Json, Router,
@@ -13,6 +13,7 @@ use cluster::{
     membership::node::{NodeId, Role},
     wire::{DRAIN, Drain, DrainResponse, NODES},
 };
+use runtime::timer::TimeLimit;
 use tokio::time::timeout;
 use tracing::info;
 
@@ -20,7 +21,7 @@ use super::{ApiError, App, error::truncated, extract::PathName, nodes::wait_for_
 use crate::{access::rights::Caller, journal::Entry, nodes::edge_client::EdgeClient, store::json};
 
 /// Timeout for an edge to confirm the command.
-const EDGE_TIMEOUT: Duration = Duration::from_secs(5);
+const EDGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 /// Maximum size of an edge's response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 1024;
 
@@ -48,7 +49,7 @@ async fn change(
         .filter(|placed| placed.node.role == Role::Edge);
     let address = placed.ok_or_else(unknown)?.node.peer.clone();
     let result = timeout(
-        EDGE_TIMEOUT,
+        EDGE_TIMEOUT.get(),
         send_drain(&app.edges, &node, &address, drained),
     )
     .await;
@@ -95,7 +96,7 @@ async fn send_drain(
     address: &str,
     drained: bool,
 ) -> Result<bool, String> {
-    let mut connection = edges.connect(address, EDGE_TIMEOUT).await?;
+    let mut connection = edges.connect(address, EDGE_TIMEOUT.get()).await?;
     let command = json(&Drain { drained });
     let state = edges.post_json::<Drain>(&mut connection, node, DRAIN, command, RESPONSE_BYTES_MAX);
     Ok(state.await?.drained)

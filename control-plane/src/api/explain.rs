@@ -13,6 +13,7 @@ use cluster::{
     site::hidden::HIDDEN,
     wire::{EXPLAIN, ErrorResponse, ExplainResponse, StoredObject},
 };
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::quantity::Span;
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// Timeout for an edge's response.
-const EDGE_TIMEOUT: Duration = Duration::from_secs(3);
+const EDGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Maximum size of an edge's response, which lists the peers that have the object, purges and slices.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of concurrent explain requests; each one queries all edges.
@@ -118,7 +119,7 @@ pub(super) async fn explain(
     let _permit = app.query_slot().await?;
     let inquiry = EdgeQuery {
         target: &target,
-        timeout: EDGE_TIMEOUT,
+        timeout: EDGE_TIMEOUT.get(),
         bytes_max: RESPONSE_BYTES_MAX,
     };
     let responses = app.edges.query_all(app.live_edges(), inquiry).await;

@@ -23,6 +23,7 @@ use cluster::{
     },
 };
 use futures_util::future::join_all;
+use runtime::timer::TimeLimit;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
@@ -43,7 +44,7 @@ const ATTEMPTS_MAX: u32 = 3;
 /// Delay between attempts to get a result from a witness.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for connecting to a witness.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Timeout for a witness's response, which takes two requests to the origin.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of URL characters in a quarantine reason.
@@ -280,7 +281,7 @@ async fn query_witness(
     target: Bytes,
 ) -> Result<Option<OriginResponse>, String> {
     let edges = &app.edges;
-    let mut connection = edges.connect(address, CONNECT_TIMEOUT).await?;
+    let mut connection = edges.connect(address, CONNECT_TIMEOUT.get()).await?;
     let audited =
         edges.post_json::<AuditResponse>(&mut connection, node, AUDIT, target, AUDIT_BYTES_MAX);
     Ok(audited.await?.origin)

@@ -20,6 +20,7 @@ use cluster::{
         QuarantinedNode, RevokedNode, SameId,
     },
 };
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -35,7 +36,7 @@ use crate::{access::rights::Caller, nodes::topology::Topology, store::json};
 /// than an etcd leader election.
 const LEGACY_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long to wait until gossip shows a change, so that a subsequent `GET /v1/nodes` includes it.
-const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+const GOSSIP_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 
 /// The response to `GET /v1/nodes`.
 // Clients read it as `cluster::wire::NodesResponse`, which has fewer details about each node.
@@ -281,7 +282,11 @@ pub(super) fn overdue_purges(app: &App, node: &NodeInfo) -> (usize, Option<u64>)
 /// Waits until gossip shows a change to a node. A timeout is ignored, because the change has been made anyway.
 pub(super) async fn wait_for_gossip(app: &App, change: impl Fn(&Topology) -> bool) {
     let mut nodes = app.topology.clone();
-    let _ = timeout(GOSSIP_TIMEOUT, nodes.wait_for(|topology| change(topology))).await;
+    let _ = timeout(
+        GOSSIP_TIMEOUT.get(),
+        nodes.wait_for(|topology| change(topology)),
+    )
+    .await;
 }
 
 /// Returns the node IDs that are definitely in use by several nodes.

@@ -16,6 +16,7 @@ use cluster::{
     site::Site,
     wire::{ALL_ORIGINS, HEALTH, Machine, NodeStatus, Traffic},
 };
+use runtime::timer::TimeLimit;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
@@ -50,11 +51,11 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The period whose traffic is checked for errors: a little more than the time between two checks.
 const TRAFFIC_MS: u64 = 30_000;
 /// Timeout for an edge's health response.
-const HEALTH_TIMEOUT: Duration = Duration::from_millis(1_500);
+const HEALTH_TIMEOUT: TimeLimit = TimeLimit::from_millis(1_500);
 /// Timeout for the health response of an edge that first probes all origins.
-const ORIGIN_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const ORIGIN_PROBE_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Time limit for the store requests of a check.
-const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+const STORE_TIMEOUT: TimeLimit = TimeLimit::from_secs(1);
 /// Maximum number of site histories that a check reads.
 const HISTORIES_MAX: usize = 20;
 /// Number of randomly chosen edges that probe all origins, so that no origin gets hundreds of probes at once.
@@ -118,7 +119,7 @@ pub(crate) async fn run_checks(app: Arc<App>) {
         let enforcing = super::withdrawn::enforce(app.clone(), withdrawn.cloned().collect());
         let reading = async { tokio::join!(enforcing, add_histories(&app, &mut facts)) };
         // A stalled store must not hold up the report that names it.
-        let _ = timeout(STORE_TIMEOUT, Box::pin(reading)).await;
+        let _ = timeout(STORE_TIMEOUT.get(), Box::pin(reading)).await;
         let judging = app.clone();
         // With thousands of sites, this would block a runtime thread for too long. It fails only during shutdown.
         let _ = blocking(move || judging.doctor.publish(facts)).await;
@@ -360,8 +361,8 @@ async fn healths(app: &App, probing_edges: usize) -> BTreeMap<NodeId, Health> {
     others.extend(absent.map(|(id, edge)| (id, edge.peer)));
     let with_origins = format!("{HEALTH}?{ALL_ORIGINS}");
     let (mut healths, more) = tokio::join!(
-        query_health(app, probing, &with_origins, ORIGIN_PROBE_TIMEOUT),
-        query_health(app, others, HEALTH, HEALTH_TIMEOUT),
+        query_health(app, probing, &with_origins, ORIGIN_PROBE_TIMEOUT.get()),
+        query_health(app, others, HEALTH, HEALTH_TIMEOUT.get()),
     );
     healths.extend(more);
     let failed = |id: &NodeId| {
@@ -374,7 +375,7 @@ async fn healths(app: &App, probing_edges: usize) -> BTreeMap<NodeId, Health> {
     let retries: BTreeMap<_, _> = edges.into_iter().filter(|(id, _)| failed(id)).collect();
     if !retries.is_empty() {
         sleep(RETRY_DELAY).await;
-        healths.extend(query_health(app, retries, HEALTH, HEALTH_TIMEOUT).await);
+        healths.extend(query_health(app, retries, HEALTH, HEALTH_TIMEOUT.get()).await);
     }
     healths
 }

@@ -11,7 +11,7 @@
 mod merge;
 mod sources;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
     Json, Router,
@@ -25,6 +25,7 @@ use cluster::{
     wire::{ADOPTION, Adoption, COPIES, COPIES_BYTES_MAX, NODES, version_time_ms},
 };
 use futures_util::future::join_all;
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -51,7 +52,7 @@ pub(crate) const RECOVERY: &str = "/v1/recovery";
 pub(crate) const SECRET_IMPORT: &str = "/v1/secret/import";
 
 /// Timeout for an edge to move to this control plane.
-const ADOPTION_TIMEOUT: Duration = Duration::from_secs(8);
+const ADOPTION_TIMEOUT: TimeLimit = TimeLimit::from_secs(8);
 /// The item of a backup with the private key of the control plane that made it. Edges know that key, and unlike the
 /// cluster secret, no other member has it.
 const PREDECESSOR_KEY: &str = "recovery/key";
@@ -122,10 +123,10 @@ async fn adopt(State(app): State<Arc<App>>) -> Result<Json<Refusals>, ApiError> 
     let known = app.known_edges.current(&topology).into_iter();
     let requests = known.map(|(id, edge)| async move {
         let request = async {
-            let mut link = edges.connect(&edge.peer, ADOPTION_TIMEOUT).await?;
+            let mut link = edges.connect(&edge.peer, ADOPTION_TIMEOUT.get()).await?;
             edges.post(&mut link, &id, ADOPTION, body.clone()).await
         };
-        let result = timeout(ADOPTION_TIMEOUT, request).await;
+        let result = timeout(ADOPTION_TIMEOUT.get(), request).await;
         let result = result.unwrap_or_else(|_| Err(format!("{} does not respond", edge.peer)));
         (id.to_string(), result.err())
     });

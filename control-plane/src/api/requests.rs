@@ -1,6 +1,6 @@
 //! `GET /v1/requests`: the recent requests of all edges, filtered and grouped. The control plane stores none of them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
     Json,
@@ -14,6 +14,7 @@ use cluster::{
         SampleQuery,
     },
 };
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +27,7 @@ use crate::{
 };
 
 /// Timeout for the responses of the edges.
-const EDGE_TIMEOUT: Duration = Duration::from_secs(3);
+const EDGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Maximum size of an edge's response: the most rows, each of the largest size.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The parameters whose values can be invalid.
@@ -80,7 +81,7 @@ pub(super) async fn list(
     }
     let query = EdgeQuery {
         target: REQUESTS,
-        timeout: EDGE_TIMEOUT,
+        timeout: EDGE_TIMEOUT.get(),
         bytes_max: RESPONSE_BYTES_MAX,
     };
     let body = json(&SampleQuery {

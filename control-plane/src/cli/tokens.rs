@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use axum::http::Method;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use runtime::clock::Clock;
+use runtime::{clock::Clock, timer::TimeLimit};
 use settings::quantity::Span;
 
 use super::{Api, ServeArguments, ago, pause, print, table};
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// How long to wait for a reset to be applied, before concluding that no control plane is running.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
@@ -144,7 +144,7 @@ impl Reset {
         let dir = self.of.file(env)?.node.data_dir;
         let secret = TokenReset::write(&dir, &request, self.revoke_others, now_ms())
             .with_context(|| advice(&dir))?;
-        let polls = APPLY_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis();
+        let polls = APPLY_TIMEOUT.get().as_millis() / POLL_INTERVAL.as_millis();
         let taken = (0..polls).any(|_| {
             pause(POLL_INTERVAL);
             TokenReset::is_applied(&dir)

@@ -12,6 +12,7 @@ use cluster::{
         Membership, MembershipConfig,
         node::{NodeInfo, Phase, Role},
     },
+    timeouts,
 };
 use runtime::{
     clock::Clock,
@@ -60,11 +61,7 @@ impl Control {
     ///
     /// Returns the problem in the configuration or on this machine, with the configuration key that it concerns.
     pub async fn build(mut config: Config, environment: Environment) -> Result<Self, StartError> {
-        let Environment {
-            net,
-            clock,
-            timeouts,
-        } = environment.clone();
+        let Environment { net, clock } = environment.clone();
         let files = Files::open(&config, &clock).await?;
         info!(database = files.places.describe(), "geolocation configured");
         let store = open_store(&config.store, &files.data_dir, net.clone()).await?;
@@ -113,7 +110,6 @@ impl Control {
             gossip: membership.stats(),
             gossip_ahead_s,
             clock,
-            timeouts,
         });
         Ok(Self {
             app,
@@ -401,7 +397,7 @@ async fn join_gossip(
         seeds: config.seeds.clone(),
         secret: config.secret.clone(),
         interval: config.gossip_interval,
-        margin: environment.timeouts.gossip_margin,
+        margin: timeouts::GOSSIP_MARGIN.get(),
     };
     let membership = Membership::join(joining, environment.net, clock).await?;
     let outward = |listener: &dyn Listener| {

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use cluster::timeouts::Timeouts;
 use runtime::{
     clock::Clock,
     conditions::{self, Condition},
@@ -252,6 +251,5 @@ fn environment(sockets: &Sockets) -> Environment {
     Environment {
         net: Arc::new(sockets.clone()),
         clock: Clock::system(),
-        timeouts: Timeouts::system(),
     }
 }

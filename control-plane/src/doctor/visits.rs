@@ -10,12 +10,11 @@ use std::{
     collections::{BTreeSet, HashSet, VecDeque},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     sync::Arc,
-    time::Duration,
 };
 
 use cluster::membership::outward_address;
 use futures_util::{StreamExt as _, stream};
-use runtime::task::spawn_blocking;
+use runtime::{task::spawn_blocking, timer::TimeLimit};
 use tokio::{task::JoinSet, time::timeout};
 
 pub(crate) use self::{
@@ -25,7 +24,7 @@ pub(crate) use self::{
 use super::Trigger;
 
 /// How long a check waits for a round.
-const ROUND_WAIT: Duration = Duration::from_secs(4);
+const ROUND_WAIT: TimeLimit = TimeLimit::from_secs(4);
 /// Maximum number of concurrent visits to different addresses or ports.
 const FIRST_VISITS_MAX: usize = 128;
 /// Maximum number of concurrent visits that may all go to one address.
@@ -109,7 +108,7 @@ impl Rounds {
         {
             self.running.spawn(round(Arc::new(client), visits));
         }
-        if let Ok(Some(Ok(outcomes))) = timeout(ROUND_WAIT, self.running.join_next()).await {
+        if let Ok(Some(Ok(outcomes))) = timeout(ROUND_WAIT.get(), self.running.join_next()).await {
             self.record(outcomes);
         }
         self.last.clone()

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster::membership::node::{NodeId, Role};
+use runtime::timer::TimeLimit;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -16,7 +17,7 @@ use crate::nodes::{edge_client::EdgeClient, topology::Topology};
 /// Maximum number of edges notified concurrently.
 const CONCURRENCY_MAX: usize = 64;
 /// Timeout per edge, from connecting to the response. After that, gossip delivers the version anyway.
-const EDGE_TIMEOUT: Duration = Duration::from_secs(2);
+const EDGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Minimum delay between two rounds, so that a burst of changes results in one notification.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
@@ -47,7 +48,7 @@ pub(crate) async fn run<T>(
             let target = format!("{path}?version={version}");
             sending.spawn(async move {
                 let sending = notify(&edges, &node.id, &node.peer, &target);
-                if let Ok(Err(error)) = timeout(EDGE_TIMEOUT, sending).await {
+                if let Ok(Err(error)) = timeout(EDGE_TIMEOUT.get(), sending).await {
                     debug!(edge = %node.id, path, error, "cannot notify edge of a new version");
                 }
             });
@@ -63,6 +64,6 @@ async fn notify(
     address: &str,
     target: &str,
 ) -> Result<(), String> {
-    let mut connection = edges.connect(address, EDGE_TIMEOUT).await?;
+    let mut connection = edges.connect(address, EDGE_TIMEOUT.get()).await?;
     edges.get(&mut connection, edge, target).await.map(drop)
 }

@@ -13,7 +13,7 @@ use cluster::{
     purge::Position,
     wire::{ClockSkew, PURGE_PAGE_MAX, PURGES, PurgeApplied, PurgePage, PurgePush},
 };
-use runtime::sync::publish;
+use runtime::{sync::publish, timer::TimeLimit};
 use tokio::{
     sync::{mpsc, watch},
     task::{AbortHandle, JoinSet},
@@ -43,9 +43,9 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long after an edge's response gossip may still show an older position for that edge.
 const GOSSIP_LAG: Duration = Duration::from_secs(5);
 /// Timeout for connecting to an edge.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Timeout for an edge to apply a batch, write it to disk and respond.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 /// Maximum response size. A response holds one log position.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
@@ -288,7 +288,11 @@ impl Worker {
     async fn idle(&mut self, address: &str, head: &mut watch::Receiver<Position>) {
         let is_open = (self.connection.as_ref()).is_some_and(EdgeConnection::is_open);
         if !is_open {
-            let opened = self.fanout.edges.connect(address, CONNECT_TIMEOUT).await;
+            let opened = self
+                .fanout
+                .edges
+                .connect(address, CONNECT_TIMEOUT.get())
+                .await;
             self.connection = opened.ok();
         }
         if self.connection.is_some() {
@@ -362,7 +366,7 @@ impl Worker {
                 result => return result,
             }
         }
-        let opened = edges.connect(address, CONNECT_TIMEOUT).await?;
+        let opened = edges.connect(address, CONNECT_TIMEOUT.get()).await?;
         push_over(edges, self.connection.insert(opened), &self.node, batch).await
     }
 
@@ -382,7 +386,7 @@ async fn push_over(
 ) -> Result<Position, String> {
     let exchange =
         edges.post_json::<PurgeApplied>(connection, node, PURGES, batch, RESPONSE_BYTES_MAX);
-    let response = timeout(RESPONSE_TIMEOUT, exchange).await;
+    let response = timeout(RESPONSE_TIMEOUT.get(), exchange).await;
     let at = &connection.address;
     let response =
         response.map_err(|_| format!("{at} did not respond within {RESPONSE_TIMEOUT:?}"))?;

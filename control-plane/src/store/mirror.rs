@@ -3,7 +3,7 @@
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
-use runtime::conditions::Condition;
+use runtime::{conditions::Condition, timer::TimeLimit};
 use tokio::{sync::watch, time::timeout};
 
 use super::{Change, Store, StoreError, Watch, WatchEvent};
@@ -11,7 +11,7 @@ use super::{Change, Store, StoreError, Watch, WatchEvent};
 /// The usual delay before a mirror is loaded again.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a writer waits for its own change, or a conflicting one, to arrive through the store watch.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
+const WATCH_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 
 /// An in-memory copy of the items under a key prefix. [`run`] calls the methods in the order in which they are listed.
 pub(crate) trait Mirror {
@@ -80,7 +80,11 @@ pub(crate) async fn wait_until<T>(
     mut snapshots: watch::Receiver<Arc<T>>,
     condition: impl Fn(&T) -> bool,
 ) -> bool {
-    let seen = timeout(WATCH_TIMEOUT, snapshots.wait_for(|now| condition(now))).await;
+    let seen = timeout(
+        WATCH_TIMEOUT.get(),
+        snapshots.wait_for(|now| condition(now)),
+    )
+    .await;
     matches!(seen, Ok(Ok(_)))
 }
 

@@ -17,7 +17,7 @@ use cluster::{
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::StatusCode;
-use runtime::{sync::locked, task::spawn_blocking};
+use runtime::{sync::locked, task::spawn_blocking, timer::TimeLimit};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -43,7 +43,7 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of edges contacted concurrently.
 pub(super) const CONCURRENCY_MAX: usize = 64;
 /// Timeouts for connecting to an edge and for its response, which includes a disk write.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an edge's response, which holds its reason for rejecting the secret.
 const RESPONSE_BYTES_MAX: usize = 1024;
@@ -169,7 +169,7 @@ impl Delivery {
         let Some(edge) = edge.filter(|_| is_exception) else {
             return false;
         };
-        let connecting = self.edges.connect(&edge.peer, CONNECT_TIMEOUT);
+        let connecting = self.edges.connect(&edge.peer, CONNECT_TIMEOUT.get());
         connecting.await.is_err()
     }
 
@@ -224,7 +224,10 @@ impl Delivery {
             node.map(|(node, _)| node.peer.clone())
         };
         let at = at.ok_or("it is no longer in gossip")?;
-        let mut connection = self.edges.connect_to(&at, peer, CONNECT_TIMEOUT).await?;
+        let mut connection = self
+            .edges
+            .connect_to(&at, peer, CONNECT_TIMEOUT.get())
+            .await?;
         let exchange = async {
             let request =
                 self.edges

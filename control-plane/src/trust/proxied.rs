@@ -15,7 +15,7 @@ use cluster::{
 };
 use futures_util::{StreamExt as _, stream};
 use hyper::StatusCode;
-use runtime::sync::locked;
+use runtime::{sync::locked, timer::TimeLimit};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -27,7 +27,7 @@ use crate::store::json;
 /// How long an edge counts as proxied after its last envelope. Edges poll for purges every second.
 const PROXIED_FOR: Duration = Duration::from_secs(30);
 /// Timeout for a proxied edge's response. Longer than the edge spends looking for a control plane.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: TimeLimit = TimeLimit::from_secs(4);
 
 /// The time each edge last sent an envelope. Clones share the map.
 #[derive(Clone, Debug, Default)]
@@ -91,7 +91,7 @@ async fn is_refused_by(delivery: &Delivery, peer: &LinkPeer) -> bool {
         step: 0,
     };
     let probe = json(&probe);
-    let result = timeout(RESPONSE_TIMEOUT, delivery.post_secret(peer, &probe)).await;
+    let result = timeout(RESPONSE_TIMEOUT.get(), delivery.post_secret(peer, &probe)).await;
     // A 403 without a reason only means that the edge has not seen this control plane in gossip yet.
     matches!(result, Ok(Ok((_, StatusCode::FORBIDDEN, reason))) if !reason.is_empty())
 }

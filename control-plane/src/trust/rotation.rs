@@ -15,7 +15,7 @@ use cluster::{
     membership::node::{NodeId, Role},
     wire::Trust,
 };
-use runtime::{clock::Clock, sync::locked};
+use runtime::{clock::Clock, sync::locked, timer::TimeLimit};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -46,9 +46,9 @@ const IN_FLIGHT_GRACE: Duration = Duration::from_secs(3);
 /// Maximum wait for all edges to receive the sites with re-encrypted secrets.
 const SITES_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long join and invitation requests wait for a rotation to end. The CLI's request timeout is slightly longer.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(8);
+const FINISH_TIMEOUT: TimeLimit = TimeLimit::from_secs(8);
 /// Maximum wait for an edge that has just joined to appear in gossip.
-const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
+const GOSSIP_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Initial and maximum delay before a rotation is retried because a revoked node knows the secret. The delay doubles,
 /// because no edge can join during a rotation.
 const RETRY_MIN: Duration = Duration::from_secs(30);
@@ -222,7 +222,7 @@ impl Rotation {
             sleep_until(at).await;
         }
         let mut topology = self.topology.clone();
-        let until = Instant::now() + GOSSIP_TIMEOUT;
+        let until = Instant::now() + GOSSIP_TIMEOUT.get();
         loop {
             let missing = self.edges_without_gossip();
             if missing.is_empty() {
@@ -247,7 +247,7 @@ impl Rotation {
             let last = now.last.as_ref();
             last.is_none_or(|(last, _)| !last.is_running() && last.again.is_none())
         };
-        let seen = timeout(FINISH_TIMEOUT, changes.wait_for(is_over)).await;
+        let seen = timeout(FINISH_TIMEOUT.get(), changes.wait_for(is_over)).await;
         matches!(seen, Ok(Ok(_)))
     }
 

@@ -8,12 +8,13 @@ use cluster::{
     wire::{WARM, WARM_IDLE_TIMEOUT_S, WarmBatch, WarmStep},
 };
 use http_body_util::BodyExt as _;
+use runtime::timer::TimeLimit;
 use tokio::time::timeout;
 
 use crate::{nodes::edge_client::EdgeClient, store::json};
 
 /// Timeout for connecting to an edge.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 /// Read timeout, both before the response and between its chunks.
 const READ_TIMEOUT: Duration = Duration::from_secs(WARM_IDLE_TIMEOUT_S);
 /// Maximum length of a response line: one result, including a failure reason.
@@ -29,7 +30,7 @@ pub(super) async fn push(
     mut on_step: impl FnMut(WarmStep),
 ) -> Result<(), String> {
     let timed_out = |_| format!("{at} did not respond within {READ_TIMEOUT:?}");
-    let mut connection = edges.connect(at, CONNECT_TIMEOUT).await?;
+    let mut connection = edges.connect(at, CONNECT_TIMEOUT.get()).await?;
     let response = edges.post(&mut connection, node, WARM, json(batch));
     let mut body = timeout(READ_TIMEOUT, response).await.map_err(timed_out)??;
     let mut text = BytesMut::new();

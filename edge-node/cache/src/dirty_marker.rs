@@ -8,7 +8,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use runtime::{
@@ -18,6 +17,7 @@ use runtime::{
         replace::{Readers, replace},
     },
     task::spawn_blocking,
+    timer::TimeLimit,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -31,7 +31,7 @@ pub const CHANGES_FILE: &str = "changed";
 /// How far in the future the marker is set, so that there is one write a minute however many changes there are.
 const AHEAD_MS: u64 = 60_000;
 /// How long a change waits for the marker to be written. A client must not wait for a stalled disk.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const WAIT_MAX: TimeLimit = TimeLimit::from_secs(3);
 
 /// A marker file that contains a time in Unix milliseconds, as decimal digits.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ impl DirtyMarker {
                 self.write(permit, now_ms.saturating_add(AHEAD_MS)).await
             }
         };
-        let set = timeout(WAIT_MAX, setting).await;
+        let set = timeout(WAIT_MAX.get(), setting).await;
         let set = set.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         Condition::Write.set("invalidations", set.as_ref().err());
         let was_missing = self.is_missing.swap(set.is_err(), Ordering::Relaxed);
@@ -133,6 +133,8 @@ impl DirtyMarker {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::time::Instant;
 
     use super::*;
@@ -171,7 +173,7 @@ mod tests {
         let _stall = marker.lock().await.unwrap();
         let started = Instant::now();
         marker.set(1_000).await;
-        assert!(started.elapsed() >= WAIT_MAX);
+        assert!(started.elapsed() >= WAIT_MAX.get());
         let started = Instant::now();
         marker.set(1_001).await;
         assert_eq!(started.elapsed(), Duration::ZERO);

@@ -47,13 +47,7 @@ fn open_with(dir: &Path, memory_bytes_max: u64, object_max: u64) -> Cache {
     };
     let store = Store::open(&config, Arc::new(|_| {})).unwrap();
     let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-    Cache::new(
-        Memory::new(memory_bytes_max),
-        store,
-        holdings,
-        object_max,
-        &Default::default(),
-    )
+    Cache::new(Memory::new(memory_bytes_max), store, holdings, object_max)
 }
 
 /// The settings of a request.
@@ -135,7 +129,7 @@ pub(crate) fn head(headers: HeaderMap, request: &HeaderMap) -> Head {
 
 /// Returns the head of a guest's response, as a fill stores it.
 fn admitted(mut headers: HeaderMap, request: &HeaderMap) -> Admitted<Head> {
-    headers.insert(&checked::MARK, checked::MARK_VALUE.parse().unwrap());
+    checked::mark(&mut headers);
     let guest = RequestFacts::of(&Method::GET, &HeaderMap::new());
     let admitted = sharing::admit(&guest, StatusCode::OK, &headers, &Rules::default(), NOW);
     admitted.unwrap().map(|_| head(headers, request))

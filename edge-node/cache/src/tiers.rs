@@ -32,13 +32,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{
-    object::{
-        digest::Holdings,
-        key::{Key, KeyMap},
-        manifest::{PieceHash, author::Author},
-    },
-    timeouts::Timeouts,
+use cluster::object::{
+    digest::Holdings,
+    key::{Key, KeyMap},
+    manifest::{PieceHash, author::Author},
 };
 use runtime::task::spawn_blocking;
 use tokio::{
@@ -111,7 +108,6 @@ impl Cache {
         store: impl Into<Disks>,
         holdings: Arc<Mutex<Holdings>>,
         object_bytes_max: u64,
-        timeouts: &Timeouts,
     ) -> Self {
         let store = store.into();
         Self {
@@ -129,7 +125,7 @@ impl Cache {
                 held_back: AtomicU64::new(0),
                 admission_slots: Arc::new(Semaphore::new(ADMISSIONS_MAX)),
                 removal_slots: Arc::new(Semaphore::new(BACKGROUND_REMOVALS_MAX)),
-                stalls: Mutex::new(StallDetector::new(timeouts)),
+                stalls: Mutex::default(),
             }),
         }
     }

@@ -230,7 +230,7 @@ impl Fetcher {
     async fn fetch_as_guest(self: Arc<Self>, witness: Witness, slot: FillSlot) -> Option<()> {
         let services = &self.services;
         let guest = Arc::new(witness.guest);
-        guest.check_purge_state(&services.upstream.timeouts).await;
+        guest.check_purge_state().await;
         let origin_slot = services.upstream.origins.acquire_spare_slot(guest.site())?;
         let moment = services.moment();
         let headers = self.whole_object_headers(&guest);

@@ -15,7 +15,7 @@ use cache::{
     sharing::{Decision, PassReason, Permit, Recipient, Renewal},
     tiers::versions::VersionOrder,
 };
-use cluster::object::manifest::PIECE_BYTES;
+use cluster::{object::manifest::PIECE_BYTES, timeouts};
 use http::{HeaderMap, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use state::metrics;
@@ -572,7 +572,7 @@ impl Fetcher {
         if !request.may_await_personal_response(start) {
             return waiter.outcome().await;
         }
-        let deadline = start.at + self.services.upstream.timeouts.personal_wait;
+        let deadline = start.at + timeouts::PERSONAL_WAIT.get();
         match timeout_at(deadline, waiter.outcome()).await {
             Ok(outcome) => outcome,
             Err(_) if request.has_credentials() => Outcome::NotShared,

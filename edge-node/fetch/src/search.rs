@@ -88,8 +88,7 @@ impl<R: MissRules> Search<'_, R> {
     /// The rules refuse the miss, or the fill fails, and no stale object may be served instead.
     pub async fn next(&mut self) -> Result<Found, ServeError> {
         if self.rounds == 0 {
-            let timeouts = &self.fetcher.services.upstream.timeouts;
-            self.request.check_purge_state(timeouts).await;
+            self.request.check_purge_state().await;
         }
         if self
             .request

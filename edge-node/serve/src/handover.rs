@@ -21,6 +21,7 @@ use bytes::BytesMut;
 use runtime::{
     net::{AcceptedStream, BoxStream, Listener},
     process::sockets::{Sockets, socket_path},
+    timer::TimeLimit,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
@@ -41,7 +42,7 @@ const ACCEPTED: u8 = b'+';
 const TRIES_MAX: usize = 20;
 const TRY_PAUSE: Duration = Duration::from_millis(100);
 /// Timeout for either side's first message.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Maximum size of the serialized connection details.
 const CONNECTION_INFO_BYTES_MAX: u16 = 1024;
 
@@ -112,7 +113,7 @@ impl Handover {
 
     async fn connect(&self, arrival: ConnectionInfo) -> Option<UnixStream> {
         for _ in 0..TRIES_MAX {
-            match timeout(HANDSHAKE_TIMEOUT, self.try_connect(arrival)).await {
+            match timeout(HANDSHAKE_TIMEOUT.get(), self.try_connect(arrival)).await {
                 Ok(Ok(next)) => return Some(next),
                 Ok(Err(error)) => {
                     debug!(%error, "cannot hand a connection over to the new process")
@@ -154,7 +155,7 @@ pub(super) async fn read_connection_info(stream: &mut BoxStream) -> io::Result<C
         stream.write_all(&[ACCEPTED]).await?;
         Ok(arrival)
     };
-    let arrival = timeout(HANDSHAKE_TIMEOUT, arrival).await;
+    let arrival = timeout(HANDSHAKE_TIMEOUT.get(), arrival).await;
     arrival.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 

@@ -20,6 +20,7 @@ use std::{sync::Arc, time::Duration};
 
 use cluster::{
     site::{BadSite, Site},
+    timeouts,
     wire::{EdgePreview, SiteDraft},
 };
 use fetch::Fetcher;
@@ -45,7 +46,7 @@ impl Admin {
         fetcher: &Fetcher,
         readers: Arc<Semaphore>,
     ) -> Result<EdgePreview, String> {
-        let deadline = Instant::now() + self.upstream.timeouts.preview - RESPONSE_MARGIN;
+        let deadline = Instant::now() + timeouts::PREVIEW.get() - RESPONSE_MARGIN;
         let trial_urls = draft.trial_urls;
         let admin = self.clone();
         let permit = readers.acquire_owned().await;
@@ -82,7 +83,7 @@ impl Admin {
             draft: Arc::new(changed),
         };
         let recent = self.samples.recent(&versions.current, self.clock.unix_ms());
-        let deadline = Instant::now() + self.upstream.timeouts.preview_replay;
+        let deadline = Instant::now() + timeouts::PREVIEW_REPLAY.get();
         let comparison = Comparison::of(&versions, recent, || Instant::now() < deadline);
         Ok((versions, comparison))
     }

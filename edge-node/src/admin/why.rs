@@ -453,7 +453,7 @@ mod tests {
         let head = stored.map(|(status, fields)| {
             let status = StatusCode::from_u16(status).unwrap();
             let mut headers = map(fields);
-            headers.insert(&checked::MARK, checked::MARK_VALUE.parse().unwrap());
+            checked::mark(&mut headers);
             Head {
                 freshness: Freshness::of(status, &headers, rules, STORED_MS),
                 status,

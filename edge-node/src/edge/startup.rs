@@ -21,7 +21,7 @@ use cluster::{
         view::ClusterView,
     },
     object::digest::Holdings,
-    timeouts::Timeouts,
+    timeouts,
 };
 use runtime::{clock::Clock, process::directory::LockedDir, task::spawn_blocking};
 use settings::quantity::Bytes;
@@ -46,11 +46,7 @@ use crate::{
 };
 
 /// Opens the disk and memory cache. `boot_ms` distinguishes this run of the node from earlier ones.
-pub(super) async fn cache(
-    config: &Config,
-    timeouts: &Timeouts,
-    boot_ms: u64,
-) -> Result<Cache, StartError> {
+pub(super) async fn cache(config: &Config, boot_ms: u64) -> Result<Cache, StartError> {
     let holdings = Arc::new(Mutex::new(Holdings::new(boot_ms)));
     let held = holdings.clone();
     let on_evicted: OnEvicted = Arc::new(move |keys| {
@@ -78,7 +74,6 @@ pub(super) async fn cache(
         disks,
         holdings,
         config.cache.object_max.0,
-        timeouts,
     ))
 }
 
@@ -270,7 +265,7 @@ pub(super) async fn join(
         seeds: workers::seeds::with_remembered(&cluster.seeds, &config.data_dir),
         secret: cluster.secret.clone(),
         interval: cluster.gossip_interval,
-        margin: environment.timeouts.gossip_margin,
+        margin: timeouts::GOSSIP_MARGIN.get(),
     };
     let net = environment.net.clone();
     let clock = environment.clock.clone();
@@ -297,7 +292,6 @@ pub(super) fn connect(
         net: environment.net.clone(),
         links,
         clock: environment.clock.clone(),
-        timeouts: environment.timeouts.clone(),
         distances: environment.distances.clone(),
         view,
         control_planes: cluster

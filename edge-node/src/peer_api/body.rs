@@ -4,12 +4,11 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::Bytes;
 use cache::{entry::growing::BodyError, tiers::body_reader::BodyReader};
-use cluster::timeouts::Timeouts;
+use cluster::timeouts;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use http_body::{Body, Frame};
 use runtime::timer::Alarm;
@@ -30,24 +29,16 @@ pub(crate) struct Transfer {
     rest: Bytes,
     /// When the pending read of the object's body started.
     read_started_at: Option<Instant>,
-    /// Timeout of that read. Beyond it, the disk is stalled, and the peer is better served elsewhere.
-    read_timeout: Duration,
     stall: Alarm,
     is_in_flight: bool,
 }
 
 impl Transfer {
     /// Starts a transfer that first sends the bytes in `rest`.
-    pub(super) fn new(
-        metrics: Arc<Metrics>,
-        timeouts: &Timeouts,
-        upload: Upload,
-        rest: Bytes,
-    ) -> Self {
+    pub(super) fn new(metrics: Arc<Metrics>, upload: Upload, rest: Bytes) -> Self {
         metrics.in_flight().inc();
         Self {
             metrics,
-            read_timeout: timeouts.piece_read,
             upload,
             rest,
             read_started_at: None,
@@ -74,7 +65,10 @@ impl Transfer {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let since = *self.read_started_at.get_or_insert_with(Instant::now);
-        ready!(self.stall.poll_at(since + self.read_timeout, context));
+        ready!(
+            self.stall
+                .poll_at(since + timeouts::PIECE_READ.get(), context)
+        );
         let error = BodyError::Source("the cache disk is stalled".to_owned());
         Poll::Ready(Some(Err(error)))
     }

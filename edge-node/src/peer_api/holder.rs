@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cache::{entry::Entry, tiers::body_reader::BodyReader};
-use cluster::object::{
-    key::Key,
-    manifest::{Manifest, PieceHash, author::Author, run_hash},
+use cluster::{
+    object::{
+        key::Key,
+        manifest::{Manifest, PieceHash, author::Author, run_hash},
+    },
+    timeouts,
 };
 use fetch::SwarmBody;
 use http::{HeaderMap, Request, Response, StatusCode, header};
@@ -130,7 +133,7 @@ impl PeerApi {
             return self.refuse("miss", StatusCode::NOT_FOUND);
         };
         metrics.count_peer_response("object");
-        let transfer = Transfer::new(metrics.clone(), &self.timeouts, upload, head);
+        let transfer = Transfer::new(metrics.clone(), upload, head);
         let mut response = response_with_length(length, PeerBody::Object(Some(reading), transfer));
         let age = entry.head.freshness.age(self.clock.unix_ms());
         peers::set_age(response.headers_mut(), age);
@@ -170,7 +173,7 @@ impl PeerApi {
         index: u32,
         run: PieceHash,
     ) -> Response<PeerBody> {
-        let wait_max = self.timeouts.piece_read;
+        let wait_max = timeouts::PIECE_READ.get();
         match timeout(wait_max, body.piece_hash(index)).await {
             Ok(Ok(hash)) if run_hash([&hash]) == run => {}
             Ok(Ok(_)) => return self.refuse("other", StatusCode::NOT_FOUND),
@@ -186,7 +189,7 @@ impl PeerApi {
         let length = bytes.len() as u64;
         upload.add_backlog(length);
         self.metrics.count_peer_response("piece");
-        let transfer = Transfer::new(self.metrics.clone(), &self.timeouts, upload, bytes);
+        let transfer = Transfer::new(self.metrics.clone(), upload, bytes);
         response_with_length(length, PeerBody::Object(None, transfer))
     }
 }

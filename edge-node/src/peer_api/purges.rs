@@ -13,6 +13,7 @@ use cluster::{
     wire::{ErrorResponse, PURGE_PAGE_BYTES_MAX, PURGE_PAGE_MAX, PurgeApplied, PurgePush},
 };
 use http::{HeaderMap, Request, Response, StatusCode};
+use runtime::timer::TimeLimit;
 use serde::Serialize;
 use serve::{Connection, body::RequestBody};
 use state::purges::ApplyError;
@@ -27,7 +28,7 @@ use crate::trust::PurgeHandling;
 const BODY_BYTES_MAX: usize = PURGE_PAGE_BYTES_MAX + (64 << 10);
 /// Timeout for control planes to confirm another node's purges, and the polling interval. Other control planes learn of
 /// a purge slightly later than the one that accepted it.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIRM_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 
 impl PeerApi {
@@ -98,7 +99,7 @@ impl PeerApi {
     async fn is_confirmed(&self, from: &NodeId, records: &[Record]) -> bool {
         let last = records.iter().map(|record| record.at).max();
         let last = last.unwrap_or_default();
-        let deadline = Instant::now() + CONFIRM_TIMEOUT;
+        let deadline = Instant::now() + CONFIRM_TIMEOUT.get();
         while Instant::now() < deadline {
             if self.purges.catch_up(last, CONFIRM_INTERVAL).await {
                 return true;

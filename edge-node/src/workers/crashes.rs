@@ -7,7 +7,9 @@ use std::{
 };
 
 use cluster::membership::Membership;
-use runtime::{clock::Clock, conditions::Condition, process::json_file, task::spawn_blocking};
+use runtime::{
+    clock::Clock, conditions::Condition, process::json_file, task::spawn_blocking, timer::TimeLimit,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -20,7 +22,7 @@ const PERIOD_MS: u64 = 600_000;
 /// The shortest time for which an unstable edge must run before it gets visitors again.
 const PROBATION_MIN: Duration = Duration::from_secs(20);
 /// Timeout for recording a stop, which must not wait for a stalled disk.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: TimeLimit = TimeLimit::from_secs(1);
 
 /// The content of [`FILE`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -78,7 +80,7 @@ pub(crate) async fn run(data_dir: PathBuf, clock: Clock, membership: Arc<Members
 /// Records that this process stops on purpose.
 pub(crate) async fn record_stop(data_dir: PathBuf) {
     let writing = spawn_blocking(move || write(&data_dir, &Record::default()));
-    let _ = timeout(WRITE_TIMEOUT, writing).await;
+    let _ = timeout(WRITE_TIMEOUT.get(), writing).await;
 }
 
 fn write(data_dir: &Path, record: &Record) {

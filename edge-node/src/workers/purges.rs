@@ -30,10 +30,11 @@ use cluster::{
         view::ClusterView,
     },
     purge::{Position, is_majority},
+    timeouts,
     wire::{Join, Outage, PurgePage},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use runtime::sync::locked;
+use runtime::{sync::locked, timer::TimeLimit};
 use state::purges::{
     Checks, Purges,
     pull::{Batch, Pull},
@@ -66,7 +67,7 @@ const CONTROL_WAIT_MAX: Duration = Duration::from_secs(2);
 const SETTLE_MAX: Duration = Duration::from_secs(4);
 /// Timeout for registering with the control planes. One that does not respond in time registers this node as soon as
 /// gossip shows it.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Timeout for registering if no configured control plane responded to the preceding check for missed purges.
 const JOIN_SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum clock skew that is reported. Synchronised clocks differ by less, and [requests between
@@ -275,7 +276,7 @@ impl Checker {
         } else {
             self.record_check(result);
             if must_join {
-                self.join(JOIN_TIMEOUT).await;
+                self.join(JOIN_TIMEOUT.get()).await;
             }
         }
         self.purges.write_last_contact().await;
@@ -286,7 +287,7 @@ impl Checker {
     async fn join_and_recheck(&self, result: Option<CheckResult>) -> Option<CheckResult> {
         let first = result?;
         let wait_max = match first.age_ms {
-            Some(_) => JOIN_TIMEOUT,
+            Some(_) => JOIN_TIMEOUT.get(),
             None => JOIN_SHORT_TIMEOUT,
         };
         let Some(head) = self.join(wait_max).await else {
@@ -300,7 +301,7 @@ impl Checker {
     /// Runs a background check, for which no request is waiting.
     async fn check_in_background(&self) -> Option<CheckResult> {
         // A timeout costs a new connection. From all edges at once, those would keep a slow control plane from recovering.
-        let head = self.upstream.timeouts.purge_page * self.view.borrow().slowdown();
+        let head = timeouts::PURGE_PAGE.get() * self.view.borrow().slowdown();
         let pace = || PageTimeouts {
             head,
             by: Instant::now() + PULL_TIMEOUT,
@@ -312,7 +313,7 @@ impl Checker {
     async fn check_for(self, waiting: Vec<oneshot::Sender<()>>) {
         // No connection is reused, because an old one may hang although the network works again.
         let begun = Instant::now();
-        let wait_max = self.upstream.timeouts.purge_check;
+        let wait_max = timeouts::PURGE_CHECK.get();
         let head = wait_max / 2;
         let pace = |deadline| PageTimeouts { head, by: deadline };
         let result = self.check(Reuse::Never, pace(begun + head), || pace(begun + wait_max));

@@ -1,7 +1,7 @@
 //! Follows the site registry: applies each new version at once, and keeps a copy on disk, so that the node starts
 //! without the control plane.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use cluster::{
@@ -11,7 +11,10 @@ use cluster::{
     site::{Site, SiteMap, SiteSet},
     wire::{StoreId, StoredSiteSet},
 };
-use runtime::{conditions::Condition, process::write_behind::WriteBehind, task::spawn_blocking};
+use runtime::{
+    conditions::Condition, process::write_behind::WriteBehind, task::spawn_blocking,
+    timer::TimeLimit,
+};
 use sites::{Sites, public_endpoints::PublicEndpoints};
 use tokio::{sync::watch, time::timeout};
 use tracing::{info, warn};
@@ -31,7 +34,7 @@ const WITHOUT_SITES: Readiness = Readiness::NotReady(
 /// The readiness status before the node knows which purges it has missed.
 const CATCHING_UP: Readiness = Readiness::NotReady("catching up with purges");
 /// Timeout for measuring the latency to origins, because some never respond.
-const MEASURING_MAX: Duration = Duration::from_secs(2);
+const MEASURING_MAX: TimeLimit = TimeLimit::from_secs(2);
 
 /// The parts of a node that depend on its sites.
 pub(crate) struct SitesWorker {
@@ -101,7 +104,7 @@ impl SitesWorker {
             // Measure before gossip announces this node as ready, because other nodes then also use its origin
             // latencies.
             let sites = self.sites.load_full();
-            let _ = timeout(MEASURING_MAX, upstream.measure_origins(sites.all())).await;
+            let _ = timeout(MEASURING_MAX.get(), upstream.measure_origins(sites.all())).await;
             membership.update(|me| me.origins_ms = upstream.origins.times());
             // The node may have begun to drain meanwhile.
             if !is_waiting() {
@@ -207,7 +210,7 @@ fn next_sites(own: &Sites, new: StoredSiteSet, secret: &ClusterSecret) -> (Repli
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::Path};
+    use std::{fs, path::Path, time::Duration};
 
     use rustix::fs::{CWD, Mode, mkfifoat};
     use tokio::time::sleep;

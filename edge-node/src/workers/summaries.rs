@@ -19,7 +19,9 @@ use cluster::{
     membership::{node::NodeId, view::ClusterView},
     wire::{Machine, SUMMARY_INTERVAL, Summaries, SummariesAck, Summary},
 };
-use runtime::{clock::Clock, conditions::Condition, sync::locked, task::spawn_blocking};
+use runtime::{
+    clock::Clock, conditions::Condition, sync::locked, task::spawn_blocking, timer::TimeLimit,
+};
 use state::metrics::Metrics;
 use tokio::{
     sync::watch,
@@ -54,7 +56,7 @@ const URLS_MAX: usize = 16;
 /// Maximum number of requests to one control plane per round.
 const REQUESTS_MAX: usize = 100;
 /// Timeout for the last reports when this process exits.
-const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const FINAL_REPORT_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Interval between updates of the files that hold undelivered summaries.
 const FILES_EVERY: Duration = Duration::from_secs(60);
 
@@ -175,7 +177,7 @@ impl Reports {
         for plane in self.due() {
             sending.spawn(self.clone().report(plane));
         }
-        let sent = timeout(FINAL_REPORT_TIMEOUT, async {
+        let sent = timeout(FINAL_REPORT_TIMEOUT.get(), async {
             while sending.join_next().await.is_some() {}
         });
         if sent.await.is_err() {

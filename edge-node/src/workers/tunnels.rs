@@ -10,7 +10,7 @@ use cluster::{
     site::Site,
 };
 use futures_util::future::join_all;
-use runtime::task::spawn_blocking;
+use runtime::{task::spawn_blocking, timer::TimeLimit};
 use sites::Sites;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Maximum number of peers that are asked for a session in one update, and the time for all of them.
 const LENDERS_MAX: usize = 3;
-const BORROW_TIMEOUT: Duration = Duration::from_secs(3);
+const BORROW_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Delay before an unreadable node key is read again.
 const KEY_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -130,5 +130,5 @@ async fn use_peers(upstream: &Upstream) {
     };
     let borrowing = join_all(tunnels.without_session().into_iter().map(borrow));
     // The next update tries again.
-    let _ = timeout(BORROW_TIMEOUT, borrowing).await;
+    let _ = timeout(BORROW_TIMEOUT.get(), borrowing).await;
 }

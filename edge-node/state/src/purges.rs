@@ -515,13 +515,7 @@ mod tests {
         };
         let store = Store::open(&config, Arc::new(|_| {})).unwrap();
         let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-        let cache = Cache::new(
-            Memory::new(1 << 20),
-            store,
-            holdings,
-            1 << 20,
-            &Default::default(),
-        );
+        let cache = Cache::new(Memory::new(1 << 20), store, holdings, 1 << 20);
         let id = |text: &str| -> NodeId { text.parse().unwrap() };
         purges.follow_distrust(cache.distrusted(), id("me"));
         let entry = |by: &str| {

@@ -11,6 +11,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
     net::{BoxStream, Net},
     receive_window::WindowBudget,
+    timer::TimeLimit,
 };
 use settings::host::{strip_brackets, without_port};
 use tokio::{
@@ -29,7 +30,7 @@ use crate::{
 };
 
 /// Timeouts for connecting to an edge, and for the handshakes, which take several round trips of a full uplink.
-const EDGE_TIMEOUT: Duration = Duration::from_secs(5);
+const EDGE_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long an edge's IPv4 address is tried alone.
 const IPV6_DELAY: Duration = Duration::from_millis(250);
@@ -174,7 +175,12 @@ impl Connector {
         let url = format!("https://{address}").parse();
         let mut proxy_error = None;
         if let Some(proxy) = url.ok().and_then(|url| self.proxies.intercept(&url)) {
-            match within(EDGE_TIMEOUT, proxy::connect(&*self.net, &proxy, address)).await {
+            match within(
+                EDGE_TIMEOUT.get(),
+                proxy::connect(&*self.net, &proxy, address),
+            )
+            .await
+            {
                 Ok(stream) => return Ok(stream),
                 Err(error) => {
                     proxy_error = Some(format!("the proxy in HTTPS_PROXY fails: {error}"))
@@ -184,7 +190,10 @@ impl Connector {
         let mut attempts = vec![self.net.connect(address)];
         let later = |address| sleep(IPV6_DELAY).then(move |()| self.net.connect(address));
         attempts.extend(ipv6_address.map(|address| later(address).boxed()));
-        match (within(EDGE_TIMEOUT, select_ok(attempts)).await, proxy_error) {
+        match (
+            within(EDGE_TIMEOUT.get(), select_ok(attempts)).await,
+            proxy_error,
+        ) {
             (Ok((stream, _)), None) => Ok(stream),
             (Ok((stream, _)), Some(error)) => {
                 warn!(edge = address, error, "connected without the proxy");

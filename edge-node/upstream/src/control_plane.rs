@@ -25,18 +25,17 @@ use cluster::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use http_body_util::{BodyExt as _, Full};
-use runtime::clock::Clock;
+use runtime::{clock::Clock, timer::TimeLimit};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 pub use self::site_registry::SiteRegistry;
 use crate::http_client::{self, Body, Document, Pool, RequestTimeouts, Reuse};
 
-/// Timeouts for connecting to a control plane and for its response headers.
-const TIMEOUTS: RequestTimeouts = RequestTimeouts {
-    connect: Duration::from_secs(2),
-    head: Duration::from_secs(5),
-};
+/// Timeout for connecting to a control plane.
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
+/// The usual timeout for its response headers.
+const HEAD_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 /// Timeout for a whole document. Control planes are tried one after the other.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// First wait after a failure; doubles up to [`RETRY_MAX`].
@@ -191,7 +190,13 @@ impl ControlPlanes {
         };
         let bounds = ReadLimits::until(bytes_max, Instant::now() + DOCUMENT_TIMEOUT);
         let document = self
-            .send_request(url, Reuse::Allowed, request, TIMEOUTS, bounds)
+            .send_request(
+                url,
+                Reuse::Allowed,
+                request,
+                timeouts(HEAD_TIMEOUT.get()),
+                bounds,
+            )
             .await?;
         if document.head.status != http::StatusCode::OK {
             let reason = error_message(&document.body);
@@ -330,6 +335,14 @@ impl ControlPlanes {
 fn error_message(body: &[u8]) -> String {
     let error_body: Option<wire::ErrorResponse> = serde_json::from_slice(body).ok();
     error_body.map_or_else(String::new, |error_body| error_body.error)
+}
+
+/// Returns the timeouts of a request whose response headers may take `head`.
+fn timeouts(head: Duration) -> RequestTimeouts {
+    RequestTimeouts {
+        connect: CONNECT_TIMEOUT.get(),
+        head,
+    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! The source of the distances by which a node chooses holders, shields and routes. Every measurement passes through it.
 
-use std::{collections::BTreeMap, env, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use cluster::membership::node::NodeId;
+use runtime::process::test_variable;
 use serde::{Deserialize, Serialize};
 
 /// The environment variable with which tests fix the distances of a node: [`Distances`] as JSON.
@@ -29,7 +30,7 @@ pub enum Distances {
 impl Distances {
     /// Returns the source of this process: measurements, unless [`TEST_DISTANCES`] is set.
     pub fn system() -> Self {
-        let json = env::var_os(TEST_DISTANCES).unwrap_or_default();
+        let json = test_variable::read(TEST_DISTANCES).unwrap_or_default();
         serde_json::from_slice(json.as_encoded_bytes()).unwrap_or_default()
     }
 

@@ -37,7 +37,7 @@ use cluster::{
         view::ClusterView,
     },
     site::Site,
-    timeouts::Timeouts,
+    timeouts,
 };
 use runtime::receive_window::WindowBudget;
 use runtime::{clock::Clock, net::Net, sync::locked};
@@ -70,8 +70,6 @@ pub struct UpstreamConfig {
     pub links: Option<Links>,
     /// The clock for signature timestamps.
     pub clock: Clock,
-    /// The timeouts between nodes.
-    pub timeouts: Arc<Timeouts>,
     /// The source of round-trip times to peers and origins.
     pub distances: Distances,
     /// The current cluster view.
@@ -118,8 +116,6 @@ pub struct Upstream {
     pub sites: SiteRegistry,
     /// The memory by which the windows of fast transfers may grow.
     pub windows: WindowBudget,
-    /// The timeouts between nodes.
-    pub timeouts: Arc<Timeouts>,
     /// Whether objects are taken from peers only if two nodes have fetched them from the origin. Shields are then not
     /// used, because only one node has fetched what a shield forwards.
     pub two_witnesses: bool,
@@ -134,7 +130,6 @@ impl Upstream {
             net,
             links,
             clock,
-            timeouts,
             distances,
             view,
             control_planes,
@@ -152,7 +147,7 @@ impl Upstream {
         let own = links.as_ref().map(|links| links.key().clone());
         // Origins get a separate pool, so that their connection count is independent of peers.
         let mut limits = KeepAliveLimits::NODES;
-        limits.stall_timeout = timeouts.stalled_link;
+        limits.stall_timeout = timeouts::STALLED_LINK.get();
         limits.warm_window = link_window;
         let windows = WindowBudget::new(window_budget);
         let pool = Pool::new(Arc::new(Dialer::new(net.clone())), limits);
@@ -166,7 +161,7 @@ impl Upstream {
             pool,
             signer,
             clock,
-            health: Arc::new(Health::new(timeouts.clone(), distances.clone())),
+            health: Arc::new(Health::new(distances.clone())),
             shares_headers,
         });
         let tunnels = tunnel::Tunnels::new(&me, windows.clone());
@@ -188,7 +183,6 @@ impl Upstream {
             control_planes: planes,
             sites: SiteRegistry::new(sites_version),
             windows,
-            timeouts,
             two_witnesses,
         }
     }

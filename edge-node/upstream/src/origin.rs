@@ -51,7 +51,7 @@ use http::{
     uri::PathAndQuery,
 };
 use http_body::Body as _;
-use runtime::{clients, net::Net, receive_window::WindowBudget};
+use runtime::{clients, net::Net, receive_window::WindowBudget, timer::TimeLimit};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tunnel::Tunnels;
@@ -625,8 +625,8 @@ impl Origins {
 
 fn timeouts(site: &Site) -> RequestTimeouts {
     RequestTimeouts {
-        connect: site.connect_timeout.0,
-        head: site.first_byte_timeout.0,
+        connect: TimeLimit(site.connect_timeout.0).get(),
+        head: TimeLimit(site.first_byte_timeout.0).get(),
     }
 }
 

@@ -56,7 +56,6 @@ use cluster::{
     },
     object::{digest::Digest, key::Key},
     placement::routes::TOLERANCE_MS,
-    timeouts::Timeouts,
     wire::PeersResponse,
 };
 use tokio::{sync::watch, task::JoinHandle};
@@ -297,11 +296,6 @@ impl Peers {
     /// Returns the health of all peers.
     pub(crate) fn health(&self) -> &Health {
         &self.0.health
-    }
-
-    /// Returns the timeouts between nodes.
-    pub(crate) fn timeouts(&self) -> &Timeouts {
-        &self.0.health.timeouts
     }
 
     /// Returns the `host:port` at which this node reaches the peer listener of `node`.

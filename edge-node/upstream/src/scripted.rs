@@ -56,7 +56,6 @@ pub(super) fn config(
         net: Arc::new(SystemNet),
         links: None,
         clock: Clock::system(),
-        timeouts: Arc::default(),
         distances: Default::default(),
         view,
         control_planes: vec![],
@@ -147,6 +146,7 @@ impl ScriptedServer {
         let counter = connections.clone();
         let accepting = runtime::spawn(async move {
             let mut running = JoinSet::new();
+            running.spawn(limit_jumps_of_a_paused_clock());
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 running.spawn(script(counter.fetch_add(1, Ordering::SeqCst), stream));
@@ -191,6 +191,14 @@ impl ScriptedServer {
 impl Drop for ScriptedServer {
     fn drop(&mut self) {
         self.accepting.abort();
+    }
+}
+
+/// A paused clock jumps to the next timer whenever the runtime waits, also for a socket. With this timer, each message over
+/// loopback takes a millisecond, however busy the machine is.
+async fn limit_jumps_of_a_paused_clock() {
+    loop {
+        sleep(Duration::from_millis(1)).await;
     }
 }
 

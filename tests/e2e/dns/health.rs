@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_and_unreachable_edges_leave_dns_without_a_control_plane() {
-    let mut steered = Steered::prepare(free_port(), |plan| plan).await;
+    let mut steered = Steered::prepare(free_port(), Plan::short_timeouts).await;
     // The firewalls of the edges' HTTPS ports.
     let mut ports = Vec::new();
     for index in 0..3 {

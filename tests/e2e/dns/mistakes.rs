@@ -1,7 +1,10 @@
 //! Setup mistakes and faults on a cluster in network namespaces. `mistakes.py` has the table, and also works without
 //! cargo.
 
-use harness::nodes::process::{Binaries, checkout};
+use harness::nodes::{
+    capacity,
+    process::{Binaries, checkout},
+};
 use tokio::process::Command;
 
 use crate::installed;
@@ -58,7 +61,11 @@ scenarios! {
     doctor_sends_no_request_to_the_origin,
 }
 
+/// The edges and the control plane of a scenario.
+const NODES: usize = 4;
+
 async fn run(name: &str) {
+    capacity::reserve(NODES).await;
     let programs = Binaries::find().await.unwrap();
     let output = Command::new(installed("python3"))
         .arg(checkout().join("tests/e2e/dns/mistakes.py"))

@@ -11,8 +11,8 @@ import threading
 import time
 from pathlib import Path
 
-# The same long timeouts between nodes as in the other end-to-end tests.
-TIMEOUT_SLACK_MS = 10_000
+# The time that is added to every timeout. It is shorter than in other tests, because `doctor` waits for several in a row.
+TIMEOUT_SLACK_MS = 3_000
 # The pausing mode, as in tests/src/nodes/pauses.rs.
 PAUSES_SWITCH, PAUSE_INTERVAL_S, PAUSE_S = "TESTS_PAUSES", 1, 0.3
 pausing, frozen = threading.Lock(), set()

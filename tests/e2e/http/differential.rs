@@ -43,10 +43,8 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::Instant,
-};
+use harness::nodes::capacity;
+use tokio::time::Instant;
 
 use self::{
     generator::Scenario,
@@ -65,14 +63,12 @@ const EXAMPLES_DEFAULT: u64 = 2;
 const LISTED_SEEDS_MAX: usize = 8;
 /// Runs in progress at a time. Each has its own URL.
 const CONCURRENT_RUNS: usize = 16;
-/// Differential tests in progress at a time. Each keeps several nodes busy, so more would not finish sooner. On two
-/// cores, eight delay each other's nodes by seconds, beyond a site's `connect_timeout`.
-const CONCURRENT_TESTS: usize = 2;
+/// Differential tests in progress at a time. Each keeps its nodes busy, so more would not finish sooner.
+const CONCURRENT_TESTS: usize = 3;
 
-/// Waits until another differential test may start. Its turn lasts until the result is dropped.
-async fn turn() -> SemaphorePermit<'static> {
-    static TURNS: Semaphore = Semaphore::const_new(CONCURRENT_TESTS);
-    TURNS.acquire().await.unwrap()
+/// Waits until a differential test has its share of the machine.
+async fn wait_for_turn() {
+    capacity::reserve(capacity::nodes_max() / CONCURRENT_TESTS).await;
 }
 
 /// Returns the time after which a test starts no further scenario, if `DIFFERENTIAL_MINUTES` is set.
@@ -132,7 +128,7 @@ async fn more_applications_behave_the_same_behind_edges() {
 async fn check_scenarios(first: u64, count: u64, layout: Layout) {
     println!("DIFFERENTIAL_SEED={first} DIFFERENTIAL_SCENARIOS={count}");
 
-    let _turn = turn().await;
+    wait_for_turn().await;
     let testbed = Arc::new(Box::pin(Testbed::start(layout)).await);
     let deadline = deadline();
     let end = deadline.map_or(first + count, |_| u64::MAX);

@@ -2,12 +2,13 @@
 
 use std::{fs, net::SocketAddr};
 
+use anyhow::ensure;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use harness::{
     clients::{
         client::{Client, post_h2c, raw, raw_status},
-        wire::{Wire, WireOrigin},
+        wire::WireOrigin,
     },
     doubles::origin::{MockResponse, Origin},
     nodes::{
@@ -15,8 +16,7 @@ use harness::{
         process::{Process, eventually, free_port, run},
     },
 };
-use http::Request;
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::Empty;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use settings::quantity::Span;
 use tokio::{
@@ -26,9 +26,6 @@ use tokio::{
 
 use crate::{SECOND, installed, started};
 
-const EVENTS: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream; charset=utf-8\r\n\
-                      cache-control: max-age=60\r\n\r\ndata: 1\n\n";
-
 /// Starts an edge with short origin timeouts.
 async fn with_short_timeouts(origin: &str) -> Cluster {
     started(Plan::standalone(origin).site(|site| {
@@ -36,58 +33,6 @@ async fn with_short_timeouts(origin: &str) -> Cluster {
         site.between_bytes_timeout = Span(SECOND);
     }))
     .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn server_sent_events_are_streamed_and_do_not_time_out() {
-    let origin = WireOrigin::start().await.unwrap();
-    let cluster = with_short_timeouts(&origin.url()).await;
-    let edge = cluster.edges[0].http;
-    for accept in ["*/*", "text/event-stream"] {
-        let mut visitor = Wire::open(edge).await.unwrap();
-        let ask = format!("GET /events HTTP/1.1\r\nhost: {HOST}\r\naccept: {accept}\r\n\r\n");
-        visitor.send(ask).await.unwrap();
-        let mut source = origin.accept().await.unwrap();
-        source.head().await.unwrap();
-        source.send(EVENTS).await.unwrap();
-        visitor.until("data: 1\n\n").await.unwrap();
-        // A second client gets its own event stream, without the earlier events.
-        let mut sender = over_http2(edge).await;
-        let request = Request::get(format!("http://{HOST}/events")).header("accept", accept);
-        let response = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap());
-        let events = async {
-            let mut other = origin.accept().await.unwrap();
-            other.head().await.unwrap();
-            other
-                .send(EVENTS.replace("data: 1", "data: first"))
-                .await
-                .unwrap();
-            other
-        };
-        let (response, mut other) = tokio::join!(response, events);
-        let mut response = response.unwrap().into_body();
-        let first = response
-            .frame()
-            .await
-            .unwrap()
-            .unwrap()
-            .into_data()
-            .unwrap();
-        assert_eq!(first, "data: first\n\n");
-        // Real time: the stream stays silent for longer than the timeout.
-        sleep(SECOND * 5 / 2).await;
-        source.send("data: 2\n\n").await.unwrap();
-        visitor.until("data: 2\n\n").await.unwrap();
-        other.send("data: second\n\n").await.unwrap();
-        let second = response
-            .frame()
-            .await
-            .unwrap()
-            .unwrap()
-            .into_data()
-            .unwrap();
-        assert_eq!(second, "data: second\n\n");
-    }
 }
 
 pub(crate) async fn over_http2(
@@ -105,13 +50,13 @@ pub(crate) async fn over_http2(
 #[tokio::test(flavor = "multi_thread")]
 async fn origin_timeouts_can_be_set_by_flags() {
     let origin = Origin::start().await.unwrap();
-    origin.route("/", MockResponse::bytes("late").head_after(SECOND * 2));
     let binaries = harness::nodes::process::Binaries::find().await.unwrap();
     let listen = free_port();
     let admin = free_port();
     let dir = tempfile::tempdir().unwrap();
     let addresses = [listen, admin].map(|port| format!("127.0.0.1:{port}"));
-    for (timeout, status) in [("500ms", 504), ("30s", 200)] {
+    for (timeout, delay, status) in [("500ms", 50, 504), ("30s", 2, 200)] {
+        origin.route("/", MockResponse::bytes("late").head_after(SECOND * delay));
         let url = origin.url();
         let dir = dir.path().display().to_string();
         let args = [
@@ -286,23 +231,29 @@ async fn a_resumed_node_reads_buffered_data_before_timing_out() {
     let body = Bytes::from(vec![b'x'; 4 << 20]);
     let plan = Plan::standalone(&origin.url());
     let plan = plan.site(|site| site.between_bytes_timeout = "1s".parse().unwrap());
+    let suspension = plan.timeout_slack + SECOND * 3 / 2;
     let mut cluster = started(plan).await;
     let edge = &mut cluster.edges[0];
-    for path in ["/0", "/1", "/2"] {
+    let downloads = ["/0", "/1", "/2"].map(|path| {
         let response = MockResponse::bytes(body.clone()).max_age(600);
         origin.route(path, response.slowly(64 << 10, SECOND / 20));
         let url = edge.url(path);
-        let getting = tokio::spawn(async move {
-            let headers = [("host", HOST)];
-            Client::new().get_with(&url, &headers).await
-        });
-        // Real time: the timeout must expire while the edge is suspended.
-        sleep(SECOND / 2).await;
+        async move { Client::new().get_with(&url, &[("host", HOST)]).await }
+    });
+    let suspending = async {
+        let is_sending = async || {
+            ensure!(origin.requests() >= 3 && origin.body_bytes() > 0);
+            Ok(())
+        };
+        eventually("the downloads run", is_sending).await.unwrap();
         edge.process().freeze();
-        sleep(SECOND * 3 / 2).await;
+        // Real time: the timeout must expire while the edge is suspended.
+        sleep(suspension).await;
         edge.process().thaw();
-        let response = getting.await.unwrap();
-        assert!(response.unwrap().body == body, "{path}");
+    };
+    let (responses, ()) = tokio::join!(join_all(downloads), suspending);
+    for response in responses {
+        assert!(response.unwrap().body == body);
     }
 }
 

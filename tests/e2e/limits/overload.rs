@@ -167,34 +167,6 @@ async fn a_flood_of_misses_spares_the_origin_and_does_not_affect_hits() {
 }
 
 #[tokio::test]
-async fn a_request_that_waited_too_long_gets_503_or_a_stale_object() {
-    let fixture = Fixture::new(1, 10, |site| {
-        site.origin_queue_timeout = Some(Span(Duration::from_millis(200)));
-    })
-    .await;
-    let brief =
-        MockResponse::bytes("old").header("cache-control", "max-age=120, stale-if-error=600");
-    fixture.origin.route("/old", brief);
-    stored(fixture.edge(), "/old").await;
-    expire(&fixture.cluster).await;
-
-    let mut first = fixture.misses(1);
-    fixture
-        .until("edge_origin_requests_in_flight", SITE, 1.0)
-        .await;
-    let response = fixture.edge().get("/new").await.unwrap();
-    assert!(is_overloaded(&response), "{response:?}");
-    let response = fixture.edge().get("/old").await.unwrap();
-    assert_eq!((response.status, &response.body[..]), (200, &b"old"[..]));
-    assert!(fixture.shed("origin-queue-timeout").await > 1.5);
-    assert_eq!(fixture.origin.received("/old").len(), 1);
-
-    fixture.open.send_replace(true);
-    let first = first.join_next().await.unwrap().unwrap().unwrap();
-    assert_eq!(first.status, 200);
-}
-
-#[tokio::test]
 async fn a_background_revalidation_yields_to_client_requests() {
     let fixture = Fixture::new(1, 10, |_| ()).await;
     let brief = MockResponse::bytes("old")

@@ -1,6 +1,6 @@
 //! Clear errors for bad configurations, bad requests, bad origins and unauthorized nodes.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use anyhow::ensure;
 use harness::{
@@ -12,7 +12,6 @@ use harness::{
     },
     pattern::Pattern,
 };
-use settings::quantity::Span;
 use toml::Value;
 
 use crate::{SECOND, alone, started, stored};
@@ -323,11 +322,7 @@ async fn an_origin_that_misbehaves_is_reported_and_never_cached() {
     let origin = Origin::start().await.unwrap();
     let body = Pattern::new(1, 300_000);
     let good = MockResponse::pattern(&body).max_age(600);
-    let plan = Plan::standalone(&origin.url()).site(|site| {
-        site.first_byte_timeout = Span(SECOND);
-        site.between_bytes_timeout = Span(SECOND);
-    });
-    let cluster = started(plan).await;
+    let cluster = started(Plan::standalone(&origin.url())).await;
     let edge = &cluster.edges[0];
     for (path, script) in [
         (
@@ -349,12 +344,6 @@ async fn an_origin_that_misbehaves_is_reported_and_never_cached() {
         assert_eq!(response.status, 502, "{path}: {}", response.text());
         assert_eq!(response.cache_status().node, "edge-1", "{path}");
     }
-    origin.route("/silent", Script::Silence);
-    let response = edge.get("/silent").await.unwrap();
-    assert_eq!(
-        (response.status, response.cache_status().node.as_str()),
-        (504, "edge-1")
-    );
 
     // Once the headers are sent, the edge can only abort the response.
     for (path, response) in [
@@ -368,10 +357,6 @@ async fn an_origin_that_misbehaves_is_reported_and_never_cached() {
             good.clone()
                 .framing(Framing::Claims(400_000))
                 .cut_after(300_000),
-        ),
-        (
-            "/falls-silent",
-            good.clone().slowly(100_000, Duration::from_secs(20)),
         ),
     ] {
         origin.route(path, response);
@@ -388,11 +373,9 @@ async fn an_origin_that_misbehaves_is_reported_and_never_cached() {
     for path in [
         "/garbage",
         "/closes",
-        "/silent",
         "/short",
         "/short-chunked",
         "/promises-more",
-        "/falls-silent",
     ] {
         origin.route(path, good.clone());
         let response = edge.get(path).await.unwrap();

@@ -208,6 +208,23 @@ async fn upgrade(cluster: &mut Cluster, service: &Service, id: &str, programs: &
     }
 }
 
+/// Upgrades the nodes one by one while visitors come. After each step, runs `check` on every upgraded edge.
+async fn upgrade_all(cluster: &mut Cluster, service: &Arc<Service>, check: impl AsyncFn(&Node)) {
+    let present = Binaries::find().await.unwrap();
+    let mut visitors = service.start_visitors(cluster).await;
+    for (step, id) in ["edge-1", "control", "edge-2", "edge-3"].iter().enumerate() {
+        upgrade(cluster, service, id, present).await;
+        service.renew(cluster.control()).await;
+        cluster.settled().await.unwrap();
+        for edge in &cluster.edges[..step.max(1)] {
+            println!("{} after the upgrade of {id}", edge.id);
+            check(edge).await;
+        }
+    }
+    visitors.shutdown().await;
+    service.has_not_failed();
+}
+
 /// Returns the nodes that use plaintext, according to `control-plane nodes`.
 async fn plaintext_nodes(control: &Node) -> Result<Vec<String>> {
     let (code, output) = command(control, &["nodes"], None).await;
@@ -373,7 +390,6 @@ fn protect(origin: &Origin, path: &str, response: MockResponse) {
 #[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn upgraded_edges_serve_beside_0_2_0_without_its_leaks() {
     let earlier = Release::V0_2.binaries();
-    let present = Binaries::find().await.unwrap();
     let (service, origin) = Service::start().await;
     origin.route("/lasting", MockResponse::bytes("lasting").max_age(3600));
     origin.route("/a.css", file("text/css", "public"));
@@ -397,23 +413,16 @@ async fn upgraded_edges_serve_beside_0_2_0_without_its_leaks() {
     }
     let fetched = origin.received("/lasting").len();
 
-    let mut visitors = service.start_visitors(&cluster).await;
-    for (step, id) in ["edge-1", "control", "edge-2", "edge-3"].iter().enumerate() {
-        upgrade(&mut cluster, &service, id, present).await;
-        service.renew(cluster.control()).await;
-        cluster.settled().await.unwrap();
-        for edge in &cluster.edges[..step.max(1)] {
-            for path in &private {
-                let member = edge.get_with(path, &MEMBERS[..1]).await.unwrap();
-                assert_eq!(member.text(), "private");
-                let guest = edge.get(path).await.unwrap();
-                assert_eq!(guest.status, 401, "{path} at {} after {id}", edge.id);
-            }
-            hit(edge, "/a.css", &[]).await;
+    upgrade_all(&mut cluster, &service, async |edge| {
+        for path in &private {
+            let member = edge.get_with(path, &MEMBERS[..1]).await.unwrap();
+            assert_eq!(member.text(), "private");
+            let guest = edge.get(path).await.unwrap();
+            assert_eq!(guest.status, 401, "{path}");
         }
-    }
-    visitors.shutdown().await;
-    service.has_not_failed();
+        hit(edge, "/a.css", &[]).await;
+    })
+    .await;
     for edge in &cluster.edges {
         assert_eq!(edge.get("/lasting").await.unwrap().text(), "lasting");
     }

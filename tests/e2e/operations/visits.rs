@@ -10,7 +10,6 @@ use std::{
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use cluster::timeouts::Timeouts;
 use control_plane::{
     config::ConfigFile,
     control::{Control, Environment},
@@ -28,7 +27,7 @@ use runtime::{
 };
 use serde_json::json;
 
-use crate::{SECOND, started};
+use crate::started;
 
 /// A network in which `site.test` resolves to the forwarded addresses, and which has no way out.
 #[derive(Default)]
@@ -89,7 +88,6 @@ async fn start(cluster: &mut Cluster, internet: Arc<Internet>) {
     let environment = Environment {
         net: internet,
         clock: Clock::system(),
-        timeouts: Timeouts::with_slack(10 * SECOND),
     };
     let control = Control::build(file.check("control").unwrap(), environment);
     tokio::spawn(control.await.unwrap().run(std::future::pending()));

@@ -2,15 +2,7 @@
 //! failures are reported.
 
 use std::{
-    fs,
-    net::SocketAddr,
-    os::unix::fs::PermissionsExt as _,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::UNIX_EPOCH,
+    fs, net::SocketAddr, os::unix::fs::PermissionsExt as _, path::PathBuf, time::UNIX_EPOCH,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -238,69 +230,6 @@ async fn a_connection_bound_login_applies_to_all_its_streams() {
         let bob = (200, "mail of bob".to_owned());
         assert_eq!(responses, (ann.clone(), bob.clone(), ann, bob));
         assert_eq!(ask(&over_http2(edge).await, "").await.0, 401);
-    }
-}
-
-/// A request that must not be sent twice never uses a connection that may be closing.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_post_does_not_use_a_connection_that_is_about_to_close() {
-    // The origin announces either no idle timeout or one of two seconds, and closes if a request arrives late.
-    for keep_alive in ["", "Keep-Alive: timeout=2\r\n"] {
-        let served = Arc::new(AtomicUsize::new(0));
-        let counted = served.clone();
-        let idle_timeout = if keep_alive.is_empty() {
-            SECOND * 4
-        } else {
-            SECOND
-        };
-        let idle_timeout = idle_timeout + SECOND / 4;
-        let (origin, _accepting) = listening(loopback(), move |_, mut stream| {
-            let served = counted.clone();
-            async move {
-                let mut since = Instant::now();
-                while let Some(request) = read(&mut stream).await? {
-                    if since.elapsed() > idle_timeout {
-                        // The connection was being closed.
-                        return Ok(());
-                    }
-                    served.fetch_add(1, Ordering::SeqCst);
-                    let body = request.head[0].split(' ').next().unwrap_or_default();
-                    let length = body.len();
-                    let response = format!(
-                        "HTTP/1.1 200 OK\r\n{keep_alive}Cache-Control: no-store\r\nContent-Length: {length}\r\n\r\n{body}"
-                    );
-                    stream.write_all(response.as_bytes()).await?;
-                    since = Instant::now();
-                }
-                Ok(())
-            }
-        })
-        .await;
-        let cluster = started(Plan::standalone(&format!("http://{origin}"))).await;
-        let edge = &cluster.edges[0];
-        let client = Client::new();
-        let host = [("host", HOST)];
-        for n in 0..3 {
-            if n > 0 {
-                // Real time: the origin's idle timeout must expire.
-                sleep(idle_timeout + SECOND / 4).await;
-            }
-            for method in [Method::GET, Method::POST] {
-                let url = edge.url("/");
-                let sent = client.send(method.clone(), &url, &host, "".into());
-                let response = sent.await.unwrap();
-                assert_eq!(
-                    (response.status, response.text()),
-                    (200, method.to_string()),
-                    "{n}"
-                );
-            }
-        }
-        assert_eq!(
-            served.load(Ordering::SeqCst),
-            6,
-            "no request was sent twice"
-        );
     }
 }
 

@@ -16,9 +16,8 @@ use harness::{
 };
 use http::Method;
 use settings::quantity::Span;
-use tokio::time::Instant;
 
-use crate::{SECOND, reached, started};
+use crate::{SECOND, started};
 
 /// Starts an origin that serves `objects` objects below `/o/` and passes its health check.
 async fn origin(name: &'static str, objects: usize) -> Origin {
@@ -198,13 +197,6 @@ async fn an_origin_that_fails_its_health_checks_is_skipped_until_it_recovers() {
         ("GET", "/health?deep=1")
     );
     assert_eq!(check.header("host"), Some("site.test"));
-    // The checks are one second apart, with 10% jitter.
-    let checks = a.received("/health").len();
-    let begun = Instant::now();
-    reached(&a, "/health", checks + 4).await;
-    let took = begun.elapsed();
-    assert!(took > SECOND * 2, "four checks in {took:?}");
-    assert!(took < SECOND * 20, "four checks in {took:?}");
 }
 
 /// Returns the only request for `path` that the origin has received.

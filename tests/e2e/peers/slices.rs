@@ -484,10 +484,21 @@ async fn a_purge_or_a_change_invalidates_all_slices() {
 async fn a_change_invalidates_slices_across_a_restart() {
     for is_killed in [false, true] {
         let mut fixture = Fixture::new(1, Shield::None, unchanged).await;
-        range(&fixture.cluster.edges[0], 1, 3 * PIECE, 5 * PIECE).await;
-        // Real time: the index is written and synced at intervals, and no metric shows that.
-        tokio::time::sleep(2 * SECOND).await;
         let edge = &mut fixture.cluster.edges[0];
+        eventually("the slices are hits", async || {
+            ensure!(
+                range(edge, 1, 3 * PIECE, 5 * PIECE)
+                    .await
+                    .cache_status()
+                    .hit
+            );
+            Ok(())
+        })
+        .await
+        .unwrap();
+        // The index is synced at intervals, and no metric shows that, but a clean stop waits for it.
+        edge.terminate().await.unwrap();
+        edge.start().await.unwrap();
         let client = Client::new();
         let url = edge.url(PATH);
         let post = client.send(Method::POST, &url, &[("host", HOST)], Bytes::new());

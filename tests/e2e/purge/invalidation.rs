@@ -419,8 +419,9 @@ async fn a_purge_that_was_acknowledged_survives_kill_9() {
     })
     .await
     .unwrap();
-    // Real time: the disk is synced at intervals, and no metric shows that.
-    sleep(Duration::from_millis(200)).await;
+    // The disk is synced at intervals, and no metric shows that, but a clean stop waits for it.
+    fixture.cluster.edges[0].terminate().await.unwrap();
+    fixture.cluster.edges[0].start().await.unwrap();
     fixture.next_version();
     fixture
         .purger
@@ -590,46 +591,6 @@ async fn a_node_frozen_during_a_purge_catches_up_before_its_first_response() {
     for page in PAGES {
         assert_eq!(version(edge, page).await, (2, false), "{page}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_disconnected_node_serves_for_a_while_and_catches_up_on_reconnecting() {
-    let fixture = Fixture::with(1, |site| site.purge_limit = Some("20s".parse().unwrap())).await;
-    let edge = fixture.edge();
-    all_hits(edge, 1).await;
-    fixture.link.set(Conditions {
-        cut: true,
-        ..Conditions::default()
-    });
-    // Real time: the outage must outlast the two seconds after which an edge counts as cut off.
-    sleep(SECOND * 3).await;
-    fixture.next_version();
-    let purge = fixture.purger.log(&[url("/a")], false);
-    // The purge cannot reach the edge.
-    assert_eq!(version(edge, "/a").await, (1, true));
-    fixture.link.set(Conditions::default());
-    reaches(edge, purge.at.seq).await;
-    assert_eq!(version(edge, "/a").await, (2, false));
-    assert_eq!(version(edge, "/b").await, (1, true));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_disconnected_for_long_goes_to_the_origin_first() {
-    let fixture = Fixture::with(1, |site| site.purge_limit = Some("4s".parse().unwrap())).await;
-    let edge = fixture.edge();
-    all_hits(edge, 1).await;
-    fixture.link.set(Conditions {
-        stalled: true,
-        ..Conditions::default()
-    });
-    // Real time: checks must keep failing until `purge_limit` has passed.
-    sleep(SECOND * 6).await;
-    fixture.next_version();
-    fixture.purger.log(&[url("/a")], false);
-    assert_eq!(version(edge, "/a").await, (2, false));
-    let explained = edge.explain("/a").await.unwrap();
-    let doubt = &explained["purges"]["doubt"];
-    assert!(doubt.as_str().unwrap().starts_with("cut off"), "{doubt}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

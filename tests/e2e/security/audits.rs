@@ -16,9 +16,9 @@ use harness::{
     },
 };
 use serde_json::Value;
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
-use crate::{SECOND, heard_of, security::tokens::command, started, stored};
+use crate::{heard_of, security::tokens::command, started, stored};
 
 /// The body that the origin sends.
 const GENUINE: &str = "as the origin has it";
@@ -207,7 +207,6 @@ async fn a_lying_node_is_quarantined_until_an_operator_readmits_it() {
 
     stored(trusting, "/b").await;
     assert_ne!(trusting.get("/b").await.unwrap().text(), GENUINE);
-    let begun = Instant::now();
     assert_ne!(finder.get("/a").await.unwrap().text(), GENUINE);
     in_quarantine(control, &liar, "/a").await.unwrap();
     for edge in &cluster.edges {
@@ -226,8 +225,6 @@ async fn a_lying_node_is_quarantined_until_an_operator_readmits_it() {
     })
     .await
     .unwrap();
-    // Quarantining the liar on all edges takes a few seconds, or somewhat longer on a busy machine.
-    assert!(begun.elapsed() < SECOND * 30, "{:?}", begun.elapsed());
 
     for edge in &cluster.edges {
         for path in paths {

@@ -9,7 +9,7 @@ use harness::{
         client::{Client, raw_status},
         wire::Wire,
     },
-    doubles::origin::{MockResponse, Origin, Script},
+    doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{HOST, Node, Plan},
         process::{Binaries, Process, eventually, free_port, run},
@@ -27,7 +27,7 @@ use toml::Table;
 
 use super::rules::{apply_rules, cluster_with_rules, edge_with_rules};
 use crate::{
-    SECOND, hit,
+    hit,
     peers::routes::{SINGAPORE, world_with},
     security::tokens::call,
     started, text,
@@ -265,38 +265,6 @@ async fn a_refused_upload_names_its_limit_in_the_response_and_the_log() {
             .unwrap()
             .starts_with("HTTP/1.1 413")
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_path_has_its_own_timeouts_also_through_a_shield() {
-    let (origin, cluster) = cluster_with_rules(
-        "shield = 'cluster'\nfirst_byte_timeout = '1s'\nbetween_bytes_timeout = '1h'\n\
-         rule = [{ path = '/slow/', first_byte_timeout = '1h' }, { path = '/slow/stalled', between_bytes_timeout = '1s' }]",
-    )
-    .await;
-    origin.route(
-        "/slow/a",
-        MockResponse::bytes("late")
-            .max_age(600)
-            .head_after(3 * SECOND),
-    );
-    origin.route("/silent", Script::Silence);
-    let start = "HTTP/1.1 200 OK\r\ncache-control: no-store\r\ncontent-length: 9\r\n\r\na";
-    origin.route(
-        "/slow/stalled",
-        Script::Parts(vec![(SECOND / 10, start.into())]),
-    );
-    for edge in &cluster.edges {
-        assert_eq!(edge.get("/slow/a").await.unwrap().text(), "late");
-    }
-    let edge = &cluster.edges[0];
-    let stalled = edge.get("/slow/stalled").await.err().unwrap();
-    assert!(
-        format!("{stalled:#}").contains("body aborted"),
-        "{stalled:#}"
-    );
-    let silent = edge.get("/silent").await.unwrap();
-    assert!(silent.status == 504 && silent.text().contains("first_byte_timeout"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

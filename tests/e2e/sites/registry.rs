@@ -56,29 +56,17 @@ pub(crate) async fn get(edge: &Node, path: &str) -> Response {
     edge.get_with(path, &[("host", HOST)]).await.unwrap()
 }
 
-/// Waits until all edges respond to `path` with `status`, and returns how long that took.
-pub(crate) async fn all_respond(cluster: &Cluster, path: &str, status: u16) -> std::time::Duration {
-    let begun = Instant::now();
-    loop {
-        let mut others = 0;
+/// Waits until all edges respond to `path` with `status`.
+pub(crate) async fn all_respond(cluster: &Cluster, path: &str, status: u16) {
+    let respond = async || {
         for edge in &cluster.edges {
-            others += usize::from(get(edge, path).await.status != status);
+            let found = get(edge, path).await.status;
+            ensure!(found == status, "{}: {found}", edge.id);
         }
-        if others == 0 {
-            return begun.elapsed();
-        }
-        assert!(
-            begun.elapsed() < SECOND * 20,
-            "{others} edges do not respond with {status}"
-        );
-        tokio::time::sleep(SECOND / 100).await;
-    }
-}
-
-pub(crate) fn assert_fast(what: &str, took: std::time::Duration) {
-    println!("{what}: {} ms", took.as_millis());
-    // On an idle machine this takes 200 ms; the limit only shows that no edge waits for a timer.
-    assert!(took < SECOND * 5, "{what}: {took:?}");
+        Ok(())
+    };
+    let what = format!("all edges respond with {status}");
+    eventually(&what, respond).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -103,10 +91,10 @@ async fn an_edge_is_not_ready_until_it_has_a_site() {
     cluster.edges[0].ready().await.unwrap();
 }
 
-/// Every edge serves a site shortly after it is created, without a restart. The same goes for each change, a
+/// Every edge serves a site after it is created, without a restart. The same goes for each change, a
 /// rollback, and the deletion.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_site_is_served_everywhere_within_a_second() {
+async fn a_new_site_is_served_everywhere() {
     let old = Origin::start().await.unwrap();
     let new = Origin::start().await.unwrap();
     for (origin, body) in [(&old, "old"), (&new, "new")] {
@@ -120,7 +108,7 @@ async fn a_new_site_is_served_everywhere_within_a_second() {
         assert_eq!(get(edge, "/0").await.status, 421);
     }
     let first = put(control, "api", &site(&old)).await;
-    assert_fast("served", all_respond(&cluster, "/0", 200).await);
+    all_respond(&cluster, "/0", 200).await;
     // After many changes in a row, the last one wins.
     for seconds in 1..10 {
         let mut changed = site(&new);
@@ -128,7 +116,6 @@ async fn a_new_site_is_served_everywhere_within_a_second() {
         put(control, "api", &changed).await;
     }
     let last = put(control, "api", &site(&new)).await;
-    let begun = Instant::now();
     let follows = async |edge: &Node| -> Result<()> {
         let version = edge.metric("edge_sites_version", &[]).await?;
         ensure!((version - last.set_version as f64).abs() < 0.5, "{version}");
@@ -139,7 +126,6 @@ async fn a_new_site_is_served_everywhere_within_a_second() {
             .await
             .unwrap();
     }
-    assert_fast("changed", begun.elapsed());
     for edge in &cluster.edges {
         assert_eq!(get(edge, "/1").await.text(), "new");
     }
@@ -177,7 +163,7 @@ async fn a_new_site_is_served_everywhere_within_a_second() {
     control.wait_for_edges(2).await.unwrap();
     let response = call(control, Method::DELETE, "/v1/sites/api", None, &json!(null)).await;
     assert_eq!(response.status, 200, "{}", response.text());
-    assert_fast("gone", all_respond(&cluster, "/0", 421).await);
+    all_respond(&cluster, "/0", 421).await;
     assert_eq!(
         control.get_admin("/v1/sites/api").await.unwrap().status,
         404

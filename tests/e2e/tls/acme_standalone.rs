@@ -295,6 +295,46 @@ async fn the_next_directory_is_tried_when_the_first_is_down_or_needs_an_account(
     edge.wait_for_log("certificate not ordered").await;
 }
 
+#[tokio::test]
+#[ignore = "slow: needs Pebble 2.7 or later, as in `.ci/run newer_servers`"]
+async fn a_newer_ca_applies_the_profile_and_suggests_when_to_renew() {
+    const DAY_S: u64 = 86_400;
+    let http_port = free_port();
+    let profiles = [("default", 90), ("long", 365), ("shortlived", 6)];
+    let pebble = start_ca(PebbleConfig {
+        http_port,
+        profiles: profiles
+            .map(|(name, days)| (name.to_owned(), days * DAY_S))
+            .to_vec(),
+        ..PebbleConfig::default()
+    })
+    .await;
+    let edge = Machine::new(http_port).await;
+    let config = edge.data.path().join("edge.toml");
+    let directories = format!(
+        "[acme]\ndirectories = [{{ url = '{}', ca_file = '{}', profile = 'shortlived' }}]\n",
+        pebble.directory,
+        pebble.ca.display(),
+    );
+    std::fs::write(&config, directories).unwrap();
+    let name = "www.example.test";
+    let mut edge = edge.flag("--config", config.display()).flag("--host", name);
+    edge.start().await;
+    edge.first_page(name, &pebble.root().await.unwrap()).await;
+    let now_s = Clock::system().unix_ms() / 1_000;
+    let left_s = edge.expiry_s(name).await.unwrap() as u64 - now_s;
+    assert!((5 * DAY_S..=6 * DAY_S).contains(&left_s), "{left_s}");
+
+    let ordered = edge.data.path().join("data/certificates/ordered");
+    eventually("the CA's renewal window is stored", async || {
+        let file = std::fs::read_dir(&ordered)?.next().context("no file")??;
+        ensure!(std::fs::read_to_string(file.path())?.contains("\"window\""));
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
 /// Writes the files of a certificate for `name` that was issued `ago` and is valid for a week.
 fn write_pem(authority: &Authority, name: &str, ago: Duration, dir: &Path) {
     let made = authority.issue(&[name.to_owned()], Clock::system().now() - ago);

@@ -184,7 +184,6 @@ pub(super) async fn control(stage: Stage, secret: PathBuf) -> Result<()> {
     let environment = Environment {
         net: Arc::new(SimNet),
         clock: sim_clock(),
-        timeouts: Default::default(),
     };
     let config = format!(
         "[node]\nid = \"control\"\ndata_dir = {:?}\n\

@@ -9,9 +9,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
+use runtime::net::{BoxStream, Listener, Net, SystemNet};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpSocket, TcpStream},
+    net::{TcpSocket, TcpStream},
     time::timeout,
 };
 
@@ -22,8 +23,7 @@ const READ_BYTES_MAX: usize = 64 << 20;
 
 /// An origin with connections that a test scripts.
 pub struct WireOrigin {
-    listener: TcpListener,
-    address: SocketAddr,
+    listener: Box<dyn Listener>,
 }
 
 impl WireOrigin {
@@ -33,14 +33,22 @@ impl WireOrigin {
     ///
     /// Fails if no socket can be bound.
     pub async fn start() -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let address = listener.local_addr()?;
-        Ok(Self { listener, address })
+        Self::start_on(&SystemNet, (Ipv4Addr::LOCALHOST, 0).into()).await
+    }
+
+    /// Starts the origin's listener at `at` on `net`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be bound.
+    pub async fn start_on(net: &dyn Net, at: SocketAddr) -> io::Result<Self> {
+        let listener = net.listen(at).await?;
+        Ok(Self { listener })
     }
 
     /// Its base URL.
     pub fn url(&self) -> String {
-        format!("http://{}", self.address)
+        format!("http://{}", self.listener.local_addr())
     }
 
     /// Accepts the next connection to the origin.
@@ -50,8 +58,8 @@ impl WireOrigin {
     /// No connection comes.
     pub async fn accept(&self) -> Result<Wire> {
         let accepted = timeout(IO_TIMEOUT, self.listener.accept()).await;
-        let (stream, _) = accepted.context("no connection to the origin")??;
-        Ok(Wire::over(stream))
+        let accepted = accepted.context("no connection to the origin")??;
+        Ok(Wire::over(accepted.stream))
     }
 
     /// Returns the connection on which the next request arrives: `open`, or a new one.
@@ -75,7 +83,7 @@ impl WireOrigin {
 
 /// One end of a connection.
 pub struct Wire {
-    stream: TcpStream,
+    stream: BoxStream,
     read: BytesMut,
 }
 
@@ -86,7 +94,7 @@ impl Wire {
     ///
     /// Fails if the connection is refused.
     pub async fn open(to: SocketAddr) -> Result<Self> {
-        Ok(Self::over(TcpStream::connect(to).await?))
+        Ok(Self::over(Box::new(TcpStream::connect(to).await?)))
     }
 
     /// A connection with the smallest receive buffer, so that the other end soon notices a client that does not read.
@@ -97,10 +105,11 @@ impl Wire {
     pub async fn open_narrow(to: SocketAddr) -> Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_recv_buffer_size(1)?;
-        Ok(Self::over(socket.connect(to).await?))
+        Ok(Self::over(Box::new(socket.connect(to).await?)))
     }
 
-    fn over(stream: TcpStream) -> Self {
+    /// Takes over an open connection.
+    pub fn over(stream: BoxStream) -> Self {
         Self {
             stream,
             read: BytesMut::new(),

@@ -11,13 +11,16 @@ use std::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bytes::{Bytes, BytesMut};
+use runtime::{
+    clock::Clock,
+    net::{BoxStream, Listener, Net, SystemNet},
+};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::{TcpListener, TcpStream, tcp},
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, split},
     task::{JoinHandle, JoinSet},
     time::sleep,
 };
@@ -52,6 +55,7 @@ struct Shared {
     routes: Mutex<HashMap<String, Route>>,
     directory: Option<Directory>,
     clock: OnceLock<TestClock>,
+    simulated_clock: Option<Clock>,
     received: Mutex<Vec<ReceivedRequest>>,
     requests: AtomicU64,
     pending: AtomicU64,
@@ -62,6 +66,15 @@ struct Shared {
 type Route = Arc<dyn Fn(&ReceivedRequest) -> Script + Send + Sync>;
 
 impl Shared {
+    /// Returns the time for a `Date` header.
+    fn now(&self) -> SystemTime {
+        match (&self.simulated_clock, self.clock.get()) {
+            (Some(clock), _) => clock.now(),
+            (None, Some(clock)) => clock.now(),
+            (None, None) => Clock::system().now(),
+        }
+    }
+
     /// Records a request and returns its handler, if it has one.
     fn route(&self, request: &ReceivedRequest) -> Option<Route> {
         if self.all.is_some() {
@@ -151,7 +164,7 @@ impl Origin {
             directory,
             ..Shared::default()
         };
-        Self::listen(at, shared).await
+        Self::listen(&SystemNet, at, shared).await
     }
 
     /// An origin at `at` that calls `by` for every request, and remembers none of them.
@@ -167,12 +180,25 @@ impl Origin {
             all: Some(Arc::new(by)),
             ..Shared::default()
         };
-        Self::listen(at, shared).await
+        Self::listen(&SystemNet, at, shared).await
     }
 
-    async fn listen(at: SocketAddr, shared: Shared) -> io::Result<Self> {
-        let listener = TcpListener::bind(at).await?;
-        let address = listener.local_addr()?;
+    /// Like [`Origin::start`], at `at` on a simulated network with its `clock`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket cannot be bound.
+    pub async fn start_on(net: &dyn Net, at: SocketAddr, clock: Clock) -> io::Result<Self> {
+        let shared = Shared {
+            simulated_clock: Some(clock),
+            ..Shared::default()
+        };
+        Self::listen(net, at, shared).await
+    }
+
+    async fn listen(net: &dyn Net, at: SocketAddr, shared: Shared) -> io::Result<Self> {
+        let listener = net.listen(at).await?;
+        let address = listener.local_addr();
         let shared = Arc::new(shared);
         let accepting = runtime::spawn(accept(listener, shared.clone()));
         Ok(Self {
@@ -247,18 +273,18 @@ impl Drop for Origin {
     }
 }
 
-async fn accept(listener: TcpListener, shared: Arc<Shared>) {
+async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>) {
     // Dropped with this task, which ends every connection.
     let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
         while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((stream, _)) => {
+            Ok(accepted) => {
                 let shared = shared.clone();
                 connections.spawn(async move {
                     // Clients may disconnect at any time.
-                    let _ = serve_connection(stream, &shared).await;
+                    let _ = serve_connection(accepted.stream, &shared).await;
                 });
             }
             Err(error) => {
@@ -269,11 +295,11 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-type Reader = BufReader<tcp::OwnedReadHalf>;
+type Reader = BufReader<ReadHalf<BoxStream>>;
+type Writer = WriteHalf<BoxStream>;
 
-async fn serve_connection(stream: TcpStream, shared: &Shared) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let (reader, mut writer) = stream.into_split();
+async fn serve_connection(stream: BoxStream, shared: &Shared) -> io::Result<()> {
+    let (reader, mut writer) = split(stream);
     let mut reader = BufReader::with_capacity(CHUNK_BYTES, reader);
     while let Some(mut request) = read_head(&mut reader).await? {
         if request.header("expect").is_some() {

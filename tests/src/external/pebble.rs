@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::{
     clients::client::Response,
-    nodes::process::{Process, eventually, free_port},
+    nodes::process::{Process, eventually, free_port, run},
 };
 
 /// The CA's configuration.
@@ -29,6 +29,8 @@ pub struct PebbleConfig {
     pub http_port: u16,
     /// How long its certificates are valid; years when absent.
     pub validity_s: Option<u64>,
+    /// Its profiles, each with the validity of its certificates. Pebble 2.4 has none.
+    pub profiles: Vec<(String, u64)>,
     /// The required external account binding: the identifier of a key, and the key in base64.
     pub external: Option<(String, String)>,
     /// Names that it refuses to certify.
@@ -86,13 +88,24 @@ impl Pebble {
         });
         if let Some(validity_s) = rules.validity_s {
             settings["certificateValidityPeriod"] = validity_s.into();
+            // Later versions read only this, and choose one of several profiles at random.
+            settings["profiles"] = json!({"default": {"validityPeriod": validity_s}});
+        }
+        for (name, validity_s) in &rules.profiles {
+            settings["profiles"][name] = json!({"validityPeriod": validity_s});
         }
         std::fs::write(&config, json!({ "pebble": settings }).to_string())?;
 
         let resolver = format!("{}:{}", Ipv4Addr::LOCALHOST, free_port());
         let dns_management = format!("{}:{}", Ipv4Addr::LOCALHOST, free_port());
-        let args = [
-            "-dns01",
+        let (_, usage) = run(dns, &["-h"], &[]).await?;
+        let dns_flag = if usage.contains("-dnsserver") {
+            "-dnsserver"
+        } else {
+            "-dns01"
+        };
+        let mut args = vec![
+            dns_flag,
             &resolver,
             "-management",
             &dns_management,
@@ -101,6 +114,7 @@ impl Pebble {
             "-https01=",
             "-tlsalpn01=",
         ];
+        args.extend(usage.contains("-doh").then_some("-doh="));
         let dns = Process::start("pebble-challtestsrv", dns, &args, &[])?;
         let mut started = Self {
             directory: format!("https://{at}/dir"),

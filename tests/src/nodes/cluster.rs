@@ -15,10 +15,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use cluster::{
-    site::{Site, origin::Origin, rules::Shield},
-    timeouts::TEST_SLACK,
-};
+use cluster::site::{Site, origin::Origin, rules::Shield};
+use runtime::timer::TEST_SLACK;
 use tempfile::TempDir;
 use toml::{Table, Value};
 use upstream::distances::{Distances, TEST_DISTANCES};
@@ -35,7 +33,10 @@ use crate::{
         recorder::Recorder,
         region::{REGIONS, Region},
     },
-    nodes::process::{Binaries, connection_owner, eventually, free_port},
+    nodes::{
+        capacity,
+        process::{Binaries, connection_owner, eventually, free_port},
+    },
 };
 
 /// The default port of the lab's first edge.
@@ -76,7 +77,7 @@ pub struct Plan {
     pub env: Vec<(String, String)>,
     /// The clock of every process; the system clock when absent.
     pub clock: Option<TestClock>,
-    /// The time that is added to every timeout between nodes.
+    /// The time that is added to every timeout of the nodes and their sites.
     pub timeout_slack: Duration,
     /// Whether edges measure distances. Otherwise they are given those of the plan's links.
     pub measures_distances: bool,
@@ -164,7 +165,7 @@ impl Plan {
         self
     }
 
-    /// Shortens the timeouts between nodes, for a test that waits until a node gives up on another.
+    /// Shortens the timeouts, for a test that waits until a node gives up on another.
     #[must_use]
     pub fn short_timeouts(mut self) -> Self {
         self.timeout_slack = TIMEOUT_SLACK_SHORT;
@@ -197,13 +198,15 @@ impl Plan {
         Ok(cluster)
     }
 
-    /// Writes the configurations and starts nothing.
+    /// Waits until the machine has room for the nodes, writes their configurations, and starts nothing.
     ///
     /// # Errors
     ///
     /// Something cannot be built or written.
     pub async fn prepare(mut self) -> Result<Cluster> {
         let binaries = Binaries::find().await?;
+        let controls = usize::from(self.control_plane) + usize::from(self.doubled);
+        capacity::reserve(self.regions.len() + controls).await;
         self.env.extend(self.clock.iter().map(TestClock::variable));
         let slack_ms = self.timeout_slack.as_millis().to_string();
         self.env.push((TEST_SLACK.into(), slack_ms));

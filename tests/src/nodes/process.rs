@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster::timeouts::TEST_SLACK;
+use runtime::timer::TEST_SLACK;
 use rustix::{
     net,
     process::{Pid, Signal, kill_process},
@@ -26,7 +26,7 @@ use tokio::{
 
 use super::pauses::Pausable;
 
-/// The time that is added to every timeout between nodes by default: longer than any pause of a busy machine.
+/// The time that is added to every timeout by default: longer than any pause of a busy machine.
 pub(super) const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
 /// Maximum number of lines of a process's log that are kept.
 const LOG_LINES_MAX: usize = 20_000;
@@ -141,14 +141,7 @@ impl Binaries {
 
     async fn build() -> Result<Self> {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
-        let is_e2e = std::env::current_exe()?
-            .ancestors()
-            .skip(1)
-            .take(2)
-            .any(|directory| directory.ends_with("e2e"));
-        let profile = if is_e2e {
-            "e2e"
-        } else if cfg!(debug_assertions) {
+        let profile = if cfg!(debug_assertions) {
             "dev"
         } else {
             "release"
@@ -172,10 +165,13 @@ impl Binaries {
             }
         }
         let output = command
+            // `.ci/timed` sets it, and build scripts would run again.
+            .env_remove("RUSTC_BOOTSTRAP")
             .current_dir(checkout())
             .args(["build", "--locked", "--profile", profile, "--workspace"])
             .args(["--bin=edge-node", "--bin=control-plane"])
             .args(cfg!(debug_assertions).then_some("--test=cluster"))
+            .args(cfg!(feature = "external").then_some("--features=tests/external"))
             .arg("--message-format=json-render-diagnostics")
             .stderr(Stdio::inherit())
             .output()

@@ -14,8 +14,7 @@ use anyhow::Result;
 use cluster::{
     membership::node::{NodeId, NodeInfo},
     object::{digest::Digest, key::Key},
-    placement,
-    timeouts::Timeouts,
+    placement, timeouts,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::Instant;
@@ -562,7 +561,7 @@ impl Run {
             Strategy::Measured => self.edges[node].health.get(&peer),
             _ => None,
         };
-        let within = Timeouts::default().connect(measured.and_then(PeerHealth::round_trip_ms));
+        let within = timeouts::connect(measured.and_then(PeerHealth::round_trip_ms));
         within.as_secs_f64() * 1e3
     }
 

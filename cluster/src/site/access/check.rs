@@ -3,6 +3,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use http::{HeaderMap, HeaderValue, Uri};
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{path::encoded, pattern::quote_for_error, quantity::Span};
@@ -106,8 +107,8 @@ impl Access {
     }
 
     /// Returns the time limit for the service's response.
-    pub fn service_timeout(&self) -> Duration {
-        self.timeout.map_or(TIMEOUT_DEFAULT, |timeout| timeout.0)
+    pub fn service_timeout(&self) -> TimeLimit {
+        TimeLimit(self.timeout.map_or(TIMEOUT_DEFAULT, |timeout| timeout.0))
     }
 
     /// Returns how many bytes of a request body the service gets.
@@ -146,7 +147,7 @@ impl Access {
         bounded("access.copy", &self.copy)?;
         let wanted = "a header with the visitor's identity, such as \"Remote-User\"";
         each("access.copy", &self.copy, wanted, headers::may_be_copied)?;
-        if !TIMEOUTS.contains(&self.service_timeout()) {
+        if !TIMEOUTS.contains(&self.service_timeout().0) {
             return Err(("access.timeout", "must be over 0s and at most 1m".into()));
         }
         if let Some(size) = self.body_max.filter(|size| size.0 > BODY_BYTES_MAX) {

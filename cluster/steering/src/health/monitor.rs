@@ -6,7 +6,10 @@ use cluster::{
     membership::{Membership, node::NodeId, outward_address},
     wire::visit::{HEADER, PADDING, PADDING_TEXT, PATH},
 };
-use runtime::net::{BoxStream, Net};
+use runtime::{
+    net::{BoxStream, Net},
+    timer::TimeLimit,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     task::JoinSet,
@@ -19,7 +22,7 @@ use super::{Depth, Edge, Health, Probe};
 /// The interval at which [`Monitor::update`] should be called.
 pub const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a probe: enough for one lost packet on a long path.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+const PROBE_TIMEOUT: TimeLimit = TimeLimit::from_millis(1500);
 /// Maximum number of concurrent probes.
 const PROBES_MAX: usize = 512;
 /// Maximum size of the response to a probe that is read.
@@ -92,7 +95,7 @@ async fn run(net: Arc<dyn Net>, probe: Probe, cluster_id: u64) -> (Probe, Option
     let connect = async |port: Option<&u16>| match port {
         Some(port) => {
             let connecting = net.connect_as_visitor(SocketAddr::new(probe.address, *port));
-            timeout(PROBE_TIMEOUT, connecting).await?.map(Some)
+            timeout(PROBE_TIMEOUT.get(), connecting).await?.map(Some)
         }
         None => Ok(None),
     };
@@ -109,8 +112,8 @@ async fn run(net: Arc<dyn Net>, probe: Probe, cluster_id: u64) -> (Probe, Option
         }
     };
     let time_limit = match probe.depth {
-        Depth::Connect | Depth::Name => PROBE_TIMEOUT,
-        Depth::Delivery => 2 * PROBE_TIMEOUT,
+        Depth::Connect | Depth::Name => PROBE_TIMEOUT.get(),
+        Depth::Delivery => 2 * PROBE_TIMEOUT.get(),
     };
     let succeeded = match timeout(time_limit, check).await {
         Ok(Ok(succeeded)) => Some(succeeded),

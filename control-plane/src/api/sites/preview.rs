@@ -13,6 +13,7 @@ use axum::{
 use cluster::{
     membership::node::NodeId,
     site::{Site, access::lifted_protections},
+    timeouts,
     wire::{
         DRAFT_BYTES_MAX, EdgePreview, Effect, PREVIEW, Preview, Severity, SiteChangeResponse,
         SiteDraft,
@@ -186,7 +187,7 @@ impl Previews {
         }
         let query = EdgeQuery {
             target: PREVIEW,
-            timeout: app.timeouts.preview,
+            timeout: timeouts::PREVIEW.get(),
             bytes_max: RESPONSE_BYTES_MAX,
         };
         let (first, rest) = tokio::join!(

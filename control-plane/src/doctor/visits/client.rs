@@ -12,14 +12,14 @@ use cluster::{
     wire::visit::{HEADER, PADDING, PADDING_TEXT, PATH, SAME_CLUSTER, loop_member},
 };
 use futures_util::future::select_ok;
-use runtime::net::Net;
+use runtime::{net::Net, timer::TimeLimit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::plan::Visit;
 use crate::doctor::USER_AGENT;
 
 /// Timeout for one attempt: three round trips around the globe, and a lost packet.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Time after which a second attempt begins, unless the first has succeeded.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of edges in `CDN-Loop`, so that load balancers accept the header.
@@ -135,7 +135,7 @@ impl Client {
         packets: Packets,
         tls: Option<&Connector>,
     ) -> Result<(), Fault> {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT.get();
         let address = to.to_string();
         let connecting = match packets {
             Packets::Full => self.net.connect_as_visitor(to),

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use cluster::{http_client::read_body, membership::node::NodeId};
 use futures_util::{StreamExt as _, stream};
 use hyper::StatusCode;
+use runtime::timer::TimeLimit;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -14,7 +15,7 @@ use super::EdgeClient;
 /// Maximum number of edges queried concurrently.
 const CONCURRENCY_MAX: usize = 256;
 /// Timeout for connecting to an edge.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_millis(1_500);
 
 /// A request to send to edges, and its limits.
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +74,7 @@ impl EdgeClient {
             let json = json.clone();
             queries.push(async move {
                 let exchange = Box::pin(async {
-                    let mut connection = self.connect(&address, CONNECT_TIMEOUT).await?;
+                    let mut connection = self.connect(&address, CONNECT_TIMEOUT.get()).await?;
                     (self.post_json(&mut connection, &node, query.target, json, query.bytes_max))
                         .await
                 });
@@ -98,7 +99,7 @@ impl EdgeClient {
             timeout: response_timeout,
             bytes_max,
         } = query;
-        let connected = self.connect(address, CONNECT_TIMEOUT).await;
+        let connected = self.connect(address, CONNECT_TIMEOUT.get()).await;
         let mut connection = connected.map_err(QueryError::Unreachable)?;
         let exchange = async {
             let response = self.get(&mut connection, node, target).await?;

@@ -21,7 +21,7 @@ use hyper::{
     body::Incoming,
     header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue},
 };
-use runtime::{net::Net, sync::locked};
+use runtime::{net::Net, sync::locked, timer::TimeLimit};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::Semaphore,
@@ -49,11 +49,11 @@ const HEDGE_DELAY: Duration = Duration::from_millis(500);
 const ROUNDS_MAX: usize = 4;
 /// Timeout for a request across all members. Longer than an etcd leader election (1 to 2 s), and shorter than the API's
 /// response timeout.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: TimeLimit = TimeLimit::from_secs(4);
 /// Maximum number of concurrent requests. Further requests wait.
 const CONCURRENCY_MAX: usize = 64;
 /// Timeout for the TCP connection to a member.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(1);
 /// Maximum number of idle connections per member.
 const IDLE_MAX: usize = 16;
 /// How long an idle connection is kept.
@@ -189,7 +189,7 @@ impl Gateway {
         });
         let limits = ClientLimits {
             connect_timeout: None,
-            tcp_timeout: Some(CONNECT_TIMEOUT),
+            tcp_timeout: Some(CONNECT_TIMEOUT.get()),
             idle_timeout: Some(IDLE_TIMEOUT),
             idle_max: IDLE_MAX,
         };
@@ -257,7 +257,7 @@ impl Gateway {
     /// Returns the database sizes of the members that respond.
     pub(super) async fn databases(&self) -> Vec<Database> {
         let all = self.members.iter();
-        let all = all.map(|member| timeout(REQUEST_TIMEOUT, self.database(member)));
+        let all = all.map(|member| timeout(REQUEST_TIMEOUT.get(), self.database(member)));
         join_all(all)
             .await
             .into_iter()
@@ -341,7 +341,7 @@ impl Gateway {
         is_idempotent: bool,
         whole: bool,
     ) -> Result<FirstResponse, GatewayError> {
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let deadline = Instant::now() + REQUEST_TIMEOUT.get();
         let first = self.preferred.load(Ordering::Relaxed);
         let mut schedule = HedgeSchedule::new(first, self.members.len(), is_idempotent);
         let mut pending = FuturesUnordered::new();

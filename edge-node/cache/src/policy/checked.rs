@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use http::{HeaderName, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use super::{
     Basis, Freshness, Rules,
@@ -22,7 +22,7 @@ use crate::{
 pub static MARK: HeaderName = HeaderName::from_static("cdn-checked");
 /// The value of the [`MARK`]. Releases up to 0.2.0 set none, later builds of 0.2.0 set 1, 0.3.0 sets 2, and 0.4.0 sets 3,
 /// all only if the response has no explicit lifetime.
-pub const MARK_VALUE: &str = "4";
+pub(crate) const MARK_VALUE: &str = "4";
 
 /// Response headers that say nothing about a visitor.
 static IMPERSONAL: LazyLock<NameList> =
@@ -37,6 +37,25 @@ pub enum Doubt {
     Permission,
 }
 
+/// Adds the current mark to a response that is about to be stored.
+pub fn mark(headers: &mut HeaderMap) {
+    headers.insert(&MARK, HeaderValue::from_static(MARK_VALUE));
+}
+
+/// Checks whether this release or a later one has stored a response.
+pub fn is_marked(headers: &impl HeaderLines) -> bool {
+    earlier_mark(headers).is_none()
+}
+
+/// Returns the mark of the earlier release that stored a response, which is 0 if it set none.
+fn earlier_mark(headers: &impl HeaderLines) -> Option<u8> {
+    match headers.lines(&MARK).next() {
+        None => Some(0),
+        Some([digit @ b'1'..=b'3']) => Some(digit - b'0'),
+        Some(_) => None,
+    }
+}
+
 /// Returns what may be wrong with a stored response; `None` if it has the mark, or needs none.
 pub fn doubt(
     freshness: &Freshness,
@@ -44,11 +63,7 @@ pub fn doubt(
     headers: &impl HeaderLines,
     rules: &Rules,
 ) -> Option<Doubt> {
-    let mark = match headers.lines(&MARK).next() {
-        None => 0,
-        Some([digit @ b'1'..=b'3']) => digit - b'0',
-        Some(_) => return None,
-    };
+    let mark = earlier_mark(headers)?;
     let lacks_lifetime = !has_explicit_lifetime(freshness, rules);
     let may_be_private = is_wrong_in_0_4(freshness, headers, rules)
         || mark < 2 && is_wrong_in_0_2(freshness, headers, rules)

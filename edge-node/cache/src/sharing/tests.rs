@@ -25,7 +25,7 @@ fn stored(target: &str, lines: &[&str]) -> Head {
     let site = TestSite::default();
     let guest = HeaderMap::new();
     let mut response = headers(&["etag: \"1\""]);
-    response.insert(&checked::MARK, checked::MARK_VALUE.parse().unwrap());
+    checked::mark(&mut response);
     response.extend(headers(lines));
     let facts = RequestFacts {
         url: Some(site.recipient(target, &guest).url),

@@ -12,13 +12,13 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use runtime::sync::locked;
+use runtime::{sync::locked, timer::TimeLimit};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 /// The disk counts as stalled if the writer makes no progress for this long while work is waiting. Syncing a busy disk
 /// takes less.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: TimeLimit = TimeLimit::from_secs(3);
 /// Interval at which a waiter checks the writer's progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -53,7 +53,7 @@ impl Progress {
     /// Waits for the write `done`. Returns `None` if the disk is stalled; once that is known, nothing waits until the
     /// writer resumes.
     pub(super) async fn wait<T>(&self, done: impl Future<Output = T>) -> Option<T> {
-        self.wait_for(STALL_TIMEOUT, done).await
+        self.wait_for(STALL_TIMEOUT.get(), done).await
     }
 
     /// Waits for the write `done`; gives up if the writer thread makes no progress for `limit`.
@@ -77,7 +77,7 @@ impl Progress {
                 Duration::ZERO
             };
             steps = now;
-            if waited >= STALL_TIMEOUT {
+            if waited >= STALL_TIMEOUT.get() {
                 self.mark_stalled(steps);
             }
         }
@@ -95,7 +95,7 @@ impl Progress {
                 _ => full_at.insert((steps, Instant::now())).1,
             }
         };
-        if since.elapsed() >= STALL_TIMEOUT {
+        if since.elapsed() >= STALL_TIMEOUT.get() {
             self.mark_stalled(steps);
         }
     }
@@ -121,7 +121,7 @@ mod tests {
         let progress = Progress::new();
         let slow = async {
             for _ in 0..5 {
-                sleep(STALL_TIMEOUT / 2).await;
+                sleep(STALL_TIMEOUT.get() / 2).await;
                 progress.step();
             }
         };
@@ -129,7 +129,7 @@ mod tests {
 
         let started = Instant::now();
         assert_eq!(progress.wait(pending::<()>()).await, None);
-        assert!(progress.is_stalled() && started.elapsed() >= STALL_TIMEOUT);
+        assert!(progress.is_stalled() && started.elapsed() >= STALL_TIMEOUT.get());
         let started = Instant::now();
         assert_eq!(progress.wait(pending::<()>()).await, None);
         assert_eq!(progress.wait(async { 7 }).await, Some(7));
@@ -141,7 +141,10 @@ mod tests {
 
         progress.step();
         assert!(!progress.is_stalled());
-        assert_eq!(progress.wait(sleep(STALL_TIMEOUT / 2)).await, Some(()));
+        assert_eq!(
+            progress.wait(sleep(STALL_TIMEOUT.get() / 2)).await,
+            Some(())
+        );
 
         // The writer may make progress one last time just after a wait has begun, and then stall.
         let started = Instant::now();
@@ -151,7 +154,7 @@ mod tests {
         };
         let (waited, ()) = tokio::join!(progress.wait(pending::<()>()), last);
         assert_eq!(waited, None);
-        assert!(started.elapsed() < STALL_TIMEOUT + CHECK_INTERVAL * 2);
+        assert!(started.elapsed() < STALL_TIMEOUT.get() + CHECK_INTERVAL * 2);
     }
 
     #[tokio::test(start_paused = true)]
@@ -177,7 +180,7 @@ mod tests {
         for is_stalled in [false, false, true] {
             progress.record_queue_full();
             assert_eq!(progress.is_stalled(), is_stalled);
-            sleep(STALL_TIMEOUT / 2).await;
+            sleep(STALL_TIMEOUT.get() / 2).await;
         }
         progress.step();
         progress.record_queue_full();

@@ -14,13 +14,7 @@ async fn under_pressure(dir: &Path) -> Cache {
     };
     let store = Store::open(&config, Arc::new(|_| {})).unwrap();
     let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-    let cache = Cache::new(
-        Memory::new(16 << 20),
-        store,
-        holdings,
-        1 << 30,
-        &Default::default(),
-    );
+    let cache = Cache::new(Memory::new(16 << 20), store, holdings, 1 << 30);
     let body = Bytes::from(vec![0; PIECE_BYTES]);
     for n in 0..64 {
         let store = cache.store();

@@ -20,13 +20,7 @@ fn open_disks(root: &Path, disks: &[(&str, u64)]) -> Cache {
     let on_evicted: store::OnEvicted = Arc::new(|_| {});
     let disks = Disks::open(&configs[0], &configs[1..], &on_evicted).unwrap();
     let holdings = Arc::new(Mutex::new(Holdings::new(1)));
-    Cache::new(
-        Memory::new(MIB),
-        disks,
-        holdings,
-        1 << 30,
-        &Default::default(),
-    )
+    Cache::new(Memory::new(MIB), disks, holdings, 1 << 30)
 }
 
 fn root_with(volumes: &[&str]) -> tempfile::TempDir {

@@ -3,7 +3,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use cluster::{object::key::Key, timeouts::Timeouts};
+use cluster::{object::key::Key, timeouts};
 use futures_util::FutureExt as _;
 use runtime::timer::timeout_excluding_stalls;
 use tokio::time::Instant;
@@ -17,26 +17,17 @@ const STALLED_READ_TIMEOUT: Duration = Duration::from_millis(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides whether the disk is stalled. Pure.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StallDetector {
-    /// Timeout of a disk read. A slower read means that the disk is stalled.
-    read_timeout: Duration,
     /// The time at which the disk was last found stalled or probed; `None` if it is not stalled.
     stalled_at: Option<Instant>,
 }
 
 impl StallDetector {
-    pub(super) fn new(timeouts: &Timeouts) -> Self {
-        Self {
-            read_timeout: timeouts.disk_lookup,
-            stalled_at: None,
-        }
-    }
-
     /// Returns the timeout of the next read, unless that read is a probe.
     fn timeout(&self) -> Duration {
         match self.stalled_at {
-            None => self.read_timeout,
+            None => timeouts::DISK_LOOKUP.get(),
             Some(_) => STALLED_READ_TIMEOUT,
         }
     }
@@ -46,7 +37,7 @@ impl StallDetector {
         match self.stalled_at {
             Some(at) if now >= at + PROBE_INTERVAL => {
                 self.stalled_at = Some(now);
-                self.read_timeout
+                timeouts::DISK_LOOKUP.get()
             }
             _ => self.timeout(),
         }
@@ -54,7 +45,7 @@ impl StallDetector {
 
     /// Records whether a read with the timeout `limit` finished in time.
     fn end(&mut self, limit: Duration, in_time: bool, now: Instant) {
-        if limit == self.read_timeout {
+        if limit == timeouts::DISK_LOOKUP.get() {
             self.stalled_at = (!in_time).then_some(now);
         }
     }
@@ -107,7 +98,7 @@ mod tests {
     #[test]
     fn stalled_disk_is_probed_once_a_second() {
         let now = Instant::now();
-        let mut stalls = StallDetector::new(&Timeouts::default());
+        let mut stalls = StallDetector::default();
         // Every read that began before the stall was detected gets the full timeout.
         let timeouts = [0; 3].map(|_| stalls.begin(now));
         assert_eq!(timeouts, [READ_TIMEOUT; 3]);

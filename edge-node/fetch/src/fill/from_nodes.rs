@@ -12,6 +12,7 @@ use cluster::{
     purge::{Position, Verdict},
 };
 use http::{HeaderMap, HeaderValue, header};
+use runtime::timer::TimeLimit;
 use sites::forward;
 use tokio::time::Instant;
 use tracing::debug;
@@ -79,9 +80,9 @@ impl SiteRequest {
         let queue = queue.unwrap_or(cluster::site::ORIGIN_QUEUE_TIMEOUT_DEFAULT);
         // A request may wait for its turn as long as for the origin.
         let waits = 1 + u32::from(self.site().has_overload_protection());
-        queue.0
-            + self.origin_site().connect_timeout.0
-            + waits * self.origin_site().first_byte_timeout.0
+        TimeLimit(queue.0).get()
+            + TimeLimit(self.origin_site().connect_timeout.0).get()
+            + waits * TimeLimit(self.origin_site().first_byte_timeout.0).get()
             + SHIELD_ALLOWANCE
     }
 }

@@ -15,6 +15,7 @@ use cluster::{
         manifest::{Manifest, PIECE_BYTES},
     },
     purge::Position,
+    timeouts,
 };
 use http::Method;
 use runtime::request_error::{Kind, ServeError};
@@ -238,7 +239,7 @@ impl Fetcher {
         } else {
             None
         };
-        let wait_max = self.services.upstream.timeouts.first_piece;
+        let wait_max = timeouts::FIRST_PIECE.get();
         if let Err(error) = verify_first_piece(&mut object.pieces, &pieces, wait_max).await {
             debug!(peer = %holder.id, %error, "cannot verify peer's object against its manifest");
             return Ok(None);

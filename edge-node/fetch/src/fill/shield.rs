@@ -252,7 +252,10 @@ impl Fetcher {
                 let Some(head) = head else {
                     debug!(home = %shield.id, "shield's object cannot be stored for this request");
                     let is_streamed = !incoming.head.length.is_some_and(is_swarm_sized);
-                    let is_usable = is_streamed && !may_be_anothers_file(&incoming.head.about);
+                    // A response that is not stored is passed on whole.
+                    let is_usable = is_streamed
+                        && !request.head.headers.contains_key(header::RANGE)
+                        && !may_be_anothers_file(&incoming.head.about);
                     let Some(own_headers) = own_headers.filter(|_| is_usable) else {
                         return ControlFlow::Break(Some((filler, leader)));
                     };
@@ -588,8 +591,7 @@ impl Fetcher {
 /// Checks whether a shield of an earlier release may have revalidated another visitor's file for this request.
 fn may_be_anothers_file(manifest: &Manifest) -> bool {
     let headers = entry::headers_of(manifest);
-    let is_current = (headers.get(&checked::MARK)).is_some_and(|mark| mark == checked::MARK_VALUE);
-    !is_current && CacheControl::of(&headers).public
+    !checked::is_marked(&headers) && CacheControl::of(&headers).public
 }
 
 /// Converts an object that a shield fetched for this request into a response that is not stored or shared.

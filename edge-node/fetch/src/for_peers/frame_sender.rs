@@ -2,10 +2,7 @@
 
 use std::{iter, pin::pin};
 
-use std::time::Duration;
-
 use bytes::{Bytes, BytesMut};
-use cluster::timeouts::Timeouts;
 use tokio::{
     sync::mpsc::{self, Receiver, Sender},
     time::{Instant, Interval, interval_at},
@@ -25,21 +22,18 @@ pub(crate) struct FrameSender {
     frames: Sender<Bytes>,
     heartbeat: Interval,
     interims: (Sender<Frame>, Receiver<Frame>),
-    /// How long the requester is kept waiting for a piece from this node's disk.
-    pub(super) read_timeout: Duration,
 }
 
 /// The error for a requester that has disconnected.
 pub(crate) struct RequesterGone;
 
 impl FrameSender {
-    pub(crate) fn new(frames: Sender<Bytes>, timeouts: &Timeouts) -> Self {
+    pub(crate) fn new(frames: Sender<Bytes>) -> Self {
         let heartbeat = interval_at(Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
         Self {
             frames,
             heartbeat,
             interims: mpsc::channel(INTERIM_QUEUE_MAX),
-            read_timeout: timeouts.piece_read,
         }
     }
 

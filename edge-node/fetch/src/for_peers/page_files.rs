@@ -114,7 +114,7 @@ impl PeerService {
         let (frames, receiver) = mpsc::channel(FRAME_QUEUE_MAX);
         let service = self.clone();
         tokio::spawn(async move {
-            let mut out = FrameSender::new(frames, &service.services().upstream.timeouts);
+            let mut out = FrameSender::new(frames);
             service.send_page_files(&mut out, request, needs).await?;
             out.send(&[Frame::End(0)]).await
         });
@@ -299,7 +299,7 @@ impl PeerService {
         let (frames, received) = mpsc::channel(FRAME_QUEUE_MAX);
         let service = self.clone();
         tokio::spawn(async move {
-            let mut out = FrameSender::new(frames, &service.services().upstream.timeouts);
+            let mut out = FrameSender::new(frames);
             service
                 .send_entry(&mut out, &request, entry, delivery, SendOptions::signed())
                 .await

@@ -36,13 +36,7 @@ pub(super) fn serve(services: Arc<Services>, passed: PassedRequest) -> ResponseS
     let (send_body, body) = oneshot::channel();
     tokio::spawn(async move {
         // A requester that disconnects early is not an error.
-        if let Ok(Some(body)) = fetch(
-            &services,
-            FrameSender::new(frames, &services.upstream.timeouts),
-            passed,
-        )
-        .await
-        {
+        if let Ok(Some(body)) = fetch(&services, FrameSender::new(frames), passed).await {
             let _ = send_body.send(body);
         }
     });

@@ -25,6 +25,7 @@ use cluster::{
     },
     purge::Position,
     site::rules::Shield,
+    timeouts,
 };
 use futures_util::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use http::{HeaderMap, HeaderValue, Uri, Version, header};
@@ -267,7 +268,7 @@ impl PeerService {
         let (frames, receiver) = mpsc::channel(FRAME_QUEUE_MAX);
         let service = self.clone();
         tokio::spawn(async move {
-            let out = FrameSender::new(frames, &service.services().upstream.timeouts);
+            let out = FrameSender::new(frames);
             // A requester that disconnects early is not an error.
             let _ = service.respond(out, fill_request).await;
         });
@@ -324,7 +325,7 @@ impl PeerService {
     pub(super) async fn catch_up(&self, position: Position) -> bool {
         let purges = &self.services().purges;
         let wait_max = match purges.doubt() {
-            None => self.services().upstream.timeouts.purge_catch_up,
+            None => timeouts::PURGE_CATCH_UP.get(),
             // This node may be out of sync with the purge log, so do not wait for it to catch up: only a control plane
             // can fix that.
             Some(_) => Duration::ZERO,
@@ -624,7 +625,7 @@ async fn send_body(
                 frames.clear();
                 batched = 0;
                 let read_timeout = if is_stored {
-                    out.read_timeout
+                    timeouts::PIECE_READ.get()
                 } else {
                     Duration::MAX
                 };

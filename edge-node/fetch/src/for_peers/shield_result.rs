@@ -46,9 +46,7 @@ impl Fetcher {
         self: &Arc<Self>,
         request: &Arc<SiteRequest>,
     ) -> ShieldResult {
-        request
-            .check_purge_state(&self.services.upstream.timeouts)
-            .await;
+        request.check_purge_state().await;
         if forward::is_loop(&request.head.headers, &self.services.me) {
             return ShieldResult::Refused(Refusal::Pass);
         }

@@ -18,7 +18,7 @@ use cache::entry::{
     Entry,
     growing::{BodyError, Follower},
 };
-use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
+use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES, timeouts};
 use runtime::sync::locked;
 use state::Services;
 use tokio::{
@@ -102,7 +102,7 @@ impl Swarms {
             hash_map::Entry::Vacant(vacant) => vacant.insert(Arc::new(Swarm {
                 body: SwarmBody::of(entry, &services.cache)?,
                 state: Mutex::new(SwarmState {
-                    tracker: Tracker::new(services.upstream.timeouts.swarm_margin),
+                    tracker: Tracker::new(timeouts::SWARM_MARGIN.get()),
                     seats: BTreeMap::new(),
                     available: 0,
                     assigned_at: Instant::now(),
@@ -238,7 +238,10 @@ impl Member {
             if bytes.is_empty()
                 && let Some(at) = own_pieces.pop_front()
             {
-                let reading = timeout(out.read_timeout, self.swarm.body.read_piece(at.index));
+                let reading = timeout(
+                    timeouts::PIECE_READ.get(),
+                    self.swarm.body.read_piece(at.index),
+                );
                 let Ok(Ok(piece)) = out.wait(reading).await? else {
                     // The fault is this node's. With no end frame, the requester resumes from another source.
                     return Ok(None);

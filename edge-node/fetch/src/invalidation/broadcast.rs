@@ -4,7 +4,7 @@
 use std::{iter, sync::Arc};
 
 use cache::{key, policy::media::MediaFile};
-use cluster::{membership::node::NodeId, object::key::Key, purge::Scope};
+use cluster::{membership::node::NodeId, object::key::Key, purge::Scope, timeouts};
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
 use serve::visitor::Scheme;
@@ -100,7 +100,7 @@ impl Invalidation {
         if !unresponsive.is_empty() {
             drop(self.notify(unresponsive, slot.clone()));
         }
-        let wait_max = self.services.upstream.timeouts.notify;
+        let wait_max = timeouts::NOTIFY.get();
         let _ = timeout(wait_max, self.notify(others, slot)).await;
     }
 

@@ -12,6 +12,7 @@ use std::{
 
 use cluster::{
     purge::{SCOPES_MAX, Scope},
+    timeouts,
     wire::{PurgeRequest, PurgeWait},
 };
 use http::{HeaderMap, Uri};
@@ -153,7 +154,7 @@ impl Invalidation {
         let (first, is_done) = oneshot::channel();
         tokio::spawn(async move { submitter.submit_declared(&site, first).await });
         // On a timeout, the background task keeps submitting the purge.
-        let _ = timeout(self.services.upstream.timeouts.notify, is_done).await;
+        let _ = timeout(timeouts::NOTIFY.get(), is_done).await;
     }
 
     /// Submits the pending purges of `site` until none are left. Drops `first` after the first purge.

@@ -114,7 +114,7 @@ async fn peek<'a>(
     let mut bytes = Vec::new();
     let mut slot = None;
     let reading = async {
-        while let Some(frame) = timeout(READ_TIMEOUT, frames.next()).await.ok()? {
+        while let Some(frame) = timeout(READ_TIMEOUT.get(), frames.next()).await.ok()? {
             read.push(frame);
             let data = read.last()?.as_ref().ok().and_then(Frame::data_ref)?;
             bytes.extend_from_slice(data);

@@ -139,7 +139,7 @@ async fn index_of_film(
     if !entry.head.freshness.is_shareable() {
         return None;
     }
-    let start = body_start::read(entry, cache, mp4::START_BYTES, READ_TIMEOUT).await?;
+    let start = body_start::read(entry, cache, mp4::START_BYTES, READ_TIMEOUT.get()).await?;
     Some(slices_of(
         request.target(),
         &mp4::index_at_end(&start, length)?,

@@ -1,14 +1,11 @@
 //! Parses playlists outside the runtime's threads, and keeps the results for a while.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex};
 
 use cache::{Cache, entry::Entry, policy::Basis};
 use http::Uri;
 use quick_cache::{Weighter, unsync};
-use runtime::{log_limit::LogLimit, sync::locked, task::spawn_blocking};
+use runtime::{log_limit::LogLimit, sync::locked, task::spawn_blocking, timer::TimeLimit};
 use tokio::sync::Semaphore;
 use tracing::warn;
 
@@ -19,7 +16,7 @@ use crate::{
 };
 
 /// How long to wait for the body of a playlist.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const READ_TIMEOUT: TimeLimit = TimeLimit::from_secs(1);
 /// Maximum number of playlists that are parsed at a time.
 const PARSERS_MAX: usize = 2;
 /// The memory for parsed playlists, and their typical number.
@@ -81,7 +78,7 @@ impl PlaylistReader {
             return Some(playlist.clone());
         }
         let coding = BodyCoding::of(&entry.head.headers)?;
-        let bytes = body_start::read(entry, cache, PLAYLIST_BYTES_MAX, READ_TIMEOUT).await?;
+        let bytes = body_start::read(entry, cache, PLAYLIST_BYTES_MAX, READ_TIMEOUT.get()).await?;
         let playlist = Arc::new(
             self.parse(request, uri, coding, bytes)
                 .await

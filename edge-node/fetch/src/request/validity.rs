@@ -9,7 +9,7 @@ use cache::{
     key::{self},
     tiers::changes::Doubts,
 };
-use cluster::{object::key::Key, purge::Verdict, timeouts::Timeouts};
+use cluster::{object::key::Key, purge::Verdict, timeouts};
 use http::{HeaderMap, HeaderValue, header};
 use sites::rules::CompiledSite;
 use state::purges::{PurgeSubject, Purges};
@@ -70,10 +70,10 @@ impl SiteRequest {
 
     /// Determines whether this node's purge state is recent enough to serve the request from the cache. May wait
     /// briefly for an update.
-    pub(crate) async fn check_purge_state(&self, timeouts: &Timeouts) {
+    pub(crate) async fn check_purge_state(&self) {
         let limit = self.site().purge_limit.map(|limit| limit.0);
         let is_up_to_date = (self.validity.purges)
-            .is_sure(limit, timeouts.purge_check)
+            .is_sure(limit, timeouts::PURGE_CHECK.get())
             .await;
         self.validity
             .is_up_to_date

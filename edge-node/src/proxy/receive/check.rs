@@ -238,7 +238,7 @@ impl Check<'_> {
         let rule = self.rule;
         let started = Instant::now();
         let failure = match self
-            .send(subject, body, rule.written.service_timeout())
+            .send(subject, body, rule.written.service_timeout().get())
             .await
         {
             Ok(response) => {
@@ -291,7 +291,7 @@ impl Check<'_> {
             headers: &HeaderMap::new(),
             ..subject
         };
-        let timeout = self.rule.written.service_timeout();
+        let timeout = self.rule.written.service_timeout().get();
         let timeout = timeout.saturating_sub(started.elapsed()).max(timeout / 2);
         let response = self.send(plain, Bytes::new(), timeout).await;
         match response.map(|response| plain.decision(&self.rule.written, response)) {

@@ -9,6 +9,7 @@ use cache::Source;
 use cluster::{
     purge_dialects::{SiteSelector, is_purge_at_edge, translate},
     site::Site,
+    timeouts,
     wire::{PurgeRequest, PurgeStatus},
 };
 use futures_util::future::join_all;
@@ -189,7 +190,7 @@ impl Proxy {
     /// sequence.
     async fn submit(&self, purge: &PurgeRequest) -> Result<PurgeStatus, SubmitPurgeError> {
         let services = self.services();
-        let restart = services.upstream.timeouts.restart;
+        let restart = timeouts::RESTART.get();
         let deadline = Instant::now() + restart;
         let was_recently_up = || {
             let age_ms = services.purges.age_ms();

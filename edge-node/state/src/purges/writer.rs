@@ -8,11 +8,10 @@ use std::{
         mpsc::{TrySendError, sync_channel},
     },
     thread,
-    time::Duration,
 };
 
 use cluster::purge::{LogRange, Position, Record, Step};
-use runtime::conditions::Condition;
+use runtime::{conditions::Condition, timer::TimeLimit};
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
@@ -33,7 +32,7 @@ pub(super) const UNWRITTEN_MAX: usize = 64;
 /// Maximum number of purge batches that are applied and written to disk together.
 const GROUP_MAX: usize = 256;
 /// How long a pull waits until its records are on disk.
-const PULLED_WAIT_MAX: Duration = Duration::from_secs(1);
+const PULLED_WAIT_MAX: TimeLimit = TimeLimit::from_secs(1);
 
 /// A batch of purge records to apply to the table and write to disk.
 pub(super) struct Job {
@@ -70,7 +69,7 @@ impl Purges {
         records: Vec<Record>,
         range: Option<LogRange>,
     ) -> Result<(), ApplyError> {
-        match timeout(PULLED_WAIT_MAX, self.apply(records, range)).await {
+        match timeout(PULLED_WAIT_MAX.get(), self.apply(records, range)).await {
             Ok(applied) => applied.map(drop),
             Err(_) => Ok(()),
         }

@@ -17,8 +17,8 @@ use http::StatusCode;
 use runtime::{clock::Clock, net::Net};
 use tokio::time::Instant;
 
-use super::{ControlPlanes, ReadLimits, TIMEOUTS, error_message};
-use crate::http_client::{KeepAliveLimits, Pool, RequestTimeouts};
+use super::{ControlPlanes, ReadLimits, error_message, timeouts};
+use crate::http_client::{KeepAliveLimits, Pool};
 
 /// Timeout for one control plane, which may first wait for a rotation of the cluster secret to finish. Control planes
 /// are tried one after the other.
@@ -101,11 +101,7 @@ impl ControlPlanes {
         let body = Bytes::from(body);
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let bounds = ReadLimits::until(ADMITTED_BYTES_MAX, deadline);
-        let timeouts = RequestTimeouts {
-            head: RESPONSE_TIMEOUT,
-            ..TIMEOUTS
-        };
-        let request = self.post(base, ADMISSIONS, &body, timeouts, bounds);
+        let request = self.post(base, ADMISSIONS, &body, timeouts(RESPONSE_TIMEOUT), bounds);
         let (path, response) = request.await.map_err(AdmissionError::NoResponse)?;
         let status = response.head.status;
         let reason = error_message(&response.body);

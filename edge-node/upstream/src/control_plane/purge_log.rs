@@ -158,7 +158,7 @@ mod tests {
     use super::*;
     use crate::{control_plane::tests::planes, scripted::serving};
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stale_purge_log_is_used_only_if_no_other_responds_soon() {
         let start_server = async |head: u64, age_ms: Option<u64>, wait_ms: u64| {
             serving(move |_| {

@@ -6,14 +6,8 @@ use bytes::Bytes;
 use cluster::wire::{MISBEHAVIOUR_REPORTS, MisbehaviourReport};
 use tokio::time::Instant;
 
-use super::{ControlError, ControlPlanes, ReadLimits, error_message};
-use crate::http_client::RequestTimeouts;
+use super::{ControlError, ControlPlanes, HEAD_TIMEOUT, ReadLimits, error_message, timeouts};
 
-/// Timeouts for connecting and for the response headers. The response does not wait for the verdict.
-const TIMEOUTS: RequestTimeouts = RequestTimeouts {
-    connect: Duration::from_secs(2),
-    head: Duration::from_secs(5),
-};
 /// Timeout for the whole response. Control planes are tried one after the other.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response size: enough for an error message.
@@ -36,7 +30,8 @@ impl ControlPlanes {
         };
         for base in self.bases().iter() {
             let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
-            let sending = self.post(base.as_str(), MISBEHAVIOUR_REPORTS, &body, TIMEOUTS, limits);
+            let timeouts = timeouts(HEAD_TIMEOUT.get());
+            let sending = self.post(base.as_str(), MISBEHAVIOUR_REPORTS, &body, timeouts, limits);
             let reason = match sending.await {
                 Ok((_, response)) if response.head.status.is_success() => return Ok(()),
                 Ok((_, response)) => {

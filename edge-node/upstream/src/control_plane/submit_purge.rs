@@ -10,26 +10,21 @@ use cluster::{
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{HeaderMap, StatusCode};
+use runtime::timer::TimeLimit;
 use settings::path::encoded;
 use tokio::time::{Instant, sleep};
 
-use super::{ControlPlanes, ReadLimits, error_message};
-use crate::http_client::{self, RequestTimeouts, Reuse};
+use super::{ControlPlanes, ReadLimits, error_message, timeouts};
+use crate::http_client::{self, Reuse};
 
-/// Timeouts for connecting and for the response headers. A control plane waits up to ten seconds for edges.
-const TIMEOUTS: RequestTimeouts = RequestTimeouts {
-    connect: Duration::from_secs(2),
-    head: Duration::from_secs(14),
-};
+/// Timeout for the response headers. A control plane waits up to ten seconds for edges.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(14);
 /// Timeout for the whole response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval of liveness checks while a response is pending: the control plane may be waiting for edges, or stalled.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeouts of a liveness check.
-const LIVENESS_TIMEOUTS: RequestTimeouts = RequestTimeouts {
-    connect: Duration::from_millis(1_500),
-    head: Duration::from_millis(1_500),
-};
+/// Timeout of a liveness check.
+const LIVENESS_TIMEOUT: TimeLimit = TimeLimit::from_millis(1_500);
 /// Path of the liveness endpoint, which responds immediately and needs no authentication.
 const LIVENESS_PATH: &str = "/livez";
 /// Maximum response size: a purge with the maximum number of scopes, and a receipt from every node.
@@ -115,7 +110,8 @@ impl ControlPlanes {
         body: &Bytes,
     ) -> Result<(StatusCode, Bytes), String> {
         let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
-        let (_, response) = self.post(base, resource, body, TIMEOUTS, limits).await?;
+        let timeouts = timeouts(HEAD_TIMEOUT);
+        let (_, response) = self.post(base, resource, body, timeouts, limits).await?;
         Ok((response.head.status, response.body))
     }
 
@@ -125,8 +121,9 @@ impl ControlPlanes {
         let request = || http_client::get(&url, HeaderMap::new()).map_err(|e| e.to_string());
         loop {
             sleep(LIVENESS_INTERVAL).await;
-            let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + LIVENESS_INTERVAL);
-            let probe = self.send_request(&url, Reuse::Allowed, request, LIVENESS_TIMEOUTS, limits);
+            let longest = LIVENESS_TIMEOUT.get();
+            let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + longest);
+            let probe = self.send_request(&url, Reuse::Allowed, request, timeouts(longest), limits);
             let result = probe.await;
             if !result.is_ok_and(|result| result.head.status.is_success()) {
                 return;
@@ -151,8 +148,8 @@ mod tests {
 
     #[test]
     fn timeout_exceeds_the_control_planes_wait() {
-        assert!(TIMEOUTS.head > Duration::from_secs(10));
-        assert!(RESPONSE_TIMEOUT > TIMEOUTS.connect + TIMEOUTS.head);
+        assert!(HEAD_TIMEOUT > Duration::from_secs(10));
+        assert!(RESPONSE_TIMEOUT > timeouts(HEAD_TIMEOUT).connect + HEAD_TIMEOUT);
         assert!(CONTROL_PLANES.parse::<NodeId>().is_ok());
     }
 
@@ -171,7 +168,7 @@ mod tests {
         .await
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stalled_control_plane_does_not_block_a_purge() {
         let silent = serving(|_| std::future::pending()).await;
         let healthy = accepting(Duration::ZERO).await;
@@ -179,10 +176,10 @@ mod tests {
         let planes = planes(&[&silent, &healthy], None);
         let taken = planes.submit_purge(&PurgeRequest::default(), "").await;
         assert_eq!(taken.map(|status| status.seq), Ok(7));
-        assert!(begun.elapsed() < TIMEOUTS.head);
+        assert!(begun.elapsed() < HEAD_TIMEOUT);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_purge_is_logged_once_while_a_control_plane_waits_for_edges() {
         let waiting = accepting(2 * LIVENESS_INTERVAL).await;
         let other = accepting(Duration::ZERO).await;
@@ -193,7 +190,7 @@ mod tests {
     }
 
     /// A stalled control plane that recovers still processes the request that it received earlier.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_purge_has_the_same_idempotency_key_at_all_control_planes() {
         let (reported, mut targets) = mpsc::channel(9);
         let control = |responds: bool| {

@@ -7,14 +7,8 @@ use cluster::wire::{SUMMARIES, Summaries, SummariesAck};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::{ControlPlanes, ReadLimits, error_message};
-use crate::http_client::RequestTimeouts;
+use super::{ControlPlanes, HEAD_TIMEOUT, ReadLimits, error_message, timeouts};
 
-/// Timeouts for connecting and for the response headers.
-const TIMEOUTS: RequestTimeouts = RequestTimeouts {
-    connect: Duration::from_secs(2),
-    head: Duration::from_secs(5),
-};
 /// Timeout for the whole response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the acknowledgement of traffic summaries, which holds a node ID and two sequence numbers.
@@ -44,7 +38,8 @@ impl ControlPlanes {
     ) -> Result<SummariesAck, SendSummariesError> {
         let body = Bytes::from(serde_json::to_vec(summaries).expect("plain data with text keys"));
         let limits = ReadLimits::until(RESPONSE_BYTES_MAX, Instant::now() + RESPONSE_TIMEOUT);
-        let request = self.post(base, SUMMARIES, &body, TIMEOUTS, limits);
+        let timeouts = timeouts(HEAD_TIMEOUT.get());
+        let request = self.post(base, SUMMARIES, &body, timeouts, limits);
         let (path, response) = request.await.map_err(SendSummariesError::Failed)?;
         match response.head.status {
             StatusCode::OK => {}

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode, Version, header};
 use http_body::{Body as _, Frame, SizeHint};
-use runtime::net::ReadCounter;
+use runtime::{net::ReadCounter, timer::TimeLimit};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::{Body, BoxError, empty, idle_timeout::GRACE_PERIOD};
@@ -19,7 +19,7 @@ use crate::locked;
 
 /// How long a body is held back for `100 Continue`, because the origin may not support it (RFC 9110 §10.1.1). curl
 /// waits as long.
-const CONTINUE_WAIT: Duration = Duration::from_secs(1);
+const CONTINUE_WAIT: TimeLimit = TimeLimit::from_secs(1);
 
 /// A callback for interim responses other than 100 and 101, passed as a request extension.
 #[derive(Clone)]
@@ -221,7 +221,7 @@ impl http_body::Body for Upload {
             match &mut u.hold {
                 Hold::Released => {}
                 Hold::ForContinue(timer) => {
-                    let timer = timer.get_or_insert_with(|| Box::pin(sleep(CONTINUE_WAIT)));
+                    let timer = timer.get_or_insert_with(|| Box::pin(sleep(CONTINUE_WAIT.get())));
                     if timer.as_mut().poll(cx).is_pending() {
                         u.writer = Some(cx.waker().clone());
                         u.sender_is_late = true;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cluster::site::Site;
 use http::{HeaderValue, Method, Request, header, request::Parts};
 use http_body_util::{BodyExt as _, Full, Limited};
+use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout};
 
 use super::{Origins, bucket::object_path, selection::HealthCheck};
@@ -50,7 +51,7 @@ impl Origins {
             .header(header::USER_AGENT, USER_AGENT)
             .body(());
         let (request, ()) = request.map_err(|error| error.to_string())?.into_parts();
-        let time_limit = check.rule.timeout.0;
+        let time_limit = TimeLimit(check.rule.timeout.0).get();
         match timeout(time_limit, self.check_status(check, request)).await {
             Ok(Ok(status)) if check.rule.expects(status) => Ok(()),
             Ok(Ok(status)) => Err(format!("responded with {status}")),
@@ -67,9 +68,9 @@ impl Origins {
             self.credentials.authorize(site, &mut request).await?;
             let pool = self.pool(site, origin);
             if request.uri.path() == GRPC_CHECK_PATH {
-                return grpc_status(&pool, request, check.rule.timeout.0).await;
+                return grpc_status(&pool, request, TimeLimit(check.rule.timeout.0).get()).await;
             }
-            return status(&pool, &request, check.rule.timeout.0).await;
+            return status(&pool, &request, TimeLimit(check.rule.timeout.0).get()).await;
         };
         let path =
             object_path(origin, bucket, &request).map_err(|_| "the path is not an object")?;

@@ -15,7 +15,7 @@ use cluster::{
     site::{Site, origin::Origin, rules::Shield},
 };
 use futures_util::{StreamExt as _, stream};
-use runtime::net::Net;
+use runtime::{net::Net, timer::TimeLimit};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::{Instant, timeout},
@@ -38,7 +38,7 @@ const INITIAL_SAMPLES: u32 = 3;
 /// machine. An origin is unreachable if all of them failed.
 const RECENT_SAMPLES: usize = 3;
 /// An origin that takes longer to connect to is not near.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(1);
 /// The times to close a connection that indicate a tunnel, if that many samples in a row are in this range. A shorter
 /// time is a local server's own delay, and a longer one means that it ignores the close.
 const TUNNEL_ROUND_TRIPS: Range<Duration> = Duration::from_millis(40)..Duration::from_millis(600);
@@ -260,7 +260,7 @@ async fn round_trip(net: &dyn Net, address: &str) -> Option<Duration> {
     let mut shortest = Duration::MAX;
     for _ in 0..TUNNEL_SAMPLES {
         let started = Instant::now();
-        let dialed = timeout(CONNECT_TIMEOUT, net.dial(address))
+        let dialed = timeout(CONNECT_TIMEOUT.get(), net.dial(address))
             .await
             .ok()?
             .ok()?;

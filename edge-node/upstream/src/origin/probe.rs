@@ -15,17 +15,18 @@ use http::{
 };
 use http_body_util::BodyExt as _;
 use rand::seq::SliceRandom as _;
+use runtime::timer::TimeLimit;
 use tokio::time::timeout;
 
 use super::{Origins, endpoints::Endpoint, failures::Failures, health_check::USER_AGENT, timeouts};
 use crate::http_client::{Fault, IncomingBody, Reuse, SendError, body_fault, empty, error_chain};
 
 /// Connect timeout of a probe.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// Time limit for probing all origins, during which a control plane waits. If many time out, some stay unprobed.
-const PROBE_ALL_TIMEOUT: Duration = Duration::from_millis(2_300);
+const PROBE_ALL_TIMEOUT: TimeLimit = TimeLimit::from_millis(2_300);
 /// Time limit for probing only the failing origins.
-const PROBE_FAILING_TIMEOUT: Duration = Duration::from_millis(700);
+const PROBE_FAILING_TIMEOUT: TimeLimit = TimeLimit::from_millis(700);
 /// Time limit for the request to a suspected origin, and the number of frames of its body that are read.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BODY_FRAMES_MAX: usize = 16;
@@ -60,9 +61,9 @@ impl Origins {
             },
         );
         let limit = if all {
-            PROBE_ALL_TIMEOUT
+            PROBE_ALL_TIMEOUT.get()
         } else {
-            PROBE_FAILING_TIMEOUT
+            PROBE_FAILING_TIMEOUT.get()
         };
         // Origins that are not probed in time are left to the next run.
         let _ = timeout(limit, probing).await;
@@ -87,7 +88,7 @@ impl Origins {
                 self.clone().probe_suspect(site.clone(), origin.clone()),
             ));
         }
-        let _ = timeout(PROBE_FAILING_TIMEOUT, join_all(probes)).await;
+        let _ = timeout(PROBE_FAILING_TIMEOUT.get(), join_all(probes)).await;
     }
 
     async fn probe_suspect(self: Arc<Self>, site: Site, origin: Origin) {
@@ -153,7 +154,7 @@ impl Origins {
         };
         let net = self.net(site, origin);
         let address = format!("{host}:{port}");
-        let (fault, detail) = match timeout(CONNECT_TIMEOUT, net.connect(&address)).await {
+        let (fault, detail) = match timeout(CONNECT_TIMEOUT.get(), net.connect(&address)).await {
             Ok(Ok(stream)) => {
                 drop(stream);
                 failures.record_connect(&site.name, origin.name());

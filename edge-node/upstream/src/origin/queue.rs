@@ -18,7 +18,7 @@ use std::{
 use cluster::site::{
     ORIGIN_CONCURRENCY_DEFAULT, ORIGIN_QUEUE_DEFAULT, ORIGIN_QUEUE_TIMEOUT_DEFAULT, Site,
 };
-use runtime::sync::locked;
+use runtime::{sync::locked, timer::TimeLimit};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout},
@@ -54,16 +54,14 @@ impl Limits {
     /// Returns the limits that `site` sets, or else the defaults.
     pub(super) fn of(site: &Site) -> Self {
         let count = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
+        let wait = (site.origin_queue_timeout).unwrap_or(ORIGIN_QUEUE_TIMEOUT_DEFAULT);
         Self {
             slots: count(
                 site.origin_concurrency
                     .unwrap_or(ORIGIN_CONCURRENCY_DEFAULT),
             ),
             queue: count(site.origin_queue.unwrap_or(ORIGIN_QUEUE_DEFAULT)),
-            wait: site
-                .origin_queue_timeout
-                .unwrap_or(ORIGIN_QUEUE_TIMEOUT_DEFAULT)
-                .0,
+            wait: TimeLimit(wait.0).get(),
         }
     }
 }

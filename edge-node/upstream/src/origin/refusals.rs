@@ -22,6 +22,7 @@ use cluster::{
 };
 use futures_util::{StreamExt as _, stream};
 use http::{StatusCode, header, request::Parts};
+use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
@@ -38,7 +39,7 @@ const PROBE_PATHS: [&str; 2] = ["/cdn-check", "/"];
 /// Interval between the probes of an origin.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 /// How long a refused probe counts. A suspicion without further refusals ends after the same time.
 const REFUSAL_TTL: Duration = Duration::from_secs(20);
 /// Maximum number of sites tracked, and of concurrent probes.
@@ -249,7 +250,10 @@ impl Origins {
             .specific()
             .is_some();
         let accepts_peer = is_refusal(status)
-            && (is_known || peers.is_any_accepted(site, index, 2 * PROBE_TIMEOUT).await);
+            && (is_known
+                || peers
+                    .is_any_accepted(site, index, 2 * PROBE_TIMEOUT.get())
+                    .await);
         self.refusals
             .record_probe(site, status, accepts_peer, Instant::now());
         Some(())
@@ -266,7 +270,8 @@ impl Origins {
         let mut status = None;
         for path in PROBE_PATHS {
             if status.is_none_or(is_refusal) {
-                let response = timeout(PROBE_TIMEOUT, self.request_path(site, origin, path)).await;
+                let response =
+                    timeout(PROBE_TIMEOUT.get(), self.request_path(site, origin, path)).await;
                 status = Some(response.ok()?.ok()?.status());
             }
         }

@@ -20,7 +20,7 @@ use http::{
 };
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use runtime::timer::Alarm;
+use runtime::timer::{Alarm, TimeLimit};
 use tokio::time::Instant;
 
 use super::{
@@ -161,7 +161,7 @@ pub(super) fn validate_response(
     let idle_timer = if is_endless(response.headers()) {
         Duration::MAX
     } else {
-        site.between_bytes_timeout.0
+        TimeLimit(site.between_bytes_timeout.0).get()
     };
     if response.status() == StatusCode::NO_CONTENT {
         // A 204 must not have `Content-Length` (RFC 9110 §8.6). HTTP/2 clients would treat the body as missing.

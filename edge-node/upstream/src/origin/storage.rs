@@ -10,6 +10,7 @@ use http::{
     request::Parts,
 };
 use http_body_util::{BodyExt as _, Limited};
+use runtime::timer::TimeLimit;
 use tokio::time::{sleep, timeout};
 
 use super::{Origins, timeouts};
@@ -42,7 +43,7 @@ pub(super) const BODY_HEADERS: [&str; 12] = [
 /// Maximum size of the body of an error or a redirect that is read.
 const SMALL_BODY_BYTES_MAX: usize = 16 << 10;
 /// Timeout for such a body, which normally arrives with its headers.
-const SMALL_BODY_TIMEOUT: Duration = Duration::from_secs(2);
+const SMALL_BODY_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 
 /// The pauses before each retry after an error that storage services expect clients to retry.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
@@ -129,7 +130,7 @@ pub(super) fn copy_headers(from: &HeaderMap, names: &[impl AsRef<str>], to: &mut
 /// is large, slow or incomplete.
 pub(super) async fn small_body(body: IncomingBody) -> Bytes {
     let reading = Limited::new(body, SMALL_BODY_BYTES_MAX).collect();
-    match timeout(SMALL_BODY_TIMEOUT, reading).await {
+    match timeout(SMALL_BODY_TIMEOUT.get(), reading).await {
         Ok(Ok(body)) => body.to_bytes(),
         _ => Bytes::new(),
     }

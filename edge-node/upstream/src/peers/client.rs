@@ -6,7 +6,7 @@ use cluster::{
     link::auth::Signer,
     membership::node::{NodeId, NodeInfo},
     object::key::Key,
-    wire,
+    timeouts, wire,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use hyper_util::rt::TokioIo;
@@ -37,8 +37,8 @@ impl PeerClient {
     /// Returns the timeouts for requests to `to`.
     pub(crate) fn timeouts(&self, to: &NodeId) -> RequestTimeouts {
         RequestTimeouts {
-            connect: self.health.timeouts.connect(self.health.round_trip_ms(to)),
-            head: self.health.timeouts.head,
+            connect: timeouts::connect(self.health.round_trip_ms(to)),
+            head: timeouts::HEAD.get(),
         }
     }
 
@@ -94,8 +94,8 @@ impl PeerClient {
         headers: &HeaderMap,
     ) -> Result<TimedResponse, PeerError> {
         let timeouts = RequestTimeouts {
-            connect: self.health.timeouts.connect_max,
-            head: self.health.timeouts.head,
+            connect: timeouts::CONNECT_MAX.get(),
+            head: timeouts::HEAD.get(),
         };
         let request = || self.request(to, addr, path, headers.clone());
         self.pool.send_with_retry(request, timeouts).await

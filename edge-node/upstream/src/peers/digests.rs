@@ -12,7 +12,7 @@ use cluster::{
         view::ClusterView,
     },
     object::digest::{BadDigest, Digest, UPDATE_BYTES_MAX},
-    wire,
+    timeouts, wire,
 };
 use http::{HeaderMap, StatusCode};
 use runtime::process::memory;
@@ -379,8 +379,8 @@ async fn pull_once(
     };
     let request = || Ok(client.request(peer, addr, &path, HeaderMap::new())?);
     let timeouts = RequestTimeouts {
-        connect: client.health.timeouts.connect_max,
-        head: client.health.timeouts.digest_head,
+        connect: timeouts::CONNECT_MAX.get(),
+        head: timeouts::DIGEST_HEAD.get(),
     };
     let deadline = Instant::now() + PULL_TIMEOUT;
     let response = client
@@ -531,7 +531,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_the_nearest_peers_digests_are_pulled_and_kept() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         holdings.lock().unwrap().add(key(1));
@@ -565,7 +565,7 @@ mod tests {
         running.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn digest_is_pulled_when_gossip_announces_a_change() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         for n in 0..1000 {
@@ -600,7 +600,7 @@ mod tests {
         running.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_digest_that_outgrows_the_memory_share_is_dropped() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         holdings.lock().unwrap().add(key(0));
@@ -620,7 +620,7 @@ mod tests {
         running.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn an_inapplicable_delta_is_followed_by_a_snapshot() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         holdings.lock().unwrap().add(key(1));
@@ -637,7 +637,7 @@ mod tests {
     }
 
     /// A crafted digest of 131 kB with every fingerprint in a single bucket would match every key, so it is distrusted.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn impossible_digest_is_distrusted() {
         let mut body = vec![1, 0, 0];
         for number in [7_u64, 1, 0, 1 << 16, 0] {
@@ -661,7 +661,7 @@ mod tests {
         running.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn unreachable_peer_is_ejected_and_retried() {
         let holdings = Arc::new(Mutex::new(Holdings::new(7)));
         holdings.lock().unwrap().add(key(1));
@@ -685,7 +685,7 @@ mod tests {
         running.abort();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn digest_of_a_departed_peer_is_kept_briefly() {
         let (fixture, puller) = Fixture::puller(String::new());
         fixture

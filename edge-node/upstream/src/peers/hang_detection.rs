@@ -4,7 +4,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use cluster::{membership::node::NodeId, wire};
+use cluster::{membership::node::NodeId, timeouts, wire};
 use http::HeaderMap;
 use runtime::timer::timeout_excluding_stalls;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -111,11 +111,11 @@ impl Peers {
         let health = &self.0.health;
         let round_trip_ms = health.round_trip_ms(peer);
         let mut response = pin!(response);
-        let probe_after = hedging::probe_after(self.timeouts(), round_trip_ms, late_after);
+        let probe_after = hedging::probe_after(round_trip_ms, late_after);
         if let Ok(response) = timeout(probe_after, response.as_mut()).await {
             return response;
         }
-        let silence = hedging::unresponsive_after(self.timeouts(), round_trip_ms, late_after);
+        let silence = hedging::unresponsive_after(round_trip_ms, late_after);
         for _ in 0..silence.as_millis() / CHECK_INTERVAL.as_millis() {
             if health.is_suspected(peer) {
                 return Err(PeerError::Timeout);
@@ -182,8 +182,8 @@ async fn probe_until_responsive(peers: Peers, client: PeerClient, peer: NodeId, 
             health.with(&peer, |health| health.escalate_suspicion(long, silent, now))
         };
         let round_trip_ms = health.round_trip_ms(&peer);
-        let usual = peers.timeouts().probe(round_trip_ms);
-        let longest = hedging::unresponsive_after(peers.timeouts(), round_trip_ms, None);
+        let usual = timeouts::probe(round_trip_ms);
+        let longest = hedging::unresponsive_after(round_trip_ms, None);
         let begun = Instant::now();
         let mut response = pin!(client.send(&peer, &addr, wire::PING, &headers));
         let mut result = adaptive_timeout(usual, longest, response.as_mut()).await;
@@ -306,7 +306,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn request_detects_a_hung_peer_and_a_probe_detects_recovery() {
         let fixture = Fixture::new().await;
         assert_eq!(fixture.fetch().await, PeerError::Miss);
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(fixture.fetch().await, PeerError::Miss);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_hung_peer_recovers_at_a_new_address() {
         let fixture = Fixture::new().await;
         let elsewhere = Fixture::new().await;
@@ -333,7 +333,7 @@ mod tests {
         eventually(|| !fixture.peers.is_hung(&fixture.peer.id)).await;
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn paused_response_is_awaited_while_the_peer_is_alive() {
         let fixture = Fixture::new().await;
         let (_, mut request) = fixture.peers.begin_request(&fixture.peer.id).unwrap();
@@ -349,7 +349,7 @@ mod tests {
         assert_eq!(again.map(drop).unwrap_err(), PeerError::Ejected);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn peer_with_a_saturated_link_counts_as_busy() {
         let fixture = Fixture::new().await;
         let begin = || fixture.peers.begin_pieces(&fixture.peer.id).unwrap().1;
@@ -380,7 +380,7 @@ mod tests {
 
     /// A late probe does not abort the response of a shield that waits for its origin: switching to another source
     /// would send a second origin request.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn late_probe_does_not_abort_a_started_response() {
         let fixture = Fixture::new().await;
         let id = &fixture.peer.id;

@@ -5,11 +5,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex},
+    sync::Mutex,
     time::Duration,
 };
 
-use cluster::{membership::node::NodeId, timeouts::Timeouts};
+use cluster::{membership::node::NodeId, timeouts};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -87,15 +87,10 @@ pub(super) enum Suspicion {
 impl Suspicion {
     /// Checks whether to abandon a body that has sent nothing for `quiet`, if gaps of up to `gap_max` are normal for
     /// it.
-    pub(super) fn aborts_body(
-        self,
-        timeouts: &Timeouts,
-        quiet: Duration,
-        gap_max: Duration,
-    ) -> bool {
+    pub(super) fn aborts_body(self, quiet: Duration, gap_max: Duration) -> bool {
         match self {
             Self::None | Self::Probing => false,
-            Self::Suspected => quiet >= gap_max.max(timeouts.stalled_body_when_busy),
+            Self::Suspected => quiet >= gap_max.max(timeouts::STALLED_BODY_WHEN_BUSY.get()),
             Self::Hanging => quiet >= gap_max,
             Self::Unresponsive => true,
         }
@@ -380,9 +375,7 @@ fn ejection(nth: u32) -> Duration {
 /// The health of all peers. [`Health::retain`] limits the number of entries.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    /// The timeouts by which peers are judged.
-    pub(crate) timeouts: Arc<Timeouts>,
-    /// The source of their round-trip times.
+    /// The source of the peers' round-trip times.
     pub(crate) distances: Distances,
     peers: Mutex<HashMap<NodeId, PeerHealth>>,
     /// Recent response times of all peers, each divided by the median of its peer.
@@ -390,9 +383,8 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(crate) fn new(timeouts: Arc<Timeouts>, distances: Distances) -> Self {
+    pub(crate) fn new(distances: Distances) -> Self {
         Self {
-            timeouts,
             distances,
             ..Self::default()
         }
@@ -433,7 +425,7 @@ impl Health {
     /// Returns the time after which a response of `peer` is late; `None` while there are too few samples.
     pub(crate) fn late_after(&self, peer: &NodeId) -> Option<Duration> {
         let own = locked(&self.peers).get(peer)?.response_times.clone();
-        hedging::delay(&self.timeouts, &own, &locked(&self.response_times))
+        hedging::delay(&own, &locked(&self.response_times))
     }
 
     /// Returns the average round-trip time of `peer` in milliseconds, once measured.
@@ -635,12 +627,10 @@ mod tests {
             (Suspicion::Unresponsive, [true, true, true]),
         ] {
             let quiet = [SECOND / 2, SECOND, SECOND * 2];
-            let ends =
-                quiet.map(|quiet| suspicion.aborts_body(&Timeouts::default(), quiet, SECOND));
+            let ends = quiet.map(|quiet| suspicion.aborts_body(quiet, SECOND));
             assert_eq!(ends, expected, "{suspicion:?}");
         }
-        let has_long_gaps =
-            Suspicion::Suspected.aborts_body(&Timeouts::default(), SECOND * 2, SECOND * 3);
+        let has_long_gaps = Suspicion::Suspected.aborts_body(SECOND * 2, SECOND * 3);
         assert!(!has_long_gaps);
     }
 

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use cluster::timeouts::Timeouts;
+use cluster::timeouts;
 
 /// Number of response times kept per peer, and overall: enough for a percentile, few enough to sort.
 const SAMPLES_MAX: usize = 64;
@@ -61,45 +61,39 @@ impl RecentSamples {
 
 /// Returns how long to wait for a peer before hedging. `own` has its response times in milliseconds. `all` has the
 /// response times of all peers, each divided by the median of its peer. `None`: too few samples, do not hedge.
-pub(super) fn delay(
-    timeouts: &Timeouts,
-    own: &RecentSamples,
-    all: &RecentSamples,
-) -> Option<Duration> {
+pub(super) fn delay(own: &RecentSamples, all: &RecentSamples) -> Option<Duration> {
     let late = own.percentile(0.95)?;
     let median = own.percentile(0.5)?;
     let usual = all.percentile(0.95).map_or(late, |times| median * times);
     let delay = late.min(usual).max(median * MEDIANS_MIN);
     let delay = Duration::from_secs_f64(delay.max(0.0) / 1e3);
-    Some(delay.max(timeouts.hedge_min))
+    Some(delay.max(timeouts::HEDGE_MIN.get()))
 }
 
 /// Returns how long a request may be unanswered before its peer is probed. `late_after` is the hedge delay,
 /// which is measured on open connections. Without it, the connect timeout applies.
-pub(crate) fn probe_after(
-    timeouts: &Timeouts,
-    round_trip_ms: Option<f64>,
-    late_after: Option<Duration>,
-) -> Duration {
+pub(crate) fn probe_after(round_trip_ms: Option<f64>, late_after: Option<Duration>) -> Duration {
     let Some(late) = late_after else {
-        return timeouts.connect(round_trip_ms);
+        return timeouts::connect(round_trip_ms);
     };
     let round_trip = Duration::from_secs_f64(round_trip_ms.unwrap_or_default().max(0.0) / 1e3);
     let on_new_connection = round_trip.saturating_mul(NEW_CONNECTION_ROUND_TRIPS);
     let usual = (late + late / 2).max(on_new_connection);
-    (usual + timeouts.late_margin).min(timeouts.connect_max)
+    (usual + timeouts::LATE_MARGIN.get()).min(timeouts::CONNECT_MAX.get())
 }
 
 /// Returns how long a peer may send nothing at all after a request: its connect timeout (several round trips plus the
 /// noise of a busy machine), or more if it is often late. `late_after` is the 95th percentile of its response times.
 pub(crate) fn unresponsive_after(
-    timeouts: &Timeouts,
     round_trip_ms: Option<f64>,
     late_after: Option<Duration>,
 ) -> Duration {
     let late = late_after.unwrap_or_default().saturating_mul(LATE_FACTOR);
-    let usual = timeouts.connect(round_trip_ms).max(late);
-    usual.clamp(timeouts.unresponsive_min, timeouts.connect_max)
+    let usual = timeouts::connect(round_trip_ms).max(late);
+    usual.clamp(
+        timeouts::UNRESPONSIVE_MIN.get(),
+        timeouts::CONNECT_MAX.get(),
+    )
 }
 
 /// The budget of hedged requests.
@@ -148,8 +142,6 @@ mod tests {
 
     #[test]
     fn frequent_stalls_do_not_raise_the_hedge_delay() {
-        let timeouts = Timeouts::default();
-        let delay = |own: &_, all: &_| delay(&timeouts, own, all);
         let steady = recent((0..64).map(|i| 10.0 + f64::from(i % 4) * 4.0));
         let stalling = recent((0..64).map(|i| if i % 10 == 0 { 1_000.0 } else { 10.0 }));
         let usual = recent((0..64).map(|i| if i % 40 == 0 { 80.0 } else { 1.7 }));
@@ -163,13 +155,15 @@ mod tests {
         let alone = delay(&stalling, &RecentSamples::default());
         assert_eq!(alone, Some(Duration::from_secs(1)));
         assert_eq!(delay(&RecentSamples::default(), &usual), None);
-        assert_eq!(delay(&recent([0.1; 20]), &usual), Some(timeouts.hedge_min));
+        assert_eq!(
+            delay(&recent([0.1; 20]), &usual),
+            Some(timeouts::HEDGE_MIN.get())
+        );
     }
 
     #[test]
     fn timeouts_grow_with_response_times() {
         let ms = Duration::from_millis;
-        let timeouts = &Timeouts::default();
         for (round_trip_ms, late_after_ms, expected_ms) in [
             (None, None, 1_000),
             (Some(0.2), None, 800),
@@ -180,7 +174,7 @@ mod tests {
             (Some(1.0), Some(3_000), 1_000),
             (Some(400.0), Some(10), 1_000),
         ] {
-            let silence = unresponsive_after(timeouts, round_trip_ms, late_after_ms.map(ms));
+            let silence = unresponsive_after(round_trip_ms, late_after_ms.map(ms));
             let off = silence.abs_diff(ms(expected_ms));
             assert!(
                 off < ms(1),
@@ -194,13 +188,13 @@ mod tests {
             (Some(3_000), 1_000),
             (None, 504),
         ] {
-            let probe_delay = probe_after(timeouts, Some(1.0), late_after_ms.map(ms));
+            let probe_delay = probe_after(Some(1.0), late_after_ms.map(ms));
             assert_eq!(probe_delay, ms(expected_ms), "{late_after_ms:?}");
         }
         // The first response of a distant peer over a new connection must not trigger a probe.
         for (round_trip_ms, expected_ms) in [(20.0, 110), (100.0, 350), (300.0, 950)] {
             let late = Duration::from_secs_f64(round_trip_ms * 1.5 / 1e3);
-            let probe_delay = probe_after(timeouts, Some(round_trip_ms), Some(late));
+            let probe_delay = probe_after(Some(round_trip_ms), Some(late));
             assert_eq!(probe_delay.as_millis(), expected_ms, "{round_trip_ms}");
         }
     }

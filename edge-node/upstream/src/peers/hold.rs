@@ -26,7 +26,7 @@ use cluster::{
         key::Key,
         manifest::{MANIFEST_BYTES_MAX, Manifest, author::Author},
     },
-    wire,
+    timeouts, wire,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
 use runtime::timer::timeout_excluding_stalls;
@@ -77,7 +77,7 @@ impl PeerClient {
         let age =
             age_of(&head).ok_or_else(|| PeerError::InvalidResponse("missing Age header".into()))?;
         let reading = read_manifest(&mut bytes);
-        let manifest = timeout_excluding_stalls(self.health.timeouts.head, reading).await;
+        let manifest = timeout_excluding_stalls(timeouts::HEAD.get(), reading).await;
         let (manifest, author) = manifest.unwrap_or(Err(PeerError::Timeout))?;
         let pieces = PieceRun::of(&manifest, wanted).into_stream(bytes);
         let object = PeerObject {
@@ -112,9 +112,9 @@ impl PeerClient {
         );
         // On a link saturated with other pieces, each step of a handshake queues behind them. A probe detects a dead
         // peer sooner.
-        let mut timeouts = self.timeouts(to);
-        timeouts.connect = timeouts.head;
-        let exchange = self.exchange(to, addr, key, headers, timeouts);
+        let mut limits = self.timeouts(to);
+        limits.connect = limits.head;
+        let exchange = self.exchange(to, addr, key, headers, limits);
         let (_, bytes, _) = exchange.await?;
         Ok(run.into_stream(bytes))
     }
@@ -143,7 +143,7 @@ impl PeerClient {
             (StatusCode::NOT_FOUND, _) => return Err(PeerError::Miss),
             (other, _) => return Err(PeerError::from_status(other)),
         }
-        let body = BodyReader::new(incoming, &self.health.timeouts);
+        let body = BodyReader::new(incoming);
         Ok((head.headers, body, response.round_trip))
     }
 }

@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use cluster::{
     object::manifest::{Manifest, PIECE_BYTES, PieceHash, run_hash},
-    timeouts::Timeouts,
+    timeouts,
 };
 use http_body_util::BodyExt as _;
 use runtime::timer::timeout_excluding_stalls;
@@ -166,18 +166,15 @@ pub(crate) struct BodyReader {
     pub(crate) idle_timeout: Duration,
     /// Whether a failed probe of the peer ends the body before that timeout.
     pub(crate) is_probed: bool,
-    /// The time allowed for a part, besides the time for its length.
-    piece_base: Duration,
 }
 
 impl BodyReader {
-    pub(crate) fn new(incoming: IncomingBody, timeouts: &Timeouts) -> Self {
+    pub(crate) fn new(incoming: IncomingBody) -> Self {
         Self {
             incoming,
             frame: Bytes::new(),
             partial: BytesMut::new(),
-            idle_timeout: timeouts.between_bytes,
-            piece_base: timeouts.piece_base,
+            idle_timeout: timeouts::BETWEEN_BYTES.get(),
             request: None,
             is_probed: true,
         }
@@ -195,7 +192,7 @@ impl BodyReader {
 
     /// Reads a piece or a frame of `length` bytes, which the peer must not trickle.
     pub(crate) async fn take_in_time(&mut self, length: usize) -> Result<Bytes, PeerError> {
-        let longest = read_timeout(self.piece_base, length);
+        let longest = read_timeout(timeouts::PIECE_BASE.get(), length);
         let taken = timeout_excluding_stalls(longest, self.take(length)).await;
         taken.unwrap_or(Err(PeerError::Stalled))
     }

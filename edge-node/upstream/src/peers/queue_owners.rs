@@ -8,7 +8,7 @@ use cluster::{
     object::key::Key,
     placement::{self, SHIELDS_TRIED_MAX},
     site::Site,
-    wire,
+    timeouts, wire,
 };
 use runtime::net::BoxStream;
 
@@ -46,7 +46,7 @@ impl Owners for Peers {
     }
 
     fn silence_max(&self) -> Duration {
-        self.timeouts().head
+        timeouts::HEAD.get()
     }
 
     async fn connect(&self, owner: &NodeId) -> io::Result<BoxStream> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::membership::node::NodeId;
+use cluster::{membership::node::NodeId, timeouts};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -133,9 +133,8 @@ impl PeerRequest {
         part: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
         let waiting_since = Instant::now();
-        let timeouts = self.peers.timeouts();
-        let gap_max = (self.gap * STALL_GAP_FACTOR).max(timeouts.stalled_body);
-        let should_abort = |level: Suspicion, quiet| level.aborts_body(timeouts, quiet, gap_max);
+        let gap_max = (self.gap * STALL_GAP_FACTOR).max(timeouts::STALLED_BODY.get());
+        let should_abort = |level: Suspicion, quiet| level.aborts_body(quiet, gap_max);
         let part = self.peers.await_part(&self.peer, should_abort, part).await;
         if part.is_ok() {
             self.gap = self.gap.max(waiting_since.elapsed());

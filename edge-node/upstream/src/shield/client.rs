@@ -5,6 +5,7 @@
 
 use std::{pin::Pin, time::Duration};
 
+use cluster::timeouts;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
@@ -124,7 +125,7 @@ impl ShieldRequests<'_> {
             };
             let due = self.pending.iter().filter_map(due).min();
             let wake = match due {
-                _ if self.responding > 0 => now + self.peers.timeouts().head,
+                _ if self.responding > 0 => now + timeouts::HEAD.get(),
                 Some(due) => due,
                 None if self.tried < self.route.len() => {
                     self.send_next(now);
@@ -219,23 +220,22 @@ impl ShieldRequests<'_> {
     fn send_next(&mut self, now: Instant) {
         let number = self.tried;
         let home = &self.route[number];
-        let timeouts = self.peers.timeouts();
         let late_after = self.peers.hedge_after(&home.id);
         let round_trip_ms = self.peers.health().round_trip_ms(&home.id);
         let silent_after = if self.request.may_hedge {
-            unresponsive_after(timeouts, round_trip_ms, late_after)
+            unresponsive_after(round_trip_ms, late_after)
         } else {
             // The request must not be hedged, because the shield may have sent it to the origin already. Only a failed
             // probe or the request's own timeout ends the wait.
-            timeouts.connect_max + timeouts.head
+            timeouts::CONNECT_MAX.get() + timeouts::HEAD.get()
         };
         self.tried += 1;
         self.pending.push(PendingShield {
             index: number,
             sent_at: now,
             wait: Wait::Usual,
-            late_at: now + probe_after(timeouts, round_trip_ms, late_after),
-            hedge_at: self.request.may_hedge.then(|| now + timeouts.pause),
+            late_at: now + probe_after(round_trip_ms, late_after),
+            hedge_at: self.request.may_hedge.then(|| now + timeouts::PAUSE.get()),
             deadline: now + silent_after,
         });
         let peers = self.peers.clone();

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     http_client::IncomingBody,
-    peers::{BodyReader, PeerError, Peers},
+    peers::{BodyReader, PeerError},
 };
 
 /// A nearer node is not asked for a page's files, because a round trip to it costs little.
@@ -106,7 +106,6 @@ pub enum PagePart {
 
 /// The files that a node sends for a page.
 pub struct PageFiles {
-    peers: Peers,
     frames: BodyReader,
     /// An upper bound on the time that a file takes to get here.
     round_trip: Duration,
@@ -153,11 +152,10 @@ impl Shields {
         if response.status() != StatusCode::OK {
             return Err(PeerError::from_status(response.status()));
         }
-        let mut frames = BodyReader::new(response.into_body(), self.peers.timeouts());
+        let mut frames = BodyReader::new(response.into_body());
         // Visitors will wait for these files, so a hung node must be noticed.
         frames.request = Some(self.peers.begin_request(&node.id)?.1);
         Ok(PageFiles {
-            peers: self.peers.clone(),
             frames,
             round_trip: began.elapsed(),
             readers: HashMap::new(),
@@ -175,7 +173,7 @@ impl PageFiles {
         reader.try_send(bytes).ok()?;
         self.readers.insert(number, reader);
         Some(Box::new(IncomingFile {
-            frames: BodyReader::new(IncomingBody::Parts(parts), self.peers.timeouts()),
+            frames: BodyReader::new(IncomingBody::Parts(parts)),
             round_trip: self.round_trip,
         }))
     }

@@ -21,6 +21,7 @@ use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use http_body_util::BodyStream;
+use runtime::timer::TimeLimit;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -213,9 +214,10 @@ impl Shields {
         let path = format!("{}/{key}", wire::PASS);
         let request = client.request_with(Method::POST, &relay.id, &relay.address, &path, headers);
         let request = request.map_err(|error| unsent(&error))?.map(|_| body);
+        let first_byte = TimeLimit(site.first_byte_timeout.0).get();
         let timeouts = RequestTimeouts {
             connect: Duration::ZERO,
-            head: site.first_byte_timeout.0,
+            head: first_byte,
         };
         let response = match relay.stream.send(request, timeouts).await {
             Ok(timed) if timed.response.status() == StatusCode::OK => timed.response,
@@ -223,9 +225,9 @@ impl Shields {
             Err(error) if error.fault.is_connect() => return Err(unsent(&error)),
             Err(error) => return Err(Failure::Relay(error.into())),
         };
-        let mut frames = BodyReader::new(response.into_body(), self.peers.timeouts());
+        let mut frames = BodyReader::new(response.into_body());
         // Heartbeats may be late, and giving up would lose a request that cannot be repeated.
-        frames.idle_timeout = frames.idle_timeout.max(site.first_byte_timeout.0);
+        frames.idle_timeout = frames.idle_timeout.max(first_byte);
         loop {
             match protocol::next_frame(&mut frames, 0).await? {
                 Frame::Wait => {}

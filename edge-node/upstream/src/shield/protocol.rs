@@ -236,7 +236,7 @@ pub(super) async fn send_request(
     let response = client.pool.send_with_retry(request, timeouts).await?;
     match response.response.status() {
         StatusCode::OK => Ok((
-            BodyReader::new(response.response.into_body(), &client.health.timeouts),
+            BodyReader::new(response.response.into_body()),
             response.round_trip,
         )),
         other => Err(PeerError::from_status(other)),

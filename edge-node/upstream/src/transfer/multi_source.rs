@@ -15,6 +15,7 @@ use cluster::{
         key::Key,
         manifest::{Manifest, PIECE_BYTES},
     },
+    timeouts,
 };
 use http::HeaderMap;
 use tokio::{
@@ -108,8 +109,7 @@ impl Transfers {
         let Range { start: from, end } = pieces;
         let end = end.min(count);
         let (window, budget_permit) = self.read_ahead.window(end.saturating_sub(from));
-        let late_margin = self.peers.timeouts().late_margin;
-        let mut schedule = Schedule::new(from..end, window, late_margin, now);
+        let mut schedule = Schedule::new(from..end, window, timeouts::LATE_MARGIN.get(), now);
         for holder in &holders {
             let health = self.peers.health().of(&holder.id);
             let piece_time = health
@@ -454,7 +454,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn corrupt_failed_busy_and_mismatched_holders_are_replaced() {
         let fixture = Fixture::new(&[
             Behaviour::Honest,
@@ -488,7 +488,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn error_names_the_missing_piece_when_no_holder_is_left() {
         let fixture = Fixture::new(&[Behaviour::Lying, Behaviour::Other]).await;
         let (bytes, error) = fixture.gather().await;
@@ -504,7 +504,7 @@ mod tests {
 
     /// The holder was ejected, as after a restart. It is far away, so all pieces are requested while the first ones
     /// arrive.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_holder_on_probation_after_an_ejection_serves_all_pieces() {
         let mut fixture = Fixture::new(&[Behaviour::Honest]).await;
         fixture.round_trip_ms = 500.0;
@@ -519,7 +519,7 @@ mod tests {
         assert_eq!(fixture.state(0, Instant::now()), PeerState::Good);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn read_ahead_budget_is_reserved_and_released() {
         const READ_AHEAD_PIECES: usize = 128;
         let spare = ReadAheadBudget::new(READ_AHEAD_PIECES * PIECE_BYTES);
@@ -539,7 +539,7 @@ mod tests {
         assert_eq!(spare.window(3).0, WINDOW_MIN);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn late_response_is_hedged_within_the_budget() {
         let fixture = Fixture::new(&[Behaviour::Late(1_500), Behaviour::Honest]).await;
         let holders = fixture.candidates();

@@ -12,6 +12,7 @@ use cluster::{
         key::Key,
         manifest::{PIECE_BYTES, PieceHash, author::Author},
     },
+    timeouts,
 };
 use http::HeaderMap;
 use tokio::{
@@ -100,7 +101,7 @@ impl Transfers {
         let (window, budget_permit) = self.read_ahead.window(count.saturating_sub(start.first));
         let (parts_sender, shield_parts) = mpsc::channel(BUFFERED_PARTS_MAX);
         let (author_sender, author) = oneshot::channel();
-        incoming.tolerate(self.peers.timeouts().swarm_silence);
+        incoming.tolerate(timeouts::SWARM_SILENCE.get());
         let mut shield_tasks = JoinSet::new();
         shield_tasks.spawn(async move {
             while let Some(part) = incoming.next().await {

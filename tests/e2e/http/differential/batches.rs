@@ -16,7 +16,7 @@ use std::{
 use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
 
-use super::{EXAMPLES_DEFAULT, LISTED_SEEDS_MAX, deadline, turn};
+use super::{EXAMPLES_DEFAULT, LISTED_SEEDS_MAX, deadline, wait_for_turn};
 use crate::number_from_env;
 
 const CONCURRENT_BATCHES: usize = 2;
@@ -38,7 +38,7 @@ pub(super) async fn check<Class: Clone + Debug + Ord, Event: Debug + Ord>(
     required: &[Event],
     run_batch: impl AsyncFn(Range<u64>) -> Vec<Outcome<Class, Event>>,
 ) {
-    let _turn = turn().await;
+    wait_for_turn().await;
     let first = number_from_env("DIFFERENTIAL_SEED").unwrap_or(0);
     let count = number_from_env("DIFFERENTIAL_SCENARIOS").unwrap_or(scenarios_default);
     let deadline = deadline();

@@ -69,6 +69,8 @@ pub(super) struct Exchange {
     pub(super) response: Response,
     /// Whether the origin sent a 302 with the caching headers of `response`, and the storage sent its body.
     pub(super) is_redirected: bool,
+    /// Whether the origin took longer than an edge waits before it may serve a stale copy.
+    pub(super) is_delayed: bool,
 }
 
 impl Exchange {

@@ -296,7 +296,11 @@ fn is_unchanged(exchange: &Exchange, visit: &Visit) -> bool {
 /// Checks of the responses that visitors received.
 impl Oracle<'_> {
     fn check_visit(&self, visit: &Visit) -> Result<(), Violation> {
-        let response = (visit.response.as_ref()).map_err(|e| Class::NoResponse.with(e.clone()))?;
+        let response = match &visit.response {
+            Ok(response) => response,
+            Err(error) if error != "timed out" && self.was_replaced_midway(visit) => return Ok(()),
+            Err(error) => return Err(Class::NoResponse.with(error.clone())),
+        };
         if self.is_refused(visit) {
             return match (response.status, response.exchange_id()) {
                 (403, None) => Ok(()),
@@ -322,6 +326,19 @@ impl Oracle<'_> {
             });
         }
         result
+    }
+
+    /// Checks whether an edge has asked for the rest of a version that the origin no longer has. It must then abort the
+    /// response, because a body has the bytes of one version.
+    fn was_replaced_midway(&self, visit: &Visit) -> bool {
+        let mut own = (self.exchanges_before(visit)).filter(|e| e.visit_id() == Some(visit.id));
+        own.any(|exchange| {
+            let wanted = exchange.request.headers.get("if-range");
+            let current = ["etag", "last-modified"].map(|name| exchange.full.headers.get(name));
+            wanted.is_some()
+                && wanted != visit.request.headers.get("if-range")
+                && !current.contains(&wanted)
+        })
     }
 
     /// Checks that `Set-Cookie` and early hints reach the visitor that they were made for, and nobody else.

@@ -16,7 +16,7 @@ use harness::{
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
-use super::turn;
+use super::wait_for_turn;
 use crate::{http::early_hints::Browser, number_from_env, peers::routes::world_with};
 
 const SCENARIOS_DEFAULT: u64 = 24;
@@ -134,7 +134,7 @@ impl Stream {
         }
     }
 
-    /// Plays the stream twice as each viewer in turn, and returns the responses that are wrong.
+    /// Plays the stream twice as each viewer in wait_for_turn, and returns the responses that are wrong.
     async fn play(&self, cluster: &Cluster) -> Vec<String> {
         let seed = self.seed;
         let mut wrong = Vec::new();
@@ -208,7 +208,7 @@ fn respond(kind: Segment, request: &ReceivedRequest, is_used: &AtomicBool) -> Mo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn viewers_get_their_own_segments() {
-    let _turn = turn().await;
+    wait_for_turn().await;
     let first = number_from_env("DIFFERENTIAL_SEED").unwrap_or(0);
     let count = number_from_env("DIFFERENTIAL_SCENARIOS").unwrap_or(SCENARIOS_DEFAULT);
     let (origin, cluster) = world_with(|plan| {

@@ -371,6 +371,7 @@ impl Run {
                 && request.headers.has("via")
                 && request.method != "POST"
                 && full.status == 200,
+            is_delayed: false,
             received,
             hint: (application.early_hints).then(|| format!("</{id}.css>; rel=preload")),
             response: application.response(&request, &full),

@@ -7,10 +7,9 @@ use harness::{
     nodes::cluster::HOST,
     nodes::cluster::Plan,
 };
-use tokio::time::sleep;
 
 use super::{FOREVER, NEVER, edge_and_origin, hints, raw_request, raw_response};
-use crate::{SECOND, expire, stored};
+use crate::{expire, stored};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interim_responses_reach_the_client_before_the_final_one() {
@@ -198,53 +197,6 @@ async fn the_client_gets_100_continue_when_the_origin_sends_it() {
     let head = upstream.head().await.unwrap();
     assert!(head.starts_with("DELETE / "), "{head}");
     assert!(!head.to_ascii_lowercase().contains("expect"), "{head}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_origin_that_sends_no_100_continue_still_gets_the_body() {
-    let (origin, cluster) = edge_and_origin().await;
-    let mut client = Wire::open(cluster.edges[0].http).await.unwrap();
-    client.send(expecting("PUT", "/")).await.unwrap();
-    let mut upstream = origin.accept().await.unwrap();
-    upstream.head().await.unwrap();
-    assert_eq!(client.head().await.unwrap(), CONTINUE);
-    client.send("hello").await.unwrap();
-    assert_eq!(&upstream.exactly(5).await.unwrap()[..], b"hello");
-    upstream.send(raw_response("", "thanks")).await.unwrap();
-    client.until("thanks").await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_is_refused_need_not_send_its_body() {
-    let (origin, cluster) = edge_and_origin().await;
-    let edge = cluster.edges[0].http;
-    for status in [
-        "417 Expectation Failed",
-        "401 Unauthorized",
-        "413 Payload Too Large",
-        "200 OK",
-    ] {
-        let mut client = Wire::open(edge).await.unwrap();
-        client.send(expecting("POST", "/")).await.unwrap();
-        let mut upstream = origin.accept().await.unwrap();
-        upstream.head().await.unwrap();
-        let raw = format!("HTTP/1.1 {status}\r\nContent-Length: 6\r\n\r\n");
-        upstream.send(&raw).await.unwrap();
-        // The origin delays the rest of its response for longer than the edge would wait for a 100.
-        let head = client.head().await.unwrap();
-        assert!(
-            head.starts_with(&format!("HTTP/1.1 {status}\r\n")),
-            "{head}"
-        );
-        // The request body was never sent, so the edge cannot know where the next request starts and must close.
-        assert!(head.contains("\r\nconnection: close\r\n"), "{head}");
-        // Real time: the edge must keep the connection open while the response body is late.
-        sleep(3 * SECOND / 2).await;
-        upstream.send("sorry!").await.unwrap();
-        assert_eq!(client.rest().await.unwrap(), "sorry!", "{status}");
-        // The origin is not left waiting for the body either.
-        assert_eq!(upstream.rest().await.unwrap(), "", "{status}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

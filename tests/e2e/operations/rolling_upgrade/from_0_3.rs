@@ -10,13 +10,12 @@ use harness::{
     },
 };
 
-use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade};
+use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade_all};
 use crate::{hit, http::applications::credentials::file};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn upgraded_edges_keep_public_objects_and_drop_wrong_guesses() {
-    let present = Binaries::find().await.unwrap();
     let (service, origin) = Service::start().await;
     origin.route("/lasting", MockResponse::bytes("lasting").max_age(3600));
     origin.route("/logo.png", file("image/png", "logo"));
@@ -55,22 +54,15 @@ async fn upgraded_edges_keep_public_objects_and_drop_wrong_guesses() {
     let lasting_requests = origin.received("/lasting").len();
     let logo_requests = origin.received("/logo.png").len();
 
-    let mut visitors = service.start_visitors(&cluster).await;
-    for (step, id) in ["edge-1", "control", "edge-2", "edge-3"].iter().enumerate() {
-        upgrade(&mut cluster, &service, id, present).await;
-        service.renew(cluster.control()).await;
-        cluster.settled().await.unwrap();
-        for edge in &cluster.edges[..step.max(1)] {
-            for (path, query, _) in &mistakes {
-                let response = edge.get(&format!("{path}{query}")).await.unwrap();
-                assert!(response.status >= 500, "{path} at {} after {id}", edge.id);
-            }
-            assert_eq!(hit(edge, "/lasting", &[]).await.text(), "lasting");
-            assert_eq!(hit(edge, "/logo.png", &[]).await.text(), "logo");
+    upgrade_all(&mut cluster, &service, async |edge| {
+        for (path, query, _) in &mistakes {
+            let response = edge.get(&format!("{path}{query}")).await.unwrap();
+            assert!(response.status >= 500, "{path}");
         }
-    }
-    visitors.shutdown().await;
-    service.has_not_failed();
+        assert_eq!(hit(edge, "/lasting", &[]).await.text(), "lasting");
+        assert_eq!(hit(edge, "/logo.png", &[]).await.text(), "logo");
+    })
+    .await;
     assert_eq!(origin.received("/lasting").len(), lasting_requests);
     let revalidations = origin.received("/logo.png").split_off(logo_requests);
     assert!(!revalidations.is_empty());

@@ -1,15 +1,21 @@
 //! An upgrade from `618e0ebb`: its nodes and connectors serve beside the present ones, and what it has cached for
 //! requests with credentials is not served.
 
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
 use harness::{
     doubles::origin::{Framing, MockResponse, Origin},
     nodes::{
-        cluster::{Cluster, Plan},
-        process::{Binaries, Release},
+        cluster::{Cluster, Node, Plan},
+        process::{Release, checkout},
     },
 };
 
-use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade};
+use super::{EDGES, Service, earlier_cluster, late_0_2::upgrade_a_tunnel, upgrade_all};
 use crate::{
     hit,
     http::{
@@ -26,9 +32,26 @@ const ANN: (&str, &str) = ("cookie", "ann=1");
 const RELOAD: (&str, &str) = ("cache-control", "no-cache");
 /// Responses that no earlier mistake can have changed.
 const PUBLIC: [&str; 3] = ["/lasting", "/app.js", "/logo.png"];
+/// The time at which the saved cache was filled, in Unix seconds: 2100-01-01, because a test's clock only moves forward.
+const SAVED_AT: Duration = Duration::from_secs(4_102_444_800);
 
-/// Has the edges of 0.4.0 store each kind of wrong response.
-async fn cache_mistakes(origin: &Origin, cluster: &Cluster) {
+fn plan(plan: Plan) -> Plan {
+    plan.site(|site| {
+        site.shield = None;
+        apply_rules(site, "stale_if_error = '1d'");
+    })
+}
+
+fn chunked(body: &'static str) -> MockResponse {
+    let page = MockResponse::bytes(body).max_age(3600);
+    page.framing(Framing::Chunked)
+}
+
+/// Routes the responses that edges of 0.4.0 store.
+fn route_first_responses(origin: &Origin) {
+    origin.route("/lasting", MockResponse::bytes("public").max_age(3600));
+    origin.route("/app.js", file("text/javascript", "public").max_age(3600));
+    origin.route("/logo.png", file("image/png", "public"));
     origin.route_by("/file", |seen| own_file(seen, "public, max-age=0").into());
     origin.route_by("/account", |seen| {
         let page = own_file(seen, "private");
@@ -43,12 +66,23 @@ async fn cache_mistakes(origin: &Origin, cluster: &Cluster) {
         file("image/png", "old").header("vary", "x-api-key"),
     );
     origin.route("/token", MockResponse::bytes("old").header("etag", "\"1\""));
-    let chunked = |body| {
-        let page = MockResponse::bytes(body).max_age(3600);
-        page.framing(Framing::Chunked)
-    };
     origin.route("/news", chunked("old"));
+}
+
+/// Replaces those that change afterwards.
+fn route_later_responses(origin: &Origin) {
+    origin.route("/cart", MockResponse::status(401));
+    origin.route("/token", MockResponse::status(429));
+    origin.route("/news", chunked("new"));
+}
+
+/// Has the edges of 0.4.0 store public objects, and each kind of wrong response.
+async fn cache_mistakes(origin: &Origin, cluster: &Cluster) {
+    route_first_responses(origin);
     for edge in &cluster.edges {
+        for path in PUBLIC {
+            hit(edge, path, &[]).await;
+        }
         edge.get_with("/file", &[ANN]).await.unwrap();
         hit(edge, "/account", &[ANN]).await;
         hit(edge, "/cart", &[("x-api-key", "1")]).await;
@@ -56,9 +90,7 @@ async fn cache_mistakes(origin: &Origin, cluster: &Cluster) {
         hit(edge, "/news", &[]).await;
         edge.get("/token").await.unwrap();
     }
-    origin.route("/cart", MockResponse::status(401));
-    origin.route("/token", MockResponse::status(429));
-    origin.route("/news", chunked("new"));
+    route_later_responses(origin);
     for edge in &cluster.edges {
         edge.get_with("/page", &[ANN, RELOAD]).await.unwrap();
         assert_eq!(head(edge, "/news", &[RELOAD]).await.status, 200);
@@ -67,61 +99,91 @@ async fn cache_mistakes(origin: &Origin, cluster: &Cluster) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
-async fn upgraded_edges_keep_public_objects_and_drop_what_members_left() {
-    let present = Binaries::find().await.unwrap();
-    let (service, origin) = Service::start().await;
-    origin.route("/lasting", MockResponse::bytes("public").max_age(3600));
-    origin.route("/app.js", file("text/javascript", "public").max_age(3600));
-    origin.route("/logo.png", file("image/png", "public"));
-    let plan = Plan::new(EDGES, &origin.url()).site(|site| {
-        site.shield = None;
-        apply_rules(site, "stale_if_error = '1d'");
-    });
-    let mut cluster = earlier_cluster(Release::V0_4, plan, |_| ()).await;
-    cache_mistakes(&origin, &cluster).await;
-    for edge in &cluster.edges {
-        for path in PUBLIC {
-            hit(edge, path, &[]).await;
-        }
+async fn serves_only_the_public_objects(edge: &Node) {
+    let get = async |path| edge.get(path).await.unwrap();
+    assert_eq!(get("/file").await.text(), "guest");
+    assert_eq!(get("/account").await.text(), "guest");
+    assert_eq!(get("/page").await.header("x-user"), Some("guest"));
+    assert_eq!(get("/token").await.status, 429);
+    assert_eq!(get("/news").await.text(), "new");
+    let cart = edge.get_with("/cart", &[("x-api-key", "1")]).await;
+    assert_eq!(cart.unwrap().status, 401);
+    for path in PUBLIC {
+        assert_eq!(hit(edge, path, &[ANN]).await.text(), "public");
     }
-    let public_requests = PUBLIC.map(|path| origin.received(path).len());
-
-    let mut visitors = service.start_visitors(&cluster).await;
-    for (step, id) in ["edge-1", "control", "edge-2", "edge-3"].iter().enumerate() {
-        upgrade(&mut cluster, &service, id, present).await;
-        service.renew(cluster.control()).await;
-        cluster.settled().await.unwrap();
-        for edge in &cluster.edges[..step.max(1)] {
-            let get = async |path| edge.get(path).await.unwrap();
-            let context = format!("{} after {id}", edge.id);
-            assert_eq!(get("/file").await.text(), "guest", "{context}");
-            assert_eq!(get("/account").await.text(), "guest", "{context}");
-            assert_eq!(
-                get("/page").await.header("x-user"),
-                Some("guest"),
-                "{context}"
-            );
-            assert_eq!(get("/token").await.status, 429, "{context}");
-            assert_eq!(get("/news").await.text(), "new", "{context}");
-            let cart = edge.get_with("/cart", &[("x-api-key", "1")]).await;
-            assert_eq!(cart.unwrap().status, 401, "{context}");
-            for path in PUBLIC {
-                assert_eq!(hit(edge, path, &[ANN]).await.text(), "public");
-            }
-        }
-    }
-    visitors.shutdown().await;
-    service.has_not_failed();
-    assert_eq!(
-        PUBLIC.map(|path| origin.received(path).len()),
-        public_requests
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(feature = "external"), ignore = "needs TESTS_RELEASES")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
+async fn upgraded_edges_keep_public_objects_and_drop_what_members_left() {
+    let (service, origin) = Service::start().await;
+    let plan = plan(Plan::new(EDGES, &origin.url()));
+    let mut cluster = earlier_cluster(Release::V0_4, plan, |_| ()).await;
+    cache_mistakes(&origin, &cluster).await;
+    let public_requests = || PUBLIC.map(|path| origin.received(path).len());
+    let before = public_requests();
+    upgrade_all(&mut cluster, &service, serves_only_the_public_objects).await;
+    assert_eq!(public_requests(), before);
+}
+
+/// Returns the directory with the segments that [`a_cache_of_0_4_is_saved_for_the_usual_tier`] has written.
+fn saved_segments() -> PathBuf {
+    checkout().join("tests/data/releases/618e0ebb/segments")
+}
+
+fn copy_files(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for file in fs::read_dir(from).unwrap() {
+        let file = file.unwrap();
+        fs::copy(file.path(), to.join(file.file_name())).unwrap();
+    }
+}
+
+/// Starts an origin, and plans a standalone edge. Their clock shows `time`.
+async fn alone_at(time: Duration) -> (Origin, Plan) {
+    let origin = Origin::start().await.unwrap();
+    let clock = origin.clock();
+    clock.advance((UNIX_EPOCH + time).duration_since(clock.now()).unwrap());
+    let plan = plan(Plan::standalone(&origin.url()).clock(clock));
+    (origin, plan)
+}
+
+/// Starts the present edge on these `segments` of 0.4.0, and checks what it serves.
+async fn check_segments(segments: &Path) {
+    let (origin, plan) = alone_at(SAVED_AT + Duration::from_mins(10)).await;
+    route_first_responses(&origin);
+    route_later_responses(&origin);
+    let mut cluster = plan.prepare().await.unwrap();
+    let edge = &mut cluster.edges[0];
+    copy_files(segments, &edge.data_dir.join("segments"));
+    edge.start().await.unwrap();
+    serves_only_the_public_objects(edge).await;
+    assert_eq!(PUBLIC.map(|path| origin.received(path).len()), [0; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_members_left_on_the_disk_is_not_served() {
+    check_segments(&saved_segments()).await;
+}
+
+/// With `UPDATE_SEGMENTS=1`, this replaces the saved segments.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
+async fn a_cache_of_0_4_is_saved_for_the_usual_tier() {
+    let (origin, plan) = alone_at(SAVED_AT).await;
+    let mut cluster = earlier_cluster(Release::V0_4, plan, |_| ()).await;
+    cache_mistakes(&origin, &cluster).await;
+    cluster.stop().await.unwrap();
+    let segments = cluster.edges[0].data_dir.join("segments");
+    check_segments(&segments).await;
+    if env::var_os("UPDATE_SEGMENTS").is_some() {
+        let _ = fs::remove_dir_all(saved_segments());
+        copy_files(&segments, &saved_segments());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn tokens_and_connectors_work_across_the_upgrade() {
     upgrade_a_tunnel(Release::V0_4).await;
 }

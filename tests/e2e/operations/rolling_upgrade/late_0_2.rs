@@ -13,7 +13,7 @@ use harness::{
 };
 use toml::Value;
 
-use super::{EDGES, Service, earlier_cluster, protect, upgrade};
+use super::{EDGES, Service, earlier_cluster, protect, upgrade_all};
 use crate::{hit, http::applications::credentials::MEMBERS, sites::rules::apply_rules};
 
 fn connector(programs: &Binaries, token: &str, urls: &str) -> Process {
@@ -37,7 +37,6 @@ async fn all_respond(cluster: &Cluster, path: &str, text: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: needs an older release in TESTS_RELEASES"]
 async fn upgraded_edges_serve_beside_it_and_keep_only_public_objects() {
-    let present = Binaries::find().await.unwrap();
     let (service, origin) = Service::start().await;
     let sign_on = Origin::start().await.unwrap();
     sign_on.route_by("/sso/auth", |seen| {
@@ -81,27 +80,15 @@ async fn upgraded_edges_serve_beside_it_and_keep_only_public_objects() {
     }
     let fetched = origin.received("/lasting").len();
 
-    let mut visitors = service.start_visitors(&cluster).await;
-    for (step, id) in ["edge-1", "control", "edge-2", "edge-3"].iter().enumerate() {
-        upgrade(&mut cluster, &service, id, present).await;
-        service.renew(cluster.control()).await;
-        cluster.settled().await.unwrap();
-        for edge in &cluster.edges[..step.max(1)] {
-            for path in &private {
-                let guest = edge.get(path).await.unwrap();
-                assert_ne!(
-                    guest.text(),
-                    MEMBERS[0].1,
-                    "{path} at {} after {id}",
-                    edge.id
-                );
-                let member = edge.get_with(path, &MEMBERS[..1]).await.unwrap();
-                assert_eq!(member.text(), MEMBERS[0].1);
-            }
+    upgrade_all(&mut cluster, &service, async |edge| {
+        for path in &private {
+            let guest = edge.get(path).await.unwrap();
+            assert_ne!(guest.text(), MEMBERS[0].1, "{path}");
+            let member = edge.get_with(path, &MEMBERS[..1]).await.unwrap();
+            assert_eq!(member.text(), MEMBERS[0].1);
         }
-    }
-    visitors.shutdown().await;
-    service.has_not_failed();
+    })
+    .await;
     all_respond(&cluster, "/lasting", "lasting").await;
     assert_eq!(origin.received("/lasting").len(), fetched);
 }

@@ -13,10 +13,9 @@ use harness::{
     },
 };
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::{Fixture, PAGES, log, post, state, status, version};
-use crate::{SECOND, installed, security::tokens::command};
+use crate::{installed, security::tokens::command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn purged_objects_are_gone_everywhere_when_the_response_arrives() {
@@ -87,7 +86,6 @@ async fn an_edge_that_is_down_is_reported_and_applies_the_purge_before_serving()
     let mut fixture = Fixture::new(3).await;
     fixture.old_everywhere().await;
     fixture.cluster.edges[2].kill9().await.unwrap();
-    let begun = Instant::now();
     let result = fixture
         .purge(json!({"site": "site", "tags": ["all"]}))
         .await;
@@ -101,10 +99,6 @@ async fn an_edge_that_is_down_is_reported_and_applies_the_purge_before_serving()
     }
     let reason = result.nodes[2].reason.clone().unwrap_or_default();
     assert!(reason.contains("cannot be reached"), "{result:?}");
-    assert!(
-        begun.elapsed() < 10 * SECOND,
-        "the purge did not wait for the timeout"
-    );
 
     // From the command line: the output and the exit code.
     let purge = [

@@ -8,16 +8,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use runtime::clock::Clock;
 use tokio::{
     io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt},
-    net::tcp,
     sync::watch,
     time::sleep,
 };
 
-use super::{CHUNK_BYTES, PendingGuard, ReceivedRequest, Shared, bad};
-use crate::{clock::TestClock, pattern::Pattern};
+use super::{CHUNK_BYTES, PendingGuard, ReceivedRequest, Shared, Writer, bad};
+use crate::pattern::Pattern;
 
 /// A scripted response, with its delays and faults.
 #[derive(Clone, Debug)]
@@ -191,7 +189,7 @@ pub(super) fn not_found() -> MockResponse {
 
 /// Writes the response. Returns whether the connection stays open.
 pub(super) async fn respond(
-    writer: &mut tcp::OwnedWriteHalf,
+    writer: &mut Writer,
     request: &ReceivedRequest,
     response: MockResponse,
     shared: &Shared,
@@ -210,11 +208,7 @@ pub(super) async fn respond(
     };
     let wants_close = request.header("connection") == Some("close");
     let stays_open = framing != Framing::UntilClose && !wants_close;
-    let now = shared
-        .clock
-        .get()
-        .map_or_else(|| Clock::system().now(), TestClock::now);
-    let head = head(&response, &part, framing, now);
+    let head = head(&response, &part, framing, shared.now());
     writer.write_all(head.as_bytes()).await?;
     if part.is_bodiless() || request.method == "HEAD" {
         return Ok(stays_open);
@@ -273,7 +267,7 @@ fn head(response: &MockResponse, part: &Part, framing: Framing, now: SystemTime)
 }
 
 async fn send_body(
-    writer: &mut tcp::OwnedWriteHalf,
+    writer: &mut Writer,
     response: &MockResponse,
     part: &Part,
     framing: Framing,

@@ -13,7 +13,7 @@ use cache::{
 };
 use cluster::object::integrity::CONTENT_DIGEST;
 use futures_util::{Stream, StreamExt as _, stream};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header, response::Parts};
+use http::{HeaderMap, Response, StatusCode, header, response::Parts};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyStream;
 use state::Moment;
@@ -69,10 +69,7 @@ impl Fetcher {
         };
         let (mut parts, body) = response.into_parts();
         // The stored headers have no spare capacity, so the mark is added before they are copied.
-        (parts.headers).insert(
-            &checked::MARK,
-            HeaderValue::from_static(checked::MARK_VALUE),
-        );
+        checked::mark(&mut parts.headers);
         let (head, expected) = self.head_to_store(request, &parts, decision, admitted, moment);
         // Boxed, so that only a cacheable response pays for the state of storing it.
         Box::pin(self.store_body(filler, request, head, body, expected)).await;
@@ -259,8 +256,7 @@ impl Fetcher {
             Vary::Headers(header_map) => vary::normal_values(&header_map, &request.head.headers),
             Vary::None | Vary::Any => Vec::new(),
         };
-        let mark = HeaderValue::from_static(checked::MARK_VALUE);
-        headers.insert(&checked::MARK, mark);
+        checked::mark(&mut headers);
         Head {
             freshness,
             status,

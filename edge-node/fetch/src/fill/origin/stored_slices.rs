@@ -16,6 +16,7 @@ use cache::{
 use futures_util::{StreamExt as _, stream::BoxStream};
 use http::{Method, StatusCode, header};
 use http_body_util::BodyStream;
+use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout};
 
 use super::response::FrameResult;
@@ -31,7 +32,7 @@ const HORIZON_PIECES: usize = 256;
 /// After this time, a paused response is replaced. Servers close it after a minute or so.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// How long a fill waits for the headers of a slice, or of the rest of the file.
-const HEADERS_TIMEOUT: Duration = Duration::from_secs(2);
+const HEADERS_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 
 type Frames = BoxStream<'static, FrameResult>;
 
@@ -157,7 +158,7 @@ impl Fetcher {
         headers.insert(header::RANGE, range::header_value(&range, whole.length()?));
         headers.insert(header::IF_RANGE, stored.get(header::ETAG)?.clone());
         let sending = self.request_origin(None, request, Method::GET, headers);
-        let (response, _) = timeout(HEADERS_TIMEOUT, sending).await.ok()?.ok()?;
+        let (response, _) = timeout(HEADERS_TIMEOUT.get(), sending).await.ok()?.ok()?;
         let is_wanted = response.status() == StatusCode::PARTIAL_CONTENT
             && Part::of(response.headers())?.range == range
             && Version::strong(response.headers())? == Version::strong(stored)?;
@@ -179,7 +180,7 @@ impl Fetcher {
             .services
             .cache
             .arriving_or_stored(request.object.key, &request.head.headers);
-        let slice = timeout(HEADERS_TIMEOUT, finding).await.ok()??;
+        let slice = timeout(HEADERS_TIMEOUT.get(), finding).await.ok()??;
         let is_usable = slice.head.fetched_by == self.services.me
             && slice.head.selected_by == whole.head.selected_by
             && Version::strong(&slice.head.headers)? == Version::strong(&whole.head.headers)?

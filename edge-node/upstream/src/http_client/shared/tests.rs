@@ -15,7 +15,7 @@ use cluster::{
         node::{NodeInfo, Role},
         view::ClusterView,
     },
-    timeouts::Timeouts,
+    timeouts,
 };
 use futures_util::future::join_all;
 use http::{HeaderMap, Response};
@@ -47,7 +47,7 @@ fn links(name: &str, view: ClusterView) -> Links {
 
 fn pool(view: ClusterView) -> Pool {
     let mut limits = KeepAliveLimits::NODES;
-    limits.stall_timeout = Timeouts::default().stalled_link;
+    limits.stall_timeout = timeouts::STALLED_LINK.get();
     Pool::new(Arc::new(SystemNet), limits).with_links(Some(links("edge-1", view)))
 }
 
@@ -125,7 +125,7 @@ async fn fetch(
 /// A timeout long enough for any response on a busy machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn two_hundred_requests_at_once_take_few_connections() {
     let (_keep, old) = watch::channel(0);
     let slow = |_, _: &str| sleep(Duration::from_millis(200));
@@ -205,7 +205,7 @@ impl BusyNode {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_are_retried_once_if_a_reused_connection_dies() {
     const REQUESTS: usize = 40;
     for has_responded in [true, false] {
@@ -236,7 +236,7 @@ async fn requests_are_retried_once_if_a_reused_connection_dies() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_connection_that_hangs_gets_no_further_requests() {
     let busy = BusyNode::new(Failure::Hang).await;
     busy.fetch("/first", LONG_TIMEOUT).await.unwrap();
@@ -250,7 +250,7 @@ async fn a_connection_that_hangs_gets_no_further_requests() {
     assert!(hung > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn plaintext_nodes_get_one_connection_per_request() {
     let server = serving(|_| async {
         sleep(Duration::from_millis(100)).await;
@@ -267,7 +267,7 @@ async fn plaintext_nodes_get_one_connection_per_request() {
 }
 
 /// While this node starts, gossip may reveal a peer's older version only after the connection is open.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn plaintext_connection_is_not_reused_after_the_node_upgrades() {
     let server = serving(|_| async { Response::new(Full::from("ok")) }).await;
     let view = watch::Sender::new(Arc::new(ClusterView::default()));

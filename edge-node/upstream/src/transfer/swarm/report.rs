@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::{membership::node::NodeId, wire};
+use cluster::{membership::node::NodeId, timeouts, wire};
 use http::HeaderMap;
 use tokio::time::sleep;
 
@@ -61,8 +61,8 @@ impl PieceReport {
         let client = peers.client()?;
         // The response queues behind pieces, and nothing waits for it.
         let timeouts = RequestTimeouts {
-            connect: peers.timeouts().head,
-            head: peers.timeouts().swarm_silence,
+            connect: timeouts::HEAD.get(),
+            head: timeouts::SWARM_SILENCE.get(),
         };
         let request = || client.request(&shield.id, &shield.addr, &path, HeaderMap::new());
         let send = || client.pool.send_with_retry(request, timeouts);

@@ -223,10 +223,13 @@ impl<'a> Oracle<'a> {
     }
 
     /// Checks whether the origin has failed or been slow for the URL of `visit`. Earlier requests count, because a visit
-    /// may join a fetch that has outlived its own visitor.
+    /// may join a fetch that has outlived its own visitor, such as a guest's revalidation in the background.
     fn has_failed(&self, visit: &Visit) -> bool {
         let target = &visit.request.target;
-        self.exchanges(target, visit.finished).any(is_failure)
+        let is_slow_for_guests =
+            |one: &Exchange| one.is_delayed && !is_member(&one.request.headers);
+        (self.exchanges(target, visit.finished))
+            .any(|one| is_failure(one) || is_slow_for_guests(one))
             || self
                 .visits(target, visit.finished)
                 .any(|visit| visit.took >= STALE_WAIT)

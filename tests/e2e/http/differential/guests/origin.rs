@@ -88,6 +88,7 @@ impl Run {
             full,
             response,
             is_redirected: false,
+            is_delayed: fault == Some(Fault::Delay),
         });
         script
     }

@@ -67,6 +67,7 @@ fn violation_of_sharing(headers: &[(&str, &str)]) -> Option<Class> {
             full: response.clone(),
             response,
             is_redirected: false,
+            is_delayed: false,
         }],
         ..History::default()
     };

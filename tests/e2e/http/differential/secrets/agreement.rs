@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     SECOND,
-    http::differential::{layout::Layout, turn},
+    http::differential::{layout::Layout, wait_for_turn},
     security::tokens::call,
 };
 
@@ -64,7 +64,7 @@ fn action_of(status: &str) -> Option<&'static str> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn explain_predicts_the_action_and_the_cache_key() {
-    let _turn = turn().await;
+    wait_for_turn().await;
     let (testbed, scenarios) =
         Box::pin(Testbed::start(Layout::Standalone, 0..2 * BATCH_SEEDS)).await;
     let runs = scenarios
@@ -145,7 +145,7 @@ async fn explain(edge: &Node, request: &Request, client: Ipv4Addr) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_preview_predicts_the_refusals_and_redirects() {
-    let _turn = turn().await;
+    wait_for_turn().await;
     let (mut testbed, scenarios) = Box::pin(Testbed::start(Layout::Near, 0..BATCH_SEEDS)).await;
     let origin = testbed.servers.origin.url();
     let cluster = &mut testbed.cluster;
