@@ -39,25 +39,23 @@ jobs:
       - name: Make room for the builds of a release
         if: github.ref_type == 'tag'
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
-      - name: Restore the programs of earlier releases
+      - name: Restore the dependencies, the tools and the programs of earlier releases
         uses: actions/cache@v5
         with:
-          path: target/released
-          key: released-${{ hashFiles('.ci/run') }}
-          restore-keys: released-
+          path: ${{ runner.temp }}/cache
+          key: ci-${{ hashFiles('.ci/run', 'Cargo.lock', 'Cargo.toml') }}
       # The tests need Debian 12, root, namespaces and a Docker engine of their own. A job's `container` would get the
       # runner's engine.
       - name: Start Debian 12
         run: |
           docker run --detach --name debian --init --privileged --env CI_COMPOSE=must --env RELEASE_MAINTAINER \
-            --volume "$PWD:/skerry" --workdir /skerry --volume /var/tmp \
+            --volume "$PWD:/skerry" --workdir /skerry --volume /var/tmp --volume "$RUNNER_TEMP/cache:/root/.cache/skerry-ci" \
             --volume "$(command -v micromamba):/usr/local/bin/micromamba:ro" rust:1.95-bookworm sleep infinity
           docker exec debian git config --system safe.directory '*'
           docker exec debian rustup component add clippy rustfmt
       - if: github.event_name != 'schedule'
         run: docker exec debian .ci/run
       - name: Check for advisories, without skipping
-        if: github.event_name == 'schedule' || github.ref_type == 'tag'
         run: docker exec --env CI_ADVISORIES=must debian .ci/run advisories
 
       # On Debian 12, so that the programs do not need the runner's newer C library.
