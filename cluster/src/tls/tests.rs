@@ -347,13 +347,16 @@ fn the_hint_for_an_encrypted_key_does_not_overwrite_the_key_file() {
 }
 
 #[tokio::test]
-async fn a_client_that_offers_post_quantum_key_exchange_gets_it_in_one_round_trip() {
+async fn a_client_gets_its_preferred_key_exchange_in_one_round_trip() {
     use rustls::{HandshakeKind, NamedGroup};
 
     let identities = TestIdentities::new();
     let acceptor = acceptor(&identities, b"0123456789abcdef");
+    let mut classical = (*super::provider()).clone();
+    (classical.kx_groups).retain(|group| group.name() != NamedGroup::X25519MLKEM768);
     for (provider, expected) in [
         (super::provider(), NamedGroup::X25519MLKEM768),
+        (Arc::new(classical), NamedGroup::X25519),
         (super::provider_for_other_servers(), NamedGroup::X25519),
     ] {
         let mut roots = RootCertStore::empty();
