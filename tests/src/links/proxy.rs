@@ -325,8 +325,14 @@ mod tests {
         (origin, proxy, url)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_delayed_link_keeps_order_and_throughput() {
+        // The paused clock jumps to the next timer whenever the runtime waits for a socket.
+        tokio::spawn(async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
         let one_way = Duration::from_millis(100);
         let (_origin, _proxy, url) = link(Conditions::delay(one_way)).await;
         let client = Client::new();
