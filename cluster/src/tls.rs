@@ -17,7 +17,11 @@ use rustls::{
     CipherSuite, SignatureScheme,
     crypto::{
         CryptoProvider,
-        aws_lc_rs::{self, kx_group::X25519MLKEM768, sign::any_supported_type},
+        aws_lc_rs::{
+            self,
+            kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768},
+            sign::any_supported_type,
+        },
         ring,
     },
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
@@ -33,6 +37,8 @@ const READ_BYTES: usize = 32 << 10;
 fn default_provider() -> CryptoProvider {
     CryptoProvider {
         cipher_suites: ring::DEFAULT_CIPHER_SUITES.to_vec(),
+        // rustls puts P-384 before X25519, although it is much slower, and few other programs prefer it.
+        kx_groups: vec![X25519MLKEM768, X25519, SECP256R1, SECP384R1],
         ..aws_lc_rs::default_provider()
     }
 }
@@ -50,7 +56,6 @@ fn provider() -> Arc<CryptoProvider> {
     };
     let mut provider = default_provider();
     (provider.cipher_suites).sort_by_key(|suite| is_slower(suite.suite()));
-    (provider.kx_groups).sort_by_key(|group| group.name() != X25519MLKEM768.name());
     Arc::new(provider)
 }
 
