@@ -277,6 +277,14 @@ async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() 
     let restore = ["restore", "--from-edge", "edge-1"];
     let (_, output) = command(control, &restore, None).await;
     assert!(output.contains("record of new.cdn.test"), "{output}");
+    // Until it has the recovered sites, the edge takes every older definition for an outdated file.
+    eventually("the edge has the recovered sites", async || {
+        let recovered = control.metric("control_plane_sites_version", &[]).await?;
+        ensure!(edge.metric("edge_sites_version", &[]).await? == recovered);
+        Ok(())
+    })
+    .await
+    .unwrap();
     fs::write(&zone_file, records).unwrap();
     control.terminate().await.unwrap();
     control.start().await.unwrap();
