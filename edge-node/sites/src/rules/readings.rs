@@ -2,7 +2,7 @@
 
 use cache::key;
 use cluster::site::{path_pattern::DecodedPath, redirects::RequestUrl};
-use settings::path::encoded;
+use settings::path::{encoded, octet};
 
 use super::{CompiledSite, access::AccessRule, path::PathForms, selection::Selection};
 
@@ -19,7 +19,9 @@ impl CompiledSite {
         let path = PathForms::of(url.path.as_bytes());
         let sent_query = query.map(|query| format!("?{query}")).unwrap_or_default();
         let sent = format!("{}{sent_query}", url.path);
-        let in_key = key::canonical(sent.as_bytes());
+        // A stray percent sign stops all decoding in a cache key, but not in most origins.
+        let well_encoded = escape_stray_percents(&sent);
+        let in_key = key::canonical(well_encoded.as_bytes());
         let query_start = in_key.iter().position(|byte| *byte == b'?');
         let (keyed_path, keyed_query) = in_key.split_at(query_start.unwrap_or(in_key.len()));
         let keyed_query = String::from_utf8_lossy(keyed_query);
@@ -46,7 +48,7 @@ impl CompiledSite {
         let mut readings = Vec::new();
         for path in [keyed_path].into_iter().chain(others) {
             let reading = path + &keyed_query;
-            if reading != sent && !readings.contains(&reading) {
+            if reading != well_encoded && !readings.contains(&reading) {
                 readings.push(reading);
             }
         }
@@ -65,6 +67,18 @@ impl CompiledSite {
             .chain(pages.map(|page| page.canonical().encoded()))
             .collect()
     }
+}
+
+/// Escapes each percent sign that is not followed by two hex digits.
+fn escape_stray_percents(target: &str) -> String {
+    let mut parts = target.split('%');
+    let mut escaped = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_escape = matches!(part.as_bytes(), [high, low, ..] if octet(*high, *low).is_some());
+        escaped.push_str(if is_escape { "%" } else { "%25" });
+        escaped.push_str(part);
+    }
+    escaped
 }
 
 #[cfg(test)]
@@ -95,6 +109,10 @@ mod tests {
             ("/p./x%20", "/p/x"),
             ("//p//x", "/p/x"),
             ("/%70/%40a?%69d=1", "/p/%40a?id=1"),
+            ("/p/100%?q=50%", ""),
+            ("/%70/x%", "/p/x%25"),
+            ("/%70/x?%", "/p/x?%25"),
+            ("/p/x?%69d=1&%zz", "/p/x?id=1&%25zz"),
             ("/p/é", "/p/%C3%A9"),
             ("/alias/a?b", "/p/a?b"),
         ] {
