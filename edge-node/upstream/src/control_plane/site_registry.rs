@@ -10,7 +10,7 @@ use cluster::{
 use runtime::conditions::Condition;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tracing::{debug, info, warn};
 
@@ -105,7 +105,7 @@ impl SiteRegistry {
                         }
                         _ => debug!(%error, failures, "cannot pull the site registry"),
                     }
-                    sleep(retry_after(failures)).await;
+                    wait_for_retry(&mut view, gossiped, failures).await;
                     continue;
                 }
                 Ok(set) => {
@@ -149,6 +149,26 @@ fn pause(pull: Duration, sites: usize) -> Duration {
     let sites = u32::try_from(sites).unwrap_or(u32::MAX);
     let longest = PAUSE_PER_SITE * sites;
     SITES_INTERVAL_MIN + (pull * PAUSE_PER_PULL).min(longest)
+}
+
+/// Waits after `failures` failed pulls. The wait ends early once gossip shows another version than `gossiped`, as it
+/// does when a control plane is back.
+async fn wait_for_retry(
+    view: &mut watch::Receiver<Arc<ClusterView>>,
+    gossiped: u64,
+    failures: u32,
+) {
+    let deadline = Instant::now() + retry_after(failures);
+    sleep(retry_after(1)).await;
+    let differs = view.wait_for(|view| {
+        versions(view)
+            .max()
+            .is_some_and(|newest| newest != gossiped)
+    });
+    let is_gone = matches!(timeout_at(deadline, differs).await, Ok(Err(_)));
+    if is_gone {
+        sleep_until(deadline).await;
+    }
 }
 
 /// Waits until a control plane announces a version other than `current_version`, for [`SITES_INTERVAL`] at most.
@@ -248,6 +268,21 @@ mod tests {
         registry.announced(3);
         eventually(|| version() == Some(3)).await;
         running.abort();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_control_plane_that_is_back_ends_the_wait_for_a_retry() {
+        for (announced, expected_s) in [(None, 32), (Some(1), 32), (Some(2), 1)] {
+            let control = announced.map(|version| {
+                let mut control = NodeInfo::new("control".parse().unwrap(), Role::Control);
+                control.sites_version = version;
+                control
+            });
+            let (_sender, mut view) = watch::channel(Arc::new(ClusterView::new(control)));
+            let started = Instant::now();
+            wait_for_retry(&mut view, 1, 6).await;
+            assert_eq!(started.elapsed().as_secs(), expected_s, "{announced:?}");
+        }
     }
 
     #[test]
