@@ -217,8 +217,12 @@ async fn an_edge_whose_directory_vanishes_stores_again_and_undoes_no_purge() {
     .await
     .unwrap();
 
-    let renewals = edge.metric("edge_data_dir_renewals_total", &[]).await;
-    assert!(renewals.unwrap() >= 1.0);
+    eventually("the new directory is counted", async || {
+        ensure!(edge.metric("edge_data_dir_renewals_total", &[]).await? >= 1.0);
+        Ok(())
+    })
+    .await
+    .unwrap();
     let log = edge.log();
     let lines = log.wait_for("data directory was missing").await.unwrap();
     assert_eq!(lines.len(), 1, "{lines:?}");
