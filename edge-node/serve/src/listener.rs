@@ -60,7 +60,9 @@ pub async fn listen<F, S>(
 {
     let name = parts.name;
     let handover = limits.handover.clone();
-    let has_fast_path = fast_path.is_some();
+    // An HTTP/1 connection can be handed over only with a fast path, which knows where a request begins. One that was
+    // handed over to this process has a request on its way, and closes after the response.
+    let keeps_http1 = fast_path.is_some() || parts.preamble.is_handed_over();
     let server = Arc::new(Server::new(name, limits, fast_path, service));
     let (running, mut all_ended) = mpsc::channel(1);
     tokio::select! {
@@ -68,9 +70,7 @@ pub async fn listen<F, S>(
         () = evict_on_low_memory(&server.open, &server.limits) => {}
     }
     if let Some(handover) = handover.filter(|handover| handover.has_begun()) {
-        // HTTP/1 connections can be handed over to the new process only with a fast path, which knows where a request
-        // begins. Otherwise close them too.
-        if has_fast_path {
+        if keeps_http1 {
             server.open.close_http2()
         } else {
             server.open.close()
@@ -118,6 +118,8 @@ async fn accept<F, S>(
             () = evictor.evict_connections() => continue,
         };
         let AcceptedStream { stream, from, to } = tokio::select! {
+            biased;
+            () = stopped(&mut stop) => return,
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
@@ -126,7 +128,6 @@ async fn accept<F, S>(
                     continue;
                 }
             },
-            () = stopped(&mut stop) => return,
         };
         let arrival = ConnectionInfo {
             from,

@@ -86,6 +86,11 @@ impl Preamble {
         self
     }
 
+    /// Checks whether the connections come from an older process.
+    pub(super) fn is_handed_over(&self) -> bool {
+        self.is_handed_over
+    }
+
     /// Checks whether anything precedes HTTP on this connection. If not, [`Preamble::read`] need not be called.
     pub(super) fn is_expected(&self, arrival: &ConnectionInfo) -> bool {
         self.is_handed_over

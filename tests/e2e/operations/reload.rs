@@ -26,7 +26,12 @@ use http::{Request, header};
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use tokio::{net::TcpStream, task::JoinSet};
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpStream, UnixStream},
+    task::JoinSet,
+};
 
 use crate::{alone, started, stored};
 
@@ -96,6 +101,30 @@ async fn request_pages(
         }
     }
     Ok(())
+}
+
+/// The test takes the place of an old process that hands a connection over.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_is_replaced_serves_a_connection_that_it_has_taken_over() {
+    let (origin, mut cluster) = alone().await;
+    origin.route("/", MockResponse::bytes("page"));
+    let edge = &mut cluster.edges[0];
+    let mut stream = UnixStream::connect(edge.data_dir.join("requests.sock"))
+        .await
+        .unwrap();
+    let info = json!({"from": "127.0.0.1:1", "to": edge.http, "is_tls": false}).to_string();
+    stream.write_u16(info.len() as u16).await.unwrap();
+    stream.write_all(info.as_bytes()).await.unwrap();
+    assert_eq!(stream.read_u8().await.unwrap(), b'+');
+
+    let mut old = edge.upgrade().await.unwrap();
+    let request = format!("GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with("page"), "{response}");
+    drop(stream);
+    assert!(old.wait().await.unwrap().success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
