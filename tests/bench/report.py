@@ -32,10 +32,10 @@ SIMULATED = {"first byte: mean, ms": 2, "first byte: p99, ms": 5, "first byte: p
 def render(root, runs):
     """Regenerates every region and chart whose parts are all in `runs`."""
     for path, make, parts in [
-        ("README.md", first_view, ["view", "manual"]),
+        ("docs/performance.md", first_view, ["view", "manual"]),
         ("docs/first-view.svg", first_view_chart, ["view", "manual"]),
         ("docs/performance.md", ahead, ["ahead"]),
-        ("README.md", summary, ["world", "bbr"]),
+        ("README.md", summary, ["view", "world"]),
         ("docs/performance.md", world, ["world", "bbr", "none-near"]),
         ("docs/performance.md", browser, ["browser"]),
         ("docs/performance.md", steering, ["steering"]),
@@ -89,13 +89,12 @@ def ahead(runs):
             "within that minute, so they would have crossed anyway. The rest is the extra traffic."]
 
 
-def summary(eight, bbr):
-    def of_nginx(runs, row):
-        return spread(ratios(samples(runs, CLUSTERS, *row[1:])))
-
-    return [f"- With eight edges on five continents and cold caches, the mean response time is {of_nginx(eight, MEAN)} times that of nginx "
-            f"caches on the same machines. An uncacheable page takes {of_nginx(eight, UNCACHEABLE)} times as long, or "
-            f"{of_nginx(bbr, UNCACHEABLE)} if all hosts use BBR. The distances are emulated."]
+def summary(views, eight):
+    cold = samples(views, CLUSTERS, "cold", "all files ms")
+    ours, theirs = (median(cold[name]) / 1000 for name in ("Skerry", "nginx"))
+    share = median(ratios(samples(eight, CLUSTERS, *MEAN[1:])))
+    return [f"- With empty caches, a test page from Virginia loads in Melbourne in {ours:.1f} seconds, against {theirs:.1f} with nginx.\n"
+            f"- With eight edges on five continents and empty caches, the average response takes {share:.0%} of nginx's time."]
 
 
 def world(eight, bbr, none_near):
