@@ -2,7 +2,7 @@
 
 mod access;
 mod adoption;
-mod applications;
+pub(crate) mod applications;
 mod buckets;
 mod checks;
 mod commands;

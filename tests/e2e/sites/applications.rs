@@ -3,12 +3,13 @@
 mod apt;
 mod django;
 mod express;
-mod gitea;
+pub(crate) mod gitea;
 mod nextjs;
 mod synapse;
 mod wordpress;
 
 use std::{
+    fs,
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
@@ -27,13 +28,18 @@ use tokio::net::TcpStream;
 
 use crate::{SECOND, installed, started};
 
-pub(super) const PAGE: &str = include_str!("../../../docs/reference/applications.md");
+pub(super) fn page() -> String {
+    fs::read_to_string(checkout().join("docs/reference/applications.md")).unwrap()
+}
+
+/// Returns the manual's sites for an application.
+pub(super) fn documented_sites(name: &str) -> Vec<toml::Value> {
+    parse_sites(&documented_block(name))
+}
 
 /// Returns the manual's sites for an application, with these replacements. Panics if an origin is not replaced.
-pub(super) fn documented_sites(name: &str, replacements: &[(String, String)]) -> Vec<toml::Value> {
-    let (_, section) = PAGE.split_once(&format!("\n## {name}\n")).unwrap();
-    let (_, block) = section.split_once("```toml\n").unwrap();
-    let (block, _) = block.split_once("```").unwrap();
+pub(super) fn local_sites(name: &str, replacements: &[(String, String)]) -> Vec<toml::Value> {
+    let block = documented_block(name);
     for line in block.lines().filter(|line| line.contains("origins")) {
         assert!(
             replacements.iter().any(|(from, _)| line.contains(from)),
@@ -41,7 +47,18 @@ pub(super) fn documented_sites(name: &str, replacements: &[(String, String)]) ->
         );
     }
     let replace = |text: String, (from, to): &(String, String)| text.replace(from, to);
-    let block = replacements.iter().fold(block.to_owned(), replace);
+    parse_sites(&replacements.iter().fold(block, replace))
+}
+
+fn documented_block(name: &str) -> String {
+    let page = page();
+    let (_, section) = page.split_once(&format!("\n### {name}\n")).unwrap();
+    let (_, block) = section.split_once("```toml\n").unwrap();
+    let (block, _) = block.split_once("```").unwrap();
+    block.to_owned()
+}
+
+fn parse_sites(block: &str) -> Vec<toml::Value> {
     let file: toml::Table = block.parse().unwrap();
     file["site"].as_array().unwrap().clone()
 }

@@ -2,7 +2,9 @@
 //! HTTP/1.1 and HTTP/2, at a standalone edge and at each edge of a cluster with a shield.
 
 mod applications;
+mod cache_headers;
 mod cases;
+mod recipes;
 
 use std::{
     fs,

@@ -89,8 +89,8 @@ async fn assets_are_hits_and_a_repository_made_private_is_closed_at_once() {
     page.close().await.unwrap();
 }
 
-/// Starts Gitea with one user, and with its data in `root`.
-async fn start(root: &str, port: u16) -> Process {
+/// Starts Gitea with the user `static`, whose password is `a-password`, and with its data in `root`.
+pub(crate) async fn start(root: &str, port: u16) -> Process {
     let program = std::env::var_os("TESTS_GITEA").expect("set TESTS_GITEA to the path of Gitea");
     let program = PathBuf::from(program);
     let config = format!("{root}/app.ini");

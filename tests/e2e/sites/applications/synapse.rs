@@ -14,7 +14,7 @@ use harness::{
 use http::Method;
 use serde_json::{Value, json};
 
-use super::documented_sites;
+use super::local_sites;
 use crate::text;
 
 const HOST: (&str, &str) = ("host", "matrix.example.com");
@@ -27,7 +27,7 @@ async fn a_client_finds_the_server_and_exchanges_messages_and_files() {
     let _synapse = start(text(directory.path()), port).await;
     let origin = format!("http://127.0.0.1:{port}");
     let mut cluster = Plan::new(2, &origin).prepare().await.unwrap();
-    let sites = documented_sites(
+    let sites = local_sites(
         "Synapse",
         &[("http://127.0.0.1:8008".into(), origin.clone())],
     );

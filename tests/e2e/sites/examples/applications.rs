@@ -1,11 +1,11 @@
-//! Runs the sites of `docs/reference/applications.md` against mock origins.
+//! Checks the routes, headers and upload limits of the sites in `docs/reference/applications.md`.
 
 use harness::nodes::cluster::Plan;
 
 use super::{echo, run_rows};
 use crate::{
     sites::{
-        applications::{PAGE, documented_sites},
+        applications::{local_sites, page},
         handlers::{socket_to, upload_status},
     },
     started, text,
@@ -22,6 +22,15 @@ const SOCKET: &str = "/var/discourse/shared/standalone/nginx.http.sock";
 /// The requests for each application, in the format of [`super::cases`].
 const CASES: [(&str, &str); 11] = [
     (
+        "Synapse",
+        r"
+        PUT matrix./_matrix/client/v3/rooms/%21a%3Ab/state/c/d%2Fe | | 8008 got PUT /_matrix/client/v3/rooms/%21a%3Ab/state/c/d%2Fe;
+        GET matrix./_synapse/client/pick_idp | | 8008 got  >x-forwarded-for: 127.0.0.1;
+        GET matrix./_synapse/admin/v1/server_version | | =404  no-origin
+        GET /.well-known/matrix/server | | =200  <content-type: application/json;  matrix.example.com:443
+        GET /.well-known/matrix/client | | =200  <access-control-allow-origin: *;  https://matrix.example.com",
+    ),
+    (
         "Discourse",
         r"
         GET forum./latest | | socket got GET /latest;  >host: forum.example.com;  >x-real-ip: 127.0.0.1;  >x-forwarded-proto: http;
@@ -30,7 +39,7 @@ const CASES: [(&str, &str); 11] = [
     (
         "Ghost",
         r"
-        GET blog./ghost/ | | 2368 got GET /ghost/;  >host: blog.example.com;  >x-real-ip: 127.0.0.1;  >x-forwarded-proto: http;
+        GET blog./ghost/ | | 2368 got GET /ghost/;  >host: blog.example.com;  >x-forwarded-for: 127.0.0.1;  >x-forwarded-proto: http;
         POST blog./.ghost/activitypub/inbox | | hosted got POST  >host: blog.example.com;
         GET blog./.well-known/webfinger | | hosted got  <x-content-type-options: nosniff;",
     ),
@@ -77,7 +86,7 @@ const CASES: [(&str, &str); 11] = [
         GET social./@ann | proxy: a | 3000 got GET /@ann;  !>proxy:  >x-real-ip: 127.0.0.1;
         GET social./api/v1/streaming/public | accept: text/event-stream | 4000 got
         GET social./api/v1/streaming | connection: upgrade & upgrade: websocket | =101  4000 got
-        GET social./system/a.png | | cached  3000 got",
+        GET social./packs/a.js | | cached  3000 got",
     ),
     (
         "Nextcloud",
@@ -96,15 +105,6 @@ const CASES: [(&str, &str); 11] = [
         GET video./api/v1/config | | 9000 got GET /api/v1/config;  >x-real-ip: 127.0.0.1;
         GET video./static/web-videos/a.mp4 | | cached
         GET video./tracker/socket | connection: upgrade & upgrade: websocket | =101  9000 got",
-    ),
-    (
-        "Synapse",
-        r"
-        PUT matrix./_matrix/client/v3/rooms/%21a%3Ab/state/c/d%2Fe | | 8008 got PUT /_matrix/client/v3/rooms/%21a%3Ab/state/c/d%2Fe;
-        GET matrix./_synapse/client/pick_idp | | 8008 got  >x-forwarded-for: 127.0.0.1;
-        GET matrix./_synapse/admin/v1/server_version | | =404  no-origin
-        GET /.well-known/matrix/server | | =200  <content-type: application/json;  matrix.example.com:443
-        GET /.well-known/matrix/client | | =200  <access-control-allow-origin: *;  https://matrix.example.com",
     ),
     (
         "Vaultwarden",
@@ -142,7 +142,8 @@ const UPLOADS: [(&str, &str, u64); 14] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_site_of_the_manual_does_what_its_application_needs() {
-    let headings = PAGE.lines().filter_map(|line| line.strip_prefix("## "));
+    let page = page();
+    let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
     assert_eq!(Vec::from_iter(headings), CASES.map(|(name, _)| name));
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("app.sock");
@@ -160,7 +161,7 @@ async fn each_site_of_the_manual_does_what_its_application_needs() {
         replacements.push((format!("http://127.0.0.1:{port}\""), url));
         origins.push(origin);
     }
-    let sites = CASES.map(|(name, _)| documented_sites(name, &replacements));
+    let sites = CASES.map(|(name, _)| local_sites(name, &replacements));
     let mut plan = Plan::standalone(&behind_socket.url());
     plan.edge_settings
         .insert("site".into(), sites.concat().into());

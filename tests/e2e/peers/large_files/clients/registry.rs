@@ -1,4 +1,4 @@
-//! skopeo pushes to and pulls from Debian's docker-registry, through the recipe's site `registry`.
+//! skopeo pushes to and pulls from Debian's docker-registry and Gitea, through the recipe's site `registry`.
 
 use std::{
     path::Path,
@@ -7,16 +7,16 @@ use std::{
 
 use harness::{
     doubles::origin::{Directory, MockResponse, Origin},
-    links::proxy::{Conditions, Proxy},
-    nodes::process::{Process, eventually, free_port},
+    links::proxy::Proxy,
+    nodes::process::{Process, free_port},
 };
 use serde_json::json;
-use tokio::net::TcpStream;
 
 use super::testbed::{
-    FILE_BYTES, STORAGE_HOST, Testbed, Workspace, assert_one_copy, recipe_site, require_login,
-    sha256,
+    FILE_BYTES, STORAGE_HOST, Testbed, Workspace, assert_one_copy, counting_link, recipe_site,
+    require_login, sha256,
 };
+use crate::{sites::applications::gitea, text};
 
 /// The number of different tokens, which is enough for each pull to have its own.
 const TOKENS: usize = 16;
@@ -45,38 +45,85 @@ async fn image_pulls_with_redirected_blobs_cost_one_copy() {
     assert_one_copy(storage.body_bytes(), FILE_BYTES);
 }
 
-/// Pushes an image, pulls it six times, and checks that wrong credentials are refused.
+/// Gitea ignores ranges, so an edge cancels each of its responses, and the bytes that it has sent by then vary.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: needs skopeo and Gitea"]
+async fn layers_from_gitea_come_from_the_cache() {
+    let directory = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let _gitea = gitea::start(text(directory.path()), port).await;
+    let link = counting_link(&format!("127.0.0.1:{port}")).await;
+    let workspace = Workspace::with_original(FILE_BYTES);
+    workspace.run("tar -czf layer.tar.gz original").await;
+    let digest = sha256(&workspace.read("layer.tar.gz"));
+    let origin = format!("http://{}", link.address());
+    let testbed = Testbed::start(workspace, recipe_site("registry", &origin)).await;
+
+    let login = "static:a-password";
+    testbed.run(0, &push(login, "static/app")).await;
+    testbed
+        .download_six_times(&pull(login, "static/app", &digest))
+        .await;
+    let fetch_layer = format!(
+        r#"curl -fsS -u {login} -D headers -o layer http://$SITE/v2/static/app/blobs/sha256:{digest}
+        cmp layer ../layer.tar.gz
+        cat headers
+        grep -q 'detail="confirmed"' headers"#
+    );
+    testbed.download_six_times(&fetch_layer).await;
+}
+
+/// Pushes an image and pulls it six times. Then checks that wrong credentials are refused, and that a deleted layer is gone.
 async fn push_and_pull(workspace: Workspace, registry: &Registry) {
     workspace.run("tar -czf layer.tar.gz original").await;
     let digest = sha256(&workspace.read("layer.tar.gz"));
     let origin = format!("http://{}", registry.link.address());
     let testbed = Testbed::start(workspace, recipe_site("registry", &origin)).await;
-    let push = "skopeo --insecure-policy copy --dest-tls-verify=false --dest-creds user:$PASSWORD \
-        tarball:../layer.tar.gz docker://$SITE/team/app:latest";
-    testbed.run(0, push).await;
+    testbed.run(0, &push("user:$PASSWORD", "team/app")).await;
 
-    let pull = format!(
-        "skopeo --insecure-policy copy --src-tls-verify=false --src-creds user:$PASSWORD docker://$SITE/team/app:latest dir:app
-        cmp app/{digest} ../layer.tar.gz"
-    );
+    let pull = pull("user:$PASSWORD", "team/app", &digest);
     testbed.download_six_times(&pull).await;
     testbed
         .assert_wrong_login_is_refused(&pull, "invalid username/password")
         .await;
     // skopeo gives up at the token service, before it requests the cached layer.
-    let fetch_layer = format!(
-        "curl -fsSO --oauth2-bearer $PASSWORD http://$SITE/v2/team/app/blobs/sha256:{digest}"
-    );
+    let layer = format!("http://$SITE/v2/team/app/blobs/sha256:{digest}");
+    let fetch_layer = format!("curl -fsSO --oauth2-bearer $PASSWORD {layer}");
     testbed
         .assert_wrong_login_is_refused(&fetch_layer, "error: 401")
         .await;
+
+    // The registry gives layers a lifetime of a year.
+    let token_url = format!("{}/token", registry.token_service.url());
+    let token = format!(r#"$(curl -fsS -u user:$PASSWORD {token_url} | cut -d '"' -f 4)"#);
+    let curl = format!("curl -sS -o body -w '%{{http_code}}' --oauth2-bearer {token} {layer}");
+    testbed
+        .run(0, &format!("test $({curl} -X DELETE) = 202"))
+        .await;
+    testbed
+        .download_six_times(&format!("test $({curl}) = 404"))
+        .await;
+}
+
+fn push(login: &str, image: &str) -> String {
+    format!(
+        "skopeo --insecure-policy copy --dest-tls-verify=false --dest-creds {login} \
+        tarball:../layer.tar.gz docker://$SITE/{image}:latest"
+    )
+}
+
+fn pull(login: &str, image: &str, digest: &str) -> String {
+    format!(
+        "skopeo --insecure-policy copy --src-tls-verify=false --src-creds {login} docker://$SITE/{image}:latest dir:app
+        cmp app/{digest} ../layer.tar.gz"
+    )
 }
 
 struct Registry {
     /// A proxy in front of the registry, which counts its response bytes.
     link: Proxy,
     _process: Process,
-    _token_service: Origin,
+    token_service: Origin,
 }
 
 impl Registry {
@@ -87,7 +134,7 @@ impl Registry {
         let mut config = json!({
             "version": "0.1",
             "http": {"addr": address},
-            "storage": {"filesystem": {"rootdirectory": workspace.path("storage")}},
+            "storage": {"filesystem": {"rootdirectory": workspace.path("storage")}, "delete": {"enabled": true}},
             "auth": {"token": {
                 "realm": format!("{}/token", token_service.url()),
                 "service": "registry",
@@ -104,12 +151,10 @@ impl Registry {
         let arguments = ["serve", file.to_str().unwrap()];
         let process =
             Process::start("registry", Path::new("docker-registry"), &arguments, &[]).unwrap();
-        let connect = async || Ok(TcpStream::connect(&address).await?);
-        eventually("the registry listens", connect).await.unwrap();
         Self {
-            link: Proxy::start(&address, Conditions::default()).await.unwrap(),
+            link: counting_link(&address).await,
             _process: process,
-            _token_service: token_service,
+            token_service,
         }
     }
 }
@@ -145,7 +190,7 @@ async fn signed_token(workspace: &Workspace, certificate: &str, id: usize) -> St
         "aud": "registry",
         "exp": 9_000_000_000_u64,
         "jti": id.to_string(),
-        "access": [{"type": "repository", "name": "team/app", "actions": ["pull", "push"]}],
+        "access": [{"type": "repository", "name": "team/app", "actions": ["pull", "push", "delete"]}],
     });
     workspace.write("header.json", header.to_string());
     workspace.write("claims.json", claims.to_string());

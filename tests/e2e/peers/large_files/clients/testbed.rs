@@ -7,7 +7,11 @@ use bytes::Bytes;
 use cluster::site::Site;
 use harness::{
     doubles::origin::{MockResponse, ReceivedRequest, Script},
-    nodes::cluster::{Cluster, Plan},
+    links::proxy::{Conditions, Proxy},
+    nodes::{
+        cluster::{Cluster, Plan},
+        process::{checkout, eventually},
+    },
 };
 use tempfile::TempDir;
 use tokio::{
@@ -178,14 +182,25 @@ async fn shell(home: &TempDir, script: &str, env: &[(&str, &str)]) -> Result<Str
     }
 }
 
+/// Waits until a server listens at `address`, and returns a proxy that counts its response bytes.
+pub(super) async fn counting_link(address: &str) -> Proxy {
+    let connect = async || Ok(TcpStream::connect(address).await?);
+    eventually("the server listens", connect).await.unwrap();
+    Proxy::start(address, Conditions::default()).await.unwrap()
+}
+
 /// Returns a site without any settings.
 pub(super) fn default_site(origin: &str) -> Site {
     Site::new("files", &[SITE_HOST], &[origin])
 }
 
+pub(super) fn recipe() -> String {
+    fs::read_to_string(checkout().join("docs/recipes/registry.md")).unwrap()
+}
+
 /// Returns the recipe's site `name`, with local hosts and without TLS.
 pub(super) fn recipe_site(name: &str, origin: &str) -> Site {
-    let recipe = include_str!("../../../../../docs/recipes/registry.md");
+    let recipe = recipe();
     let block = recipe.split("```toml\n").nth(1).unwrap();
     let block = block.split("```").next().unwrap();
     let mut config: toml::Table = block
