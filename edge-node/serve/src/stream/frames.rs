@@ -13,7 +13,7 @@ use std::{mem, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::{connection::priority::Priority, floods::Flood, protection::FrameLimits};
+use crate::{floods::Flood, protection::FrameLimits};
 
 /// Length of a frame header.
 const HEAD_BYTES: usize = 9;
@@ -40,9 +40,6 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
-/// The type of the frame that changes a priority (RFC 9218 §7.1), and the maximum payload size that is read.
-const PRIORITY_UPDATE: u8 = 16;
-const PRIORITY_UPDATE_BYTES_MAX: u64 = 64;
 
 /// The frame tracker for one client.
 #[derive(Debug)]
@@ -63,10 +60,6 @@ pub(super) struct FrameTracker {
     /// Number of requests that the client has started, and the stream of the last one.
     requests: u64,
     last_request: u32,
-    /// The payload received so far, within a PRIORITY_UPDATE frame.
-    priority_update: Option<Vec<u8>>,
-    /// The priority changes in the last bytes scanned, each with its stream ID.
-    priority_updates: Vec<(u64, Priority)>,
     /// Counts of the rate-limited frame types in the current window.
     counts: [u32; 5],
     /// Streams opened in the current window.
@@ -94,8 +87,6 @@ impl FrameTracker {
             last_stream: 0,
             requests: 0,
             last_request: 0,
-            priority_update: None,
-            priority_updates: Vec::new(),
             counts: [0; 5],
             opened: 0,
             bytes_sent: 0,
@@ -143,7 +134,6 @@ impl FrameTracker {
             let skipped = usize::try_from(self.skips).unwrap_or(usize::MAX);
             let skipped = skipped.min(bytes.len());
             self.skips -= skipped as u64;
-            self.read_priority_update(&bytes[..skipped]);
             bytes = &bytes[skipped..];
             if bytes.is_empty() {
                 return;
@@ -160,32 +150,10 @@ impl FrameTracker {
         }
     }
 
-    /// Collects a part of the current payload, if that belongs to a PRIORITY_UPDATE frame.
-    fn read_priority_update(&mut self, part: &[u8]) {
-        let Some(payload) = &mut self.priority_update else {
-            return;
-        };
-        payload.extend_from_slice(part);
-        if let Some(payload) = self.priority_update.take_if(|_| self.skips == 0)
-            && let Some((stream, value)) = payload.split_first_chunk()
-        {
-            let stream = u32::from_be_bytes(*stream) & (u32::MAX >> 1);
-            self.priority_updates
-                .push((stream.into(), Priority::DEFAULT.with(value)));
-        }
-    }
-
-    /// Removes and returns the priority changes, each with its stream ID.
-    pub(super) fn take_priority_updates(&mut self) -> impl Iterator<Item = (u64, Priority)> {
-        self.priority_updates.drain(..)
-    }
-
     /// Processes a complete frame header.
     fn begin(&mut self, now: &impl Fn() -> Instant) -> Option<Flood> {
         let [a, b, c, kind, flags, stream @ ..] = self.head;
         self.skips = u32::from_be_bytes([0, a, b, c]).into();
-        let is_update = kind == PRIORITY_UPDATE && self.skips <= PRIORITY_UPDATE_BYTES_MAX;
-        self.priority_update = is_update.then(Vec::new);
         self.skips_head = matches!(kind, HEADERS | CONTINUATION);
         if self.skips_head {
             self.is_head_open = flags & END_HEADERS == 0;
@@ -456,40 +424,5 @@ mod tests {
                 frames.scan(&read, || now);
             }
         }
-    }
-
-    #[test]
-    fn a_priority_update_names_a_past_or_future_request() {
-        let mut tracker = FrameTracker::new(LIMITS, Instant::now());
-        let mut bytes = vec![0; PREFACE_BYTES as usize];
-        for (kind, stream, payload) in [
-            (PRIORITY_UPDATE, 0, &b"\0\0\0\x01u=0"[..]),
-            (HEADERS, 1, b""),
-            (HEADERS, 3, b""),
-            (PRIORITY_UPDATE, 0, b"\0\0\0\x01u=1, i"),
-            (PRIORITY_UPDATE, 0, b"\0\0\0\x05u=2"),
-            (PRIORITY_UPDATE, 0, b"\0\0"),
-        ] {
-            bytes.extend([
-                0,
-                0,
-                payload.len() as u8,
-                kind,
-                END_HEADERS,
-                0,
-                0,
-                0,
-                stream,
-            ]);
-            bytes.extend(payload);
-        }
-        bytes
-            .chunks(5)
-            .for_each(|part| tracker.scan(part, Instant::now));
-        let updates = tracker.take_priority_updates();
-        let updates: Vec<_> = updates
-            .map(|(request, priority)| (request, priority.urgency))
-            .collect();
-        assert_eq!(updates, [(1, 0), (1, 1), (5, 2)]);
     }
 }

@@ -51,11 +51,6 @@ impl ConnectionStream {
         let before = open_head(frames);
         frames.set_bytes_sent(self.connection.bytes_sent());
         frames.scan(bytes, Instant::now);
-        if let Some(scheduler) = self.connection.scheduler.get() {
-            for (stream, priority) in frames.take_priority_updates() {
-                scheduler.update(stream, priority);
-            }
-        }
         let now = open_head(frames);
         if now.is_some() && now != before {
             self.restart_head_timeout();

@@ -5,7 +5,6 @@
 //! next credit. A body that waits for its source or for flow control is not in the queue, so it delays no other.
 
 use std::{
-    collections::VecDeque,
     sync::Mutex,
     task::{Poll, Waker},
 };
@@ -19,8 +18,6 @@ use super::Priority;
 const FRAME_BYTES: usize = 16 << 10;
 /// One round in this many starts with the body that has waited longest, so that no response starves (RFC 9218 §10).
 const FAIR_ROUND_EVERY: u32 = 16;
-/// Maximum number of PRIORITY_UPDATE frames remembered: the default limit of concurrent streams.
-const UPDATES_MAX: usize = 256;
 
 /// The scheduler of one connection. Responses are identified by their stream ID.
 #[derive(Debug, Default)]
@@ -34,8 +31,6 @@ struct State {
     rounds: u32,
     /// The bodies that wait for credit, longest first.
     waiting: Vec<Waiter>,
-    /// The priorities that the client has changed, newest first.
-    updates: VecDeque<(u64, Priority)>,
     /// The waker of the connection's task, which starts each round.
     connection: Option<Waker>,
 }
@@ -74,10 +69,9 @@ impl Scheduler {
                 return Poll::Ready(granted);
             }
             None => {
-                let updated = state.updates.iter().find(|(of, _)| *of == request);
                 state.waiting.push(Waiter {
                     request,
-                    priority: updated.map_or(priority, |(_, updated)| *updated),
+                    priority,
                     wanted,
                     granted: 0,
                     waker: waker.clone(),
@@ -91,16 +85,6 @@ impl Scheduler {
     /// Removes an abandoned response from the queue.
     pub(crate) fn cancel(&self, request: u64) {
         locked(&self.0).remove(request);
-    }
-
-    /// Changes the priority of a response, which may not have started yet.
-    pub(crate) fn update(&self, request: u64, priority: Priority) {
-        let mut state = locked(&self.0);
-        state.updates.truncate(UPDATES_MAX - 1);
-        state.updates.push_front((request, priority));
-        if let Some(waiter) = state.waiting.iter_mut().find(|one| one.request == request) {
-            waiter.priority = priority;
-        }
     }
 
     /// Starts the next round, unless a body has yet to use its credit. The connection's task calls this when it has
@@ -172,7 +156,7 @@ mod tests {
     use super::*;
 
     /// Returns the requests in the order in which their bodies of 256 KiB end. All wait behind an earlier body.
-    fn finishing_order(priorities: &[&str], update: Option<(u64, &str)>) -> Vec<u64> {
+    fn finishing_order(priorities: &[&str]) -> Vec<u64> {
         let scheduler = Scheduler::default();
         let waker = Waker::noop();
         let parse = |value: &str| Priority::DEFAULT.with(value.as_bytes());
@@ -193,9 +177,6 @@ mod tests {
                     ended.extend((*left == 0).then_some(request));
                 }
             }
-            if let Some((request, priority)) = update {
-                scheduler.update(request, parse(priority));
-            }
             scheduler.next_round(waker);
         }
         ended
@@ -203,11 +184,7 @@ mod tests {
 
     #[test]
     fn bodies_finish_in_order_of_urgency_and_then_request_order() {
-        assert_eq!(
-            finishing_order(&["u=5", "u=3", "u=0", "u=3"], None),
-            [2, 1, 3, 0]
-        );
-        assert_eq!(finishing_order(&["u=5", "u=3"], Some((0, "u=1"))), [0, 1]);
+        assert_eq!(finishing_order(&["u=5", "u=3", "u=0", "u=3"]), [2, 1, 3, 0]);
     }
 
     #[test]
