@@ -64,6 +64,11 @@ impl TlsStream {
         Poll::Ready(Ok(()))
     }
 
+    /// Checks whether ALPN has chosen HTTP/2.
+    pub fn is_http2(&self) -> bool {
+        self.tls.alpn_protocol() == Some(b"h2")
+    }
+
     /// Returns the negotiated parameters. Call this after the handshake.
     pub fn session_info(&self) -> SessionInfo {
         SessionInfo {

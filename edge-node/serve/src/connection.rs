@@ -97,6 +97,8 @@ pub(super) struct OpenedConnection {
     pub(super) arrival: ConnectionInfo,
     /// HTTP bytes that were already read.
     pub(super) buffered: BytesMut,
+    /// Whether ALPN has chosen HTTP/2.
+    pub(super) must_be_http2: bool,
     /// The node at the other end of a link.
     pub(super) node: Option<LinkPeer>,
     /// The guard that counts the connection against its client's limit.
@@ -110,6 +112,7 @@ impl OpenedConnection {
             stream,
             arrival,
             buffered: BytesMut::new(),
+            must_be_http2: false,
             node: None,
             connected: ConnectionGuard::default(),
         }

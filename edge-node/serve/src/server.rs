@@ -125,6 +125,7 @@ impl<F> Server<F> {
             .fast_path
             .as_ref()
             .map(|fast_path| fast_path.session(&connection));
+        let must_be_http2 = opened.must_be_http2;
         let stream = Box::new(ConnectionStream::new(
             opened,
             &self.limits,
@@ -133,7 +134,7 @@ impl<F> Server<F> {
         ));
         async move {
             server
-                .serve_stream(stream, &connection, &registration)
+                .serve_stream(stream, must_be_http2, &connection, &registration)
                 .await;
             // The responses are counted by now, so the listener may end.
             drop((registration, slot));
@@ -143,6 +144,7 @@ impl<F> Server<F> {
     async fn serve_stream<S>(
         &self,
         mut stream: Box<ConnectionStream>,
+        must_be_http2: bool,
         connection: &Arc<Connection>,
         registration: &Registration,
     ) where
@@ -163,6 +165,7 @@ impl<F> Server<F> {
             Ok(true) if self.limits.h2_streams > 0 => {
                 Box::pin(http2::serve(&mut stream, service, connection, &self.limits)).await
             }
+            Ok(false) if must_be_http2 => Err("no HTTP/2 preface (RFC 9113 §3.4)".into()),
             Ok(_) => {
                 let service = service_fn(move |request: Request<Incoming>| {
                     service.call(request.map(Into::into))

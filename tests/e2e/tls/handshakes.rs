@@ -385,3 +385,22 @@ async fn ipv4_and_ipv6_reach_a_listener_on_all_addresses() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs openssl")]
+async fn a_client_that_chose_http2_gets_no_http1_response() {
+    let origin = Origin::start().await.unwrap();
+    let edges = TlsEdges::start(&origin.url(), 1, "127.0.0.1").await;
+    for (protocol, is_answered) in [("http/1.1", true), ("h2", false)] {
+        let mut client = edges.connect(0, &["-quiet", "-alpn", protocol]);
+        client.send("INVALID CONNECTION PREFACE\r\n\r\n").await;
+        let mut received = String::new();
+        let reading = client.output.read_to_string(&mut received);
+        timeout(RESPONSE_TIMEOUT, reading).await.unwrap().unwrap();
+        assert_eq!(
+            received.starts_with("HTTP/1.1 400"),
+            is_answered,
+            "{protocol}: {received}"
+        );
+    }
+}

@@ -122,7 +122,10 @@ impl Tls {
                 if let Some(observer) = observer {
                     observer.established(&arrival, stream.server_name(), None);
                 }
-                Some(OpenedConnection::new(Box::new(stream), arrival))
+                Some(OpenedConnection {
+                    must_be_http2: stream.is_http2(),
+                    ..OpenedConnection::new(Box::new(stream), arrival)
+                })
             }
             // A health check that only connects is not a handshake.
             Err(AcceptError::Failed(error)) if error.kind() == io::ErrorKind::NotConnected => None,
