@@ -5,4 +5,5 @@ mod connections;
 mod failover;
 pub(crate) mod grpc;
 mod home_networks;
+mod internal_redirects;
 pub(crate) mod tunnels;

@@ -638,7 +638,10 @@ pub(crate) fn kind_of(fault: OriginFault, detail: &str) -> Kind {
             Some(fault) if fault.lacks_connector() => Kind::NoConnector,
             _ => Kind::Unreachable,
         },
-        OriginFault::BadAnswer => Kind::BadResponse,
+        OriginFault::BadAnswer => match Fault::find_in_message(detail) {
+            Some(Fault::InternalRedirect) => Kind::InternalRedirect,
+            _ => Kind::BadResponse,
+        },
         OriginFault::Timeout => Kind::Timeout,
     }
 }

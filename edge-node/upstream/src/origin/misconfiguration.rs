@@ -1,5 +1,5 @@
-//! Setup mistakes that show in valid responses of an origin: a redirect loop, and 421 for the wrong SNI name. The
-//! response still goes to the visitor. The log, `/explain` and `doctor` report the cause and the fix.
+//! Setup mistakes that show in valid responses of an origin: a redirect loop, 421 for the wrong SNI name, and a download
+//! that is left to a web server. The log, `/explain` and `doctor` report the cause and the fix.
 
 use std::{
     collections::HashMap,
@@ -14,11 +14,11 @@ use cluster::{
     site::{Site, normal_host, origin::Origin},
     wire::OriginProblem,
 };
-use http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts};
+use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header, request::Parts};
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::locked;
+use crate::{http_client::Fault, locked};
 
 /// Maximum number of origins with a recorded misconfiguration.
 const ORIGINS_MAX: usize = 1_024;
@@ -28,6 +28,12 @@ const REPORT_TTL: Duration = Duration::from_secs(600);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of characters of a path in a report.
 const PATH_CHARS_MAX: usize = 200;
+
+/// The headers with which an application tells nginx or Apache to send a file as the body.
+const INTERNAL_REDIRECTS: [HeaderName; 2] = [
+    HeaderName::from_static("x-accel-redirect"),
+    HeaderName::from_static("x-sendfile"),
+];
 
 /// A request to an origin, and the headers of its response.
 pub(super) struct Exchange<'a> {
@@ -44,6 +50,8 @@ enum Mistake {
     RedirectLoop,
     /// An `https://` origin responds with 421 to a `Host` that differs from the SNI name.
     SniMismatch,
+    /// The response has one of the [`INTERNAL_REDIRECTS`].
+    InternalRedirect,
 }
 
 /// The misconfigurations of all origins. Unlike a failure, a misconfiguration may affect only some hosts or paths, so
@@ -157,17 +165,27 @@ impl Mistake {
         match self {
             Self::RedirectLoop => "redirects HTTPS visitors to HTTPS in an endless loop",
             Self::SniMismatch => "responds with 421 because SNI and Host differ",
+            Self::InternalRedirect => "sends X-Accel-Redirect or X-Sendfile instead of a file",
         }
     }
 }
 
 impl Exchange<'_> {
     fn mistake(&self) -> Option<Mistake> {
-        if self.origin.url.starts_with("https:") {
+        if self.is_internal_redirect() {
+            Some(Mistake::InternalRedirect)
+        } else if self.origin.url.starts_with("https:") {
             self.is_sni_mismatch().then_some(Mistake::SniMismatch)
         } else {
             self.is_redirect_loop().then_some(Mistake::RedirectLoop)
         }
+    }
+
+    /// Checks whether the response stands for a file that a web server should send.
+    pub(super) fn is_internal_redirect(&self) -> bool {
+        INTERNAL_REDIRECTS
+            .iter()
+            .any(|name| self.response.contains_key(name))
     }
 
     fn is_sni_mismatch(&self) -> bool {
@@ -208,7 +226,7 @@ impl Exchange<'_> {
         let host = self.header("x-forwarded-host");
         match mistake {
             Mistake::SniMismatch => host.to_owned(),
-            Mistake::RedirectLoop => {
+            Mistake::RedirectLoop | Mistake::InternalRedirect => {
                 let scheme = self.header("x-forwarded-proto");
                 let path = self.request.uri.path();
                 format!("{scheme}://{host}{path:.PATH_CHARS_MAX$}")
@@ -225,6 +243,10 @@ impl Exchange<'_> {
                 format!(
                     "use https:// in `origins`, with `sni = \"{host}\"`, or make the origin trust `X-Forwarded-Proto`"
                 ),
+            ),
+            Mistake::InternalRedirect => (
+                format!("visitors get a 502 for {scope}"),
+                Fault::InternalRedirect.hint().to_owned(),
             ),
             Mistake::SniMismatch => (
                 format!(

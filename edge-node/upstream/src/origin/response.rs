@@ -63,13 +63,21 @@ impl Origins {
         let origin = &endpoint.origin;
         self.refusals
             .record(&site.name, &origin.url, request, response.status());
-        self.misconfigurations.observe(&Exchange {
+        let exchange = Exchange {
             site,
             origin,
             request,
             status: response.status(),
             response: response.headers(),
-        });
+        };
+        self.misconfigurations.observe(&exchange);
+        if exchange.is_internal_redirect() {
+            return Err(OriginError {
+                kind: Fault::InternalRedirect,
+                origin: origin.url.clone(),
+                detail: Fault::InternalRedirect.hint().to_owned(),
+            });
+        }
         if let Some(check) = Check::of(response.headers())
             && has_content(&request.method, response.status())
         {
