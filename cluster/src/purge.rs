@@ -14,12 +14,14 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
     scope::{CanonicalTarget, Canonicalizer, Mark, Step},
-    table::{Content, Hit, LogRange, Object, PurgeTable, Verdict},
+    table::{ALL_SITES, Content, Hit, LogRange, Object, PurgeTable, Verdict},
 };
 
 /// Maximum number of scopes in one purge.
@@ -97,6 +99,17 @@ pub enum Scope {
     Tag(String),
     /// All objects of the site.
     All,
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Url(url) => f.write_str(url),
+            Self::Prefix(prefix) => write!(f, "{prefix}*"),
+            Self::Tag(tag) => write!(f, "tag {tag}"),
+            Self::All => f.write_str("everything"),
+        }
+    }
 }
 
 /// An invalidation, as requested.

@@ -1,5 +1,5 @@
 //! Purge requests in other products' formats, as sent by clients of Fastly's API and of Varnish, including CMS plugins.
-//! Each is translated into one [`PurgeRequest`] per affected site. No I/O.
+//! Each is translated into one [`PurgeRequest`] per affected site, which [`resolve()`] turns into scopes. No I/O.
 //!
 //! - Fastly's API: `POST /service/{site}/purge/{key}`, `POST /service/{site}/purge` with `Surrogate-Key` or JSON,
 //!   `POST /service/{site}/purge_all`, `POST /purge/{host}/{path}`; `Fastly-Soft-Purge: 1`.
@@ -27,14 +27,20 @@
 mod fastly;
 mod headers;
 mod pattern;
+mod resolve;
 mod site_match;
+mod site_url;
 #[cfg(test)]
 mod tests;
 
 use http::{HeaderMap, StatusCode, Uri, header::HOST};
 use serde_json::{Value, json};
 
-pub use self::site_match::SiteSelector;
+pub use self::{
+    resolve::{resolve, site_of},
+    site_match::SiteSelector,
+    site_url::SiteUrl,
+};
 use settings::{host::normal_host, pattern::UrlPattern};
 
 use self::{

@@ -29,7 +29,6 @@ pub(crate) mod recovery;
 pub(crate) mod requests;
 mod rollback;
 mod session;
-mod site_url;
 pub(crate) mod sites;
 pub(crate) mod steering;
 mod targets;

@@ -1,10 +1,12 @@
-//! The admin listener: `/metrics /livez /readyz /explain /peers`, for the operator and Prometheus. Control planes
-//! also get the recent [`requests`], and the [`preview`] of a change, through the peer listener.
+//! The admin listener: `/metrics /livez /readyz /explain /peers`, for the operator and Prometheus. A standalone edge
+//! also accepts [`purges`]. Control planes get the recent [`requests`], and the [`preview`] of a change, through the peer
+//! listener.
 
 mod copies;
 mod explain;
 mod gauges;
 mod preview;
+mod purges;
 mod replay;
 mod requests;
 mod why;
@@ -20,7 +22,7 @@ use axum::{
     http::{HeaderMap, StatusCode, Uri, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::get,
+    routing::{get, post},
 };
 use bytes::Bytes;
 use cache::{Cache, policy::refusals::Refusals};
@@ -29,7 +31,7 @@ use cluster::{
     membership::{Membership, node::NodeId},
     purge_dialects::is_purge,
     site::https::{AUTO, INTERNAL},
-    wire::{EdgeHealth, ErrorResponse, HEALTH_PROBLEMS_MAX},
+    wire::{EdgeHealth, ErrorResponse, HEALTH_PROBLEMS_MAX, PURGES},
 };
 use fetch::Forgeries;
 use runtime::clock::Clock;
@@ -188,6 +190,7 @@ pub(crate) fn router(admin: Admin) -> Router {
         .route("/metrics", get(metrics))
         .route("/peers", get(peers))
         .route("/explain", get(explain::explain))
+        .route(PURGES, post(purges::create))
         .with_state(admin)
         .layer(middleware::from_fn(reject_purges))
         .layer(
@@ -199,7 +202,7 @@ pub(crate) fn router(admin: Admin) -> Router {
         )
 }
 
-/// Rejects purge requests with a hint on where to send them, and passes all other requests on. A 404 would be
+/// Rejects the purge requests of plugins with a hint on where to send them, and passes all other requests on. A 404 would be
 /// misleading: some clients take it to mean that nothing was cached.
 async fn reject_purges(request: Request, next: Next) -> Response {
     if !is_purge(request.method().as_str(), request.uri().path()) {

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The site of a purge that covers all sites. No site has this name.
-const ALL_SITES: &str = "";
+pub const ALL_SITES: &str = "";
 /// Maximum number of purge scopes per segment of the purge table: the capacity of a hash table with 65,536 slots.
 const SEGMENT_SCOPES_MAX: usize = 57_344;
 /// Minimum number of segments in a full purge table, so that evicting one drops few entries.

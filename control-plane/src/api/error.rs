@@ -5,7 +5,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use cluster::wire::ErrorResponse;
+use cluster::{purge_dialects::TranslateError, wire::ErrorResponse};
 
 /// An error that is sent as the response to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,6 +80,12 @@ impl ApiError {
 /// Truncates a name from a request, for use in error messages.
 pub(super) fn truncated(name: &str) -> String {
     name.chars().take(64).collect()
+}
+
+impl From<TranslateError> for ApiError {
+    fn from(error: TranslateError) -> Self {
+        Self::field(error.status, &error.field, error.reason)
+    }
 }
 
 impl IntoResponse for ApiError {

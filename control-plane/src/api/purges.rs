@@ -20,6 +20,7 @@ use axum::{
 use cluster::{
     object::key::Key,
     purge::{CAUSE_PARAMETER, NAME_PARAMETER, Position, Purge, SCOPE_BYTES_MAX, SCOPES_MAX},
+    purge_dialects::{resolve, site_of},
     wire::{PURGE_PAGE_MAX, PURGES, PurgeRequest, PurgeStatus, PurgeWait},
 };
 use serde::Deserialize;
@@ -68,7 +69,7 @@ async fn create(
     let mut request = request::parse(&body).inspect_err(|_| app.metrics.purged("refused"))?;
     if request.site.is_empty() {
         // Treat a site that the caller may not purge as unknown, so that its name is not revealed.
-        let site = request::site_of(&request, app.sites.snapshot().map());
+        let site = site_of(&request, app.sites.snapshot().map());
         request.site = site
             .filter(|site| caller.check_site(site).is_ok())
             .unwrap_or_default();
@@ -114,7 +115,7 @@ async fn perform(
     } else {
         caller.check_site(&request.site).map_err(ApiError::from)
     };
-    let purge = allowed.and_then(|()| request::purge(request, app.sites.snapshot().map()));
+    let purge = allowed.and_then(|()| Ok(resolve(request, app.sites.snapshot().map())?));
     let purge = purge.inspect_err(|_| app.metrics.purged("refused"))?;
     if app.purge_log.head().borrow().log == 0 {
         app.metrics.purged("failed");

@@ -12,6 +12,7 @@ use axum::{
 };
 use cluster::{
     membership::node::{NodeId, Role},
+    purge_dialects::SiteUrl,
     site::{Site, SiteMap},
     wire::{NodeStatus, WARM, WARM_URL_BYTES_MAX, WarmList, WarmRequest, WarmStatus},
 };
@@ -23,7 +24,6 @@ use super::{
     extract::{JsonBody, PathName},
     location,
     paths::Paths,
-    site_url::SiteUrl,
 };
 use crate::{sites::snapshot::Snapshot, warm::JobError};
 

@@ -388,12 +388,7 @@ fn page_text(page: &PurgePage) -> String {
 }
 
 fn scopes(scopes: &[Scope]) -> String {
-    let shown = scopes.iter().take(SCOPES_SHOWN).map(|scope| match scope {
-        Scope::Url(url) => url.clone(),
-        Scope::Prefix(prefix) => format!("{prefix}*"),
-        Scope::Tag(tag) => format!("tag {tag}"),
-        Scope::All => "everything".to_owned(),
-    });
+    let shown = scopes.iter().take(SCOPES_SHOWN).map(Scope::to_string);
     let mut text = shown.collect::<Vec<_>>().join(", ");
     if scopes.len() > SCOPES_SHOWN {
         text.push_str(&format!(", and {} more", scopes.len() - SCOPES_SHOWN));

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use axum::Extension;
 use cluster::{
     link::Links,
     tls::{accept::Acceptor, quic::QuicTls, tickets::Tickets},
@@ -32,6 +33,7 @@ use tokio::{
     sync::watch,
     task::{JoinError, JoinHandle, JoinSet},
 };
+use tower::Layer as _;
 
 use super::{Addresses, Parts, StartError};
 use crate::{
@@ -343,7 +345,9 @@ impl Listeners {
             self.stop.subscribe(),
             self.drain,
             None,
-            move |_| TowerToHyperService::new(router.clone()),
+            move |connection| {
+                TowerToHyperService::new(Extension(connection.arrival).layer(router.clone()))
+            },
         ));
     }
 }

@@ -31,7 +31,7 @@ use sites::{
 };
 use state::{
     metrics::Metrics,
-    purges::{Checks, Purges},
+    purges::{Checks, PurgeSource, Purges},
 };
 use tokio::sync::watch;
 use upstream::{Upstream, UpstreamConfig};
@@ -113,15 +113,15 @@ pub(super) async fn purges(
     let clock = clock.clone();
     let dir = config.data_dir.clone();
     let scopes_max = config.cache.purge_scopes;
-    if config.cluster.is_none() {
-        let purges = spawn_blocking(move || Purges::standalone(&dir, sites, clock)).await?;
-        return Ok((purges, None));
-    }
-    let watches = config.has_control_plane();
-    let opening = move || Purges::open(&dir, Some(held), scopes_max, watches, sites, clock);
+    let source = match &config.cluster {
+        None => PurgeSource::Itself,
+        Some(_) if config.has_control_plane() => PurgeSource::ControlPlane,
+        Some(_) => PurgeSource::Peers,
+    };
+    let opening = move || Purges::open(&dir, Some(held), scopes_max, source, sites, clock);
     let opened = spawn_blocking(opening).await?;
     let (purges, checks) = opened.map_err(StartError::Purges)?;
-    Ok((purges, Some(checks)))
+    Ok((purges, config.cluster.is_some().then_some(checks)))
 }
 
 /// Opens the certificates from the configuration and the data directory, and prepares for ordering new ones.

@@ -16,7 +16,6 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use runtime::timer::TimeLimit;
 use serde::Serialize;
 use serve::{Connection, body::RequestBody};
-use state::purges::ApplyError;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use upstream::shield::protocol;
@@ -88,9 +87,6 @@ impl PeerApi {
         }
         match self.purges.apply(records, None).await {
             Ok(applied) => json_response(StatusCode::OK, &PurgeApplied { applied }),
-            Err(error @ ApplyError::Standalone) => {
-                error_response(StatusCode::NOT_FOUND, &error.to_string(), None)
-            }
             Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string(), None),
         }
     }

@@ -4,6 +4,7 @@
 //!   is valid ([`validity`]);
 //! - its copy on disk ([`journal`]), which a thread of its own writes ([`writer`]);
 //! - the latest records, for peers that miss some ([`recent`]), and which purges are recent ([`just_purged`]);
+//! - purges that an edge without a cluster accepts itself ([`standalone`]);
 //! - purges that only peers have reported ([`unconfirmed`]);
 //! - paths that origins have declared changed, until their purge is in the table ([`origin_declared`]);
 //! - whether this node may have missed a purge ([`watch`], and [`last_contact`] after a restart).
@@ -25,6 +26,7 @@ pub mod last_contact;
 pub mod origin_declared;
 pub mod pull;
 pub mod recent;
+mod standalone;
 pub mod tags;
 mod unconfirmed;
 mod validity;
@@ -75,7 +77,19 @@ pub struct Purges {
     shared: Arc<Shared>,
 }
 
+/// Where a node's purges come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PurgeSource {
+    /// From control planes. The node assumes that it has missed purges until it has [caught up](Purges::record_check).
+    ControlPlane,
+    /// Only from peers: the node is in a cluster, but has no control plane.
+    Peers,
+    /// From its own users: the node is [`standalone`].
+    Itself,
+}
+
 struct Shared {
+    source: PurgeSource,
     table: RwLock<PurgeTable>,
     /// The purges that only peers have reported, ordered by time instead of log position.
     unconfirmed: RwLock<PurgeTable>,
@@ -100,13 +114,13 @@ struct Shared {
     doubted_ms: u64,
     sites: Arc<ArcSwap<Sites>>,
     clock: Clock,
-    jobs: Option<mpsc::Sender<Job>>,
+    jobs: mpsc::Sender<Job>,
     /// Requests for a check for missed purges.
     checks: mpsc::Sender<oneshot::Sender<()>>,
     /// Notified when a gap in the purge log shows that a record is missing.
     gap: Notify,
     /// The path of the [`LastContact`] file, and the time last written to it.
-    last_contact_path: Option<PathBuf>,
+    last_contact_path: PathBuf,
     last_contact_written_ms: AtomicU64,
     /// Held while the last-contact file is written, so that at most one thread blocks on the disk.
     last_contact_permit: Arc<Semaphore>,
@@ -131,9 +145,6 @@ const KINDS: [&str; 4] = ["url", "prefix", "tag", "all"];
 /// Why purges were not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// This node is in no cluster.
-    #[error("this node does not accept purges: it is not in a cluster")]
-    Standalone,
     /// The purges are in effect, but not on disk.
     #[error("purges could not be written: {0}")]
     Disk(String),
@@ -146,22 +157,7 @@ pub enum ApplyError {
 pub type Checks = mpsc::Receiver<oneshot::Sender<()>>;
 
 impl Purges {
-    /// Creates the state for a node without a cluster, whose only purges are those that origins declare. Blocks.
-    pub fn standalone(dir: &Path, sites: Arc<ArcSwap<Sites>>, clock: Clock) -> Self {
-        let (checks, _) = mpsc::channel(1);
-        Self::from_parts(
-            PurgeTable::new(1),
-            SyncState::Off,
-            None,
-            checks,
-            dir,
-            sites,
-            clock,
-        )
-    }
-
-    /// Opens the purge files in `dir`, for a table of at most `scopes_max` scopes. With `watches`, the node assumes
-    /// that it may have missed purges until it has [caught up](Purges::record_check). Files that vanish are rewritten
+    /// Opens the purge files in `dir`, for a table of at most `scopes_max` scopes. Files that vanish are rewritten
     /// as long as `dir` is still the directory locked by `dir_lock`. Also returns the queue of check requests. Blocks.
     ///
     /// # Errors
@@ -171,11 +167,14 @@ impl Purges {
         dir: &Path,
         dir_lock: Option<Arc<LockedDir>>,
         scopes_max: usize,
-        watches: bool,
+        source: PurgeSource,
         sites: Arc<ArcSwap<Sites>>,
         clock: Clock,
     ) -> std::io::Result<(Self, Checks)> {
-        let (journal, table) = Journal::open(dir, scopes_max)?;
+        let (mut journal, mut table) = Journal::open(dir, scopes_max)?;
+        if source == PurgeSource::Itself {
+            standalone::prepare(&mut journal, &mut table, scopes_max, clock.unix_ms());
+        }
         let journal = match dir_lock {
             Some(dir_lock) => journal.with_dir_lock(dir_lock),
             None => journal,
@@ -184,29 +183,15 @@ impl Purges {
         let (jobs, waiting) = mpsc::channel(JOBS_MAX);
         let (checks, check_requests) = mpsc::channel(CHECKS_MAX);
         let last_contact = LastContact::read(dir, table.applied());
-        let watch = if watches {
+        let watch = if source == PurgeSource::ControlPlane {
             SyncState::CatchingUp(last_contact.map(|contact| contact.head_ms))
         } else {
             SyncState::Off
         };
-        let purges = Self::from_parts(table, watch, Some(jobs), checks, dir, sites, clock);
-        purges.set_edges(last_contact.map_or(0, |contact| contact.edges));
-        writer::start(Arc::downgrade(&purges.shared), journal, waiting)?;
-        Ok((purges, check_requests))
-    }
-
-    fn from_parts(
-        table: PurgeTable,
-        watch: SyncState,
-        jobs: Option<mpsc::Sender<Job>>,
-        checks: mpsc::Sender<oneshot::Sender<()>>,
-        dir: &Path,
-        sites: Arc<ArcSwap<Sites>>,
-        clock: Clock,
-    ) -> Self {
         let mark = DirtyMarker::open(dir.join(MARKER_FILE));
         let shared = Shared {
-            last_contact_path: jobs.is_some().then(|| dir.join(LAST_CONTACT_FILE)),
+            source,
+            last_contact_path: dir.join(LAST_CONTACT_FILE),
             last_contact_written_ms: AtomicU64::new(0),
             last_contact_permit: Arc::new(Semaphore::new(1)),
             is_released: AtomicBool::new(false),
@@ -230,13 +215,15 @@ impl Purges {
             jobs,
             checks,
             gap: Notify::new(),
-            edges: AtomicUsize::new(0),
+            edges: AtomicUsize::new(last_contact.map_or(0, |contact| contact.edges)),
             clock_ahead_ms: AtomicI64::new(0),
             counts: Counts::default(),
         };
-        Self {
+        let purges = Self {
             shared: Arc::new(shared),
-        }
+        };
+        writer::start(Arc::downgrade(&purges.shared), journal, waiting)?;
+        Ok((purges, check_requests))
     }
 
     /// Treats objects fetched by the nodes in `distrust` as invalid from now on. The list never names `me`.
@@ -505,7 +492,7 @@ mod tests {
     #[tokio::test]
     async fn objects_from_an_untrusted_node_are_invalid_until_it_is_trusted_again() {
         let dir = tempdir().unwrap();
-        let purges = Purges::standalone(dir.path(), Arc::default(), Clock::system());
+        let purges = standalone::tests::open(dir.path());
         let config = StoreConfig {
             dir: dir.path().join("data"),
             disk_bytes_max: DISK_BYTES_MIN,
@@ -566,7 +553,7 @@ mod tests {
             dir.path(),
             None,
             1_000,
-            true,
+            PurgeSource::ControlPlane,
             Arc::default(),
             Clock::system(),
         )
@@ -609,8 +596,15 @@ mod tests {
     #[tokio::test]
     async fn a_purge_counts_as_recent_unless_received_while_catching_up() {
         let dir = tempdir().unwrap();
-        let (purges, _) =
-            Purges::open(dir.path(), None, 100, true, Arc::default(), Clock::system()).unwrap();
+        let (purges, _) = Purges::open(
+            dir.path(),
+            None,
+            100,
+            PurgeSource::ControlPlane,
+            Arc::default(),
+            Clock::system(),
+        )
+        .unwrap();
         let rules = KeyRules::default();
         let fields = HeaderMap::new();
         let has_just_hit = |site| {
@@ -638,8 +632,15 @@ mod tests {
     async fn a_node_that_lost_purges_reports_no_confirmation() {
         let dir = tempdir().unwrap();
         let started = || {
-            let (purges, _) =
-                Purges::open(dir.path(), None, 100, true, Arc::default(), Clock::system()).unwrap();
+            let (purges, _) = Purges::open(
+                dir.path(),
+                None,
+                100,
+                PurgeSource::ControlPlane,
+                Arc::default(),
+                Clock::system(),
+            )
+            .unwrap();
             purges
         };
         let vouches = || started().page(7, 0, 10).age_ms.is_some();

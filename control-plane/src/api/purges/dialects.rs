@@ -54,7 +54,7 @@ async fn handle(app: &App, request: Request<Body>) -> Result<Response, ApiError>
     let translated = translate(parts.method.as_str(), &parts.uri, &parts.headers, &body);
     let refused = |error: TranslateError| {
         app.metrics.purged("refused");
-        ApiError::field(error.status, &error.field, error.reason)
+        ApiError::from(error)
     };
     let translated = translated.map_err(refused)?;
     let purges = {

@@ -1,14 +1,14 @@
 //! Purge requests sent to an edge, with the usual proxy methods (`PURGE`, `BAN`, …) or Fastly's API. They are
-//! translated and submitted to a control plane. They are accepted only from addresses in the site's `purge_from`, and
-//! not through a proxy that may hide the client's address. They are never forwarded to the origin, which might trust
-//! them because they come from the edge.
+//! translated, and submitted to a control plane unless the edge is standalone. They are accepted only from addresses in
+//! the site's `purge_from`, and not through a proxy that may hide the client's address. They are never forwarded to the
+//! origin, which might trust them because they come from the edge.
 
 use std::net::IpAddr;
 
 use cache::Source;
 use cluster::{
-    purge_dialects::{SiteSelector, is_purge_at_edge, translate},
-    site::Site,
+    purge_dialects::{SiteSelector, TranslateError, is_purge_at_edge, resolve, translate},
+    site::{Site, SiteMap},
     timeouts,
     wire::{PurgeRequest, PurgeStatus},
 };
@@ -56,6 +56,12 @@ impl From<ServeError> for PurgeRejection {
     }
 }
 
+impl From<TranslateError> for PurgeRejection {
+    fn from(error: TranslateError) -> Self {
+        Self::Message(error.status, error.to_string())
+    }
+}
+
 /// Checks whether a request is a purge request.
 pub(crate) fn is_purge<B>(request: &Request<B>) -> bool {
     let method = request.method().as_str();
@@ -100,8 +106,7 @@ impl Proxy {
         build_response(status, headers, Payload::whole(text.into(), trace))
     }
 
-    /// Authorizes and translates a purge request, and submits it to a control plane. Returns the content type and body
-    /// of the response.
+    /// Authorizes and translates a purge request, and performs it. Returns the content type and body of the response.
     async fn forward_purge(
         &self,
         request: Request<RequestBody>,
@@ -129,11 +134,8 @@ impl Proxy {
         if let Ok(host) = HeaderValue::try_from(&*host) {
             headers.insert(header::HOST, host);
         }
-        let translated = translate(head.method.as_str(), &head.uri, &headers, &body)
-            .map_err(|error| PurgeRejection::Message(error.status, error.to_string()))?;
-        let purges = translated.purges(sites.map(), &allowed);
-        let purges =
-            purges.map_err(|error| PurgeRejection::Message(error.status, error.to_string()))?;
+        let translated = translate(head.method.as_str(), &head.uri, &headers, &body)?;
+        let purges = translated.purges(sites.map(), &allowed)?;
         // The request may name a different site than the one its host belongs to.
         let forbidden = purges.iter().find(|purge| !allowed.contains(&purge.site));
         if let Some(purge) = forbidden {
@@ -143,8 +145,36 @@ impl Proxy {
             let site = sites.compiled_site(&purge.site);
             return Err(forbidden_sender(site.map(|site| &*site.config)));
         }
-        let statuses = self.submit_all(&purges, &host, from).await?;
+        let statuses = if self.services().purges.is_standalone() {
+            self.accept_all(purges, sites.map(), from).await?
+        } else {
+            self.submit_all(&purges, &host, from).await?
+        };
         Ok(translated.response(&statuses))
+    }
+
+    /// Applies the purges that the address `from` sent to this standalone edge.
+    async fn accept_all(
+        &self,
+        requests: Vec<PurgeRequest>,
+        sites: &SiteMap,
+        from: IpAddr,
+    ) -> Result<Vec<PurgeStatus>, PurgeRejection> {
+        let services = self.services();
+        let mut statuses = Vec::with_capacity(requests.len());
+        for request in requests {
+            let purge = resolve(request, sites)?;
+            let accepted = services
+                .purges
+                .accept(purge, from.to_string(), &services.me);
+            statuses.push(accepted.await.map_err(|error| {
+                PurgeRejection::Message(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("{error}; try again."),
+                )
+            })?);
+        }
+        Ok(statuses)
     }
 
     /// Submits the `purges` that the address `from` sent to `host`, concurrently.
@@ -155,8 +185,7 @@ impl Proxy {
         from: IpAddr,
     ) -> Result<Vec<PurgeStatus>, PurgeRejection> {
         if !self.services().upstream.control_planes.is_configured() {
-            let text =
-                "Purging needs a control plane, and this edge has none. Set cluster.control_plane.";
+            let text = "Purging in a cluster needs a control plane, and this edge has none. Set cluster.control_plane.";
             return Err(PurgeRejection::Message(
                 StatusCode::SERVICE_UNAVAILABLE,
                 text.to_owned(),
@@ -254,7 +283,7 @@ fn forbidden_site(name: &str) -> PurgeRejection {
 /// Returns the rejection for a purge of a site that does not accept purges from this sender.
 fn forbidden_sender(site: Option<&Site>) -> PurgeRejection {
     let text = if site.is_none_or(|site| site.purge_from.is_empty()) {
-        "This edge does not accept purges for this site; send them to the control plane."
+        "This edge does not accept purges for this site: add the sender to its purge_from, or use the `purge` command."
     } else {
         "Purges are not accepted from this address."
     };

@@ -62,6 +62,8 @@ pub struct Journal {
     is_behind: bool,
     /// Whether the purge files have been handed over to a successor process.
     is_closed: bool,
+    /// Whether a file was corrupt when the journal was opened, or only one of the two was there.
+    was_incomplete: bool,
 }
 
 impl Journal {
@@ -74,9 +76,11 @@ impl Journal {
         let read = if_exists(std::fs::read(dir.join(SNAPSHOT)))?;
         let body = read.as_deref().and_then(verified_body);
         let table = body.and_then(|body| PurgeTable::from_bytes(body, scopes_max));
-        if read.is_some() && table.is_none() {
+        let is_corrupt = read.is_some() && table.is_none();
+        if is_corrupt {
             warn!("purge snapshot is corrupt; pulling all purges again");
         }
+        let has_log = dir.join(LOG).exists();
         let mut table = table.unwrap_or_else(|| PurgeTable::new(scopes_max));
         let mut log = open_log(dir)?;
         let mut bytes = Vec::new();
@@ -98,7 +102,9 @@ impl Journal {
                 "purge log on disk is truncated; dropping the incomplete tail"
             );
         }
+        let lacks_file = if read.is_some() { !has_log } else { good > 0 };
         let journal = Self {
+            was_incomplete: is_corrupt || lacks_file || good < bytes.len(),
             dir: dir.to_owned(),
             dir_lock: None,
             has_inode_numbers: refers_to(&dir.join(LOG), &log),
@@ -110,6 +116,11 @@ impl Journal {
             is_closed: false,
         };
         Ok((journal, table))
+    }
+
+    /// Checks whether purges may have been lost, if the journal was last used with a snapshot.
+    pub(crate) fn was_incomplete(&self) -> bool {
+        self.was_incomplete
     }
 
     /// Makes the journal rewrite vanished files only while their directory is still the one locked by `dir_lock`.

@@ -55,7 +55,8 @@ impl Purges {
     pub async fn write_last_contact(&self) {
         let head_ms = self.shared.watch().head_ms();
         let written_ms = &self.shared.last_contact_written_ms;
-        let (Some(last_contact), Some(head_ms)) = (&self.shared.last_contact_path, head_ms) else {
+        let last_contact = &self.shared.last_contact_path;
+        let Some(head_ms) = head_ms else {
             return;
         };
         if self.shared.is_released.load(Ordering::Acquire)

@@ -113,7 +113,6 @@ impl Purges {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use runtime::clock::Clock;
 
@@ -177,7 +176,7 @@ mod tests {
     fn older_objects_are_revalidated_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let doubts = |fetched_ms| {
-            let purges = Purges::standalone(dir.path(), Arc::default(), Clock::system());
+            let purges = crate::purges::standalone::tests::open(dir.path());
             fetched_ms <= purges.shared.doubted_ms
         };
         assert!(!doubts(1), "there was no change");

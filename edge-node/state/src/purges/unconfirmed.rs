@@ -117,8 +117,15 @@ mod tests {
     #[tokio::test]
     async fn purges_from_peers_invalidate_older_objects_without_advancing_the_position() {
         let dir = tempfile::tempdir().unwrap();
-        let (purges, _) =
-            Purges::open(dir.path(), None, 100, true, Arc::default(), Clock::system()).unwrap();
+        let (purges, _) = Purges::open(
+            dir.path(),
+            None,
+            100,
+            crate::purges::PurgeSource::ControlPlane,
+            Arc::default(),
+            Clock::system(),
+        )
+        .unwrap();
         let now_ms = purges.now_ms();
         let early = now_ms - 3_600_000;
         let late = now_ms + 3_600_000;

@@ -94,7 +94,9 @@ impl Purges {
 
     /// Checks that nothing of a site was purged since `as_of`.
     pub fn is_untouched(&self, site: &str, as_of: Position) -> bool {
-        self.shared.table().is_untouched(site, as_of)
+        self.shared
+            .table()
+            .is_untouched(site, self.comparable(as_of))
     }
 
     /// Returns the effect of the purges after `as_of` on a response with these headers.
@@ -111,7 +113,7 @@ impl Purges {
             &self.shared.table,
             subject,
             headers,
-            as_of,
+            self.comparable(as_of),
             PurgeTable::judge,
         )
     }
@@ -134,7 +136,7 @@ impl Purges {
             &self.shared.table,
             subject,
             headers,
-            as_of,
+            self.comparable(as_of),
             PurgeTable::hits,
         )
     }

@@ -84,7 +84,7 @@ impl Purges {
         let marked = self.shared.marker.rewrite().await;
         marked.map_err(|error| ApplyError::Disk(error.to_string()))?;
         match self.submit(Vec::new(), None, false).await {
-            Ok(_) | Err(ApplyError::Standalone | ApplyError::Stopping) => Ok(()),
+            Ok(_) | Err(ApplyError::Stopping) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -92,7 +92,7 @@ impl Purges {
     /// Releases the files to another process. Later purges take effect on this node, but are not acknowledged.
     pub async fn release(&self) {
         self.shared.is_released.store(true, Ordering::Release);
-        // Without files, or when the node is about to stop, there is nothing to close.
+        // When the node is about to stop, there is nothing to close.
         let _ = self.submit(Vec::new(), None, true).await;
     }
 
@@ -103,7 +103,6 @@ impl Purges {
         range: Option<LogRange>,
         closes: bool,
     ) -> Result<Position, ApplyError> {
-        let jobs = self.shared.jobs.as_ref().ok_or(ApplyError::Standalone)?;
         let (done, applied) = oneshot::channel();
         let job = Job {
             records,
@@ -111,7 +110,11 @@ impl Purges {
             closes,
             done,
         };
-        jobs.send(job).await.map_err(|_| ApplyError::Stopping)?;
+        self.shared
+            .jobs
+            .send(job)
+            .await
+            .map_err(|_| ApplyError::Stopping)?;
         applied.await.map_err(|_| ApplyError::Stopping)?
     }
 }

@@ -1,17 +1,18 @@
 //! URLs of a site as people write and paste them, for purges and warming jobs. Pure.
 
-use axum::http::Uri;
-use cluster::site::{
+use http::Uri;
+use settings::pattern::{UrlPattern, without_invisible};
+
+use crate::site::{
     Site, SiteMap,
     access::{Access, Action},
     parse_host_input,
     signed::SignedLink,
 };
-use settings::pattern::{UrlPattern, without_invisible};
 
 /// A URL or URL prefix of a site.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SiteUrl {
+pub struct SiteUrl {
     /// The host in lower case; `None` means every host of the site.
     pub host: Option<String>,
     /// The port, if one is given.
@@ -31,7 +32,7 @@ impl SiteUrl {
     /// # Errors
     ///
     /// Fails if the text is invalid or ambiguous, or if the host does not belong to the site.
-    pub(super) fn parse(text: &str, site: &Site, sites: &SiteMap) -> Result<Self, String> {
+    pub fn parse(text: &str, site: &Site, sites: &SiteMap) -> Result<Self, String> {
         let cleaned = without_invisible(text);
         let text = &*cleaned;
         let is_own = |host: &str| {
@@ -71,7 +72,7 @@ fn without_token(target: &str, site: &Site) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::site::SiteSet;
+    use crate::site::SiteSet;
 
     use super::*;
 
