@@ -331,8 +331,8 @@ impl ConfigFile {
             sites: self.site,
         };
         let sites = sites.validated().map_err(|e| bad("site", e))?;
-        let sockets = sites.sites.iter().try_for_each(Site::check_no_local_socket);
-        sockets.map_err(|e| bad("site", e))?;
+        let paths = sites.sites.iter().try_for_each(Site::check_no_local_path);
+        paths.map_err(|e| bad("site", e))?;
         for site in sites
             .sites
             .iter()

@@ -35,7 +35,9 @@ use toml::Value;
 
 use self::cli::{
     flags::{CertificateArgs, TimeoutArgs},
+    folders,
     join::JoinArgs,
+    purge::PurgeArgs,
     tunnels::{ConnectArgs, TokenArgs},
 };
 
@@ -43,6 +45,8 @@ use self::cli::{
 const EXAMPLES: &str = "\
 Examples:
   edge-node --origin http://127.0.0.1:3000
+  edge-node --origin /srv/www
+  edge-node purge http://localhost:8080/news
   edge-node check
   edge-node --config /etc/cdn/edge.toml
   edge-node join TOKEN
@@ -64,6 +68,8 @@ enum Command {
     /// Check the configuration, and print the effective values and a description of each site's rules. Without flags,
     /// checks /etc/cdn/edge.toml.
     Check(Box<ServeArgs>),
+    /// Remove URLs, prefixes, tags or a whole site from the cache of a standalone edge on this machine.
+    Purge(PurgeArgs),
     /// Join a cluster with a token from `control-plane nodes invite`: write this node's configuration and the cluster
     /// secret, and run the node. If the node is already configured for that cluster, only update the secret.
     Join(Box<JoinArgs>),
@@ -97,8 +103,8 @@ struct ServeArgs {
     /// Configuration file, in TOML. Other flags take precedence over it.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Origin to cache, for requests to every host: http://host:port or https://host:port.
-    #[arg(long, value_name = "URL")]
+    /// Origin to cache, for requests to every host: http://host:port, https://host:port, or the path of a folder.
+    #[arg(long, value_name = "URL", value_parser = folders::absolute)]
     origin: Option<String>,
     /// Settings for a well-known application at --origin: static, wordpress, nextjs, apt or app.
     #[arg(long, value_name = "NAME", requires = "origin")]
@@ -178,10 +184,6 @@ impl ServeArgs {
         let flags = self.settings();
         let mut file: ConfigFile =
             settings::load(self.config.as_deref(), ENV_PREFIX, variables(), flags)?;
-        let dir = self.config.as_deref().and_then(Path::parent);
-        for site in &mut file.site {
-            site.read_files(dir.unwrap_or_else(|| Path::new("")))?;
-        }
         let listen = &mut file.listen;
         if !self.trusted_proxies.is_empty() {
             listen.trusted_proxies.clone_from(&self.trusted_proxies);
@@ -206,6 +208,11 @@ impl ServeArgs {
         }
         if self.config.is_none() && file.site.is_empty() && file.cluster.control_plane.is_empty() {
             bail!("nothing to serve: give --config FILE or --origin URL (see --help)");
+        }
+        folders::check_public(&file, self.config.as_deref())?;
+        let dir = self.config.as_deref().and_then(Path::parent);
+        for site in &mut file.site {
+            site.read_files(dir.unwrap_or_else(|| Path::new("")))?;
         }
         Ok(file)
     }
@@ -244,6 +251,7 @@ impl ServeArgs {
         site.tls = CertificateArgs::tls(file);
         site.preset = self.preset;
         self.timeouts.apply(&mut site);
+        folders::check_readable(&site).context("--origin")?;
         site.validated().context("--origin")
     }
 }
@@ -257,6 +265,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let done = match cli.command {
         Some(Command::Check(args)) => check(*args),
+        Some(Command::Purge(args)) => cli::purge::purge(args),
         Some(Command::Join(args)) => cli::join::join(&args),
         Some(Command::Connect(args)) => cli::tunnels::connect(args),
         Some(Command::Token(args)) => cli::tunnels::token(*args),
@@ -324,11 +333,14 @@ fn serve(args: &ServeArgs) -> anyhow::Result<()> {
     if let Some(warning) = replaced_sites_warning(config) {
         tracing::warn!("{warning}");
     }
-    let mut sites = config.sites.sites.iter();
-    if !config.has_control_plane() && sites.any(|site| !site.purge_from.is_empty()) {
-        tracing::warn!(
-            "purge_from has no effect: only control planes accept purges, and cluster.control_plane is empty"
-        );
+    for site in &config.sites.sites {
+        // The other sites must not wait for a disk that is not mounted.
+        if let Err(error) = folders::check_readable(site) {
+            tracing::warn!(site = site.name, "{error}");
+        }
+        if ignores_purge_from(config, site) {
+            tracing::warn!(site = site.name, "{WITHOUT_PURGES}");
+        }
     }
     let reload = args.clone();
     let reload: Load = Arc::new(move || load(&reload));
@@ -365,9 +377,12 @@ const BEHIND_PROXY: &str = "\
     #   this node (nginx, HAProxy, a load balancer), that is the proxy's address for every visitor: list the proxy in\n\
     #   listen.trusted_proxies or listen.proxy_protocol\n";
 
-/// The note that `check` prints for a site whose `purge_from` has no effect.
-const WITHOUT_PURGES: &str = "\
-    # - its purge_from has no effect, because only control planes accept purges: add one to cluster.control_plane\n";
+/// The warning for a site whose `purge_from` has no effect.
+const WITHOUT_PURGES: &str = "purge_from has no effect, because a cluster needs a control plane to purge: add one to cluster.control_plane";
+
+fn ignores_purge_from(config: &Config, site: &Site) -> bool {
+    !site.purge_from.is_empty() && config.cluster.is_some() && !config.has_control_plane()
+}
 
 /// The note that `check` prints for a node whose advertised URL is the same for all sites.
 const WITHOUT_HOST: &str = "\
@@ -406,12 +421,13 @@ fn check(mut args: ServeArgs) -> anyhow::Result<()> {
     }
     for site in &config.sites.sites {
         edge_node::check_credentials(&config, site)?;
+        folders::check_readable(site).with_context(|| format!("site {:?}", site.name))?;
         text.push_str(&site.describe_as_comments());
         if site.uses_client_address() && !config.listen.has_proxies() {
             text.push_str(BEHIND_PROXY);
         }
-        if !site.purge_from.is_empty() && !config.has_control_plane() {
-            text.push_str(WITHOUT_PURGES);
+        if ignores_purge_from(&config, site) {
+            text.push_str(&format!("# - its {WITHOUT_PURGES}\n"));
         }
     }
     let certificates = edge_node::certificates_in_comments(&config).map_err(anyhow::Error::msg);

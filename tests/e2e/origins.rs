@@ -3,6 +3,7 @@
 mod bad_neighbours;
 mod connections;
 mod failover;
+mod folders;
 pub(crate) mod grpc;
 mod home_networks;
 mod internal_redirects;

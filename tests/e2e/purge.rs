@@ -5,3 +5,4 @@ pub(crate) mod clock_skew;
 mod completeness;
 mod invalidation;
 mod outage;
+mod standalone;

@@ -1,7 +1,7 @@
 //! Text that a site takes from a file: redirects, error pages, fixed responses, users and keys. The file is read where the site is
 //! applied, and its text travels with the site. Secrets travel encrypted.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -118,6 +118,16 @@ impl Site {
         let buckets = (self.origins.iter_mut().chain(of_rules)).flat_map(|origin| &mut origin.s3);
         let of_buckets = buckets.flat_map(|bucket| &mut bucket.secret);
         of_access.chain(of_buckets.map(|secret| ("origins.s3.secret", secret)))
+    }
+
+    /// Returns the files with secrets that [`Site::read_files`] would read, as they are written.
+    pub fn secret_files(&self) -> Vec<PathBuf> {
+        let mut site = self.clone();
+        let file = |(_, secret): (_, &mut Content)| match secret {
+            Content::File { file } => Some(PathBuf::from(&*file)),
+            _ => None,
+        };
+        site.secrets_mut().filter_map(file).collect()
     }
 
     /// Reduces the text of each key to the secret in it. Returns the secrets in plain text that anyone could guess.

@@ -541,6 +541,9 @@ fn describe_origin(origin: &super::origin::Origin) -> Vec<String> {
     if let Some(path) = &origin.socket {
         sentences.push(format!("{origin} is the Unix socket {path}"));
     }
+    if let Some(path) = &origin.folder {
+        sentences.push(format!("{origin} is the folder {path}"));
+    }
     if let Some(digits) = &origin.fingerprint {
         sentences.push(format!(
             "the certificate of {origin} must have the fingerprint {digits}"

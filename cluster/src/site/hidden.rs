@@ -14,8 +14,9 @@ pub const HIDDEN: &str = "{hidden}";
 /// Keys whose values are shown.
 const SAFE: &str = "
     name hosts preset tls http hsts hsts.max_age cors errors index path when.methods respond.status respond.type
-    origins.weight origins.host origins.sni origins.tunnel origins.socket origins.fingerprint origins.s3.bucket
-    origins.s3.region origins.s3.secret.sealed origin_header.name origin_header.sealed_value origin_header.value_file
+    origins.weight origins.host origins.sni origins.tunnel origins.socket origins.folder origins.fingerprint
+    origins.s3.bucket origins.s3.region origins.s3.secret.sealed
+    origin_header.name origin_header.sealed_value origin_header.value_file
     origin_host ca_file client_certificate private_origins follow_redirects failover shield body_max object_max
     connect_timeout first_byte_timeout between_bytes_timeout origin_concurrency origin_queue origin_queue_timeout
     origin_workers health.expect health.interval health.timeout health.healthy_after health.unhealthy_after

@@ -51,6 +51,8 @@ const EXCEPTIONS_SINCE: u32 = 15;
 const SHARED_BODIES_SINCE: u32 = 17;
 /// The first generation that knows `respond`, `when`, `body_max`, timeouts in rules, and sites without origins.
 const RESPONSES_SINCE: u32 = 18;
+/// The first generation that knows folders as origins.
+const FOLDERS_SINCE: u32 = 19;
 /// The first generation that knows `shield = "auto"`. Older nodes get no `shield`, and use their own default.
 const AUTO_SHIELD_SINCE: u32 = 6;
 const STRIP_COOKIES: &str = "rule.strip_cookies";
@@ -97,6 +99,7 @@ const IN_SITE_SINCE_RESPONSES: Required<Site> = required!("": respond body_max);
 const IN_ORIGIN: Required<Origin> = required!("origins.": s3);
 const IN_ORIGIN_SINCE_TUNNELS: Required<Origin> = required!("origins.": tunnel http2);
 const IN_ORIGIN_SINCE_SOCKETS: Required<Origin> = required!("origins.": socket fingerprint);
+const IN_ORIGIN_SINCE_FOLDERS: Required<Origin> = required!("origins.": folder);
 const IN_RULE: Required<PathRule> = required!("rule.":
     origins headers request_headers cors errors index fallback rewrite ttl_max withhold_cookies purge_on_write
 );
@@ -154,6 +157,11 @@ impl Site {
                 )
             })
             .or_else(|| unknown(RESPONSES_SINCE)?.response_key())
+            .or_else(|| {
+                unknown(FOLDERS_SINCE)?
+                    .all_origins()
+                    .find_map(in_origin(IN_ORIGIN_SINCE_FOLDERS))
+            })
     }
 
     /// Returns a key or form that nodes before [`RESPONSES_SINCE`] do not know.
@@ -364,6 +372,7 @@ mod tests {
             .chain(IN_ORIGIN.iter().map(|(key, _)| *key))
             .chain(IN_ORIGIN_SINCE_TUNNELS.iter().map(|(key, _)| *key))
             .chain(IN_ORIGIN_SINCE_SOCKETS.iter().map(|(key, _)| *key))
+            .chain(IN_ORIGIN_SINCE_FOLDERS.iter().map(|(key, _)| *key))
             .chain(IN_SITE_SINCE_RESPONSES.iter().map(|(key, _)| *key))
             .chain(IN_RULE_SINCE_RESPONSES.iter().map(|(key, _)| *key))
             .chain(IN_RULE.iter().map(|(key, _)| *key))

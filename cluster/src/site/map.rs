@@ -138,7 +138,7 @@ impl SiteMap {
     fn claim(&mut self, site: &Arc<Site>) -> Result<(), BadSite> {
         // Only the sites of a configuration file have no version.
         if self.version > 0 {
-            site.check_no_local_socket()?;
+            site.check_no_local_path()?;
         }
         for host in &site.hosts {
             let taken = if host == "*" {

@@ -25,6 +25,10 @@ use super::{
 pub const SOCKET_PREFIX: &str = "unix:/";
 /// Maximum length of a socket's path on Linux.
 const SOCKET_BYTES_MAX: usize = 107;
+/// The manual's page about applications that need a web server in front of them.
+pub const WEB_SERVER_RECIPE: &str = "docs/recipes/php-django.md";
+/// The URL schemes with which other servers name an application that does not speak HTTP.
+const GATEWAY_SCHEMES: [&str; 4] = ["fastcgi://", "fcgi://", "uwsgi://", "scgi://"];
 /// Maximum weight of an origin. A larger one is probably a typo.
 const WEIGHT_MAX: u32 = 1_000;
 /// Bounds of [`HealthRule::interval`]. More frequent checks would load the origin, and rarer ones are useless.
@@ -39,7 +43,7 @@ const HEALTH_AFTER_MAX: u32 = 20;
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, extend("required" = ["url"]), transform = super::string_or_table)]
 pub struct Origin {
-    /// Base URL, `http://host[:port]` or `https://…`.
+    /// Base URL, `http://host[:port]` or `https://…`; or the path of a folder.
     pub url: String,
     /// The origin's share of the objects relative to the others; 1 when absent.
     #[schemars(range(min = 1, max = WEIGHT_MAX))]
@@ -59,6 +63,9 @@ pub struct Origin {
     /// The path of the Unix socket at which the origin listens: beside the tunnel's connector, or beside an edge whose
     /// own file has the site. A `unix:/path` URL is short for this key.
     pub socket: Option<String>,
+    /// The absolute path of the folder to serve: beside the tunnel's connector, or beside an edge whose own file has
+    /// the site. A URL that is a path is short for this key.
+    pub folder: Option<String>,
     /// The SHA-256 fingerprint of the origin's certificate, which is then the only one that is accepted.
     pub fingerprint: Option<String>,
 }
@@ -84,6 +91,8 @@ struct Table {
     http2: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     socket: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    folder: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
 }
@@ -112,6 +121,7 @@ impl From<&str> for Origin {
             tunnel: None,
             http2: false,
             socket: None,
+            folder: None,
             fingerprint: None,
         }
     }
@@ -142,10 +152,21 @@ impl Origin {
         Some((host, uri.port_u16().unwrap_or(usual)))
     }
 
-    /// Returns what a connector must allow for this origin: `host:port` or `unix:/path`.
-    pub fn connector_target(&self) -> Option<String> {
+    /// Returns the socket as `unix:/path`, or the folder as `/path`, if the origin is one of them.
+    pub fn path(&self) -> Option<String> {
         let socket = self.socket.as_ref().map(|path| format!("unix:{path}"));
-        socket.or_else(|| self.address().map(|(host, port)| format!("{host}:{port}")))
+        socket.or_else(|| self.folder.clone())
+    }
+
+    /// Returns the [path](Self::path), if the edge opens it on its own machine.
+    pub fn local_path(&self) -> Option<String> {
+        self.path().filter(|_| self.tunnel.is_none())
+    }
+
+    /// Returns what a connector must allow for this origin: its [path](Self::path), or `host:port`.
+    pub fn connector_target(&self) -> Option<String> {
+        self.path()
+            .or_else(|| self.address().map(|(host, port)| format!("{host}:{port}")))
     }
 
     /// Returns the bytes of a valid `fingerprint`.
@@ -159,18 +180,13 @@ impl Origin {
     pub fn is_same_server(&self, other: &Self) -> bool {
         self.address() == other.address()
             && self.tunnel == other.tunnel
-            && self.socket == other.socket
+            && self.path() == other.path()
     }
 
-    /// Returns the host and port, unless they are in the network behind a tunnel, or stand for a socket.
+    /// Returns the host and port, unless they are in the network behind a tunnel, or stand for a path.
     pub fn direct_address(&self) -> Option<(String, u16)> {
         self.address()
-            .filter(|_| self.tunnel.is_none() && self.socket.is_none())
-    }
-
-    /// Returns the path of the origin's Unix socket, if the edge opens it itself.
-    pub fn local_socket(&self) -> Option<&str> {
-        self.socket.as_deref().filter(|_| self.tunnel.is_none())
+            .filter(|_| self.tunnel.is_none() && self.path().is_none())
     }
 
     /// Describes the origin's bucket, if it has one: `bucket "site" (public)`.
@@ -186,8 +202,12 @@ impl Origin {
     /// Normalises the URL, the host, the SNI name and the bucket's settings.
     pub fn normalise(&mut self) {
         if let Some(path) = socket_path(&self.url) {
-            self.url = format!("http://{}", socket_name(&path));
+            self.url = format!("http://{}", host_name(&path));
             self.socket = Some(path);
+        }
+        if let Some(path) = folder_path(&self.url) {
+            self.url = format!("http://{}", host_name(&format!("{path}/folder")));
+            self.folder = Some(path);
         }
         self.fingerprint = self.fingerprint.as_deref().map(normalize_fingerprint);
         self.url = normalize_url(&self.url);
@@ -262,6 +282,8 @@ impl Origin {
         }
         self.check_socket()
             .map_err(|reason| ("origins.socket", here(reason.to_owned())))?;
+        self.check_folder()
+            .map_err(|reason| ("origins.folder", here(reason.to_owned())))?;
         self.check_fingerprint()
             .map_err(|reason| ("origins.fingerprint", here(reason.to_owned())))?;
         if let Some(bucket) = &self.s3 {
@@ -282,6 +304,23 @@ impl Origin {
             return Err(
                 "a socket needs an absolute path of up to 107 ASCII characters without spaces or commas, as in \"unix:/run/app.sock\"",
             );
+        }
+        Ok(())
+    }
+
+    fn check_folder(&self) -> Result<(), &'static str> {
+        let Some(path) = &self.folder else {
+            return Ok(());
+        };
+        if !path.starts_with('/') || path.len() > TEXT_BYTES_MAX || path.contains(char::is_control)
+        {
+            return Err(
+                "a folder needs an absolute path without control characters, as in \"/srv/www\"",
+            );
+        }
+        let is_server = self.socket.is_some() || self.s3.is_some() || self.http2;
+        if is_server || !self.url.starts_with("http://") {
+            return Err("a folder is no server, so remove socket, s3, http2 and https://");
         }
         Ok(())
     }
@@ -356,8 +395,21 @@ fn socket_path(url: &str) -> Option<String> {
     ))
 }
 
-/// Returns the host name by which the origin at a socket is known: `run.app.sock` for `/run/app.sock`.
-fn socket_name(path: &str) -> String {
+/// Returns the path of a folder that is written as a path or as a `file:` URL. `//name` is a host instead.
+fn folder_path(url: &str) -> Option<String> {
+    let url = trim_quotes(url);
+    let path = url.strip_prefix("file://").unwrap_or(url);
+    let is_path = path.starts_with('/') && !path.starts_with("//");
+    is_path.then(|| format!("/{}", path.trim_matches('/')))
+}
+
+/// Checks whether a connector's target is the [path](Origin::path) of a socket or a folder.
+pub fn is_path(target: &str) -> bool {
+    target.starts_with(SOCKET_PREFIX) || target.starts_with('/')
+}
+
+/// Returns the host name by which the origin at a path is known: `run.app.sock` for `/run/app.sock`.
+fn host_name(path: &str) -> String {
     let words = path.split(|c: char| !c.is_ascii_alphanumeric());
     Vec::from_iter(words.filter(|word| !word.is_empty())).join(".")
 }
@@ -402,6 +454,21 @@ fn with_scheme(text: &str) -> Option<String> {
 }
 
 fn check_url(origin: &str) -> Result<(), String> {
+    if GATEWAY_SCHEMES
+        .iter()
+        .any(|scheme| origin.starts_with(scheme))
+    {
+        return Err(format!(
+            "an origin must speak HTTP; put a web server such as nginx in front of the application, as in \
+             {WEB_SERVER_RECIPE}"
+        ));
+    }
+    if ["http://./", "http://../", "http://~/"]
+        .iter()
+        .any(|start| origin.starts_with(start))
+    {
+        return Err("a folder needs an absolute path, as in \"/srv/www\"".to_owned());
+    }
     let uri: Uri = origin.parse().map_err(|_| "not a URL")?;
     let Some(scheme @ ("http" | "https")) = uri.scheme_str() else {
         return Err("must begin with http:// or https://".to_owned());
@@ -644,9 +711,9 @@ mod tests {
             let origin = checked(&format!("url = '{url}'\ntunnel = 'home'")).unwrap();
             assert_eq!(origin.connector_target().unwrap(), "unix:/run/A.sock");
             assert_eq!(origin.url, "http://run.A.sock");
-            assert_eq!(origin.local_socket(), None);
+            assert_eq!(origin.local_path(), None);
             let local = checked(&format!("url = '{url}'")).unwrap();
-            assert_eq!(local.local_socket(), Some("/run/A.sock"));
+            assert_eq!(local.local_path().unwrap(), "unix:/run/A.sock");
         }
         assert_eq!(checked("url = 'http://unix:80'").unwrap().socket, None);
         let pairs = ["AB"; 32].join(":");
@@ -663,6 +730,54 @@ mod tests {
             "url = 'https://nas'\nfingerprint = 'AB:CD'".to_owned(),
         ] {
             assert_eq!(checked(&text), Err("origins.fingerprint"));
+        }
+    }
+
+    #[test]
+    fn a_path_is_a_folder() {
+        let checked = |text: &str| {
+            let mut origin: Origin = toml::from_str(text).unwrap();
+            origin.normalise();
+            origin
+                .check()
+                .map(|()| origin)
+                .map_err(|(_, reason)| reason)
+        };
+        for (url, folder) in [
+            ("/srv/www", "/srv/www"),
+            ("/srv/www/", "/srv/www"),
+            ("file:///srv/www", "/srv/www"),
+            ("/mnt/Mes vidéos", "/mnt/Mes vidéos"),
+            ("/", "/"),
+        ] {
+            let origin = checked(&format!("url = '{url}'")).unwrap();
+            assert_eq!(origin.local_path().unwrap(), folder);
+            assert_eq!(origin.direct_address(), None);
+            assert_eq!(origin.likely_mistake(), None);
+            assert_eq!(
+                checked(
+                    &toml::to_string(&Origin {
+                        weight: 2,
+                        ..origin
+                    })
+                    .unwrap()
+                )
+                .unwrap()
+                .folder
+                .unwrap(),
+                folder
+            );
+        }
+        for (text, message) in [
+            ("url = './www'", "absolute path"),
+            ("url = '~/www'", "absolute path"),
+            ("url = 'http://a'\nfolder = 'www'", "absolute path"),
+            ("url = '/srv/www'\nhttp2 = true", "no server"),
+            ("url = 'fastcgi://127.0.0.1:9000'", WEB_SERVER_RECIPE),
+            ("url = 'FastCGI:///run/php/php-fpm.sock'", WEB_SERVER_RECIPE),
+        ] {
+            let reason = checked(text).unwrap_err();
+            assert!(reason.contains(message), "{text}: {reason}");
         }
     }
 

@@ -65,18 +65,20 @@ fn the_site_map_is_updated_incrementally() {
 }
 
 #[test]
-fn a_set_from_a_control_plane_cannot_name_a_local_socket() {
-    let sites = vec![Site::new("a", &["a.test"], &["unix:/run/a.sock"])];
-    let of_file = SiteSet { version: 0, sites };
-    SiteMap::new(&of_file).unwrap();
-    let distributed = SiteSet {
-        version: 1,
-        ..of_file
-    };
-    assert_eq!(
-        SiteMap::new(&distributed).unwrap_err().field,
-        "origins.socket"
-    );
+fn a_set_from_a_control_plane_cannot_name_a_local_socket_or_folder() {
+    for (url, field) in [
+        ("unix:/run/a.sock", "origins.socket"),
+        ("/srv/www", "origins.folder"),
+    ] {
+        let sites = vec![Site::new("a", &["a.test"], &[url])];
+        let of_file = SiteSet { version: 0, sites };
+        SiteMap::new(&of_file).unwrap();
+        let distributed = SiteSet {
+            version: 1,
+            ..of_file
+        };
+        assert_eq!(SiteMap::new(&distributed).unwrap_err().field, field);
+    }
 }
 
 #[test]

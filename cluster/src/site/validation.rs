@@ -100,20 +100,26 @@ impl Site {
         origin::check_follow_redirects(&self.follow_redirects)
     }
 
-    /// Checks that the site may come from a control plane: it makes edges open no Unix socket on their own machines.
+    /// Checks that the site may come from a control plane: it makes edges open no Unix socket or folder on their own
+    /// machines.
     ///
     /// # Errors
     ///
-    /// An origin is a socket without a tunnel.
-    pub fn check_no_local_socket(&self) -> Result<(), BadSite> {
-        let Some(path) = self.all_origins().find_map(Origin::local_socket) else {
-            return Ok(());
-        };
-        let reason = format!(
-            "{path:?} is a Unix socket, which only an edge's own file or flags may name; in a cluster, run a \
-             connector beside the origin, and set `tunnel`"
-        );
-        Err(self.bad(("origins.socket", reason)))
+    /// An origin is a socket or a folder without a tunnel.
+    pub fn check_no_local_path(&self) -> Result<(), BadSite> {
+        for origin in self.all_origins().filter(|origin| origin.tunnel.is_none()) {
+            let (field, kind, path) = match (&origin.socket, &origin.folder) {
+                (Some(path), _) => ("origins.socket", "a Unix socket", path),
+                (_, Some(path)) => ("origins.folder", "a folder", path),
+                (None, None) => continue,
+            };
+            let reason = format!(
+                "{path:?} is {kind}, which only an edge's own file or flags may name; in a cluster, run a \
+                 connector beside the origin, and set `tunnel`"
+            );
+            return Err(self.bad((field, reason)));
+        }
+        Ok(())
     }
 
     fn fixed_responses(&self) -> impl Iterator<Item = &FixedResponse> {

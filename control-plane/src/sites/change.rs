@@ -357,7 +357,7 @@ pub(crate) fn check_size(site: &Site) -> Result<(), SiteRejection> {
 /// send any file to an origin, or learn from errors which files exist. It may keep the files of its `current` version,
 /// which earlier releases accepted. It can name no socket on an edge.
 pub(super) fn check_edge_files(site: &Site, current: Option<&Site>) -> Result<(), BadSite> {
-    site.check_no_local_socket()?;
+    site.check_no_local_path()?;
     let kept = current.map(edge_files).unwrap_or_default();
     let is_allowed =
         |file: &Path| file.parent() == Some(Path::new(API_FILES_DIR)) && file.file_name().is_some();

@@ -19,7 +19,7 @@ mod undecided;
 use std::{sync::Arc, time::Duration};
 
 use cluster::{
-    site::{BadSite, Site},
+    site::{BadSite, Site, origin::Origin},
     timeouts,
     wire::{EdgePreview, SiteDraft},
 };
@@ -117,18 +117,13 @@ fn after_maintenance(
 fn apply(draft: &SiteDraft, current: &Sites, honour_client: bool) -> Result<Sites, BadSite> {
     let new = draft.sites.iter().map(|site| site.checked().map(Arc::new));
     let new = new.collect::<Result<Vec<_>, _>>()?;
-    // A trial must open no socket that this edge's own file does not name.
+    // A trial must open no socket or folder that this edge's own file does not name.
+    let served = current.all().flat_map(Site::all_origins);
+    let served = Vec::from_iter(served.filter_map(Origin::local_path));
     for site in &new {
-        let is_served = |path| {
-            let mut origins = current.all().flat_map(Site::all_origins);
-            origins.any(|origin| origin.local_socket() == Some(path))
-        };
-        if !(site
-            .all_origins()
-            .filter_map(|origin| origin.local_socket()))
-        .all(is_served)
-        {
-            site.check_no_local_socket()?;
+        let mut paths = site.all_origins().filter_map(Origin::local_path);
+        if !paths.all(|path| served.contains(&path)) {
+            site.check_no_local_path()?;
         }
     }
     let is_replaced = |site: &Arc<Site>| {

@@ -39,8 +39,8 @@ pub(crate) struct ConnectArgs {
     /// Token printed by `control-plane tunnels create` or `edge-node token`. Default: TUNNEL_TOKEN from the
     /// environment.
     token: Vec<String>,
-    /// Origin that edges may reach, as in the site's `origins`: http://localhost:3000. May be repeated. @FILE
-    /// names a file with such URLs, which may change at any time.
+    /// Origin that edges may reach, as in the site's `origins`: http://localhost:3000, or the path of a folder. May
+    /// be repeated. @FILE names a file with such URLs, which may change at any time.
     #[arg(long, value_name = "URL", required = true, value_delimiter = ',', value_parser = Source::parse)]
     to: Vec<Source>,
     /// HTTPS address of an edge to connect to, instead of those in the token. May be repeated.
@@ -88,6 +88,12 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
             "this process may not use BBR, so a lossy line will be slow: run `modprobe tcp_bbr`, and add bbr to the \
              sysctl net.ipv4.tcp_allowed_congestion_control"
         );
+    }
+    for error in origins
+        .iter()
+        .filter_map(|origin| allowed_origins::check_readable(origin).err())
+    {
+        warn!("{error}");
     }
     info!(tunnel = token.name, to = origins.join(", "), "connecting");
     let origins = watch::Sender::new(origins);

@@ -1,5 +1,7 @@
 //! `[log]`: the access log.
 
+use std::path::PathBuf;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use settings::{
@@ -63,6 +65,14 @@ impl Default for AccessLogSection {
 }
 
 impl AccessLogSection {
+    /// Returns the path of the log, if it is a valid one and goes to a file.
+    pub fn file(&self) -> Option<PathBuf> {
+        match self.check().ok()??.to {
+            Destination::File(path, _) => Some(path),
+            Destination::Stdout | Destination::Syslog(_) => None,
+        }
+    }
+
     /// Validates every value. Returns `None` if the access log is off.
     pub(super) fn check(&self) -> Result<Option<AccessLogConfig>, BadConfig> {
         let format = Format::parse(&self.format).map_err(|e| bad("log.access.format", e))?;

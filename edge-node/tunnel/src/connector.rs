@@ -3,9 +3,13 @@
 mod edges;
 mod proxy;
 
-use std::{collections::BTreeMap, io, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, path::Path, pin::pin, sync::Arc, time::Duration};
 
-use cluster::{crypto::tunnel::TunnelToken, site::origin::SOCKET_PREFIX, tls};
+use cluster::{
+    crypto::tunnel::TunnelToken,
+    site::origin::{SOCKET_PREFIX, is_path},
+    tls,
+};
 use futures_util::{FutureExt as _, future::select_ok};
 use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
@@ -53,8 +57,8 @@ const LOCALHOST: [&str; 2] = ["127.0.0.1", "[::1]"];
 pub struct Connector {
     /// The tunnel, and the edges to begin with.
     pub token: TunnelToken,
-    /// The `host:port` or `unix:/path` of each origin that edges may reach. They may change at any time. Each connection
-    /// to an origin holds a receiver.
+    /// The `host:port`, `unix:/path` or `/folder` of each origin that edges may reach. They may change at any time. Each
+    /// connection to an origin holds a receiver.
     pub origins: watch::Sender<Vec<String>>,
     /// The HTTP proxies for the edges.
     pub proxies: Matcher,
@@ -255,10 +259,23 @@ impl Connector {
     }
 
     async fn connect_to_origin(&self, origin: &str) -> io::Result<BoxStream> {
-        match origin.strip_prefix(SOCKET_PREFIX) {
-            Some(path) => Ok(Box::new(UnixStream::connect(format!("/{path}")).await?)),
-            None => self.net.connect(origin).await,
+        if is_path(origin) {
+            connect_to_path(origin).await
+        } else {
+            self.net.connect(origin).await
         }
+    }
+}
+
+/// Connects to the socket at `unix:/path`, or to the files of the folder at `/path`.
+///
+/// # Errors
+///
+/// The socket or the folder is missing, or this process may not use it.
+pub async fn connect_to_path(path: &str) -> io::Result<BoxStream> {
+    match path.strip_prefix(SOCKET_PREFIX) {
+        Some(path) => Ok(Box::new(UnixStream::connect(format!("/{path}")).await?)),
+        None => folder::connect(Path::new(path)).await,
     }
 }
 
@@ -287,7 +304,7 @@ async fn follow(
 /// and ::1, but different addresses are different servers.
 fn allowed<'a>(origins: &'a [String], wanted: &'a str) -> Option<&'a str> {
     let mut origins = origins.iter().map(String::as_str);
-    if wanted.starts_with(SOCKET_PREFIX) {
+    if is_path(wanted) {
         return origins.find(|own| *own == wanted);
     }
     if let Some(same) = origins.clone().find(|own| own.eq_ignore_ascii_case(wanted)) {

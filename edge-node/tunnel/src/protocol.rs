@@ -25,13 +25,13 @@ const SILENCE_ROUND_TRIPS: u32 = 3;
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Interval at which other signs of life are looked for while a ping is unanswered.
 const LATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The request header that names a Unix socket as the origin.
-pub(crate) const SOCKET_HEADER: &str = "cdn-socket";
+/// The request header that names a Unix socket or a folder as the origin.
+pub(crate) const PATH_HEADER: &str = "cdn-socket";
 /// The header of the control response by which a connector says that it ends a drained session itself.
 pub(crate) const ENDS_ITSELF_HEADER: &str = "cdn-ends-itself";
 /// The response header with the details of a refusal, and their maximum length.
 const DETAIL_HEADER: &str = "cdn-detail";
-const DETAIL_CHARS_MAX: usize = 300;
+const DETAIL_CHARS_MAX: usize = 500;
 
 /// An edge that accepts connectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,7 +114,7 @@ impl TunnelError {
         let mut all = [WrongToken, NotAllowed, UnknownTunnel, Refused, NoConnector].into_iter();
         let refusal = all.find(|one| response.status() == *one as u16);
         let detail = response.headers().get(DETAIL_HEADER);
-        let detail = detail.and_then(|detail| detail.to_str().ok());
+        let detail = detail.and_then(|detail| str::from_utf8(detail.as_bytes()).ok());
         let detail = format!("{:.DETAIL_CHARS_MAX$}", detail.unwrap_or_default());
         refusal.unwrap_or(Unreachable).because(detail)
     }

@@ -22,8 +22,7 @@ use tokio::{
 
 use crate::{
     protocol::{
-        ENDS_ITSELF_HEADER, Notice, SILENCE_MIN, SOCKET_HEADER, STREAMS_MAX, TunnelError,
-        keep_alive,
+        ENDS_ITSELF_HEADER, Notice, PATH_HEADER, SILENCE_MIN, STREAMS_MAX, TunnelError, keep_alive,
     },
     stream::{Reader, Writer},
 };
@@ -137,8 +136,8 @@ async fn forward(
     dial: Dial,
     windows: WindowBudget,
 ) -> Option<()> {
-    let wanted = match request.headers().get(SOCKET_HEADER) {
-        Some(socket) => socket.to_str().ok()?.to_owned(),
+    let wanted = match request.headers().get(PATH_HEADER) {
+        Some(path) => str::from_utf8(path.as_bytes()).ok()?.to_owned(),
         None => request.uri().to_string(),
     };
     let origin = match dial(wanted).await {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::site::origin::SOCKET_PREFIX;
+use cluster::site::origin::is_path;
 use futures_util::{FutureExt as _, TryFutureExt as _, future::ready};
 use h2::client::SendRequest;
 use http::Request;
@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::{
     protocol::{
-        ENDS_ITSELF_HEADER, Notice, PingResult, Refusal, SOCKET_HEADER, TunnelError, keep_alive,
+        ENDS_ITSELF_HEADER, Notice, PATH_HEADER, PingResult, Refusal, TunnelError, keep_alive,
     },
     stream::{Reader, Writer},
 };
@@ -173,15 +173,15 @@ impl Session {
         }
     }
 
-    /// Opens a stream to the origin at `host:port` or `unix:/path`. The caller sets the timeout.
+    /// Opens a stream to the origin at `host:port`, `unix:/path` or `/folder`. The caller sets the timeout.
     pub(crate) async fn open(
         self: Arc<Self>,
         origin: &str,
         confirmation: Confirmation,
     ) -> Result<BoxStream, TunnelError> {
         let lost = |error| Refusal::NoConnector.because(format!("its session failed: {error}"));
-        let request = if origin.starts_with(SOCKET_PREFIX) {
-            Request::connect("socket.invalid:1").header(SOCKET_HEADER, origin)
+        let request = if is_path(origin) {
+            Request::connect("socket.invalid:1").header(PATH_HEADER, origin)
         } else {
             Request::connect(origin)
         };

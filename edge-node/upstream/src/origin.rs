@@ -29,7 +29,7 @@ mod response;
 pub mod selection;
 mod service;
 mod storage;
-mod through_socket;
+mod through_path;
 mod through_tunnel;
 
 use std::{

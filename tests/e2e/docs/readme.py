@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/quick-start.md and docs/cluster.md as printed, on machines that are network namespaces.
+"""Runs the commands of the README, docs/quick-start.md and docs/cluster.md as printed, on machines that are network namespaces.
 
 Usage: readme.py EDGE_NODE CONTROL_PLANE
 
@@ -42,6 +42,17 @@ def one_edge(edge):
 
     process = edge.start(public)
     serves_the_site(edge)
+    stop(process)
+
+
+def folder(edge):
+    *_, serve, purge = commands((ROOT / "README.md").read_text())
+    edge.run("mount -t tmpfs none /srv && mkdir /srv/www && echo old >/srv/www/index.html")
+    process = edge.start(serve)
+    eventually(edge.run, "curl -fsS http://localhost:8080/ | grep -x old")
+    edge.run("echo new >/srv/www/index.html")
+    edge.run(purge)
+    assert edge.run("curl -fsS http://localhost:8080/").strip() == "new"
     stop(process)
 
 
@@ -194,6 +205,7 @@ def main():
         start_host(site_address="203.0.113.11")
         fra, nyc, control = Machine("fra", 11), Machine("nyc", 12), Machine("control", 13)
         one_edge(fra)
+        folder(nyc)
         cluster(control, fra, nyc)
     except BaseException:
         for log in Path().glob("**/*.log"):

@@ -20,7 +20,7 @@ use crate::installed;
 
 const PAGES: [&str; 3] = ["README.md", "docs/quick-start.md", "docs/cluster.md"];
 /// Every line of these pages' shell blocks, without comments, and every inline command, with the file that runs it.
-const COMMANDS: [(&str, &str); 24] = [
+const COMMANDS: [(&str, &str); 26] = [
     ("cargo lab", HERE),
     ("cargo lab --help", HERE),
     ("cargo test --workspace --locked", ".ci/run"),
@@ -46,6 +46,8 @@ const COMMANDS: [(&str, &str); 24] = [
         "edge-node --origin http://localhost:3000 --host www.example.com --https :443 --acme-contact you@example.com",
         ON_MACHINES,
     ),
+    ("edge-node --origin /srv/www", ON_MACHINES),
+    ("edge-node purge --all", ON_MACHINES),
     ("apt install -y skerry-control", ".ci/release"),
     ("apt install -y skerry-edge", ".ci/release"),
     ("systemctl enable --now control-plane", ".ci/release"),

@@ -186,14 +186,13 @@ async fn an_endless_file_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn purge_from_without_a_control_plane_is_reported_by_check() {
+async fn purge_from_in_a_cluster_without_a_control_plane_is_reported_by_check() {
     let fixture = Fixture::new().await;
     let secret = fixture.path("secret");
     let alone = format!("{SITE}purge_from = ['10.0.0.5']\n");
-    let joined = format!(
-        "{alone}[cluster]\nsecret_file = {secret:?}\ncontrol_plane = ['http://127.0.0.1:9']\n"
-    );
-    for (file, is_reported) in [(alone, true), (joined, false)] {
+    let with_peers = format!("{alone}[cluster]\nsecret_file = {secret:?}\n");
+    let joined = format!("{with_peers}control_plane = ['http://127.0.0.1:9']\n");
+    for (file, is_reported) in [(alone, false), (with_peers, true), (joined, false)] {
         let result = fixture.edge(&file, &[]).await;
         assert!(result.is_accepted, "{}", result.output);
         let in_comment = result.output.contains("purge_from has no effect");

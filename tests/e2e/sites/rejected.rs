@@ -58,6 +58,14 @@ async fn a_rejected_change_changes_nothing() {
         (
             "b",
             &[],
+            with("origins", json!(["/nonexistent/www"])),
+            422,
+            "origins.folder",
+            "only an edge's own file",
+        ),
+        (
+            "b",
+            &[],
             with("hosts", json!(["a..b"])),
             422,
             "hosts",

@@ -214,7 +214,7 @@ pub(in crate::site) fn check_identity_conditions(rules: &[Access]) -> Result<(),
 
 /// Checks a service, which is an origin whose URL may have a path and a query.
 fn check_url(service: &Origin) -> Result<(), String> {
-    let has_own_connection = service.socket.is_some() || service.fingerprint.is_some();
+    let has_own_connection = service.path().is_some() || service.fingerprint.is_some();
     if service.s3.is_some() || service.backup || service.weight != 1 || has_own_connection {
         return Err("takes only the keys url, tunnel, host, sni and http2".to_owned());
     }

@@ -1,11 +1,13 @@
 //! The origins that a connector may reach: those on its command line, and those in files that may change while it runs.
 
-use std::{path::Path, time::Duration};
+use std::{io, path::Path, time::Duration};
 
 use cluster::site::origin::Origin;
 use runtime::task::spawn_blocking;
 use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
+
+use crate::cli::folders;
 
 /// Interval at which the files are read again.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// A value of `--to`.
 #[derive(Clone)]
 pub(super) enum Source {
-    /// An origin's `host:port` or `unix:/path`.
+    /// An origin's `host:port`, `unix:/path` or `/folder`.
     Origin(String),
     /// The path of a file with URLs.
     File(String),
@@ -25,12 +27,17 @@ impl Source {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         match text.strip_prefix('@') {
             Some(path) => Ok(Self::File(path.to_owned())),
-            None => target_of(text).map(Self::Origin),
+            None => {
+                let url = folders::absolute(text).map_err(|error| error.to_string())?;
+                let origin = target_of(&url)?;
+                check_readable(&origin).map_err(|error| error.to_string())?;
+                Ok(Self::Origin(origin))
+            }
         }
     }
 }
 
-/// Returns the `host:port` or `unix:/path` of an origin's URL.
+/// Returns the `host:port`, `unix:/path` or `/folder` of an origin's URL.
 pub(super) fn target_of(url: &str) -> Result<String, String> {
     let port = url.trim_start_matches(':');
     if port.parse::<u16>().is_ok() {
@@ -45,16 +52,30 @@ pub(super) fn target_of(url: &str) -> Result<String, String> {
     Ok(origin.connector_target().ok_or("not a URL")?)
 }
 
+fn as_folder(origin: &str) -> Option<&Path> {
+    origin.starts_with('/').then(|| Path::new(origin))
+}
+
+/// Checks that this process can read the origin, if it is a folder. Blocks.
+pub(super) fn check_readable(origin: &str) -> io::Result<()> {
+    as_folder(origin).map_or(Ok(()), folder::check_readable)
+}
+
 /// Returns the origins of all `sources`. Blocks.
 pub(super) fn read(sources: &[Source]) -> Result<Vec<String>, String> {
     let mut origins = Vec::new();
+    let mut private = Vec::new();
     for source in sources {
         match source {
             Source::Origin(origin) => origins.push(origin.clone()),
             Source::File(path) => {
-                origins.extend(read_file(path).map_err(|reason| format!("{path}: {reason}"))?)
+                origins.extend(read_file(path).map_err(|reason| format!("{path}: {reason}"))?);
+                private.push(("the list of origins", path.into()));
             }
         }
+    }
+    for path in origins.iter().filter_map(|origin| as_folder(origin)) {
+        folder::check_public(path, &private)?;
     }
     Ok(origins)
 }
@@ -64,17 +85,25 @@ fn read_file(path: &str) -> Result<Vec<String>, String> {
     parse(&text.map_err(|error| error.to_string())?)
 }
 
-/// Parses URLs that are separated by white space or commas. `#` starts a comment.
+/// Parses URLs that are separated by white space or commas. `#` starts a comment. A line that starts with a folder
+/// has only that folder, whose name may contain all of these.
 fn parse(text: &str) -> Result<Vec<String>, String> {
     let mut origins = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
-        let line = line.split('#').next().unwrap_or_default();
-        let words = line.split(|c: char| c == ',' || c.is_whitespace());
-        for url in words.filter(|word| !word.is_empty()) {
+        for url in urls_in(line.trim()) {
             origins.push(target_of(url).map_err(|reason| format!("line {number}: {reason}"))?);
         }
     }
     Ok(origins)
+}
+
+fn urls_in(line: &str) -> Vec<&str> {
+    if line.starts_with('/') && !line.starts_with("//") {
+        return vec![line];
+    }
+    let line = line.split('#').next().unwrap_or_default();
+    let words = line.split(|c: char| c == ',' || c.is_whitespace());
+    words.filter(|word| !word.is_empty()).collect()
 }
 
 /// Keeps `origins` up to date. A change counts once it has been read twice, because an editor may be writing the file.

@@ -6,7 +6,7 @@ use cluster::site::{Site, origin::Origin, private_origins::PrivateOrigins};
 use runtime::net::Net;
 use tunnel::{Confirmation, Tunnels};
 
-use super::{Origins, through_socket::SocketNet, through_tunnel::TunnelNet};
+use super::{Origins, through_path::PathNet, through_tunnel::TunnelNet};
 use crate::{
     http_client::{KeepAliveLimits, Pool},
     locked,
@@ -27,8 +27,8 @@ pub(super) struct PoolKey {
     private: Option<PrivateOrigins>,
     /// The tunnel's name, its [generation](Tunnels::generation), and when its streams can be used.
     tunnel: Option<(String, u64, Confirmation)>,
-    /// The path of the Unix socket, behind the tunnel if there is one.
-    socket: Option<String>,
+    /// The path of the Unix socket or the folder, behind the tunnel if there is one.
+    path: Option<String>,
     http2: bool,
 }
 
@@ -62,20 +62,20 @@ impl Origins {
         let tunnel = origin.tunnel.clone();
         self.net_with(&PoolKey {
             tunnel: tunnel.map(|name| (name, 0, Confirmation::Required)),
-            socket: origin.socket.clone(),
+            path: origin.path(),
             ..PoolKey::addresses_of(site)
         })
     }
 
     fn net_with(&self, key: &PoolKey) -> Arc<dyn Net> {
-        match (key.tunnel.clone(), key.socket.clone()) {
+        match (key.tunnel.clone(), key.path.clone()) {
             (None, None) => Arc::new(self.dialer.restricted_to(key.private.clone())),
-            (None, Some(path)) => Arc::new(SocketNet(path)),
-            (Some((name, _, confirmation)), socket) => Arc::new(TunnelNet {
+            (None, Some(path)) => Arc::new(PathNet(path)),
+            (Some((name, _, confirmation)), path) => Arc::new(TunnelNet {
                 tunnels: self.tunnels.clone(),
                 name,
                 confirmation,
-                socket: socket.map(|path| format!("unix:{path}")),
+                path,
             }),
         }
     }
@@ -99,7 +99,7 @@ impl Origins {
             client_certificate: site.client_certificate.clone(),
             fingerprint: origin.fingerprint_bytes(),
             tunnel,
-            socket: origin.socket.clone(),
+            path: origin.path(),
             http2: origin.http2,
             ..PoolKey::addresses_of(site)
         };

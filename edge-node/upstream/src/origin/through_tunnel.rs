@@ -40,14 +40,14 @@ pub(super) struct TunnelNet {
     pub(super) tunnels: Tunnels,
     pub(super) name: String,
     pub(super) confirmation: Confirmation,
-    /// The Unix socket that every connection leads to.
-    pub(super) socket: Option<String>,
+    /// The Unix socket or the folder that every connection leads to.
+    pub(super) path: Option<String>,
 }
 
 #[async_trait]
 impl Net for TunnelNet {
     async fn connect(&self, to: &str) -> io::Result<BoxStream> {
-        let to = self.socket.as_deref().unwrap_or(to);
+        let to = self.path.as_deref().unwrap_or(to);
         let dialled = self.tunnels.dial(&self.name, to, self.confirmation).await;
         dialled.map_err(io::Error::other)
     }

@@ -43,7 +43,7 @@ impl QueueId {
         let parts = [
             Some(&origin.url),
             origin.tunnel.as_ref(),
-            origin.socket.as_ref(),
+            origin.socket.as_ref().or(origin.folder.as_ref()),
         ];
         let key = Key::of(&parts.map(|part| part.map_or(&[][..], String::as_bytes)));
         Self {

@@ -361,6 +361,8 @@ fn origin(random: &mut Random, address: SocketAddr, http2: bool) -> Origin {
         sni: None,
         socket: None,
         fingerprint: None,
+        // Excused: a folder sends every visitor the same files.
+        folder: None,
     }
 }
 

@@ -1,19 +1,19 @@
-//! A Unix socket as a network: every connection leads to it.
+//! A Unix socket or a folder as a network: every connection leads to it.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
 use async_trait::async_trait;
 use runtime::net::{BoxStream, Datagrams, DialedStream, Listener, Net};
-use tokio::net::UnixStream;
+use tunnel::connector::connect_to_path;
 
-/// The network of an origin that listens at this path.
-pub(super) struct SocketNet(pub(super) String);
+/// The network of the origin at this [path](cluster::site::origin::Origin::path).
+pub(super) struct PathNet(pub(super) String);
 
 #[async_trait]
-impl Net for SocketNet {
+impl Net for PathNet {
     async fn connect(&self, _: &str) -> io::Result<BoxStream> {
         let Self(path) = self;
-        let stream = UnixStream::connect(path).await.map_err(|error| {
+        connect_to_path(path).await.map_err(|error| {
             let (kind, advice) = match error.kind() {
                 // A server that has stopped removes its socket.
                 io::ErrorKind::NotFound => (io::ErrorKind::ConnectionRefused, ""),
@@ -23,8 +23,7 @@ impl Net for SocketNet {
                 kind => (kind, ""),
             };
             io::Error::new(kind, format!("{path}: {error}{advice}"))
-        })?;
-        Ok(Box::new(stream))
+        })
     }
 
     async fn dial(&self, to: &str) -> io::Result<DialedStream> {
