@@ -130,9 +130,6 @@ kinds! {
     /// The origin's response has conflicting length information (RFC 9112 §6.3).
     ResponseLength: Origin, BAD_GATEWAY, "origin-ambiguous-length",
         "The origin's response has invalid or conflicting Content-Length or Transfer-Encoding headers.";
-    /// The origin names a file for a web server to send.
-    InternalRedirect: Origin, BAD_GATEWAY, "origin-internal-redirect",
-        "The origin sent X-Accel-Redirect or X-Sendfile, which needs a web server in front of it. See docs/recipes/php-django.md.";
     /// The origin did not respond in time.
     Timeout: Origin, GATEWAY_TIMEOUT, "origin-timeout",
         "The origin did not respond in time. The limits are connect_timeout and first_byte_timeout of the site or its rule.";

@@ -2,8 +2,10 @@
 
 use harness::{
     doubles::origin::{MockResponse, Origin},
-    nodes::cluster::Plan,
+    nodes::cluster::{HOST, Plan},
 };
+use http::Method;
+use serde_json::Value;
 
 use crate::{operations::doctor::doctor_finds, started};
 
@@ -22,6 +24,8 @@ async fn a_download_that_is_left_to_a_web_server_fails_with_the_fix() {
             assert_eq!(response.status, 502);
             assert!(response.text().contains(recipe), "{}", response.text());
             assert_eq!(response.header(name), None);
+            let head = edge.send(Method::HEAD, &path, &[("host", HOST)], &Value::Null);
+            assert_eq!(head.await.unwrap().status, 502);
         }
     }
     doctor_finds(

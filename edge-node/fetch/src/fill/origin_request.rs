@@ -409,7 +409,6 @@ pub fn origin_error(error: OriginError) -> ServeError {
         | Fault::Bucket
         | Fault::Redirect => Kind::BadResponse,
         Fault::TooLarge => Kind::ResponseTooLarge,
-        Fault::InternalRedirect => Kind::InternalRedirect,
         Fault::Framing => Kind::ResponseLength,
         Fault::RequestBody => Kind::RequestBody,
         Fault::TooManyStreams => Kind::OriginBusy,

@@ -638,10 +638,7 @@ pub(crate) fn kind_of(fault: OriginFault, detail: &str) -> Kind {
             Some(fault) if fault.lacks_connector() => Kind::NoConnector,
             _ => Kind::Unreachable,
         },
-        OriginFault::BadAnswer => match Fault::find_in_message(detail) {
-            Some(Fault::InternalRedirect) => Kind::InternalRedirect,
-            _ => Kind::BadResponse,
-        },
+        OriginFault::BadAnswer => Kind::BadResponse,
         OriginFault::Timeout => Kind::Timeout,
     }
 }

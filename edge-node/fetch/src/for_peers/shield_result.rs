@@ -293,10 +293,7 @@ pub(super) fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
     let fault = match error.kind {
         // Older nodes know only one fault for these. The error detail tells them apart.
         Kind::Unreachable | Kind::PrivateOrigin | Kind::NoConnector => OriginFault::Unreachable,
-        Kind::BadResponse
-        | Kind::ResponseTooLarge
-        | Kind::ResponseLength
-        | Kind::InternalRedirect => OriginFault::BadAnswer,
+        Kind::BadResponse | Kind::ResponseTooLarge | Kind::ResponseLength => OriginFault::BadAnswer,
         Kind::Timeout => OriginFault::Timeout,
         Kind::Blocked => return Refusal::TakenDown,
         Kind::OriginOverloaded if request.client.claim.is_some() => {

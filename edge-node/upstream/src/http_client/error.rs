@@ -111,9 +111,6 @@ pub enum Fault {
     /// Too many requests wait for the origin or the access service.
     #[error("cannot keep up with the requests")]
     Overloaded,
-    /// The response has no file in it, but names one for a web server to send.
-    #[error("leaves a download to a web server, with X-Accel-Redirect or X-Sendfile")]
-    InternalRedirect,
 }
 
 impl Fault {
@@ -200,7 +197,7 @@ impl Fault {
     pub fn find_in_message(detail: &str) -> Option<Self> {
         let all = Self::CONNECT_FAULTS.into_iter();
         all.chain([Self::InvalidHttp, Self::HeadTimeout, Self::DigestMismatch])
-            .chain([Self::Bucket, Self::Redirect, Self::InternalRedirect])
+            .chain([Self::Bucket, Self::Redirect])
             .find(|fault| detail.contains(&fault.to_string()))
     }
 
@@ -262,9 +259,6 @@ impl Fault {
             }
             Self::Overloaded => {
                 "make it faster, set `remember`, or put a `limit` rule before the check"
-            }
-            Self::InternalRedirect => {
-                "make the origin a web server such as nginx, in front of the application: see docs/recipes/php-django.md"
             }
             Self::RequestBody => "",
         }

@@ -10,15 +10,20 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use cluster::{
-    site::{Site, normal_host, origin::Origin},
+    site::{
+        Site, normal_host,
+        origin::{Origin, WEB_SERVER_RECIPE},
+    },
     wire::OriginProblem,
 };
-use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header, request::Parts};
+use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Uri, header, request::Parts};
+use runtime::request_error::ERROR_TYPE;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::{http_client::Fault, locked};
+use crate::locked;
 
 /// Maximum number of origins with a recorded misconfiguration.
 const ORIGINS_MAX: usize = 1_024;
@@ -144,6 +149,24 @@ impl Misconfigurations {
     }
 }
 
+fn internal_redirect_fix() -> String {
+    format!(
+        "put a web server such as nginx between the edges and the application, as in {WEB_SERVER_RECIPE}"
+    )
+}
+
+/// Returns the response that replaces an [internal redirect](Exchange::is_internal_redirect).
+pub(super) fn internal_redirect_error() -> Response<Bytes> {
+    let what = Mistake::InternalRedirect.description();
+    let text = format!("The origin {what}: {}.\n", internal_redirect_fix());
+    let response = Response::builder()
+        .status(StatusCode::BAD_GATEWAY)
+        .header(header::CONTENT_TYPE, ERROR_TYPE)
+        .header(header::CONTENT_LENGTH, text.len())
+        .header(header::CACHE_CONTROL, "no-store");
+    response.body(text.into()).expect("the headers are valid")
+}
+
 impl Report {
     fn to_failure(&self, (site, origin): &(String, String)) -> Option<OriginProblem> {
         let is_current = self.scope.is_some() && self.seen_at.elapsed() < REPORT_TTL;
@@ -246,7 +269,7 @@ impl Exchange<'_> {
             ),
             Mistake::InternalRedirect => (
                 format!("visitors get a 502 for {scope}"),
-                Fault::InternalRedirect.hint().to_owned(),
+                internal_redirect_fix(),
             ),
             Mistake::SniMismatch => (
                 format!(

@@ -29,7 +29,7 @@ use super::{
     endpoints::Endpoint,
     failures::{Failures, RequestTags},
     framing::{header_bytes, is_endless, normalize_framing},
-    misconfiguration::Exchange,
+    misconfiguration::{Exchange, internal_redirect_error},
     queue::OriginSlot,
 };
 use crate::{
@@ -72,11 +72,7 @@ impl Origins {
         };
         self.misconfigurations.observe(&exchange);
         if exchange.is_internal_redirect() {
-            return Err(OriginError {
-                kind: Fault::InternalRedirect,
-                origin: origin.url.clone(),
-                detail: Fault::InternalRedirect.hint().to_owned(),
-            });
+            return Ok(internal_redirect_error().map(OriginBody::from_node));
         }
         if let Some(check) = Check::of(response.headers())
             && has_content(&request.method, response.status())
