@@ -12,7 +12,7 @@ PROGRAMS is the directory with edge-node and control-plane. A comment in a block
   # oauth2-proxy.cfg     another program's file, which is listed and not checked
 
 A block without such a comment has [[site]] tables, or the keys and [[site.…]] tables of one site. A site gets `name`, `hosts` and
-`origins` if it has none, an edge without sites gets a control plane, and the files that an example names are created.
+`origins` if it has none, an edge without sites gets a control plane, and the files and folders that an example names are created.
 """
 
 import functools
@@ -32,6 +32,7 @@ ROOT = Path(__file__).resolve().parents[3]
 BLOCK = re.compile(r"^([ >]*)```toml\b.*\n((?:.*\n)*?)\1```", re.M)
 FILE_NAME = re.compile(r"# (?:\S*/)?([\w-]+\.(?:toml|cfg|conf|ini))\b")
 FILE_KEY = re.compile(r"""\b(\w*file|cert|key|database)( *= *)["']([^"'\n]+)["']""")
+FOLDER = re.compile(r'(?<=origins = \[")/[^"]+')
 # After any comments: a table of a site, or a key other than `store`, which is the only one at the top of a program's file.
 PART_OF_SITE = re.compile(r"(?:#.*\n|\n)*(?:\[+site\.|(?!store\b)\w)")
 PROGRAMS = {"edge.toml": ["edge-node"], "control-plane.toml": ["control-plane"], "sites.toml": ["control-plane", "edge-node"]}
@@ -98,7 +99,7 @@ def check(name, block):
     if name not in PROGRAMS:
         return f"unknown file {name}: use one of {', '.join(PROGRAMS)}, or add it to OTHER_TOML_FILES"
     try:
-        config = complete(FILE_KEY.sub(create_file, block))
+        config = complete(FOLDER.sub(create_folder, FILE_KEY.sub(create_file, block)))
         keys = tomllib.loads(config)
     except tomllib.TOMLDecodeError as error:
         return f"not TOML: {error}"
@@ -158,6 +159,13 @@ def create_file(setting):
     path.write_bytes(content(key, path.name))
     path.chmod(0o600)
     return f'{key}{equals}"{path}"'
+
+
+def create_folder(origin):
+    """Creates the folder that is an origin, and returns its path in the test's directory."""
+    path = Path.cwd() / "folders" / Path(origin[0]).name
+    path.mkdir(parents=True, exist_ok=True)
+    return str(path)
 
 
 def content(key, name):
