@@ -196,7 +196,10 @@ impl MultiSourceFetch {
                     Err(PeerError::Busy) => RequestOutcome::RetryLater,
                     Err(_) => RequestOutcome::Failed,
                 };
-                if let Err(error) = how {
+                // An ejection only follows from a failure, which says more.
+                if let Err(error) = how
+                    && (error != PeerError::Ejected || self.last_failure.is_none())
+                {
                     self.last_failure = Some((self.holders[*holder].id.clone(), error));
                 }
                 self.running.remove(&request);
