@@ -18,8 +18,11 @@ use tower_http::services::{ServeDir, fs::ServeFileSystemResponseBody};
 
 use crate::files::Files;
 
-/// The lifetime of every response, which is the time within which visitors see a changed, new or deleted file.
+/// The lifetime of a response, which is the time within which visitors see a changed, new or deleted file.
 const LIFETIME: HeaderValue = HeaderValue::from_static("max-age=10");
+/// The lifetime of a playlist, which changes with every segment of a live stream.
+const PLAYLIST_LIFETIME: HeaderValue = HeaderValue::from_static("max-age=1");
+const PLAYLIST_EXTENSIONS: [&str; 2] = [".m3u8", ".mpd"];
 /// The size of one read from a file.
 const READ_BYTES: usize = 128 << 10;
 /// The media types that players expect, where the service guesses another one or none.
@@ -61,9 +64,19 @@ pub(crate) async fn respond<B>(
     // These depend on the request's method or headers, so no cache may reuse them.
     let is_for_this_request = matches!(response.status().as_u16(), 405 | 412 | 416);
     if !is_for_this_request {
-        response.headers_mut().insert(CACHE_CONTROL, LIFETIME);
+        response
+            .headers_mut()
+            .insert(CACHE_CONTROL, lifetime(request.uri().path()));
     }
     Ok(response)
+}
+
+fn lifetime(path: &str) -> HeaderValue {
+    if PLAYLIST_EXTENSIONS.iter().any(|end| path.ends_with(end)) {
+        PLAYLIST_LIFETIME
+    } else {
+        LIFETIME
+    }
 }
 
 async fn serve_file(

@@ -80,7 +80,12 @@ async fn paths_get_their_file_an_index_a_redirect_or_404() {
         let response = tree.get(target, &[]).await;
         assert_eq!(response.body(), body, "{target}");
         assert_eq!(response.headers()["content-type"], media_type, "{target}");
-        assert_eq!(response.headers()["cache-control"], "max-age=10");
+        let lifetime = if media_type == playlist {
+            "max-age=1"
+        } else {
+            "max-age=10"
+        };
+        assert_eq!(response.headers()["cache-control"], lifetime);
     }
     for (target, location) in [("/docs?a=b", "/docs/?a=b"), ("//docs", "/docs/")] {
         let response = tree.get(target, &[]).await;

@@ -122,9 +122,10 @@ impl CompiledSite {
             let rule = &rule.written;
             rule.rewrite.is_some() || rule.index.is_some() || rule.fallback.is_some()
         };
+        let has_folder = site.all_origins().any(|origin| origin.folder.is_some());
         Self {
             protects_substitutes: site.access.iter().any(|rule| !rule.paths.is_empty())
-                && (site.redirects.is_some() || by_path.all().any(has_target)),
+                && (site.redirects.is_some() || has_folder || by_path.all().any(has_target)),
             edits_requests,
             has_rewrites: site.redirects.is_some()
                 || by_path.all().any(|rule| rule.written.rewrite.is_some()),

@@ -77,6 +77,19 @@ async fn fallbacks_and_error_pages_apply_to_a_folder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_password_for_an_index_file_covers_its_directory() {
+    let folder = folder_with(&[("index.html", "public"), ("staff/index.html", "secret")]);
+    let login = "action = 'login'\npaths = ['/staff/index.html']\nusers = 'ann:$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/'";
+    let plan = Plan::standalone(text(folder.path()));
+    let cluster =
+        started(plan.site(|site| site.access = vec![toml::from_str(login).unwrap()])).await;
+    for (target, status) in [("/", 200), ("/staff/index.html", 401), ("/staff/", 401)] {
+        let response = cluster.edges[0].get(target).await.unwrap();
+        assert_eq!(response.status, status, "{target}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_file_behind_a_tunnel_leaves_the_home_once_for_three_edges() {
     let home = folder_with(&[("Mes vidéos/index.html", "films")]);
     let folder = home.path().join("Mes vidéos");

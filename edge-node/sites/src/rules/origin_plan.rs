@@ -20,6 +20,9 @@ use super::{
     selection::Selection,
 };
 
+/// The file that a folder serves for a directory.
+const FOLDER_INDEX: &str = "index.html";
+
 /// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
 pub const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
 
@@ -97,7 +100,10 @@ impl CompiledSite {
         }
         let settings = self.settings(&path, selection);
         let index = settings.first(|rule| rule.written.index.as_deref());
-        let index = index.unwrap_or_default();
+        let site = settings.origin_site(&self.origins).clone();
+        // A folder would choose its index file itself, unseen by the access rules.
+        let is_folder = site.origins.iter().any(|origin| origin.folder.is_some());
+        let index = index.unwrap_or(if is_folder { FOLDER_INDEX } else { "" });
         let line = self.redirects.find(url);
         // A line of the redirects comes before the rules.
         let choose = |kind, template: fn(&CompiledRule) -> &Option<String>| {
@@ -114,7 +120,6 @@ impl CompiledSite {
             None => Some(FilledTarget::new(url.path.to_owned(), "/")),
             rewrite => rewrite,
         };
-        let site = settings.origin_site(&self.origins).clone();
         // A bucket would list its objects.
         let is_web_server = site.origins.iter().all(|origin| origin.s3.is_none());
         let at_origin = rewritten.as_deref().unwrap_or(url.path);
