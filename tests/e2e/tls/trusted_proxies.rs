@@ -177,8 +177,7 @@ async fn a_site_behind_a_terminator_sees_its_visitors() {
             (STRANGER, "GET", "/admin/", &forged, " 403"),
             (STRANGER, "PURGE", "/", &[], " 403"),
             (STRANGER, "PURGE", "/", &forged, " 403"),
-            // The purge is allowed, but there is no control plane.
-            (STAFF, "PURGE", "/", &[], " 503"),
+            (STAFF, "PURGE", "/", &[], " 200"),
         ] {
             let response = request_over_tls(port, from, method, path, fields)
                 .await
@@ -249,9 +248,8 @@ async fn an_untrusted_proxy_is_reported_and_purges_nothing() {
         "{}",
         refused.text()
     );
-    // A direct purge is allowed, but there is no control plane.
     let direct = client.send(purge(), &url, &[("host", HOST)], "".into());
-    assert_eq!(direct.await.unwrap().status, 503);
+    assert_eq!(direct.await.unwrap().status, 200);
     for _ in 0..3 {
         client.get_with(&url, &proxied).await.unwrap();
     }
