@@ -125,6 +125,33 @@ const PERSONAL_URLS: &[PersonalUrl] = &[
         member: "public, max-age=0",
         vary: None,
     },
+    // Forgejo's Git objects, also those of a private repository.
+    PersonalUrl {
+        site: "app.md",
+        path: "/static/app.git/objects/pack/pack-ab12.pack",
+        login: BEARER,
+        guest: (401, "max-age=0, private, must-revalidate"),
+        member: "public, max-age=31536000",
+        vary: None,
+    },
+    // Jupyter gives ten years to any file whose URL has a version.
+    PersonalUrl {
+        site: "app.md",
+        path: "/files/a.png?v=1",
+        login: ("cookie", "username-git-example-com=ann"),
+        guest: (302, "none"),
+        member: "max-age=315360000",
+        vary: None,
+    },
+    // Roundcube's thumbnail of an attachment. nginx resolves this path to `/index.php`.
+    PersonalUrl {
+        site: "app.md",
+        path: "/skins/..%2Findex.php?_task=mail&_action=get&_uid=1&_part=2&_thumb=1",
+        login: ("cookie", "roundcube_sessauth=ann"),
+        guest: (200, "private, no-cache, no-store, must-revalidate"),
+        member: "max-age=3600",
+        vary: None,
+    },
     // Varnish passes this request, so its backend needs no `Vary`.
     PersonalUrl {
         site: "varnish.md",
@@ -198,6 +225,13 @@ const UPLOADS: &[Upload] = &[
         site: "Vaultwarden",
         path: "/attachments/1/2?token=a",
         cache_control: "no-cache, no-store, max-age=0",
+        delay: Duration::ZERO,
+    },
+    // DokuWiki's media files.
+    Upload {
+        site: "app.md",
+        path: "/lib/exe/fetch.php?media=a.png",
+        cache_control: "public, proxy-revalidate, no-transform, max-age=86400",
         delay: Duration::ZERO,
     },
     // With the recipe's `expires 30d`.

@@ -73,6 +73,7 @@ async fn scrapers_are_challenged_but_feeds_and_api_clients_are_not() {
         GET wiki./team/app/raw/commit/ab12/a.txt | | application got
         GET wiki./team/app/media/commit/ab12/a.bin | | application got
         GET wiki./team/app/commit/ab12.patch | | application got
+        GET wiki./team/app/commit/ab12.diff | | application got
         GET wiki./api/v1/repos/team/app/compare/a...b | | application got
         GET wiki./team/app.git/info/refs?service=git-upload-pack | | application got";
     run_rows(&cluster.edges[0], false, "example.com", rows).await;
