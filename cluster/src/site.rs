@@ -1,6 +1,7 @@
 //! A site: a set of hosts that is served from a set of origins under one cache policy.
 //!
-//! - [`origin`]: where its objects come from; [`credentials`]: the secret that edges send to origins;
+//! - [`origin`]: where its objects come from; [`health`]: how origins are checked; [`credentials`]: the secret that
+//!   edges send to origins;
 //! - [`rules`]: settings by path, and cache keys; [`path_pattern`]: how they select paths; [`preset`]: ready-made
 //!   rules; [`headers`]: changes to headers, and CORS; [`redirects`]; [`respond`]: fixed responses;
 //!   [`when`]: conditions of rules; [`content`]: text from files; [`secret`]: the text of keys;
@@ -22,6 +23,7 @@ pub mod content;
 pub mod credentials;
 pub mod harmless;
 pub mod headers;
+pub mod health;
 pub mod hidden;
 pub mod htpasswd;
 pub mod https;
@@ -70,8 +72,9 @@ use self::{
     credentials::OriginHeader,
     harmless::Harmless,
     headers::HeaderSettings,
+    health::HealthRule,
     https::{Hsts, PlainHttp},
-    origin::{HealthRule, Origin},
+    origin::Origin,
     path_pattern::PathPattern,
     preset::Preset,
     privacy::Privacy,

@@ -1,9 +1,10 @@
-//! An origin of a site: its address, its share of the objects, its bucket, and its health check. No I/O.
+//! An origin of a site: its address, its share of the objects, and its bucket. No I/O.
 
 mod bucket;
 mod sigv4;
+mod url;
 
-use std::{fmt, net::Ipv6Addr, time::Duration};
+use std::fmt;
 
 use http::{Uri, uri::Authority};
 use schemars::JsonSchema;
@@ -11,33 +12,19 @@ use serde::{Deserialize, Serialize};
 use settings::{
     host::{host_error, parse_authority_input, parse_host_input},
     pattern::trim_quotes,
-    quantity::Span,
     url_or_table,
 };
 
-pub use self::{bucket::Bucket, sigv4::Signer};
-use super::{
-    field_error::{FieldError, TEXT_BYTES_MAX, bounded},
-    statuses::{STATUSES_MAX, Statuses},
-};
+use self::url::{check_url, folder_path, host_name, normalize_url, socket_path};
+pub use self::{bucket::Bucket, sigv4::Signer, url::WEB_SERVER_RECIPE};
+use super::field_error::{FieldError, TEXT_BYTES_MAX, bounded};
 
 /// The start of the address of a Unix socket.
 pub const SOCKET_PREFIX: &str = "unix:/";
 /// Maximum length of a socket's path on Linux.
 const SOCKET_BYTES_MAX: usize = 107;
-/// The manual's page about applications that need a web server in front of them.
-pub const WEB_SERVER_RECIPE: &str = "docs/recipes/php-django.md";
-/// The URL schemes with which other servers name an application that does not speak HTTP.
-const GATEWAY_SCHEMES: [&str; 4] = ["fastcgi://", "fcgi://", "uwsgi://", "scgi://"];
 /// Maximum weight of an origin. A larger one is probably a typo.
 const WEIGHT_MAX: u32 = 1_000;
-/// Bounds of [`HealthRule::interval`]. More frequent checks would load the origin, and rarer ones are useless.
-const HEALTH_INTERVAL: std::ops::RangeInclusive<Duration> =
-    Duration::from_secs(1)..=Duration::from_secs(3_600);
-/// Longest [`HealthRule::timeout`].
-const HEALTH_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of consecutive results required to change an origin's health. More would take hours.
-const HEALTH_AFTER_MAX: u32 = 20;
 
 /// An origin. Written as `"http://host"` where only the URL is set, else as a table.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
@@ -221,32 +208,7 @@ impl Origin {
 
     /// Detects a URL that may be valid but is probably a mistake, and says what to write instead.
     pub(super) fn likely_mistake(&self) -> Option<String> {
-        let url = trim_quotes(&self.url);
-        let authority = url.split_once("://").map_or(url, |(_, rest)| rest);
-        let authority = authority.split('/').next().unwrap_or_default();
-        let is_port = |text: &str| {
-            (1..=5).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit())
-        };
-        let is_v6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
-        let port = authority.strip_prefix(':').unwrap_or(authority);
-        let (host, behind) = authority.rsplit_once(':').unwrap_or_default();
-        let reason = if socket_path(url).is_some_and(|path| path.contains(":/")) {
-            "has a path after the socket; remove it, and set `rewrite` instead".to_owned()
-        } else if authority.contains([',', ' ']) {
-            "has several parts; give each origin an entry of its own".to_owned()
-        } else if is_port(port) {
-            format!("has only a port; write \"http://127.0.0.1:{port}\"")
-        } else if is_v6(authority) && is_v6(host) && is_port(behind) {
-            format!(
-                "may have a port; write \"http://[{host}]:{behind}\", or \"http://[{authority}]\""
-            )
-        } else if authority.contains(['*', '$', '{']) {
-            "contains a wildcard or variable; write the host name or IP address of one server"
-                .to_owned()
-        } else {
-            return None;
-        };
-        Some(format!("{url:?} {reason}"))
+        url::likely_mistake(trim_quotes(&self.url))
     }
 
     /// Checks the normalised origin.
@@ -379,39 +341,9 @@ pub(super) fn check_follow_redirects(hosts: &[String]) -> Result<(), FieldError>
     Ok(())
 }
 
-/// Returns the path of a socket that is written as for nginx, Caddy or Docker. A host named `unix` has a port instead.
-fn socket_path(url: &str) -> Option<String> {
-    let url = trim_quotes(url);
-    let rest = url
-        .strip_prefix("http://")
-        .unwrap_or(url)
-        .strip_prefix("unix")?;
-    let path = rest
-        .strip_prefix(":/")
-        .or_else(|| rest.strip_prefix("//"))?;
-    Some(format!(
-        "/{}",
-        path.trim_start_matches('/').trim_end_matches(':')
-    ))
-}
-
-/// Returns the path of a folder that is written as a path or as a `file:` URL. `//name` is a host instead.
-fn folder_path(url: &str) -> Option<String> {
-    let url = trim_quotes(url);
-    let path = url.strip_prefix("file://").unwrap_or(url);
-    let is_path = path.starts_with('/') && !path.starts_with("//");
-    is_path.then(|| format!("/{}", path.trim_matches('/')))
-}
-
 /// Checks whether a connector's target is the [path](Origin::path) of a socket or a folder.
 pub fn is_path(target: &str) -> bool {
     target.starts_with(SOCKET_PREFIX) || target.starts_with('/')
-}
-
-/// Returns the host name by which the origin at a path is known: `run.app.sock` for `/run/app.sock`.
-fn host_name(path: &str) -> String {
-    let words = path.split(|c: char| !c.is_ascii_alphanumeric());
-    Vec::from_iter(words.filter(|word| !word.is_empty())).join(".")
 }
 
 /// Removes the label and the separators with which OpenSSL and browsers show a fingerprint.
@@ -419,196 +351,6 @@ fn normalize_fingerprint(text: &str) -> String {
     let text = trim_quotes(text).to_ascii_lowercase();
     let digits = text.rsplit('=').next().unwrap_or_default();
     digits.trim_start_matches("sha256").replace([':', ' '], "")
-}
-
-/// Normalises an origin URL: `localhost:3000` becomes `http://localhost:3000`, and port 443 implies TLS.
-fn normalize_url(text: &str) -> String {
-    let fixed = with_scheme(trim_quotes(text));
-    let text = fixed.as_deref().unwrap_or_else(|| trim_quotes(text));
-    let (scheme, rest) = match text.split_once("://") {
-        Some((scheme, rest)) => (scheme.to_ascii_lowercase(), rest),
-        None => {
-            let rest = text.strip_prefix("//").unwrap_or(text);
-            let rest = rest.strip_suffix('/').unwrap_or(rest);
-            let scheme = if rest.ends_with(":443") {
-                "https"
-            } else {
-                "http"
-            };
-            (scheme.to_owned(), rest)
-        }
-    };
-    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    format!("{scheme}://{}{path}", parse_authority_input(authority))
-}
-
-/// Corrects the typos `http//host`, `http:/host` and `http:host`. A host named `http` with a port is left alone.
-fn with_scheme(text: &str) -> Option<String> {
-    let (scheme, rest) = text.split_at(text.find([':', '/'])?);
-    let mut web = ["http", "https"].iter();
-    let is_web = web.any(|web| scheme.eq_ignore_ascii_case(web));
-    let host = rest.trim_start_matches([':', '/']);
-    let is_port = rest.starts_with(':') && host.starts_with(|c: char| c.is_ascii_digit());
-    let is_slip = is_web && !is_port && !rest.starts_with("://") && !host.is_empty();
-    is_slip.then(|| format!("{scheme}://{host}"))
-}
-
-fn check_url(origin: &str) -> Result<(), String> {
-    if GATEWAY_SCHEMES
-        .iter()
-        .any(|scheme| origin.starts_with(scheme))
-    {
-        return Err(format!(
-            "an origin must speak HTTP; put a web server such as nginx in front of the application, as in \
-             {WEB_SERVER_RECIPE}"
-        ));
-    }
-    if ["http://./", "http://../", "http://~/"]
-        .iter()
-        .any(|start| origin.starts_with(start))
-    {
-        return Err("a folder needs an absolute path, as in \"/srv/www\"".to_owned());
-    }
-    let uri: Uri = origin.parse().map_err(|_| "not a URL")?;
-    let Some(scheme @ ("http" | "https")) = uri.scheme_str() else {
-        return Err("must begin with http:// or https://".to_owned());
-    };
-    let authority = uri.authority().ok_or("has no host")?;
-    if authority.as_str().contains('@') {
-        return Err("must not contain credentials".to_owned());
-    }
-    if authority.host().is_empty() || authority.port_u16() == Some(0) {
-        return Err("has no host, or port 0".to_owned());
-    }
-    // The `http` crate ignores an invalid port, so the default port would be used.
-    let port = authority.as_str().strip_prefix(authority.host());
-    let is_port = |digits: &str| digits.parse::<u16>().is_ok();
-    let is_good = |rest: &str| rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port);
-    if !port.is_some_and(is_good) {
-        return Err("has a port outside 1 to 65535".to_owned());
-    }
-    match uri.path_and_query().map(http::uri::PathAndQuery::as_str) {
-        None | Some("/") => Ok(()),
-        Some(_) => Err(format!(
-            "must not have a path, because the request's path is used; write \"{scheme}://{authority}\""
-        )),
-    }
-}
-
-/// `[site.health]`: each node checks the health of each origin. An unhealthy origin is used only if no other is
-/// healthy.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-#[schemars(inline)]
-pub struct HealthRule {
-    /// Path and query of the check, which is a GET.
-    pub path: String,
-    /// Time between two checks; a random tenth is added or subtracted.
-    #[serde(default = "interval")]
-    pub interval: Span,
-    /// Timeout for the response headers, including connecting.
-    #[serde(default = "timeout")]
-    pub timeout: Span,
-    /// Statuses of a healthy origin.
-    #[serde(default = "expect")]
-    pub expect: Vec<Statuses>,
-    /// Consecutive passed checks after which an origin is healthy again.
-    #[serde(default = "healthy_after")]
-    pub healthy_after: u32,
-    /// Consecutive failed checks after which an origin is unhealthy.
-    #[serde(default = "unhealthy_after")]
-    pub unhealthy_after: u32,
-}
-
-const fn interval() -> Span {
-    Span(Duration::from_secs(10))
-}
-
-const fn timeout() -> Span {
-    Span(Duration::from_secs(2))
-}
-
-fn expect() -> Vec<Statuses> {
-    vec![Statuses {
-        first: 200,
-        last: 399,
-    }]
-}
-
-const fn healthy_after() -> u32 {
-    2
-}
-
-const fn unhealthy_after() -> u32 {
-    3
-}
-
-impl HealthRule {
-    /// Creates a check of `path` with default settings.
-    pub fn new(path: &str) -> Self {
-        Self {
-            path: path.to_owned(),
-            interval: interval(),
-            timeout: timeout(),
-            expect: expect(),
-            healthy_after: healthy_after(),
-            unhealthy_after: unhealthy_after(),
-        }
-    }
-
-    /// Checks whether this response status counts as healthy.
-    pub fn expects(&self, status: u16) -> bool {
-        let within = |statuses: &Statuses| (statuses.first..=statuses.last).contains(&status);
-        self.expect.iter().any(within)
-    }
-
-    /// Checks that the path can name an object in each bucket among `origins`.
-    pub(super) fn check_buckets(&self, origins: &[Origin]) -> Result<(), FieldError> {
-        let path = self.path.split('?').next().unwrap_or_default();
-        let mut buckets = origins.iter().filter_map(|origin| origin.s3.as_ref());
-        if buckets.any(|bucket| bucket.object_path("", path).is_none()) {
-            let reason = format!(
-                "{path:?} is not an object in the bucket; name one, such as \"/index.html\""
-            );
-            return Err(("health.path", reason));
-        }
-        Ok(())
-    }
-
-    pub(super) fn check(&self) -> Result<(), FieldError> {
-        let path = &self.path;
-        let fits = path.starts_with('/')
-            && path.len() <= TEXT_BYTES_MAX
-            && path.parse::<http::uri::PathAndQuery>().is_ok();
-        if !fits {
-            let reason = format!("{path:?} is not a path such as \"/healthz\"");
-            return Err(("health.path", reason));
-        }
-        if !HEALTH_INTERVAL.contains(&self.interval.0) {
-            let reason = format!("must be 1s to 1h, not {}", self.interval);
-            return Err(("health.interval", reason));
-        }
-        if self.timeout.0.is_zero() || self.timeout.0 > HEALTH_TIMEOUT_MAX {
-            let reason = format!("must be over 0s and at most 1m, not {}", self.timeout);
-            return Err(("health.timeout", reason));
-        }
-        if !(1..=STATUSES_MAX).contains(&self.expect.len()) {
-            let reason = format!("needs 1 to {STATUSES_MAX}, has {}", self.expect.len());
-            return Err(("health.expect", reason));
-        }
-        for (field, count) in [
-            ("health.healthy_after", self.healthy_after),
-            ("health.unhealthy_after", self.unhealthy_after),
-        ] {
-            if !(1..=HEALTH_AFTER_MAX).contains(&count) {
-                return Err((
-                    field,
-                    format!("must be 1 to {HEALTH_AFTER_MAX}, not {count}"),
-                ));
-            }
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -663,36 +405,6 @@ mod tests {
             let error = toml::from_str::<Listed>(text).unwrap_err().to_string();
             assert!(error.contains(message), "{text}: {error}");
         }
-    }
-
-    #[test]
-    fn origin_urls_are_normalized() {
-        for (text, url) in [
-            ("http://a.test", "http://a.test"),
-            ("http://a.test/", "http://a.test/"),
-            ("HTTPS://a.test:8443", "https://a.test:8443"),
-            ("127.0.0.1:3000", "http://127.0.0.1:3000"),
-            ("localhost:8080/", "http://localhost:8080"),
-            ("origin.example.com", "http://origin.example.com"),
-            ("origin.example.com:443", "https://origin.example.com:443"),
-            ("//a.test", "http://a.test"),
-            ("http//a.test:81/", "http://a.test:81/"),
-            ("https:/a.test", "https://a.test"),
-            ("http:a.test", "http://a.test"),
-            ("http:3000", "http://http:3000"),
-            ("[::1]:3000", "http://[::1]:3000"),
-            ("::1", "http://[::1]"),
-            (
-                "https://bücher.example:8443/",
-                "https://xn--bcher-kva.example:8443/",
-            ),
-        ] {
-            assert_eq!(normalize_url(text), url, "{text}");
-            assert_eq!(normalize_url(url), url);
-            assert_eq!(check_url(url), Ok(()), "{url}");
-        }
-        let error = check_url(&normalize_url("a.test:3000/app")).unwrap_err();
-        assert!(error.contains("write \"http://a.test:3000\""), "{error}");
     }
 
     #[test]
@@ -782,33 +494,6 @@ mod tests {
     }
 
     #[test]
-    fn likely_mistakes_in_a_url_are_detected() {
-        for (url, message) in [
-            ("3000", "write \"http://127.0.0.1:3000\""),
-            (":3000", "write \"http://127.0.0.1:3000\""),
-            ("::1:3000", "write \"http://[::1]:3000\""),
-            ("http://*.a.test", "wildcard or variable"),
-            ("http://$backend", "wildcard or variable"),
-            ("http://unix:/run/a.sock:/app/", "a path after the socket"),
-            ("http://a.test, http://b.test", "an entry of its own"),
-        ] {
-            let reason = Origin::from(url).likely_mistake().unwrap_or_default();
-            assert!(reason.contains(message), "{url}: {reason}");
-        }
-        for url in [
-            "http://a.test",
-            "a:3000",
-            "http://127.0.0.1:80/",
-            "http://[::1]:3000",
-            "2001:db8::1",
-            "//a.test",
-            "http:3000",
-        ] {
-            assert_eq!(Origin::from(url).likely_mistake(), None, "{url}");
-        }
-    }
-
-    #[test]
     fn origin_addresses_use_default_ports() {
         for (url, expected) in [
             ("http://A.test", ("a.test", 80)),
@@ -828,18 +513,5 @@ mod tests {
             let (_, reason) = check(host).unwrap_err();
             assert!(reason.contains(message), "{reason}");
         }
-    }
-
-    #[test]
-    fn the_health_check_of_a_bucket_names_an_object() {
-        let text = "origins = [{ url = 'http://a', s3 = { bucket = 'b' } }]";
-        let Listed { origins } = toml::from_str(text).unwrap();
-        assert!(HealthRule::new("/a?b/").check_buckets(&origins).is_ok());
-        assert!(HealthRule::new("/").check_buckets(&origins).is_err());
-        assert!(
-            HealthRule::new("/")
-                .check_buckets(&["http://a".into()])
-                .is_ok()
-        );
     }
 }

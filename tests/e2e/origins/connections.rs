@@ -556,7 +556,7 @@ async fn an_origin_can_require_a_client_certificate_and_a_secret_header() {
             value_file: None,
             sealed_value: None,
         });
-        site.health = Some(cluster::site::origin::HealthRule::new("/"));
+        site.health = Some(cluster::site::health::HealthRule::new("/"));
     });
     let cluster = started(plan).await;
     let edge = &cluster.edges[0];

@@ -2,7 +2,8 @@
 
 use anyhow::ensure;
 use cluster::site::{
-    origin::{HealthRule, Origin as SiteOrigin},
+    health::HealthRule,
+    origin::Origin as SiteOrigin,
     privacy::{ClientAddress, Privacy},
     rules::Statuses,
 };

@@ -10,10 +10,7 @@ use std::{
 use cluster::{
     object::key::Key,
     placement,
-    site::{
-        Site,
-        origin::{HealthRule, Origin},
-    },
+    site::{Site, health::HealthRule, origin::Origin},
 };
 use runtime::conditions::Condition;
 use serde::Serialize;
