@@ -14,6 +14,7 @@ mod endpoints;
 mod failures;
 mod framing;
 mod health_check;
+mod indirect;
 mod isolated;
 mod latency;
 mod misconfiguration;
@@ -29,7 +30,6 @@ mod response;
 pub mod selection;
 mod service;
 mod storage;
-mod through_path;
 mod through_tunnel;
 
 use std::{

@@ -6,7 +6,7 @@ use cluster::site::{Site, origin::Origin, private_origins::PrivateOrigins};
 use runtime::net::Net;
 use tunnel::{Confirmation, Tunnels};
 
-use super::{Origins, through_path::PathNet, through_tunnel::TunnelNet};
+use super::{Origins, indirect::IndirectNet};
 use crate::{
     http_client::{KeepAliveLimits, Pool},
     locked,
@@ -70,8 +70,8 @@ impl Origins {
     fn net_with(&self, key: &PoolKey) -> Arc<dyn Net> {
         match (key.tunnel.clone(), key.path.clone()) {
             (None, None) => Arc::new(self.dialer.restricted_to(key.private.clone())),
-            (None, Some(path)) => Arc::new(PathNet(path)),
-            (Some((name, _, confirmation)), path) => Arc::new(TunnelNet {
+            (None, Some(path)) => Arc::new(IndirectNet::Path(path)),
+            (Some((name, _, confirmation)), path) => Arc::new(IndirectNet::Tunnel {
                 tunnels: self.tunnels.clone(),
                 name,
                 confirmation,
