@@ -82,6 +82,7 @@ pub fn doubt(
 /// Checks whether a response may be wrong under the rules of 0.4.0, which all earlier releases share.
 fn is_wrong_in_0_4(freshness: &Freshness, headers: &impl HeaderLines, rules: &Rules) -> bool {
     if !freshness.is_shareable()
+        || freshness.lifetime > rules.ttl_max
         || rules.may_ignore_signatures
         || rules.has_sign_on && freshness.basis == Basis::Rule
         || GoverningDirectives::of(headers, &rules.targets)

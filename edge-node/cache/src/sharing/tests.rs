@@ -133,6 +133,8 @@ fn what_0_4_may_have_stored_wrongly_is_not_served() {
         (&[OLD, IMAGE, marked, "vary: X-Api-Key"], false),
         (&["cache-control: stale-if-error=9", length, marked], false),
         (&[minute], false),
+        // An ambiguous path escaped `ttl_max`.
+        (&["cache-control: max-age=90000", length], false),
         (
             &[
                 "cache-control: private",
@@ -142,7 +144,7 @@ fn what_0_4_may_have_stored_wrongly_is_not_served() {
             false,
         ),
     ] {
-        let site = TestSite::default();
+        let mut site = TestSite::default();
         let guest = HeaderMap::new();
         let received = headers(response);
         let mut as_read_then = received.clone();
@@ -154,6 +156,7 @@ fn what_0_4_may_have_stored_wrongly_is_not_served() {
             requested_ms: NOW_MS,
             ..head(received, &guest)
         };
+        site.rules.ttl_max = std::time::Duration::from_hours(24);
         let recipient = site.recipient("/", &guest);
         let found = decide(
             &recipient,
