@@ -165,7 +165,7 @@ impl ServeArgs {
     fn select_file(&mut self) -> ConfigSource {
         let source = self.source(self.origin.is_some() || !self.settings().is_empty());
         if let Some(notice) = source.notice() {
-            let _ = writeln!(io::stderr(), "edge-node: {notice}");
+            print_notice(&notice);
         }
         self.config = source.path().map(Path::to_owned);
         source
@@ -279,7 +279,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // Print the reason why the node did not start as one line.
-            let _ = writeln!(io::stderr(), "edge-node: {}", process::error_chain(&error));
+            print_notice(&process::error_chain(&error));
             ExitCode::FAILURE
         }
     }
@@ -291,6 +291,12 @@ fn print(text: &[u8]) -> anyhow::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => Ok(written?),
     }
+}
+
+/// Prints a message for the operator to stderr.
+fn print_notice(text: &str) {
+    // A closed stderr is not an error.
+    let _ = writeln!(io::stderr(), "edge-node: {text}");
 }
 
 fn variables() -> impl Iterator<Item = (String, String)> {
@@ -413,7 +419,7 @@ fn check(mut args: ServeArgs) -> anyhow::Result<()> {
     for warning in permissions.into_iter().chain(replaced) {
         text.push_str(&format!("\n# {warning}\n"));
         // Also print to stderr, because scripts discard stdout.
-        let _ = writeln!(io::stderr(), "edge-node: {warning}");
+        print_notice(&warning);
     }
     let secret = config.cluster.as_ref().map(|cluster| &cluster.secret);
     if let Some(remark) = secret.and_then(ClusterSecret::describe_source) {

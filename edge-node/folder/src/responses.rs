@@ -25,12 +25,15 @@ const PLAYLIST_LIFETIME: HeaderValue = HeaderValue::from_static("max-age=1");
 const PLAYLIST_EXTENSIONS: [&str; 2] = [".m3u8", ".mpd"];
 /// The size of one read from a file.
 const READ_BYTES: usize = 128 << 10;
-/// The media types that players expect, where the service guesses another one or none.
-const MEDIA_TYPES: [(&str, &str); 4] = [
+/// The media types that players and browsers expect, where the service guesses another one or none.
+const MEDIA_TYPES: [(&str, &str); 7] = [
     ("m3u8", "application/vnd.apple.mpegurl"),
     ("ts", "video/mp2t"),
     ("m4s", "video/iso.segment"),
     ("m4a", "audio/mp4"),
+    ("mjs", "text/javascript; charset=utf-8"),
+    ("otf", "font/otf"),
+    ("woff", "font/woff"),
 ];
 
 /// A file's bytes, or a message.

@@ -56,6 +56,7 @@ async fn paths_get_their_file_an_index_a_redirect_or_404() {
         ("www/docs/index.html", "docs"),
         ("www/films/été 1.m3u8", "playlist"),
         ("www/odd/index.html/a", "a"),
+        ("www/a.woff", "font"),
         ("www/.well-known/security.txt", "contact"),
         ("www/.env", "secret"),
     ]);
@@ -70,6 +71,7 @@ async fn paths_get_their_file_an_index_a_redirect_or_404() {
         ("/docs/?page=2", "docs", html),
         ("/relative.html", "docs", html),
         ("/absolute/", "docs", html),
+        ("/a.woff", "font", "font/woff"),
         ("/films/%C3%A9t%C3%A9%201.m3u8", "playlist", playlist),
         (
             "/.well-known/security.txt",

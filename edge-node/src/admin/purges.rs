@@ -72,16 +72,19 @@ fn is_local(from: SocketAddr, to: SocketAddr, headers: &HeaderMap) -> bool {
 /// Fills in a missing site: that of the first URL, or the only one. The error lists the sites.
 fn choose_site(request: &mut PurgeRequest, sites: &SiteMap) -> Result<(), String> {
     let names = Vec::from_iter(sites.sites().iter().map(|site| site.name.as_str()));
-    if request.site.is_empty() {
+    let problem = if request.site.is_empty() {
         request.site = match names[..] {
             [only] => only.to_owned(),
             _ => site_of(request, sites).unwrap_or_default(),
         };
-    }
+        "missing, and the purge has no URL with the host of a site"
+    } else {
+        "no site has this name"
+    };
     if names.contains(&request.site.as_str()) {
         Ok(())
     } else {
-        Err(format!("site: name one of {}", names.join(", ")))
+        Err(format!("site: {problem}; name one of {}", names.join(", ")))
     }
 }
 

@@ -9,14 +9,20 @@ use anyhow::anyhow;
 use cluster::site::{Site, origin::Origin};
 use edge_node::config::ConfigFile;
 
+use crate::print_notice;
+
 /// Makes a folder that is given relative to the working directory absolute. Other origins stay as they are.
 pub(crate) fn absolute(origin: &str) -> io::Result<String> {
-    let is_relative = matches!(origin.split('/').next(), Some("." | ".."));
-    if !is_relative {
-        return Ok(origin.to_owned());
+    if matches!(origin.split('/').next(), Some("." | "..")) {
+        return Ok(std::path::absolute(origin)?.display().to_string());
     }
-    let path = std::path::absolute(origin)?;
-    Ok(path.display().to_string())
+    // A name stays a host, because the directory of that name may hold the application's source.
+    if !origin.starts_with('/') && Path::new(origin).is_dir() {
+        print_notice(&format!(
+            "{origin:?} is read as a host name; to serve that folder, write \"./{origin}\""
+        ));
+    }
+    Ok(origin.to_owned())
 }
 
 /// Returns the folders that this node reads for `site`.

@@ -12,7 +12,7 @@ mod template;
 use std::{
     ffi::OsStr,
     fs::{self, File},
-    io::{self, Write},
+    io,
     net::SocketAddr,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
@@ -39,7 +39,7 @@ use settings::listen::parse_listen_address;
 use upstream::control_plane::admission::{AdmissionError, request_admission};
 
 use self::{existing::ExistingConfig, machine::Defaults, template::ConfigTemplate};
-use crate::{Cli, load, variables};
+use crate::{Cli, load, print_notice, variables};
 
 /// The hint shown when the node is already running.
 const RUNNING: &str =
@@ -299,12 +299,6 @@ fn unwritable(flag: &str, path: &Path, error: &io::Error) -> anyhow::Error {
         _ => "",
     };
     anyhow!("{flag}{}: {error}{hint}", path.display())
-}
-
-/// Prints a message for the operator to stderr.
-fn print_notice(text: &str) {
-    // A closed stderr is not an error.
-    let _ = writeln!(io::stderr(), "edge-node: {text}");
 }
 
 #[cfg(test)]

@@ -89,12 +89,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
              sysctl net.ipv4.tcp_allowed_congestion_control"
         );
     }
-    for error in origins
-        .iter()
-        .filter_map(|origin| allowed_origins::check_readable(origin).err())
-    {
-        warn!("{error}");
-    }
+    allowed_origins::warn_of_unreadable(&origins);
     info!(tunnel = token.name, to = origins.join(", "), "connecting");
     let origins = watch::Sender::new(origins);
     let connector = Connector {

@@ -78,7 +78,10 @@ async fn the_command_purges_by_url_prefix_tag_and_site() {
         assert_eq!(renewed_pages(edge).await, expected, "{args:?}");
     }
     let error = purge(edge, &["--site", "none", "--all"]).await.unwrap_err();
-    assert!(error.contains("name one of site"), "{error}");
+    assert!(
+        error.contains("no site has this name; name one of site"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

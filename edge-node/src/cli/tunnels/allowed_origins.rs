@@ -57,8 +57,17 @@ fn as_folder(origin: &str) -> Option<&Path> {
 }
 
 /// Checks that this process can read the origin, if it is a folder. Blocks.
-pub(super) fn check_readable(origin: &str) -> io::Result<()> {
+fn check_readable(origin: &str) -> io::Result<()> {
     as_folder(origin).map_or(Ok(()), folder::check_readable)
+}
+
+/// Logs each folder that this process cannot read. The other origins must not wait for it. Blocks.
+pub(super) fn warn_of_unreadable(origins: &[String]) {
+    for origin in origins {
+        if let Err(error) = check_readable(origin) {
+            warn!("{error}");
+        }
+    }
 }
 
 /// Returns the origins of all `sources`. Blocks.
@@ -126,6 +135,9 @@ pub(super) async fn follow(sources: Vec<Source>, origins: watch::Sender<Vec<Stri
             Ok(new) => {
                 info!(to = new.join(", "), "the allowed origins have changed");
                 origins.send_replace(new.clone());
+                let new = new.clone();
+                // The task fails only if the process is ending.
+                let _ = spawn_blocking(move || warn_of_unreadable(&new)).await;
             }
             Err(error) => warn!(
                 error,

@@ -206,7 +206,9 @@ impl Fault {
         match self {
             Self::NoSuchName => "fix the host name in `origins`, or this machine's DNS",
             Self::Refused => "start the server, or correct the port in `origins`",
-            Self::Connect => "check the network between this node and the origin",
+            Self::Connect => {
+                "unless the error names a fix, check the network between this node and the origin"
+            }
             Self::PrivateAddress => {
                 "if this is intended, add its network to `[origins] allow_private` in the control plane's configuration"
             }
