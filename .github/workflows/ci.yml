@@ -49,7 +49,7 @@ jobs:
       - name: Start Debian 12
         run: |
           docker run --detach --name debian --init --privileged --env CI_COMPOSE=must --env RELEASE_MAINTAINER \
-            --volume "$PWD:/skerry" --workdir /skerry --volume /var/tmp --volume "$RUNNER_TEMP/cache:/root/.cache/skerry-ci" \
+            --volume "$PWD:/skerry" --workdir /skerry --volume /var/tmp --volume "$RUNNER_TEMP/cache:/cache" --env CI_CACHE=/cache \
             --volume "$(command -v micromamba):/usr/local/bin/micromamba:ro" rust:1.95-bookworm sleep infinity
           docker exec debian git config --system safe.directory '*'
           docker exec debian rustup component add clippy rustfmt
