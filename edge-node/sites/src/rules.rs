@@ -566,24 +566,17 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_path_has_the_lowest_ttl_max_of_its_forms() {
-        let own = "ttl_max = '9s'\n\
-                   rule = [{ path = '/account/', ttl_max = '1s' }, { path = '/static/', ttl_max = '20s' }]";
-        for (site, path, expected) in [
-            (own, "/static/a//b", 20),
-            (own, "/static/../a", 9),
-            (own, "/static/..%2Faccount/", 1),
-            (own, "/account/../a", 1),
-            (
-                "rule = [{ path = '/a/', ttl_override = '0s' }]",
-                "/b/../a/",
-                0,
-            ),
-            ("preset = 'app'", "/skins/..%2Findex.php", 0),
-            ("preset = 'nextjs'", "/_next/static/../../page", 60),
+    fn an_ambiguous_path_has_no_lifetime() {
+        let own = "rule = [{ path = '/files/', static_files = true }]";
+        for (site, path, has_lifetime) in [
+            (own, "/files/a//b", true),
+            (own, "/a/../b", true),
+            (own, "/a/..%2Ffiles/b", false),
+            ("preset = 'app'", "/skins/a.css", true),
+            ("preset = 'app'", "/skins/..%2Findex.php", false),
         ] {
             let rules = compiled_site(site).rules(&PathForms::of(path.as_bytes()));
-            assert_eq!(rules.ttl_max.as_secs(), expected, "{path}");
+            assert_eq!(!rules.ttl_max.is_zero(), has_lifetime, "{path}");
         }
     }
 

@@ -112,8 +112,6 @@ struct Matches {
     is_service_path: bool,
     /// The lowest `body_max` of the rules that match only some forms of the path.
     ambiguous_body_max: Option<quantity::Bytes>,
-    /// For an ambiguous path, the result of [`RuleList::lowest_ttl_max`].
-    ambiguous_ttl_max: Option<Duration>,
 }
 
 /// The settings for a path.
@@ -160,8 +158,8 @@ impl RuleList {
     }
 
     /// Returns the settings for a path. If an origin may interpret it as a path with other rules, only the site's own
-    /// cache rules and the lowest `ttl_max` apply. Otherwise the origin's response for `/account` could be stored as
-    /// `/static/..%2Faccount`, with the TTL of `/static/` or without the limit of `/account`.
+    /// cache rules apply, and no response has a lifetime. Otherwise the origin's response for `/account` could be stored
+    /// as `/static/..%2Faccount`, with the TTL of `/static/` or without the limits of `/account`.
     pub(super) fn settings(
         &self,
         path: &PathForms<'_>,
@@ -192,9 +190,6 @@ impl RuleList {
                 && rule.source != RuleSource::Preset
                 && rule.written.ttl_override.is_some();
         }
-        if matches.is_ambiguous {
-            matches.ambiguous_ttl_max = self.lowest_ttl_max(path);
-        }
         if is_overridden {
             let is_lax = |rule: &CompiledRule| {
                 !rule.pattern.matches(path.canonical()) && rule.lax_pattern.cover(path)
@@ -212,13 +207,6 @@ impl RuleList {
             }
         }
         Cow::Owned(self.combine(matches))
-    }
-
-    /// Returns the shortest time to which a rule for any form of `path` limits the origin's lifetime.
-    fn lowest_ttl_max(&self, path: &PathForms<'_>) -> Option<Duration> {
-        let rules = self.all().filter(|rule| path.any_matches(&rule.pattern));
-        let limits = rules.flat_map(|rule| [rule.written.ttl_max, rule.written.ttl_override]);
-        limits.flatten().map(|limit| limit.0).min()
     }
 
     fn combine(&self, matches: Matches) -> Arc<PathSettings> {
@@ -352,7 +340,9 @@ impl PathSettings {
                 lifetimes.find_map(|rule| rule.ttl_max.or(rule.ttl_override).or(rule.ttl));
             rules.ttl_max = lifetime.map_or(rules.ttl_max, |lifetime| lifetime.0);
         }
-        rules.ttl_max = matches.ambiguous_ttl_max.unwrap_or(rules.ttl_max);
+        if matches.is_ambiguous {
+            rules.ttl_max = Duration::ZERO;
+        }
         Arc::new(Self {
             rules: Arc::new(rules),
             headers,
