@@ -5,4 +5,4 @@ pub(crate) mod clock_skew;
 mod completeness;
 mod invalidation;
 mod outage;
-mod standalone;
+pub(crate) mod standalone;

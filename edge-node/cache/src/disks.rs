@@ -21,7 +21,7 @@ use tracing::error;
 use self::attendance::Attendance;
 use crate::{
     dirty_marker::{CHANGES_FILE, DirtyMarker},
-    store::{AppendError, OnEvicted, OpenError, PieceRef, Store, StoreConfig, StoreStats},
+    store::{AppendError, INDEX, OnEvicted, OpenError, PieceRef, Store, StoreConfig, StoreStats},
 };
 
 /// All disks of the cache.
@@ -57,7 +57,9 @@ impl Disks {
         data_dir: &StoreConfig,
         volumes: &[StoreConfig],
         on_evicted: &OnEvicted,
+        now_ms: u64,
     ) -> Result<Self, OpenError> {
+        let is_new = !data_dir.dir.join(INDEX).exists();
         let mut disks = Self::from(Store::open(data_dir, Arc::clone(on_evicted))?);
         // The directory is not created: without its disk, it would fill the one that has the mount point.
         let open = |volume: &StoreConfig| match volume.dir.read_dir() {
@@ -78,8 +80,14 @@ impl Disks {
         });
         let opened = disks.stores[1..].iter();
         let opened = Vec::from_iter(opened.map(|store| (store.dir(), store.stats().objects > 0)));
-        let changed_ms = DirtyMarker::open(data_dir.dir.join(CHANGES_FILE)).inherited_ms();
-        disks.doubtful_ms = Attendance::begin(&data_dir.dir, &opened, changed_ms).doubtful_ms;
+        let changed_ms = if is_new {
+            // The volumes may have outlived a data directory, with its records of purges and changes.
+            now_ms
+        } else {
+            DirtyMarker::open(data_dir.dir.join(CHANGES_FILE)).inherited_ms()
+        };
+        let attendance = Attendance::begin(&data_dir.dir, is_new, &opened, changed_ms);
+        disks.doubtful_ms = attendance.doubtful_ms;
         Ok(disks)
     }
 

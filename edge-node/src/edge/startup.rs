@@ -65,7 +65,8 @@ pub(super) async fn cache(config: &Config, boot_ms: u64) -> Result<Cache, StartE
     let data_dir = store(&config.data_dir, config.cache.disk);
     let volumes = config.cache.volume.iter();
     let volumes: Vec<_> = volumes.map(|one| store(&one.dir, one.size)).collect();
-    let disks = spawn_blocking(move || Disks::open(&data_dir, &volumes, &on_evicted)).await??;
+    let opening = move || Disks::open(&data_dir, &volumes, &on_evicted, boot_ms);
+    let disks = spawn_blocking(opening).await??;
     let is_name_server = !config.listen.dns.is_empty();
     let mut memory = Memory::new(config.cache.tier_bytes(is_name_server));
     memory.budget = Budget::new(config.cache.budget_bytes());

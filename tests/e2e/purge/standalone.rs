@@ -49,7 +49,7 @@ async fn renewed_pages(edge: &Node) -> Vec<&'static str> {
 }
 
 /// Runs `edge-node purge`, and returns its output as the result or as the error.
-async fn purge(edge: &Node, args: &[&str]) -> Result<String, String> {
+pub(crate) async fn purge(edge: &Node, args: &[&str]) -> Result<String, String> {
     let config = edge.config.to_str().unwrap();
     let args = [&["purge", "--config", config], args].concat();
     let (status, output) = run(&edge.binary, &args, &[]).await.unwrap();

@@ -225,6 +225,30 @@ async fn deleted_pages_do_not_return_with_a_volume_that_was_missing() {
     }
 }
 
+#[tokio::test]
+async fn purged_pages_do_not_return_from_a_volume_after_the_data_directory_is_lost() {
+    let objects = Objects::new(20, |_| 1_000).await;
+    let disk = tempfile::tempdir().unwrap();
+    let volume = BTreeMap::from([("dir", crate::text(disk.path())), ("size", "512MiB")]);
+    let plan = Plan::standalone(&objects.origin.url())
+        .edge_setting("cache", "disk", SMALL_DISK)
+        .edge_setting("cache", "volume", vec![volume]);
+    let mut cluster = started(plan).await;
+    let edge = &mut cluster.edges[0];
+    objects.all_hit(edge).await;
+    crate::purge::standalone::purge(edge, &["--all"])
+        .await
+        .unwrap();
+    edge.terminate().await.unwrap();
+
+    fs::remove_dir_all(&edge.data_dir).unwrap();
+    edge.start().await.unwrap();
+    for path in (0..20).map(|n| format!("/{n}")) {
+        objects.origin.route(&path, MockResponse::status(410));
+        assert_eq!(edge.get(&path).await.unwrap().status, 410, "{path}");
+    }
+}
+
 /// Pieces that a client has yet to receive stay unchanged, whichever tier the first ones came from.
 #[tokio::test]
 async fn an_object_evicted_during_a_slow_download_arrives_unchanged() {

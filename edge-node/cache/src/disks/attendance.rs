@@ -22,10 +22,15 @@ pub(super) struct Attendance {
 impl Attendance {
     /// Reads the record in `data_dir`, and writes that for a start with these `volumes`, each with whether it has
     /// objects. `changed_ms` is the latest time at which a client may have modified an object. Blocks.
-    pub(super) fn begin(data_dir: &Path, volumes: &[(&Path, bool)], changed_ms: u64) -> Self {
+    pub(super) fn begin(
+        data_dir: &Path,
+        is_new: bool,
+        volumes: &[(&Path, bool)],
+        changed_ms: u64,
+    ) -> Self {
         let before = match json_file::read::<Self>(&data_dir.join(FILE)) {
             // Earlier releases kept no record.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_new => None,
             read => Some(read.unwrap_or_default()),
         };
         let has_returned = |before: &Self| {
@@ -69,7 +74,7 @@ mod tests {
             (&[(a, true), (b, true)], 40, 40),
             (&[(a, true), (b, true)], 50, 40),
         ] {
-            let attendance = Attendance::begin(dir.path(), volumes, changed_ms);
+            let attendance = Attendance::begin(dir.path(), false, volumes, changed_ms);
             assert_eq!(attendance.doubtful_ms, doubtful_ms, "{changed_ms}");
         }
     }

@@ -18,7 +18,7 @@ fn open_disks(root: &Path, disks: &[(&str, u64)]) -> Cache {
     };
     let configs: Vec<_> = disks.iter().map(config).collect();
     let on_evicted: store::OnEvicted = Arc::new(|_| {});
-    let disks = Disks::open(&configs[0], &configs[1..], &on_evicted).unwrap();
+    let disks = Disks::open(&configs[0], &configs[1..], &on_evicted, 1).unwrap();
     let holdings = Arc::new(Mutex::new(Holdings::new(1)));
     Cache::new(Memory::new(MIB), disks, holdings, 1 << 30)
 }
