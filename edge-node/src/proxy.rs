@@ -25,7 +25,7 @@ pub(crate) mod respond;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cache::{Source, deliver::cache_status::Fwd};
+use cache::{Source, deliver::cache_status::Fwd, policy::headers::FALLBACK};
 use cluster::wire::visit;
 use fetch::{Fetcher, SiteRequest, add_server_timing};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
@@ -35,9 +35,7 @@ use runtime::{
     request_error::{Kind, ServeError},
 };
 use serve::{Connection, body::RequestBody, floods::Floods, visitor::TrustedProxies};
-use sites::{
-    forward, plan::Action, public_endpoints::SchemeDecision, rules::origin_plan::FALLBACK,
-};
+use sites::{forward, plan::Action, public_endpoints::SchemeDecision};
 use state::{Services, metrics::Outcome};
 use tokio::sync::watch;
 use upstream::http_client::grpc;

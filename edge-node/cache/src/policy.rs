@@ -281,6 +281,20 @@ pub fn limit_to_redirect(headers: &mut HeaderMap, rules: &Rules) {
     }
 }
 
+/// Makes a `substitute` no more shareable than the 404 that it replaces, because other visitors may get a page there.
+pub fn limit_to_not_found(substitute: &mut HeaderMap, not_found: &HeaderMap, rules: &Rules) {
+    let directives = GoverningDirectives::of(not_found, &rules.targets).directives;
+    if directives.private || directives.no_store {
+        let governing = GoverningDirectives::of(substitute, &rules.targets);
+        substitute.append(governing.header, HeaderValue::from_static("no-store"));
+    }
+    for line in not_found.get_all(header::VARY) {
+        if !substitute.lists(&header::VARY, line.as_bytes()) {
+            substitute.append(header::VARY, line.clone());
+        }
+    }
+}
+
 /// Checks whether the origin has given a response a lifetime above zero, whatever the site's rules make of it.
 pub(crate) fn has_own_lifetime(
     status: StatusCode,

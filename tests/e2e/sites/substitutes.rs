@@ -52,6 +52,39 @@ async fn a_fallback_that_is_not_a_page_is_for_every_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_substitute_for_one_visitors_404_does_not_hide_anothers_page() {
+    let fallback = "fallback = '/index.html'";
+    let redirect = "redirects = '/reports/* /help 301'\nredirect_existing = false";
+    let private = ("cache-control", "private");
+    let by_cookie = ("vary", "Cookie");
+    let member = ("cookie", "sid=bob");
+    let guest = ("accept-language", "en");
+    for (rules, visitor, (name, value)) in [
+        (fallback, member, ("server", "express")),
+        (fallback, guest, private),
+        (fallback, guest, by_cookie),
+        (redirect, member, private),
+        (redirect, guest, by_cookie),
+    ] {
+        let (origin, cluster) = cluster_with_rules(rules).await;
+        origin.route("/index.html", MockResponse::bytes("app").max_age(600));
+        origin.route_by("/reports/7", move |request| {
+            if request.header("cookie") == Some("sid=ann") {
+                MockResponse::bytes("report").into()
+            } else {
+                MockResponse::status(404).header(name, value).into()
+            }
+        });
+        for edge in &cluster.edges {
+            let other = edge.get_with("/reports/7", &[visitor]).await.unwrap();
+            assert_ne!(other.status, 404);
+            let owner = edge.get_with("/reports/7", &[("cookie", "sid=ann")]).await;
+            assert_eq!(owner.unwrap().text(), "report", "{rules} {name}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_api_at_another_origin_keeps_its_404s() {
     let api = Origin::start().await.unwrap();
     api.route("/index.html", MockResponse::bytes("wrong"));

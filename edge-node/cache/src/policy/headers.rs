@@ -10,6 +10,9 @@ use super::{
 };
 use crate::headers::members;
 
+/// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
+pub const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
+
 /// Hop-by-hop headers, in addition to those that `Connection` names.
 const HOP_BY_HOP: [&str; 10] = [
     "connection",

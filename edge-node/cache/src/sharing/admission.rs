@@ -14,7 +14,10 @@ use http::{HeaderMap, HeaderName, StatusCode, header};
 use crate::{
     entry::Head,
     headers::HeaderLines,
-    policy::{self, Freshness, RequestFacts, Rules, UnstorableReason, credentials},
+    policy::{
+        self, Basis, Freshness, RequestFacts, Rules, UnstorableReason, credentials,
+        headers::FALLBACK,
+    },
     vary,
 };
 
@@ -54,7 +57,10 @@ pub fn admit(
     requested_ms: u64,
 ) -> Result<Admitted<Freshness>, UnstorableReason> {
     let freshness = policy::storable(request, status, headers, rules, requested_ms)?;
+    // The origin has given a fallback's lifetime to another URL, and a 404 to this request.
+    let is_borrowed = headers.has(&FALLBACK) && freshness.basis != Basis::Rule;
     let has_lifetime = credentials::has_explicit_lifetime(&freshness, rules)
+        && !is_borrowed
         && (!request.has_identity
             || policy::has_own_lifetime(status, headers, rules, requested_ms));
     if !has_lifetime && request.has_credentials_for(status, headers, rules) {

@@ -1,7 +1,7 @@
 //! The last hop of a request: from this node to the origins of its path, with rewrites, index files and fallbacks.
 
 use bytes::Bytes;
-use cache::policy::{self, credentials::has_file_type, part};
+use cache::policy::{self, Rules, credentials::has_file_type, headers::FALLBACK, part};
 use cluster::site::{normal_host, redirects::RequestUrl};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use hyper::ext::ReasonPhrase;
@@ -10,7 +10,7 @@ use sites::{
     rules::{
         CompiledSite, PAGE_TAG,
         navigation::{self, is_navigation},
-        origin_plan::{FALLBACK, OriginPlan, OriginTarget, redirect_headers},
+        origin_plan::{OriginPlan, OriginTarget, redirect_headers},
         selection::Selection,
     },
 };
@@ -77,9 +77,10 @@ async fn fetch_by_rules(
         response
     };
     if plan.has_substitutes() {
+        let rules = site.default_rules();
         // Boxed, because this future is large, and most requests do not need it.
         return Box::pin(fetch_with_substitutes(
-            origins, object, plan, request, slot, reverse,
+            origins, object, rules, plan, request, slot, reverse,
         ))
         .await;
     }
@@ -93,6 +94,7 @@ async fn fetch_by_rules(
 async fn fetch_with_substitutes(
     origins: &Origins,
     object: SiteObject<'_, SiteOrigins>,
+    rules: &Rules,
     mut plan: OriginPlan,
     request: Request<Body>,
     slot: OriginSlot,
@@ -102,6 +104,7 @@ async fn fetch_with_substitutes(
     let hop = LastHop {
         origins,
         object,
+        rules,
         parts: &parts,
     };
     let is_repeatable = matches!(parts.method, Method::GET | Method::HEAD)
@@ -130,6 +133,7 @@ async fn fetch_with_substitutes(
 struct LastHop<'a> {
     origins: &'a Origins,
     object: SiteObject<'a, SiteOrigins>,
+    rules: &'a Rules,
     parts: &'a Parts,
 }
 
@@ -199,7 +203,8 @@ impl LastHop<'_> {
             }
         }
         if let Some(line) = plan.redirect {
-            return redirect(line.status, line.target(uri.query()));
+            let response = redirect(line.status, line.target(uri.query()))?;
+            return Ok(self.limit(response, &not_found));
         }
         let Some(fallback) = plan.fallback else {
             return Ok(not_found);
@@ -208,16 +213,30 @@ impl LastHop<'_> {
         let mut response = not_found;
         if !is_for_navigations || is_navigation(uri.path(), &self.parts.headers) {
             let directory = self.directory_of(&fallback);
-            response = self.repeat(method, fallback).await?;
+            let mut page = self.repeat(method, fallback).await?;
             if let Some(directory) = directory {
-                response = self.replace_index(directory, false, response).await?;
+                page = self.replace_index(directory, false, page).await?;
             }
-            response.headers_mut().insert(FALLBACK, 1.into());
+            page.headers_mut().insert(FALLBACK, 1.into());
+            response = self.limit(page, &response);
         }
         if is_for_navigations {
             (response.headers_mut()).append(header::VARY, navigation::VARY);
         }
         Ok(response)
+    }
+
+    /// Applies [`policy::limit_to_not_found`], except to buckets, which cannot tell visitors apart.
+    fn limit(
+        &self,
+        mut substitute: Response<OriginBody>,
+        not_found: &Response<OriginBody>,
+    ) -> Response<OriginBody> {
+        let mut origins = self.object.site.origins.iter();
+        if origins.any(|origin| origin.s3.is_none()) {
+            policy::limit_to_not_found(substitute.headers_mut(), not_found.headers(), self.rules);
+        }
+        substitute
     }
 
     /// Sends the request again, without a body.

@@ -8,7 +8,7 @@ use cluster::site::{
     preset::Preset,
     redirects::{Redirect, RedirectKind, RequestUrl},
 };
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use upstream::origin::SiteOrigins;
 
 use super::{
@@ -22,9 +22,6 @@ use super::{
 
 /// The file that a folder serves for a directory.
 const FOLDER_INDEX: &str = "index.html";
-
-/// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
-pub const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
 
 /// The `Cache-Control` of a permanent redirect that an edge makes. Browsers would otherwise keep it for ever,
 /// although the site may change it, or one day have no certificate.

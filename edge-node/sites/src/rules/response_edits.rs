@@ -8,10 +8,7 @@ use cluster::{purge::TAG_HEADERS, site::Site};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serve::visitor::Scheme;
 
-use super::{
-    origin_plan::FALLBACK,
-    own_names::{OriginNames, VisitedUrl},
-};
+use super::own_names::{OriginNames, VisitedUrl};
 
 /// The headers to remove from, rewrite in and add to a site's responses.
 #[derive(Debug)]
@@ -29,7 +26,7 @@ impl ResponseEdits {
         // The origin's alternative services would send visitors past this node, or to a port that it does not have.
         let mut removed = vec![
             header::ALT_SVC,
-            FALLBACK,
+            headers::FALLBACK,
             checked::MARK.clone(),
             media::MARK.clone(),
         ];

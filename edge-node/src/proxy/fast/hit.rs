@@ -14,7 +14,7 @@ use cache::{
     deliver::cache_status::{CacheStatus, Handling},
     entry::{Body, Entry},
     key::spelling::SpelledUrl,
-    policy::CacheControl,
+    policy::{CacheControl, headers::FALLBACK},
     sharing::{self, Occasion, Permit, Recipient},
     tiers::body_reader::BodyReader,
 };
@@ -30,8 +30,7 @@ use serve::{
 use sites::{
     plan::{Action, Arrival, Plan, RuleInput},
     rules::{
-        access::Checks, by_path::PathSettings, headers::Variables, origin_plan::FALLBACK,
-        response_edits::controls_caches,
+        access::Checks, by_path::PathSettings, headers::Variables, response_edits::controls_caches,
     },
 };
 use state::pages::Delivery;

@@ -16,6 +16,7 @@ use cache::{
         range::{self, Ranges},
     },
     entry::{Body, CompressionResult, PreparedHead, PreparedScope},
+    policy::headers::FALLBACK,
 };
 use cluster::object::integrity::CONTENT_DIGEST;
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
@@ -23,7 +24,6 @@ use runtime::forwarded::HeaderSource;
 use sites::{
     forward,
     rules::{
-        origin_plan::FALLBACK,
         own_names::{self, VisitedUrl},
         response_edits::make_private,
     },

@@ -1,6 +1,7 @@
 //! The last steps of a site's rules: error pages, then response headers.
 
 use bytes::Bytes;
+use cache::policy::headers::FALLBACK;
 use cluster::site::signed::SignedLink;
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header};
@@ -11,8 +12,7 @@ use runtime::{
 use sites::{
     plan::Action,
     rules::{
-        access::Refusal, headers::set, navigation::accepts_html, origin_plan::FALLBACK,
-        response_edits::make_private,
+        access::Refusal, headers::set, navigation::accepts_html, response_edits::make_private,
     },
 };
 

@@ -67,6 +67,8 @@ fn a_request_with_credentials_stores_only_an_explicit_lifetime() {
             &["cache-control: public, max-age=9", ETAG],
             false,
         ),
+        (plain, MEMBER, &[MINUTE, "cdn-fallback: 1"], false),
+        (&with_ttl(true), MEMBER, &["cdn-fallback: 1"], true),
         // Guesses
         (ttl, MEMBER, &[], false),
         (ttl, MEMBER, &["cache-control: public"], false),
