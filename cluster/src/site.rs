@@ -225,7 +225,7 @@ pub struct Site {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub purge_limit: Option<Span>,
     /// Networks from which edges accept purges, by `PURGE`, `BAN` and the like; requests from elsewhere get 403. None
-    /// when absent: then only the control plane accepts purges.
+    /// when absent: then only the `purge` commands and the API can purge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub purge_from: Vec<Network>,
     /// Response headers whose directives take precedence over `Cache-Control` (RFC 9213), the most specific first;

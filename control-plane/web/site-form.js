@@ -73,7 +73,7 @@ export function siteForm({ changed, isFixed }) {
       group('Protection',
         flag('crawlers', 'Block AI crawlers', 'Refuses known crawlers by user agent. Search engines are not affected.'),
         limit(read('limit'), (value) => set('limit', value)),
-        flag('challenge', 'Browser challenge', 'Browsers solve a short proof of work first. Scripts, apps and search engines cannot.'),
+        flag('challenge', 'Browser challenge', 'Browsers solve a short proof of work first. Scripts and apps cannot. Search engines are exempt.'),
         firewall(read('firewall'), (value) => set('firewall', value)),
         signOn(read('signOn'), { pages: read('pagesOrigin').path, tunnel: read('tunnel') }, (value, path) => {
           values.pagesExemption = values.pagesOrigin = { path, service: value?.service };

@@ -208,8 +208,7 @@ async fn reject_purges(request: Request, next: Next) -> Response {
     if !is_purge(request.method().as_str(), request.uri().path()) {
         return next.run(request).await;
     }
-    let reason =
-        "listen.admin does not accept purges: send them to a public port or to a control plane";
+    let reason = "listen.admin does not accept the purges of plugins: send them to a public port or to a control plane";
     error_response(StatusCode::MISDIRECTED_REQUEST, reason, None)
 }
 
