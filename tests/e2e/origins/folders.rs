@@ -153,7 +153,7 @@ async fn a_folder_that_is_missing_or_has_secrets_is_refused_with_the_fix() {
             "overlaps the data directory",
         ),
         (&["--origin", "."], "overlaps the data directory"),
-        (&["--origin", "tests/e2e"], "write \"./tests/e2e\""),
+        (&["--origin", "e2e/origins"], "write \"./e2e/origins\""),
         (
             &["check", "--config", &path("www/edge.toml")],
             "overlaps the configuration file",
