@@ -105,14 +105,17 @@ impl Machine {
         eventually("the first page over HTTPS", page).await.unwrap();
     }
 
-    /// Returns the expiry time of the certificate for `name`, from the metrics.
-    async fn expiry_s(&self, name: &str) -> Result<f64> {
+    /// Returns the expiry time of the certificate for `name`, once the metrics have it.
+    async fn expiry_s(&self, name: &str) -> f64 {
         let metrics = format!("http://{}/metrics", self.admin);
-        let text = Client::new().get(&metrics).await?.text();
         let wanted = format!("edge_certificate_expiry_timestamp_seconds{{name=\"{name}\"");
-        let line = text.lines().find(|line| line.starts_with(&wanted));
-        let value = line.and_then(|line| line.rsplit(' ').next());
-        Ok(value.context("no such certificate")?.parse()?)
+        let expiry = eventually("the metrics have the certificate", async || {
+            let text = Client::new().get(&metrics).await?.text();
+            let line = text.lines().find(|line| line.starts_with(&wanted));
+            let value = line.and_then(|line| line.rsplit(' ').next());
+            Ok(value.context("no such certificate")?.parse::<f64>()?)
+        });
+        expiry.await.unwrap()
     }
 
     fn has_logged(&self, text: &str) -> bool {
@@ -246,8 +249,7 @@ async fn a_certificate_is_renewed_under_load_without_a_failed_request() {
         assert_eq!(edge.page(name, &root).await.unwrap(), 200);
         let again = get_again(&mut kept, name, "/").await.unwrap();
         assert_eq!(again.status, 200);
-        let now_s = edge.expiry_s(name).await?;
-        let first_s = first_s.as_ref().unwrap_or(&0.0);
+        let now_s = edge.expiry_s(name).await;
         ensure!(now_s > first_s + 12.0, "{now_s}");
         Ok(())
     })
@@ -259,7 +261,9 @@ async fn a_certificate_is_renewed_under_load_without_a_failed_request() {
 #[cfg_attr(not(feature = "external"), ignore = "needs pebble")]
 async fn the_next_directory_is_tried_when_the_first_is_down_or_needs_an_account() {
     let http_port = free_port();
-    let external = ("kid-1".to_owned(), "zWNDZM6eQGHWpSRTPal5eA".to_owned());
+    // Newer versions of Pebble refuse a key of less than 32 bytes.
+    let secret = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wE";
+    let external = ("kid-1".to_owned(), secret.to_owned());
     let rules = PebbleConfig {
         http_port,
         ..PebbleConfig::default()
@@ -321,8 +325,7 @@ async fn a_newer_ca_applies_the_profile_and_suggests_when_to_renew() {
     let mut edge = edge.flag("--config", config.display()).flag("--host", name);
     edge.start().await;
     edge.first_page(name, &pebble.root().await.unwrap()).await;
-    let now_s = Clock::system().unix_ms() / 1_000;
-    let left_s = edge.expiry_s(name).await.unwrap() as u64 - now_s;
+    let left_s = edge.expiry_s(name).await as u64 - Clock::system().unix_ms() / 1_000;
     assert!((5 * DAY_S..=6 * DAY_S).contains(&left_s), "{left_s}");
 
     let ordered = edge.data.path().join("data/certificates/ordered");
