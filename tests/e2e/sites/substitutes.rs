@@ -55,19 +55,25 @@ async fn a_fallback_that_is_not_a_page_is_for_every_request() {
 async fn the_substitute_for_one_visitors_404_does_not_hide_anothers_page() {
     let fallback = "fallback = '/index.html'";
     let redirect = "redirects = '/reports/* /help 301'\nredirect_existing = false";
+    let lookups = "preset = 'static'";
     let private = ("cache-control", "private");
     let by_cookie = ("vary", "Cookie");
     let member = ("cookie", "sid=bob");
     let guest = ("accept-language", "en");
-    for (rules, visitor, (name, value)) in [
-        (fallback, member, ("server", "express")),
-        (fallback, guest, private),
-        (fallback, guest, by_cookie),
-        (redirect, member, private),
-        (redirect, guest, by_cookie),
+    let silent = ("server", "express");
+    for (rules, page, visitor, (name, value)) in [
+        (fallback, "/index.html", member, silent),
+        (fallback, "/index.html", guest, private),
+        (fallback, "/index.html", guest, by_cookie),
+        (redirect, "/help", member, silent),
+        (redirect, "/help", member, private),
+        (redirect, "/help", guest, by_cookie),
+        (lookups, "/reports/7.html", member, silent),
+        (lookups, "/reports/7.html", guest, private),
+        (lookups, "/reports/7/index.html", member, silent),
     ] {
         let (origin, cluster) = cluster_with_rules(rules).await;
-        origin.route("/index.html", MockResponse::bytes("app").max_age(600));
+        origin.route(page, MockResponse::bytes("app").max_age(600));
         origin.route_by("/reports/7", move |request| {
             if request.header("cookie") == Some("sid=ann") {
                 MockResponse::bytes("report").into()
@@ -78,10 +84,23 @@ async fn the_substitute_for_one_visitors_404_does_not_hide_anothers_page() {
         for edge in &cluster.edges {
             let other = edge.get_with("/reports/7", &[visitor]).await.unwrap();
             assert_ne!(other.status, 404);
+            assert_eq!(other.header("cdn-borrowed-lifetime"), None);
             let owner = edge.get_with("/reports/7", &[("cookie", "sid=ann")]).await;
-            assert_eq!(owner.unwrap().text(), "report", "{rules} {name}");
+            assert_eq!(owner.unwrap().text(), "report", "{rules} {page} {name}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_share_the_substitute_for_a_404_with_a_lifetime() {
+    let (origin, cluster) = cluster_with_rules("fallback = '/index.html'").await;
+    origin.route("/index.html", MockResponse::bytes("app").max_age(600));
+    origin.route("/reports/7", MockResponse::status(404).max_age(600));
+    for edge in &cluster.edges {
+        let response = hit(edge, "/reports/7", &[("cookie", "sid=bob")]).await;
+        assert_eq!(response.text(), "app");
+    }
+    assert_eq!(origin.received("/index.html").len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,8 @@ use crate::headers::members;
 
 /// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
 pub const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
+/// The response header that marks a [substitute](super::limit_to_not_found) for a 404 that has no lifetime.
+pub const BORROWED_LIFETIME: HeaderName = HeaderName::from_static("cdn-borrowed-lifetime");
 
 /// Hop-by-hop headers, in addition to those that `Connection` names.
 const HOP_BY_HOP: [&str; 10] = [

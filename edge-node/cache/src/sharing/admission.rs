@@ -16,7 +16,7 @@ use crate::{
     headers::HeaderLines,
     policy::{
         self, Basis, Freshness, RequestFacts, Rules, UnstorableReason, credentials,
-        headers::FALLBACK,
+        headers::BORROWED_LIFETIME,
     },
     vary,
 };
@@ -57,8 +57,7 @@ pub fn admit(
     requested_ms: u64,
 ) -> Result<Admitted<Freshness>, UnstorableReason> {
     let freshness = policy::storable(request, status, headers, rules, requested_ms)?;
-    // The origin has given a fallback's lifetime to another URL, and a 404 to this request.
-    let is_borrowed = headers.has(&FALLBACK) && freshness.basis != Basis::Rule;
+    let is_borrowed = headers.has(&BORROWED_LIFETIME) && freshness.basis != Basis::Rule;
     let has_lifetime = credentials::has_explicit_lifetime(&freshness, rules)
         && !is_borrowed
         && (!request.has_identity

@@ -1,7 +1,7 @@
 //! The last hop of a request: from this node to the origins of its path, with rewrites, index files and fallbacks.
 
 use bytes::Bytes;
-use cache::policy::{self, Rules, credentials::has_file_type, headers::FALLBACK, part};
+use cache::policy::{self, credentials::has_file_type, headers::FALLBACK, part};
 use cluster::site::{normal_host, redirects::RequestUrl};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use hyper::ext::ReasonPhrase;
@@ -77,10 +77,9 @@ async fn fetch_by_rules(
         response
     };
     if plan.has_substitutes() {
-        let rules = site.default_rules();
         // Boxed, because this future is large, and most requests do not need it.
         return Box::pin(fetch_with_substitutes(
-            origins, object, rules, plan, request, slot, reverse,
+            origins, object, plan, request, slot, reverse,
         ))
         .await;
     }
@@ -94,7 +93,6 @@ async fn fetch_by_rules(
 async fn fetch_with_substitutes(
     origins: &Origins,
     object: SiteObject<'_, SiteOrigins>,
-    rules: &Rules,
     mut plan: OriginPlan,
     request: Request<Body>,
     slot: OriginSlot,
@@ -104,7 +102,6 @@ async fn fetch_with_substitutes(
     let hop = LastHop {
         origins,
         object,
-        rules,
         parts: &parts,
     };
     let is_repeatable = matches!(parts.method, Method::GET | Method::HEAD)
@@ -133,7 +130,6 @@ async fn fetch_with_substitutes(
 struct LastHop<'a> {
     origins: &'a Origins,
     object: SiteObject<'a, SiteOrigins>,
-    rules: &'a Rules,
     parts: &'a Parts,
 }
 
@@ -164,79 +160,80 @@ impl LastHop<'_> {
         })
     }
 
-    /// Returns the directory of `target`, if that is an index file at a web server. A bucket would list its objects.
+    /// Returns the directory of `target`, if that is an index file at a web server.
     fn directory_of(&self, target: &OriginTarget) -> Option<OriginTarget> {
-        let mut origins = self.object.site.origins.iter();
         target
             .directory()
-            .filter(|_| origins.all(|origin| origin.s3.is_none()))
+            .filter(|_| self.object.site.serves_directories())
     }
 
     /// Returns the first substitute that `plan` has for the response `not_found`, or else that response. It holds the
     /// request's slot meanwhile.
     async fn replace_not_found(
         &self,
-        plan: OriginPlan,
-        not_found: Response<OriginBody>,
+        mut plan: OriginPlan,
+        mut not_found: Response<OriginBody>,
     ) -> Result<Response<OriginBody>, OriginError> {
-        let method = &self.parts.method;
+        let mut substitute = self.page_or_redirect(&mut plan).await?;
+        if substitute.is_none()
+            && let Some(fallback) = plan.fallback
+        {
+            let is_for_navigations = fallback.is_for_navigations();
+            if is_for_navigations {
+                (not_found.headers_mut()).append(header::VARY, navigation::VARY);
+            }
+            if !is_for_navigations || is_navigation(self.parts.uri.path(), &self.parts.headers) {
+                substitute = Some(self.fallback(fallback).await?);
+            }
+        }
+        let Some(mut substitute) = substitute else {
+            return Ok(not_found);
+        };
+        policy::limit_to_not_found(substitute.headers_mut(), not_found.headers(), &plan.rules);
+        Ok(substitute)
+    }
+
+    /// Returns the page that `plan` finds under another name, or its redirect.
+    async fn page_or_redirect(
+        &self,
+        plan: &mut OriginPlan,
+    ) -> Result<Option<Response<OriginBody>>, OriginError> {
         let uri = &self.parts.uri;
         let moved = |ending| {
             // Two slashes at the start would name a host.
             let path = uri.path().trim_start_matches(['/', '\\']);
             let query = uri.query().map(|query| format!("?{query}"));
-            redirect(301, format!("/{path}{ending}{}", query.unwrap_or_default()))
+            redirect(301, format!("/{path}{ending}{}", query.unwrap_or_default())).map(Some)
         };
-        if let Some(page) = plan.page {
-            let response = self.repeat(method, page).await?;
+        if let Some(page) = plan.page.take() {
+            let response = self.repeat(&self.parts.method, page).await?;
             match response.status() {
                 StatusCode::NOT_FOUND => {}
                 _ if plan.is_page_restricted => return moved(".html"),
-                _ => return Ok(response),
+                _ => return Ok(Some(response)),
             }
         }
-        if let Some(index) = plan.directory {
+        if let Some(index) = plan.directory.take() {
             let status = self.repeat(&Method::HEAD, index).await?.status();
             if status.is_success() || status == StatusCode::NOT_MODIFIED {
                 // Relative links in the page need the slash.
                 return moved("/");
             }
         }
-        if let Some(line) = plan.redirect {
-            let response = redirect(line.status, line.target(uri.query()))?;
-            return Ok(self.limit(response, &not_found));
-        }
-        let Some(fallback) = plan.fallback else {
-            return Ok(not_found);
-        };
-        let is_for_navigations = fallback.is_for_navigations();
-        let mut response = not_found;
-        if !is_for_navigations || is_navigation(uri.path(), &self.parts.headers) {
-            let directory = self.directory_of(&fallback);
-            let mut page = self.repeat(method, fallback).await?;
-            if let Some(directory) = directory {
-                page = self.replace_index(directory, false, page).await?;
-            }
-            page.headers_mut().insert(FALLBACK, 1.into());
-            response = self.limit(page, &response);
-        }
-        if is_for_navigations {
-            (response.headers_mut()).append(header::VARY, navigation::VARY);
-        }
-        Ok(response)
+        let line = plan.redirect.take();
+        line.map(|line| redirect(line.status, line.target(uri.query())))
+            .transpose()
     }
 
-    /// Applies [`policy::limit_to_not_found`], except to buckets, which cannot tell visitors apart.
-    fn limit(
-        &self,
-        mut substitute: Response<OriginBody>,
-        not_found: &Response<OriginBody>,
-    ) -> Response<OriginBody> {
-        let mut origins = self.object.site.origins.iter();
-        if origins.any(|origin| origin.s3.is_none()) {
-            policy::limit_to_not_found(substitute.headers_mut(), not_found.headers(), self.rules);
+    /// Requests the fallback `target`, and marks the response as a fallback.
+    async fn fallback(&self, target: OriginTarget) -> Result<Response<OriginBody>, OriginError> {
+        let directory = self.directory_of(&target);
+        let mut page = self.repeat(&self.parts.method, target).await?;
+        if let Some(directory) = directory {
+            page = self.replace_index(directory, false, page).await?;
         }
-        substitute
+        page.headers_mut().insert(FALLBACK, 1.into());
+        Ok(page)
     }
 
     /// Sends the request again, without a body.

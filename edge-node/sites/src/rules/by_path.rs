@@ -330,7 +330,9 @@ impl PathSettings {
         // Any plugin may personalise a page by its own cookie, whatever lifetime the web server adds.
         rules.is_for_guests = site.preset == Some(Preset::Wordpress) || rules.static_files;
         rules.guest_requests = site.prefetches() && has_static_files(site, for_cache);
-        if site.preset == Some(Preset::App) && rules.ttl_max.is_zero() {
+        if matches.is_ambiguous {
+            rules.ttl_max = Duration::ZERO;
+        } else if site.preset == Some(Preset::App) && rules.ttl_max.is_zero() {
             // The owner's own lifetime for a path takes precedence over the preset's limit.
             let own = for_cache
                 .iter()
@@ -339,9 +341,6 @@ impl PathSettings {
             let lifetime =
                 lifetimes.find_map(|rule| rule.ttl_max.or(rule.ttl_override).or(rule.ttl));
             rules.ttl_max = lifetime.map_or(rules.ttl_max, |lifetime| lifetime.0);
-        }
-        if matches.is_ambiguous {
-            rules.ttl_max = Duration::ZERO;
         }
         Arc::new(Self {
             rules: Arc::new(rules),

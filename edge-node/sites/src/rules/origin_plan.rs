@@ -3,6 +3,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use cache::policy::Rules;
 use cluster::site::{
     path_pattern::DecodedPath,
     preset::Preset,
@@ -42,6 +43,8 @@ pub fn redirect_headers(status: StatusCode, location: String) -> Option<HeaderMa
 pub struct OriginPlan {
     /// The site, with the origins of the URL's path.
     pub site: Arc<SiteOrigins>,
+    /// The cache rules of the URL's path.
+    pub rules: Arc<Rules>,
     /// The target to request instead of the visitor's.
     pub target: Option<OriginTarget>,
     /// The directory whose index file `target` is. A web server may redirect the file to it, or have another index.
@@ -117,11 +120,11 @@ impl CompiledSite {
             None => Some(FilledTarget::new(url.path.to_owned(), "/")),
             rewrite => rewrite,
         };
-        // A bucket would list its objects.
-        let is_web_server = site.origins.iter().all(|origin| origin.s3.is_none());
         let at_origin = rewritten.as_deref().unwrap_or(url.path);
         let has_index = !index.is_empty() && at_origin.ends_with('/');
-        let index_directory = target.clone().filter(|_| has_index && is_web_server);
+        let index_directory = target
+            .clone()
+            .filter(|_| has_index && site.serves_directories());
         let target = match target {
             Some(target) => Some(target.complete(index, query)?),
             None => None,
@@ -140,6 +143,7 @@ impl CompiledSite {
         let directory = page.as_ref().filter(|_| !url.path.ends_with('/'));
         Some(OriginPlan {
             site,
+            rules: settings.rules.clone(),
             target,
             index_directory: index_directory.and_then(|directory| directory.complete("", query)),
             tries_own_index: has_files,

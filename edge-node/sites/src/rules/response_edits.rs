@@ -27,6 +27,7 @@ impl ResponseEdits {
         let mut removed = vec![
             header::ALT_SVC,
             headers::FALLBACK,
+            headers::BORROWED_LIFETIME,
             checked::MARK.clone(),
             media::MARK.clone(),
         ];

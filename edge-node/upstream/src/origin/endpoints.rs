@@ -41,6 +41,11 @@ impl SiteOrigins {
         }
     }
 
+    /// Checks whether the origins may be asked for a directory. A bucket would list its objects.
+    pub fn serves_directories(&self) -> bool {
+        self.origins.iter().all(|origin| origin.s3.is_none())
+    }
+
     /// Returns the endpoints, in the order of the site's origins.
     pub(super) fn endpoints(&self) -> &[Arc<Endpoint>] {
         &self.endpoints

@@ -49,6 +49,30 @@ fn a_followed_redirect_without_a_lifetime_is_always_validated() {
 }
 
 #[test]
+fn a_substitute_takes_the_limits_of_its_404() {
+    let cc = |value| ("cache-control", value);
+    let borrowed = ("cdn-borrowed-lifetime", "1");
+    let by_cookie = ("vary", "Cookie");
+    for (forwards_credentials, not_found, expected) in [
+        (true, vec![], vec![borrowed]),
+        (true, vec![cc("public, max-age=0")], vec![borrowed]),
+        (true, vec![cc("no-cache, max-age=9")], vec![borrowed]),
+        (true, vec![cc("private")], vec![cc("no-store"), borrowed]),
+        (true, vec![cc("max-age=9")], vec![]),
+        (true, vec![cc("s-maxage=9"), by_cookie], vec![by_cookie]),
+        (false, vec![cc("private")], vec![]),
+    ] {
+        let rules = Rules {
+            forwards_credentials,
+            ..Rules::default()
+        };
+        let mut substitute = HeaderMap::new();
+        limit_to_not_found(&mut substitute, &map(&not_found), &rules);
+        assert_eq!(substitute, map(&expected), "{not_found:?}");
+    }
+}
+
+#[test]
 fn storability_follows_the_shared_cache_rules_of_rfc_9111() {
     let cc = |value| ("cache-control", value);
     let etag = ("etag", "\"a\"");

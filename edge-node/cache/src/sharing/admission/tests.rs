@@ -11,6 +11,7 @@ use crate::{policy::Ttl, sharing::tests::headers, tests::head};
 const NOW_MS: u64 = 784_111_777_000;
 const OLD: &str = "last-modified: Tue, 06 Nov 1984 08:49:37 GMT";
 const IMAGE: &str = "content-type: image/png";
+const BORROWED: &str = "cdn-borrowed-lifetime: 1";
 const MINUTE: &str = "cache-control: max-age=60";
 const ETAG: &str = "etag: \"1\"";
 const MEMBER: &str = "cookie: id=1";
@@ -67,8 +68,8 @@ fn a_request_with_credentials_stores_only_an_explicit_lifetime() {
             &["cache-control: public, max-age=9", ETAG],
             false,
         ),
-        (plain, MEMBER, &[MINUTE, "cdn-fallback: 1"], false),
-        (&with_ttl(true), MEMBER, &["cdn-fallback: 1"], true),
+        (plain, MEMBER, &[MINUTE, BORROWED], false),
+        (&with_ttl(true), MEMBER, &[BORROWED], true),
         // Guesses
         (ttl, MEMBER, &[], false),
         (ttl, MEMBER, &["cache-control: public"], false),
