@@ -238,7 +238,7 @@ fn hide_settings(sentence: &mut String) {
 fn cause(stored: &StoredObject, site: &str) -> Option<String> {
     let by = match stored.lifetime_from.as_str() {
         "ttl-rule" => format!("according to a rule of {site}"),
-        "default-ttl" => format!("according to `default_ttl` or a rule's `ttl` of {site}"),
+        "default-ttl" => format!("as a guess, such as `default_ttl` or a rule's `ttl` of {site}"),
         "s-maxage" => "according to the origin's `s-maxage`".to_owned(),
         "max-age" => "according to the origin's `max-age`".to_owned(),
         "expires" => "according to the origin's `Expires`".to_owned(),

@@ -283,23 +283,16 @@ pub fn limit_to_redirect(headers: &mut HeaderMap, rules: &Rules) {
 
 /// Makes a `substitute` no more shareable than the 404 that it replaces, because other visitors may get a page there.
 pub fn limit_to_not_found(substitute: &mut HeaderMap, not_found: &HeaderMap, rules: &Rules) {
-    for line in not_found.get_all(header::VARY) {
-        if !substitute.lists(&header::VARY, line.as_bytes()) {
-            substitute.append(header::VARY, line.clone());
-        }
-    }
-    if !rules.forwards_credentials {
-        // A bucket cannot tell visitors apart, even if it says `private`.
-        return;
-    }
+    substitute.insert(headers::BORROWED_LIFETIME, 1.into());
     let directives = GoverningDirectives::of(not_found, &rules.targets).directives;
     if directives.private || directives.no_store {
         let governing = GoverningDirectives::of(substitute, &rules.targets);
         substitute.append(governing.header, HeaderValue::from_static("no-store"));
     }
-    let lifetime = directives.s_maxage.or(directives.max_age).unwrap_or(0);
-    if lifetime == 0 || directives.no_cache {
-        substitute.insert(headers::BORROWED_LIFETIME, 1.into());
+    for line in not_found.get_all(header::VARY) {
+        if !substitute.lists(&header::VARY, line.as_bytes()) {
+            substitute.append(header::VARY, line.clone());
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use cache::{
     key::spelling::SpelledUrl,
     policy::{
         Basis, CacheControl, Rules, ValidationReason,
+        headers::BORROWED_LIFETIME,
         refusals::{Refusal, display_name},
         targeted::GoverningDirectives,
     },
@@ -298,6 +299,9 @@ impl Case<'_> {
             Basis::MaxAge => format!("max-age={seconds} in {header_name}"),
             Basis::Expires => format!("Expires, {seconds} s after Date"),
             Basis::Heuristic => format!("a tenth of the time since Last-Modified, {seconds} s"),
+            Basis::Site if head.headers.contains_key(BORROWED_LIFETIME) => {
+                format!("a guess of {seconds} s for the response that replaces a 404")
+            }
             Basis::Site if self.rules.ttl(head.status).is_some() => {
                 format!("ttl of {seconds} s in a rule of site {site}")
             }

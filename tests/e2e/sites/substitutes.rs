@@ -63,10 +63,13 @@ async fn the_substitute_for_one_visitors_404_does_not_hide_anothers_page() {
     let silent = ("server", "express");
     for (rules, page, visitor, (name, value)) in [
         (fallback, "/index.html", member, silent),
+        (fallback, "/index.html", guest, silent),
         (fallback, "/index.html", guest, private),
         (fallback, "/index.html", guest, by_cookie),
         (redirect, "/help", member, silent),
         (redirect, "/help", member, private),
+        (redirect, "/help", member, ("cache-control", "max-age=1")),
+        (redirect, "/help", guest, silent),
         (redirect, "/help", guest, by_cookie),
         (lookups, "/reports/7.html", member, silent),
         (lookups, "/reports/7.html", guest, private),
@@ -92,15 +95,22 @@ async fn the_substitute_for_one_visitors_404_does_not_hide_anothers_page() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_share_the_substitute_for_a_404_with_a_lifetime() {
-    let (origin, cluster) = cluster_with_rules("fallback = '/index.html'").await;
+async fn members_share_a_fallback_only_under_ttl_override() {
+    let (origin, cluster) = cluster_with_rules(
+        "fallback = '/index.html'\nrule = [{ path = '/app/', ttl_override = '10m' }]",
+    )
+    .await;
     origin.route("/index.html", MockResponse::bytes("app").max_age(600));
-    origin.route("/reports/7", MockResponse::status(404).max_age(600));
+    let member = [("cookie", "sid=bob")];
     for edge in &cluster.edges {
-        let response = hit(edge, "/reports/7", &[("cookie", "sid=bob")]).await;
+        assert_eq!(hit(edge, "/app/7", &member).await.text(), "app");
+    }
+    assert_eq!(origin.received("/app/7").len(), 1);
+    for edge in &cluster.edges {
+        let response = edge.get_with("/reports/7", &member).await.unwrap();
         assert_eq!(response.text(), "app");
     }
-    assert_eq!(origin.received("/index.html").len(), 1);
+    assert_eq!(origin.received("/reports/7").len(), cluster.edges.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]

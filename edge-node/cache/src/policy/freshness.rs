@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     directives::{CacheControl, SECONDS_MAX, seconds},
+    headers::BORROWED_LIFETIME,
     media::{self, Mark, STREAM_GUESS_MAX},
     rules::Rules,
     targeted::GoverningDirectives,
@@ -76,6 +77,8 @@ impl Freshness {
         let directives = &governing.directives;
         let (lifetime, basis) = lifetime(url, governing, status, headers, rules, requested_ms);
         let lifetime = lifetime.min(rules.ttl_max);
+        let is_borrowed = basis.is_explicit() && headers.has(&BORROWED_LIFETIME);
+        let basis = if is_borrowed { Basis::Site } else { basis };
         let (while_revalidate, if_error) = if lifetime.is_zero() {
             (
                 rules.stale_while_revalidate_without_lifetime,
@@ -218,7 +221,7 @@ worded! {
         Expires = "expires",
         /// A heuristic lifetime: a fraction of the time since `Last-Modified`.
         Heuristic = "last-modified",
-        /// The site's rule or default, when the origin sets no lifetime.
+        /// The site's rule or default, or the lifetime of a substitute, when the origin sets none for the URL.
         Site = "default-ttl",
         /// Neither the origin nor the site gives a lifetime: the response is stale at once.
         Nothing = "nothing",

@@ -12,7 +12,8 @@ use crate::headers::members;
 
 /// The response header that marks a fallback in the cache and between nodes, so that the access rules of its path apply.
 pub const FALLBACK: HeaderName = HeaderName::from_static("cdn-fallback");
-/// The response header that marks a [substitute](super::limit_to_not_found) for a 404 that has no lifetime.
+/// The response header that marks a [substitute](super::limit_to_not_found) for a 404. The origin has not given
+/// this URL that lifetime, so it counts as a guess.
 pub const BORROWED_LIFETIME: HeaderName = HeaderName::from_static("cdn-borrowed-lifetime");
 
 /// Hop-by-hop headers, in addition to those that `Connection` names.

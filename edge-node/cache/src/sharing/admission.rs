@@ -14,10 +14,7 @@ use http::{HeaderMap, HeaderName, StatusCode, header};
 use crate::{
     entry::Head,
     headers::HeaderLines,
-    policy::{
-        self, Basis, Freshness, RequestFacts, Rules, UnstorableReason, credentials,
-        headers::BORROWED_LIFETIME,
-    },
+    policy::{self, Freshness, RequestFacts, Rules, UnstorableReason, credentials},
     vary,
 };
 
@@ -57,9 +54,7 @@ pub fn admit(
     requested_ms: u64,
 ) -> Result<Admitted<Freshness>, UnstorableReason> {
     let freshness = policy::storable(request, status, headers, rules, requested_ms)?;
-    let is_borrowed = headers.has(&BORROWED_LIFETIME) && freshness.basis != Basis::Rule;
     let has_lifetime = credentials::has_explicit_lifetime(&freshness, rules)
-        && !is_borrowed
         && (!request.has_identity
             || policy::has_own_lifetime(status, headers, rules, requested_ms));
     if !has_lifetime && request.has_credentials_for(status, headers, rules) {

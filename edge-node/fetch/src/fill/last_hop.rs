@@ -172,25 +172,28 @@ impl LastHop<'_> {
     async fn replace_not_found(
         &self,
         mut plan: OriginPlan,
-        mut not_found: Response<OriginBody>,
+        not_found: Response<OriginBody>,
     ) -> Result<Response<OriginBody>, OriginError> {
         let mut substitute = self.page_or_redirect(&mut plan).await?;
-        if substitute.is_none()
-            && let Some(fallback) = plan.fallback
+        let fallback = plan.fallback.filter(|_| substitute.is_none());
+        let is_for_navigations = fallback
+            .as_ref()
+            .is_some_and(OriginTarget::is_for_navigations);
+        if let Some(fallback) = fallback
+            && (!is_for_navigations || is_navigation(self.parts.uri.path(), &self.parts.headers))
         {
-            let is_for_navigations = fallback.is_for_navigations();
-            if is_for_navigations {
-                (not_found.headers_mut()).append(header::VARY, navigation::VARY);
-            }
-            if !is_for_navigations || is_navigation(self.parts.uri.path(), &self.parts.headers) {
-                substitute = Some(self.fallback(fallback).await?);
-            }
+            substitute = Some(self.fallback(fallback).await?);
         }
-        let Some(mut substitute) = substitute else {
-            return Ok(not_found);
-        };
-        policy::limit_to_not_found(substitute.headers_mut(), not_found.headers(), &plan.rules);
-        Ok(substitute)
+        if let Some(substitute) = &mut substitute
+            && self.object.site.can_tell_visitors_apart()
+        {
+            policy::limit_to_not_found(substitute.headers_mut(), not_found.headers(), &plan.rules);
+        }
+        let mut response = substitute.unwrap_or(not_found);
+        if is_for_navigations {
+            (response.headers_mut()).append(header::VARY, navigation::VARY);
+        }
+        Ok(response)
     }
 
     /// Returns the page that `plan` finds under another name, or its redirect.

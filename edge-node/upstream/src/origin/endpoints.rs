@@ -46,6 +46,12 @@ impl SiteOrigins {
         self.origins.iter().all(|origin| origin.s3.is_none())
     }
 
+    /// Checks whether an origin may respond differently to each visitor. Buckets and folders cannot.
+    pub fn can_tell_visitors_apart(&self) -> bool {
+        let mut origins = self.origins.iter();
+        origins.any(|origin| origin.s3.is_none() && origin.folder.is_none())
+    }
+
     /// Returns the endpoints, in the order of the site's origins.
     pub(super) fn endpoints(&self) -> &[Arc<Endpoint>] {
         &self.endpoints

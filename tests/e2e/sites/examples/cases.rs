@@ -355,7 +355,7 @@ pub(super) const CASES: &[Case] = &[
         rows: r"
             GET /a         | | =200  cached  <cache-control: public
             GET /gone      | | =401  <www-authenticate  !got GET
-            GET /gone      | authorization: Basic YW5uOnNlY3JldA== | =200  cached  got GET /app/index.html;  <cache-control: private  !cdn-fallback
+            GET /gone      | authorization: Basic YW5uOnNlY3JldA== | =200  got GET /app/index.html;  <cache-control: private  !cdn-fallback
             GET /gone      | | =401  !got GET
             GET /gone      | range: bytes=0-3 | =401
             GET /gone      | if-none-match: * | =401

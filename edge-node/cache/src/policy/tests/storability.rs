@@ -49,26 +49,28 @@ fn a_followed_redirect_without_a_lifetime_is_always_validated() {
 }
 
 #[test]
-fn a_substitute_takes_the_limits_of_its_404() {
+fn a_substitute_is_for_guests_and_takes_the_limits_of_its_404() {
     let cc = |value| ("cache-control", value);
-    let borrowed = ("cdn-borrowed-lifetime", "1");
-    let by_cookie = ("vary", "Cookie");
-    for (forwards_credentials, not_found, expected) in [
-        (true, vec![], vec![borrowed]),
-        (true, vec![cc("public, max-age=0")], vec![borrowed]),
-        (true, vec![cc("no-cache, max-age=9")], vec![borrowed]),
-        (true, vec![cc("private")], vec![cc("no-store"), borrowed]),
-        (true, vec![cc("max-age=9")], vec![]),
-        (true, vec![cc("s-maxage=9"), by_cookie], vec![by_cookie]),
-        (false, vec![cc("private")], vec![]),
+    let rules = Rules::default();
+    for (not_found, directives, vary) in [
+        (vec![], "max-age=9", ""),
+        (vec![cc("max-age=60")], "max-age=9", ""),
+        (vec![cc("private")], "max-age=9 no-store", ""),
+        (vec![cc("no-store")], "max-age=9 no-store", ""),
+        (vec![("vary", "Cookie")], "max-age=9", "Cookie"),
     ] {
-        let rules = Rules {
-            forwards_credentials,
-            ..Rules::default()
+        let mut headers = map(&[cc("max-age=9")]);
+        limit_to_not_found(&mut headers, &map(&not_found), &rules);
+        let lines = |name| {
+            let lines = headers.get_all(name).iter();
+            Vec::from_iter(lines.map(|line| line.to_str().unwrap())).join(" ")
         };
-        let mut substitute = HeaderMap::new();
-        limit_to_not_found(&mut substitute, &map(&not_found), &rules);
-        assert_eq!(substitute, map(&expected), "{not_found:?}");
+        assert_eq!(lines("cache-control"), directives, "{not_found:?}");
+        assert_eq!(lines("vary"), vary, "{not_found:?}");
+        let status = StatusCode::OK;
+        let freshness = Freshness::of(status, &headers, &rules, NOW_MS);
+        let is_for_guests = credentials::is_for_guests(&freshness, status, &headers, &rules);
+        assert!(is_for_guests, "{not_found:?}");
     }
 }
 
