@@ -7,3 +7,4 @@ pub mod digest;
 pub mod integrity;
 pub mod key;
 pub mod manifest;
+pub mod source_error;

@@ -1,5 +1,7 @@
 //! The errors that a request can end with: which side caused them, and the status and text that the client gets.
 
+use std::{error::Error, sync::Arc};
+
 use http::{HeaderValue, StatusCode};
 
 /// The side that caused an error.
@@ -170,6 +172,7 @@ pub struct ServeError {
     pub detail: String,
     /// The index of the access rule that refuses the request.
     pub rule: Option<u8>,
+    cause: Option<Arc<dyn Error + Send + Sync>>,
 }
 
 impl ServeError {
@@ -179,7 +182,20 @@ impl ServeError {
             kind,
             detail: detail.to_string(),
             rule: None,
+            cause: None,
         }
+    }
+
+    /// Creates an error that keeps its `cause`, whose message is the detail.
+    pub fn caused_by(kind: Kind, cause: impl Error + Send + Sync + 'static) -> Self {
+        let mut error = Self::new(kind, &cause);
+        error.cause = Some(Arc::new(cause));
+        error
+    }
+
+    /// Returns the cause, if it has the type `E`.
+    pub fn cause<E: Error + 'static>(&self) -> Option<&E> {
+        self.cause.as_deref()?.downcast_ref()
     }
 
     /// Creates the error with which the access rule at `index` of `site` refuses a request.

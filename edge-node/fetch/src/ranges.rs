@@ -413,7 +413,7 @@ impl Fetcher {
         piece: u32,
     ) -> Result<SliceResult, ServeError> {
         let request = Arc::new(request.for_slice(piece, &self.services));
-        let (kind, detail) = match self.find_as_shield(&request).await {
+        let kind = match self.find_as_shield(&request).await {
             ShieldResult::Entry(slice, delivery)
             | ShieldResult::StaleOnError(slice, delivery, _) => {
                 self.takedowns.check_body(&request, &slice).await?;
@@ -434,21 +434,21 @@ impl Fetcher {
                 let response = shield::error_response(status, &headers, body).map(Box::new);
                 return Ok(response.map_or(SliceResult::Unavailable, SliceResult::Failed));
             }
-            ShieldResult::Refused(Refusal::OriginFailed { fault, detail }) => {
-                (shield::kind_of(fault, &detail), detail)
+            ShieldResult::Refused(Refusal::OriginFailed(failure)) => {
+                return Err(shield::reported_error(&failure));
             }
             ShieldResult::Refused(Refusal::OriginBusy | Refusal::OriginOverloaded) => {
-                (Kind::OriginBusy, String::new())
+                Kind::OriginBusy
             }
-            ShieldResult::Refused(Refusal::Busy) => (Kind::Overloaded, String::new()),
-            ShieldResult::Refused(Refusal::TakenDown) => (Kind::Blocked, String::new()),
+            ShieldResult::Refused(Refusal::Busy) => Kind::Overloaded,
+            ShieldResult::Refused(Refusal::TakenDown) => Kind::Blocked,
             // If no slice is available, the client's range is requested from the origin, so the client sees any error
             // from there.
             ShieldResult::Refused(_) | ShieldResult::Private(_) => {
                 return Ok(SliceResult::Unavailable);
             }
         };
-        Err(ServeError::new(kind, detail))
+        Err(ServeError::new(kind, ""))
     }
 
     /// Drops an outdated slice, and rejects the existing copies of it on other nodes.
@@ -553,7 +553,7 @@ impl SlicedRange {
                 // The origin may limit its clients' connections or requests, and accept one request for the rest.
                 Ok(SliceResult::Failed(_)) => failed = None,
                 Err(error) if error.kind == Kind::Blocked => {
-                    return Err(BodyError::Source(error.detail));
+                    return Err(BodyError::other(error.detail));
                 }
                 Err(error) => failed = Some(error.detail),
             }
@@ -561,7 +561,7 @@ impl SlicedRange {
                 sleep(PAUSE * attempt).await;
             }
         }
-        failed.map_or(Ok(None), |detail| Err(BodyError::Source(detail)))
+        failed.map_or(Ok(None), |detail| Err(BodyError::other(detail)))
     }
 
     /// Requests the rest of the range from the origin, for this client only. It must be of the same version.
@@ -579,7 +579,7 @@ impl SlicedRange {
         let mut errors = 0;
         for _ in 0..REST_REQUESTS_MAX {
             let sent = fetcher.request_origin(None, &request, Method::GET, headers.clone());
-            let (response, _) = sent.await.map_err(|e| BodyError::Source(e.detail))?;
+            let (response, _) = sent.await.map_err(|e| BodyError::other(e.detail))?;
             let status = response.status();
             if policy::is_error(status) && errors < TRIES {
                 // The requests for slices may still count towards the origin's limit.
@@ -606,11 +606,11 @@ impl SlicedRange {
                 _ => {
                     let detail =
                         format!("origin responded with {status} instead of the rest of a range");
-                    return Err(BodyError::Source(detail));
+                    return Err(BodyError::other(detail));
                 }
             };
             let body = response.into_body().into_data_stream();
-            let body = body.map_err(|error| BodyError::Source(error.to_string()));
+            let body = body.map_err(BodyError::other);
             let range = wanted.range.start - sent.start..wanted.range.end - sent.start;
             let body = body_reader::trim(Box::pin(body), range);
             return Ok(self.counted(Source::Origin, BodyReader::Stream(body)));
@@ -663,7 +663,7 @@ impl SliceStream {
                 }
                 Some(Err(_)) | None if self.wanted.range.is_empty() => return None,
                 None if self.is_rest => {
-                    let error = BodyError::Source("origin sent an incomplete range".to_owned());
+                    let error = BodyError::other("origin sent an incomplete range");
                     return Some((Err(error), None));
                 }
                 Some(Err(error))
@@ -688,7 +688,7 @@ impl SliceStream {
                     self.look_ahead();
                     let next = self.ahead.front_mut()?.await;
                     self.ahead.pop_front();
-                    next.unwrap_or_else(|error| Err(BodyError::Source(error.to_string())))
+                    next.unwrap_or_else(|error| Err(BodyError::other(error)))
                 }
             };
             let next = match next.transpose() {

@@ -69,7 +69,7 @@ impl Transfer {
             self.stall
                 .poll_at(since + timeouts::PIECE_READ.get(), context)
         );
-        let error = BodyError::Source("the cache disk is stalled".to_owned());
+        let error = BodyError::other("the cache disk is stalled");
         Poll::Ready(Some(Err(error)))
     }
 }

@@ -40,7 +40,7 @@ use std::{
 };
 
 use cluster::{
-    object::key::Key,
+    object::{key::Key, source_error::SourceError},
     site::{Site, origin::Origin, rules::Statuses},
     wire::{HEALTH_PROBLEMS_MAX, OriginProblem, Overload},
 };
@@ -103,6 +103,16 @@ pub struct OriginError {
     pub origin: String,
     /// The details, for the log.
     pub detail: String,
+}
+
+impl From<OriginError> for SourceError {
+    fn from(error: OriginError) -> Self {
+        if error.kind == Fault::DigestMismatch {
+            Self::DigestMismatch(error.to_string())
+        } else {
+            Self::other(error)
+        }
+    }
 }
 
 /// Sends requests to origins.
@@ -304,8 +314,8 @@ impl Origins {
     }
 
     /// Records an origin failure that another node reported while fetching for this one.
-    pub fn record_remote_failure(&self, site: &Site, detail: &str) {
-        self.failures.record_remote(&site.name, detail);
+    pub fn record_remote_failure(&self, site: &Site, detail: &str, cause: &OriginError) {
+        self.failures.record_remote(&site.name, detail, cause);
     }
 
     /// Keeps connections to the first origin of `site` ready, because this node makes the last hop for other edges.

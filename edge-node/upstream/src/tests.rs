@@ -223,7 +223,7 @@ async fn a_dead_peer_is_ejected_immediately() {
     drop(server);
     let error = fixture.fetch().await.unwrap_err();
     assert!(
-        matches!(error, PeerError::Connect(_) | PeerError::ClosedEarly),
+        matches!(error, PeerError::Connect(..) | PeerError::ClosedEarly),
         "{error}"
     );
     assert!(fixture.holders().is_empty());
@@ -243,7 +243,7 @@ async fn a_dead_peer_is_ejected_immediately() {
             .peers
             .fetch_from(&candidate, key(), &headers, &FIRST),
     );
-    assert!(matches!(one, Err(PeerError::Connect(_))));
+    assert!(matches!(one, Err(PeerError::Connect(..))));
     assert_eq!(two.unwrap_err(), PeerError::Ejected);
 }
 

@@ -62,7 +62,7 @@ struct EncodedStream {
 }
 
 fn failed(error: std::io::Error) -> BodyError {
-    BodyError::Source(format!("compression failed: {error}"))
+    BodyError::other(format!("compression failed: {error}"))
 }
 
 impl Stream for EncodedStream {
@@ -162,7 +162,7 @@ mod tests {
     async fn source_error_is_propagated() {
         let parts = [
             Ok(Bytes::from_static(&[b'a'; 100_000])),
-            Err(BodyError::Source("cut".to_owned())),
+            Err(BodyError::other("cut")),
         ];
         let compressed = encoded(
             Box::pin(stream::iter(parts)),

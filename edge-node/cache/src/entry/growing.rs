@@ -22,7 +22,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::object::manifest::{PIECE_BYTES, PieceHash, author::Author};
+use cluster::object::{
+    manifest::{PIECE_BYTES, PieceHash, author::Author},
+    source_error::SourceError,
+};
 use http::HeaderMap;
 use tokio::{
     sync::{Notify, watch},
@@ -42,9 +45,9 @@ const STALL_MAX: Duration = Duration::from_secs(5);
 /// The reason why a body ended prematurely, as reported to its readers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
-    /// The source failed: a truncated body, a broken connection or a timeout.
+    /// The source failed.
     #[error("the body's source failed: {0}")]
-    Source(String),
+    Source(SourceError),
     /// A part of the body that a reader still needed is no longer in memory or on disk.
     #[error("part of the body is no longer available")]
     Gone,
@@ -54,6 +57,22 @@ pub enum BodyError {
     /// The fill's task ended without a result.
     #[error("the fill was abandoned")]
     Abandoned,
+}
+
+impl BodyError {
+    /// Creates a failure of the source that is known only by its message.
+    pub fn other(message: impl ToString) -> Self {
+        Self::Source(SourceError::other(message))
+    }
+}
+
+impl From<BodyError> for SourceError {
+    fn from(error: BodyError) -> Self {
+        match error {
+            BodyError::Source(error) => error,
+            other => Self::other(other),
+        }
+    }
 }
 
 /// A body that is growing, or has just ended.

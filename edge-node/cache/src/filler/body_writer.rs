@@ -167,7 +167,7 @@ impl BodyWriter {
             .is_some_and(|declared| declared < length)
         {
             let error = "the body is longer than its declared length".to_owned();
-            return Err(BodyError::Source(error));
+            return Err(BodyError::other(error));
         }
         while !bytes.is_empty() {
             let part = bytes.split_to(self.growing.piece_space().min(bytes.len()));
@@ -368,7 +368,7 @@ impl BodyWriter {
     /// Ends the complete body, and stores it if it passes the digest check and the fill was not cancelled.
     pub async fn commit(mut self) {
         if let Err(contradiction) = self.finish_digest_check().await {
-            return self.fail(BodyError::Source(contradiction.to_string()));
+            return self.fail(BodyError::other(contradiction));
         }
         let bytes = self.close().await;
         if bytes.is_none() {

@@ -105,11 +105,8 @@ async fn truncated_body_is_an_error_and_is_not_stored() {
         .await
         .unwrap();
     let entry = writing.entry().clone();
-    writing.fail(BodyError::Source("cut".into()));
-    assert_eq!(
-        read(&entry, &cache).await,
-        Err(BodyError::Source("cut".into()))
-    );
+    writing.fail(BodyError::other("cut"));
+    assert_eq!(read(&entry, &cache).await, Err(BodyError::other("cut")));
     assert!(matches!(
         lookup(&cache, &HeaderMap::new()).await,
         Lookup::Absent(_)

@@ -187,7 +187,7 @@ async fn removing_an_object_removes_its_pieces() {
     // An aborted fill leaves no pieces behind either.
     let mut writing = filler(&cache).await.share(plain(), Provenance::Origin);
     writing.write(body.into()).await.unwrap();
-    writing.fail(BodyError::Source("cut".into()));
+    writing.fail(BodyError::other("cut"));
     assert_eq!(cache.memory_usage().bytes, 0);
 }
 

@@ -126,7 +126,7 @@ impl Cache {
         }
         warn!(%key, %error, "cannot read piece from disk; dropping its object");
         self.forget(key).await;
-        BodyError::Source(error.to_string())
+        BodyError::other(error)
     }
 
     /// Returns the bytes of a chunk of a growing body.
@@ -135,7 +135,7 @@ impl Cache {
             Chunk::Memory(bytes) => Ok(bytes),
             Chunk::Stored(piece, hash, part) => match self.read_piece(&piece, &hash).await {
                 Ok((bytes, _)) => Ok(bytes.slice(part)),
-                Err(error) => Err(BodyError::Source(error.to_string())),
+                Err(error) => Err(BodyError::other(error)),
             },
         }
     }

@@ -414,5 +414,5 @@ pub fn origin_error(error: OriginError) -> ServeError {
         Fault::TooManyStreams => Kind::OriginBusy,
         Fault::Overloaded => Kind::OriginOverloaded,
     };
-    ServeError::new(kind, error)
+    ServeError::caused_by(kind, error)
 }

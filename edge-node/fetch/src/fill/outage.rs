@@ -17,7 +17,7 @@ use runtime::{
 };
 use tokio::time::Instant;
 use tracing::{info, warn};
-use upstream::http_client::Fault;
+use upstream::{http_client::Fault, origin::OriginError};
 
 /// Maximum number of concurrent fetches from an unreachable origin. Beyond it, stale objects are served without a
 /// fetch.
@@ -76,7 +76,9 @@ impl Outages {
     pub(crate) fn failed(&self, site: &str, origins: &[Origin], error: &ServeError) {
         let is_unreachable = match error.kind {
             Kind::Unreachable | Kind::NoConnector => true,
-            Kind::Timeout => Fault::find_in_message(&error.detail) == Some(Fault::ConnectTimeout),
+            Kind::Timeout => error
+                .cause::<OriginError>()
+                .is_some_and(|cause| cause.kind == Fault::ConnectTimeout),
             _ => false,
         };
         if is_unreachable {
@@ -173,6 +175,15 @@ mod tests {
         ServeError::new(kind, "down")
     }
 
+    fn timeout(kind: Fault) -> ServeError {
+        let cause = OriginError {
+            kind,
+            origin: "http://origin".to_owned(),
+            detail: "3 s".to_owned(),
+        };
+        ServeError::caused_by(Kind::Timeout, cause)
+    }
+
     #[tokio::test(start_paused = true)]
     async fn outage_is_logged_once_and_ends_after_a_quiet_period() {
         let outages = Outages::default();
@@ -194,19 +205,11 @@ mod tests {
     async fn attempts_are_limited_until_the_origin_responds() {
         let outages = Outages::default();
         outages.failed("a", &[], &error(Kind::BadResponse));
-        outages.failed(
-            "a",
-            &[],
-            &ServeError::new(Kind::Timeout, Fault::HeadTimeout),
-        );
+        outages.failed("a", &[], &timeout(Fault::HeadTimeout));
         assert!(
             outages.unreachable("a", &[]).is_none() && outages.begin_attempt("a", &[]).is_none()
         );
-        outages.failed(
-            "a",
-            &[],
-            &ServeError::new(Kind::Timeout, Fault::ConnectTimeout),
-        );
+        outages.failed("a", &[], &timeout(Fault::ConnectTimeout));
         let other = cluster::site::Site::new("a", &[], &["http://other"]);
         assert!(outages.unreachable(&other.name, &other.origins).is_none());
         assert!(

@@ -1,14 +1,17 @@
 //! Fetches the pieces of an object with a known manifest from its holders. If they fail, it falls back to the origin or
 //! to nodes that hold the object by then. Each piece is verified against the manifest, so versions never mix.
 
-use std::{mem, ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use cache::{
     deliver::range,
     entry::{self, growing::BodyError},
 };
-use cluster::object::manifest::{Manifest, PIECE_BYTES};
+use cluster::object::{
+    manifest::{Manifest, PIECE_BYTES},
+    source_error::SourceError,
+};
 use http::{Method, StatusCode, header};
 use http_body_util::BodyExt as _;
 use tokio::time::sleep;
@@ -24,7 +27,7 @@ use super::{
     next_source::{NextSource, RemainingSources},
     piece_verifier::PieceVerifier,
     pieces,
-    version::{CHANGED, begins_at, is_change, strong_etag},
+    version::{begins_at, strong_etag},
 };
 use crate::request::SiteRequest;
 
@@ -36,7 +39,7 @@ pub(crate) struct PieceFetch {
     source: Option<PieceSource>,
     remaining: RemainingSources<'static>,
     /// Why the last source failed.
-    reason: String,
+    reason: SourceError,
 }
 
 enum PieceSource {
@@ -72,7 +75,7 @@ impl Fetcher {
             missing: pieces,
             source: None,
             remaining: RemainingSources::new(&[], has_strong_etag),
-            reason: String::new(),
+            reason: SourceError::other("no source has the pieces"),
         };
         fetch.request_from_holders(self, request, in_progress, holders);
         fetch
@@ -102,12 +105,12 @@ impl PieceFetch {
                         // it.
                         match Box::pin(self.open_source(next, fetcher, request)).await {
                             Ok(()) => continue,
-                            Err(error) => Err(error),
+                            Err(error) => Err(SourceError::Other(error)),
                         }
                     }
                     None => {
                         self.missing.start = self.missing.end;
-                        return Some(Err(BodyError::Source(mem::take(&mut self.reason))));
+                        return Some(Err(BodyError::Source(self.reason.clone())));
                     }
                 },
             };
@@ -118,10 +121,10 @@ impl PieceFetch {
                 }
                 Err(error) => {
                     let piece = self.missing.start;
-                    info!(uri = %request.head.uri, piece, error, "source failed mid-body");
+                    info!(uri = %request.head.uri, piece, error = error.to_string(), "source failed mid-body");
                     self.source = None;
                     // Once the object has changed, keep that as the reported reason, whatever fails later.
-                    if !is_change(&self.reason) {
+                    if self.reason != SourceError::Changed {
                         self.reason = error;
                     }
                 }
@@ -132,7 +135,8 @@ impl PieceFetch {
 
     fn next_source(&mut self) -> Option<(NextSource<'static>, Duration)> {
         let received_bytes = u64::from(self.missing.start) * PIECE_BYTES as u64;
-        self.remaining.next(received_bytes, is_change(&self.reason))
+        let has_changed = self.reason == SourceError::Changed;
+        self.remaining.next(received_bytes, has_changed)
     }
 
     async fn open_source(
@@ -211,11 +215,11 @@ impl PieceFetch {
 
 impl PieceSource {
     /// Returns the next piece.
-    async fn piece(&mut self) -> Result<Bytes, String> {
+    async fn piece(&mut self) -> Result<Bytes, SourceError> {
         match self {
             Self::Holders(gathering) => match gathering.next().await {
-                Some(piece) => piece.map_err(|error| error.to_string()),
-                None => Err("holders sent too few pieces".to_owned()),
+                Some(piece) => piece.map_err(SourceError::other),
+                None => Err(SourceError::other("holders sent too few pieces")),
             },
             Self::Origin(origin) => origin.piece().await,
         }
@@ -223,16 +227,20 @@ impl PieceSource {
 }
 
 impl OriginPieces {
-    async fn piece(&mut self) -> Result<Bytes, String> {
+    async fn piece(&mut self) -> Result<Bytes, SourceError> {
         loop {
             let taken = self.pieces.take(&mut self.bytes);
-            if let Some((_, piece, _)) = taken.map_err(|_| CHANGED.to_owned())? {
+            if let Some((_, piece, _)) = taken.map_err(|_| SourceError::Changed)? {
                 return Ok(piece);
             }
             let bytes = match self.body.frame().await {
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
-                Some(Err(error)) => return Err(error.to_string()),
-                None => return Err("the origin's body is shorter than the peer's".to_owned()),
+                Some(Err(error)) => return Err(error.into()),
+                None => {
+                    return Err(SourceError::other(
+                        "the origin's body is shorter than the peer's",
+                    ));
+                }
             };
             let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX);
             let skipped = skipped.min(bytes.len());

@@ -13,7 +13,10 @@ use cache::{
 };
 use cluster::{
     membership::node::NodeId,
-    object::manifest::{Manifest, author::Author},
+    object::{
+        manifest::{Manifest, author::Author},
+        source_error::SourceError,
+    },
 };
 use tokio::time::sleep;
 use tracing::info;
@@ -29,7 +32,7 @@ use super::{
     Fetcher,
     next_source::{NextSource, RemainingSources},
     piece_verifier::PieceVerifier,
-    version::{is_change, is_digest_mismatch, strong_etag},
+    version::strong_etag,
 };
 use crate::request::SiteRequest;
 
@@ -54,8 +57,8 @@ impl Fetcher {
             level: RESUME_LEVEL,
             may_send_on: false,
         };
-        let rest = Err(StopReason::SourceFailed(
-            "switching to the only holder as a shield".to_owned(),
+        let rest = Err(StopReason::failed(
+            "switching to the only holder as a shield",
         ));
         let mut body = ResumableFill::new(self, request, writing);
         body.verifier = Some(Box::new(PieceVerifier::new(Arc::new(manifest))));
@@ -132,7 +135,7 @@ impl ResumableFill<'_> {
             }
             Err((_, error)) => {
                 let error = format!("its shield {error}");
-                return self.writing.fail(BodyError::Source(error));
+                return self.writing.fail(BodyError::other(error));
             }
         }
         self.writing.commit().await;
@@ -189,7 +192,7 @@ impl ResumableFill<'_> {
         let length = head.length;
         let has_strong_etag = strong_etag(&head.headers).is_some();
         let mut remaining = RemainingSources::new(others, has_strong_etag);
-        let mut reason = String::new();
+        let mut has_changed = false;
         loop {
             let written = self.writing.length();
             let is_complete = length.is_some_and(|length| length == written);
@@ -197,7 +200,7 @@ impl ResumableFill<'_> {
             let lost = match stopped {
                 Err(StopReason::Fatal(error)) => return self.writing.fail(error),
                 Err(StopReason::SourceFailed(error) | StopReason::UpstreamFailed(error))
-                    if is_digest_mismatch(&error) =>
+                    if matches!(error, SourceError::DigestMismatch(_)) =>
                 {
                     return self.writing.fail(BodyError::Source(error));
                 }
@@ -206,24 +209,26 @@ impl ResumableFill<'_> {
                 Err(StopReason::SourceFailed(_) | StopReason::UpstreamFailed(_)) if is_complete => {
                     return self.commit().await;
                 }
-                Ok(()) => format!("received only {written} bytes"),
+                Ok(()) => SourceError::Other(format!("received only {written} bytes")),
                 Err(StopReason::UpstreamFailed(error)) if !has_strong_etag => {
                     return self.writing.fail(BodyError::Source(error));
                 }
                 Err(StopReason::SourceFailed(error) | StopReason::UpstreamFailed(error)) => error,
-                Err(StopReason::Swarm(_)) => PIECE_OUT_OF_ORDER.to_owned(),
-                Err(StopReason::InSwarm) => ShieldBodyError::InSwarm.to_string(),
+                Err(StopReason::Swarm(_)) => SourceError::other(PIECE_OUT_OF_ORDER),
+                Err(StopReason::InSwarm) => SourceError::other(ShieldBodyError::InSwarm),
             };
             if joins_swarm {
                 remaining.skip_regional_shields();
             } else {
-                info!(uri = %self.request.head.uri, written, error = lost, "source failed mid-body");
+                info!(uri = %self.request.head.uri, written, error = lost.to_string(), "source failed mid-body");
             }
-            // Once the object has changed, keep that as the reported reason, whatever fails later.
-            if !is_change(&reason) {
-                reason = lost;
-            }
-            let Some((next, pause)) = remaining.next(written, is_change(&reason)) else {
+            has_changed |= lost == SourceError::Changed;
+            let Some((next, pause)) = remaining.next(written, has_changed) else {
+                let reason = if has_changed {
+                    SourceError::Changed
+                } else {
+                    lost
+                };
                 return self.writing.fail(BodyError::Source(reason));
             };
             // Recompute the highest shield level that this body may wait for, without the source that failed.
@@ -243,8 +248,14 @@ impl ResumableFill<'_> {
     /// Continues the body from the `next` source, after `written` bytes.
     async fn resume(&mut self, next: NextSource<'_>, written: u64) -> Result<(), StopReason> {
         let opened = match next {
-            NextSource::Shield(shield) => self.resume_from_shield(shield, written).await,
-            NextSource::Holders => self.resume_from_holders(written).await,
+            NextSource::Shield(shield) => {
+                let opened = self.resume_from_shield(shield, written).await;
+                opened.map_err(SourceError::Other)
+            }
+            NextSource::Holders => {
+                let opened = self.resume_from_holders(written).await;
+                opened.map_err(SourceError::Other)
+            }
             NextSource::Origin => self.resume_from_origin(written).await,
         };
         self.manifest = None;

@@ -30,13 +30,12 @@ use tokio::{
 };
 use tracing::debug;
 use upstream::{
-    http_client::Fault,
     origin::OriginBody,
     peers::PeerError,
     shield::{
         protocol::{
-            BLOCK_BYTES, BodyPart, OriginFault, PrivateResponse, Refusal, ShieldBody, ShieldHead,
-            ShieldRequest, ShieldResponse,
+            BLOCK_BYTES, BodyPart, OriginFailure, OriginFault, PrivateResponse, Refusal,
+            ShieldBody, ShieldHead, ShieldRequest, ShieldResponse,
         },
         route::{self, Level, ShieldRoute, ShieldTarget},
     },
@@ -45,6 +44,7 @@ use upstream::{
 use super::{
     Fetcher,
     from_nodes::headers_with_age,
+    origin_request::origin_error,
     pieces::is_swarm_sized,
     resumable_fill::{BodySource, ResumableFill},
 };
@@ -404,14 +404,14 @@ impl Fetcher {
                 ServeError::new(Kind::Blocked, detail)
             }
             // The request has not reached the origin, and the path from here may work.
-            Refusal::OriginFailed { detail, .. }
+            Refusal::OriginFailed(failure)
                 if request.site().shield() == Shield::Auto
-                    && Fault::find_in_message(&detail).is_some_and(Fault::is_connect) =>
+                    && failure.cause().is_some_and(|cause| cause.kind.is_connect()) =>
             {
                 return ControlFlow::Break(Some((filler, leader)));
             }
-            Refusal::OriginFailed { fault, detail } => {
-                self.origin_failed_at_shield(request, shield, fault, &detail)
+            Refusal::OriginFailed(failure) => {
+                self.origin_failed_at_shield(request, shield, &failure)
             }
             Refusal::OriginError {
                 status,
@@ -436,15 +436,15 @@ impl Fetcher {
         &self,
         request: &SiteRequest,
         shield: &ShieldTarget,
-        fault: OriginFault,
-        detail: &str,
+        failure: &OriginFailure,
     ) -> ServeError {
-        let kind = kind_of(fault, detail);
         let site = request.site();
-        let detail = format!("shield {}: {detail}", shield.id);
-        let origins = &self.services.upstream.origins;
-        origins.record_remote_failure(site, &detail);
-        let error = ServeError::new(kind, detail);
+        let mut error = reported_error(failure);
+        error.detail = format!("shield {}: {}", shield.id, error.detail);
+        if let Some(cause) = error.cause() {
+            let origins = &self.services.upstream.origins;
+            origins.record_remote_failure(site, &error.detail, cause);
+        }
         self.outages.failed(&site.name, request.origins(), &error);
         error
     }
@@ -622,7 +622,7 @@ async fn small_body(incoming: &mut ShieldBody, length: u64) -> Option<Bytes> {
 /// Returns the error that a shield's stale copy replaces.
 fn kind_of_failure(failure: &Refusal) -> Kind {
     match failure {
-        Refusal::OriginFailed { fault, detail } => kind_of(*fault, detail),
+        Refusal::OriginFailed(failure) => reported_error(failure).kind,
         Refusal::OriginBusy => Kind::OriginBusy,
         Refusal::OriginOverloaded => Kind::OriginOverloaded,
         Refusal::Busy => Kind::Overloaded,
@@ -630,17 +630,17 @@ fn kind_of_failure(failure: &Refusal) -> Kind {
     }
 }
 
-pub(crate) fn kind_of(fault: OriginFault, detail: &str) -> Kind {
-    match fault {
-        // Older nodes have no separate fault codes for these, so they are read from the detail.
-        OriginFault::Unreachable => match Fault::find_in_message(detail) {
-            Some(Fault::PrivateAddress) => Kind::PrivateOrigin,
-            Some(fault) if fault.lacks_connector() => Kind::NoConnector,
-            _ => Kind::Unreachable,
-        },
+/// Converts a shield's report to the error that the shield itself has met.
+pub(crate) fn reported_error(failure: &OriginFailure) -> ServeError {
+    let kind = match failure.fault {
+        OriginFault::Unreachable => Kind::Unreachable,
         OriginFault::BadAnswer => Kind::BadResponse,
         OriginFault::Timeout => Kind::Timeout,
-    }
+    };
+    let mut error = (failure.cause()).map_or_else(|| ServeError::new(kind, ""), origin_error);
+    // The detail also names the shields that have passed the report on.
+    error.detail.clone_from(&failure.detail);
+    error
 }
 
 pub(crate) fn error_response(

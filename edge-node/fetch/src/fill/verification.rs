@@ -17,6 +17,7 @@ use cluster::{
     object::{
         integrity::{Check, DigestMismatch},
         manifest::{Manifest, author::Author},
+        source_error::SourceError,
     },
 };
 use tracing::warn;
@@ -61,7 +62,8 @@ impl Fetcher {
         cache.outdate(request.object.key, self.services.now()).await;
         let from = &writing.entry().from;
         let fault = Fault::DigestMismatch;
-        Err(BodyError::Source(format!("{from} {fault}: {mismatch}")))
+        let detail = format!("{from} {fault}: {mismatch}");
+        Err(BodyError::Source(SourceError::DigestMismatch(detail)))
     }
 
     /// Commits a body, unless it does not match the digests in its headers.

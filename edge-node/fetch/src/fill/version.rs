@@ -4,11 +4,8 @@ use cache::{
     entry::{content_length, growing::BodyError},
     policy::{checked, validator::EntityTag},
 };
+use cluster::object::source_error::SourceError;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use upstream::http_client::Fault;
-
-/// The error message for a body that cannot be resumed because the object has changed.
-pub(crate) const CHANGED: &str = "the object has changed at the origin meanwhile";
 
 /// Headers that identify a version that has only weak validators.
 const IDENTIFYING: [HeaderName; 4] = [
@@ -58,18 +55,7 @@ pub(crate) fn begins_at(headers: &HeaderMap, start: u64) -> bool {
 
 /// Returns the error for a body whose object has changed at the origin.
 pub(crate) fn changed_error() -> BodyError {
-    BodyError::Source(CHANGED.to_owned())
-}
-
-/// Checks whether an error message says that the object has changed at the origin.
-pub(crate) fn is_change(error: &str) -> bool {
-    error.ends_with(CHANGED)
-}
-
-/// Checks whether an error message says that the body does not match the origin's own digest. No other source has the
-/// right body in that case.
-pub(crate) fn is_digest_mismatch(error: &str) -> bool {
-    Fault::find_in_message(error) == Some(Fault::DigestMismatch)
+    BodyError::Source(SourceError::Changed)
 }
 
 #[cfg(test)]

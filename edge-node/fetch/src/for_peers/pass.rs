@@ -148,5 +148,5 @@ async fn connect(response: Response<OriginBody>, from_visitor: Body) -> Option<R
 fn stream_of<E: ToString>(
     frames: impl Stream<Item = Result<http_body::Frame<Bytes>, E>> + Send + 'static,
 ) -> ResponseStream {
-    Box::pin(frames.map(|frame| frame.map_err(|error| BodyError::Source(error.to_string()))))
+    Box::pin(frames.map(|frame| frame.map_err(BodyError::other)))
 }

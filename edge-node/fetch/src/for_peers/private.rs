@@ -1,6 +1,7 @@
 //! Sends a response that is not stored to the one node that forwarded its request.
 
 use cache::memory::stalled::StalledResponses;
+use cluster::object::source_error::SourceError;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::Response;
 use http_body::Body as _;
@@ -40,7 +41,7 @@ pub(super) async fn send(
                 continue;
             }
             Some(Err(error)) => {
-                frames.push(Frame::Failed(error));
+                frames.push(Frame::Failed(SourceError::Other(error)));
                 return out.send(&frames).await;
             }
             None => {

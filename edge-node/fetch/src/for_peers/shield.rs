@@ -384,7 +384,7 @@ impl PeerService {
         if let (true, Body::Growing(growing)) = (signer.is_wanted, &entry.body) {
             // Pieces are forwarded before the body ends, and the body may still fail verification.
             if let Err(error) = out.wait(growing.ended()).await? {
-                return out.send(&[Frame::Failed(error.to_string())]).await;
+                return out.send(&[Frame::Failed(error.into())]).await;
             }
             let trailers = growing.trailers().filter(|_| is_forwarded);
             frames.extend(trailers.cloned().map(Frame::Trailers));
@@ -642,7 +642,7 @@ async fn send_body(
                 // Failing to read a stored body is this node's fault, so do not report it to the requester as an
                 // upstream failure.
                 if !is_stored {
-                    frames.push(Frame::Failed(error.to_string()));
+                    frames.push(Frame::Failed(error.into()));
                 }
                 out.send(&frames).await?;
                 return Ok(None);

@@ -13,7 +13,7 @@ use upstream::{
     http_client,
     origin::OriginBody,
     shield::{
-        protocol::{BLOCK_BYTES, ConditionsSent, OriginFault, Refusal},
+        protocol::{BLOCK_BYTES, ConditionsSent, OriginFailure, OriginFault, Refusal},
         route::may_join,
     },
 };
@@ -291,7 +291,6 @@ fn may_wait_for(request: &SiteRequest, entry: &Entry) -> bool {
 /// Maps a local error to the refusal that the requesting node gets.
 pub(super) fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
     let fault = match error.kind {
-        // Older nodes know only one fault for these. The error detail tells them apart.
         Kind::Unreachable | Kind::PrivateOrigin | Kind::NoConnector => OriginFault::Unreachable,
         Kind::BadResponse | Kind::ResponseTooLarge | Kind::ResponseLength => OriginFault::BadAnswer,
         Kind::Timeout => OriginFault::Timeout,
@@ -304,10 +303,8 @@ pub(super) fn refusal_of(request: &SiteRequest, error: &ServeError) -> Refusal {
         // Any other error is local to this node, so the requester may succeed with another node.
         _ => return Refusal::Unknown,
     };
-    Refusal::OriginFailed {
-        fault,
-        detail: error.detail.clone(),
-    }
+    let cause = error.cause().cloned();
+    Refusal::OriginFailed(OriginFailure::new(fault, error.detail.clone(), cause))
 }
 
 /// Returns the origin's error page for a slice or an anonymous request, if the response is one.

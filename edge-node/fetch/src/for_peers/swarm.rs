@@ -260,7 +260,7 @@ impl Member {
                 .wait(self.wait_for_change(missing.end..pieces.end))
                 .await?
             {
-                out.send(&[Frame::Failed(error.to_string())]).await?;
+                out.send(&[Frame::Failed(error.into())]).await?;
                 break;
             }
         }

@@ -26,10 +26,7 @@ use http_body_util::BodyDataStream;
 use runtime::request_error::ServeError;
 use serve::{ResponseGuard, connection::Connection};
 use tracing::debug;
-use upstream::{
-    http_client::grpc,
-    origin::{OriginBody, OriginError},
-};
+use upstream::{http_client::grpc, origin::OriginBody};
 
 pub(crate) use self::{
     in_flight::InFlightRequest,
@@ -198,8 +195,7 @@ impl Payload {
                 Some(bytes) => whole(bytes, encoder),
                 None => {
                     let read = BodyDataStream::new(*body);
-                    let failed = |error: OriginError| BodyError::Source(error.to_string());
-                    stream(Box::pin(read.map_err(failed)), encoder)
+                    stream(Box::pin(read.map_err(BodyError::other)), encoder)
                 }
             },
         };
@@ -411,7 +407,7 @@ mod tests {
 
     #[test]
     fn an_error_waits_until_the_connection_has_flushed() {
-        let failing = futures_util::stream::iter([Err(BodyError::Source("cut".to_owned()))]);
+        let failing = futures_util::stream::iter([Err(BodyError::other("cut"))]);
         let mut payload = Payload::new(Content::Stream(Box::pin(failing)), Some(1), None);
         let mut context = Context::from_waker(std::task::Waker::noop());
         let mut poll = || Pin::new(&mut payload).poll_frame(&mut context);

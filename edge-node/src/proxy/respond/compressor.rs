@@ -403,5 +403,5 @@ async fn write_compressed(
 }
 
 fn entry_error(error: &io::Error) -> BodyError {
-    BodyError::Source(error.to_string())
+    BodyError::other(error)
 }

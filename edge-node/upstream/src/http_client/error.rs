@@ -9,9 +9,8 @@ use tunnel::{Refusal, TunnelError};
 
 use super::{Body, dial::DialError};
 
-/// The kind of failure of a request, which also says which side is at fault. Other nodes, including older releases,
-/// match the messages that [`Fault::find_in_message`] looks for, so keep their wording. Variants are sent by number, so
-/// add new ones last.
+/// The kind of failure of a request, which also says which side is at fault. Releases up to 0.4.0 search the messages of
+/// other nodes for these words, so keep them. Variants are sent by number, so add new ones last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Fault {
     /// The host name does not resolve.
@@ -115,7 +114,7 @@ pub enum Fault {
 
 impl Fault {
     /// Faults that occur before any request can have reached the server.
-    const CONNECT_FAULTS: [Self; 16] = [
+    pub(crate) const CONNECT_FAULTS: [Self; 16] = [
         Self::NoSuchName,
         Self::Refused,
         Self::Connect,
@@ -191,14 +190,6 @@ impl Fault {
                 | Self::Credentials
                 | Self::NoHttp2
         )
-    }
-
-    /// Recognises a fault in another node's error message, if it is one with a specific fix.
-    pub fn find_in_message(detail: &str) -> Option<Self> {
-        let all = Self::CONNECT_FAULTS.into_iter();
-        all.chain([Self::InvalidHttp, Self::HeadTimeout, Self::DigestMismatch])
-            .chain([Self::Bucket, Self::Redirect])
-            .find(|fault| detail.contains(&fault.to_string()))
     }
 
     /// Returns how the operator can fix this fault of an origin.

@@ -18,6 +18,7 @@ use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::OriginError;
 use crate::{http_client::Fault, locked};
 
 /// Maximum number of origins tracked, because removed sites leave entries behind. At the limit, the least recently
@@ -196,7 +197,7 @@ pub(super) struct Failures {
     /// The failure state of each origin, by site name and origin URL.
     states: Mutex<HashMap<(String, String), FailureState>>,
     /// By site, the last failure reported by a node that fetched on behalf of this one.
-    remote: Mutex<HashMap<String, (String, Instant)>>,
+    remote: Mutex<HashMap<String, (String, OriginError, Instant)>>,
 }
 
 impl Failures {
@@ -351,26 +352,26 @@ impl Failures {
     }
 
     /// Records an origin failure that another node reported while fetching for this one.
-    pub(super) fn record_remote(&self, site: &str, detail: &str) {
+    pub(super) fn record_remote(&self, site: &str, detail: &str, cause: &OriginError) {
         let now = Instant::now();
         let mut remote = locked(&self.remote);
         if remote.len() >= ORIGINS_MAX {
-            remote.retain(|_, (_, at)| now.duration_since(*at) < REMOTE_FAILURE_TTL);
+            remote.retain(|_, (.., at)| now.duration_since(*at) < REMOTE_FAILURE_TTL);
         }
         if remote.len() < ORIGINS_MAX || remote.contains_key(site) {
-            remote.insert(site.to_owned(), (detail.to_owned(), now));
+            remote.insert(site.to_owned(), (detail.to_owned(), cause.clone(), now));
         }
     }
 
     /// Returns the failure of this origin that another node recently reported, if any.
     pub(super) fn describe_remote(&self, site: &str, origin: &str) -> Option<String> {
         let remote = locked(&self.remote);
-        let (detail, at) = remote.get(site)?;
+        let (detail, cause, at) = remote.get(site)?;
         let seconds = at.elapsed().as_secs();
-        if at.elapsed() >= REMOTE_FAILURE_TTL || !detail.contains(&format!("origin {origin} ")) {
+        if at.elapsed() >= REMOTE_FAILURE_TTL || cause.origin != origin {
             return None;
         }
-        let hint = Fault::find_in_message(detail).map_or("", Fault::hint);
+        let hint = cause.kind.hint();
         Some(format!("{seconds} s ago, {detail}: {hint}"))
     }
 
@@ -502,8 +503,13 @@ mod tests {
         assert_eq!(failures.recent(), [], "no request since then");
         failures.record_response("www", "https://o");
         assert_eq!(failures.describe("www", "https://o"), None);
-        let message = "home edge-2: origin https://o refuses connections: os error 111";
-        failures.record_remote("www", message);
+        let error = OriginError {
+            kind: Fault::Refused,
+            origin: "https://o".to_owned(),
+            detail: "os error 111".to_owned(),
+        };
+        let message = "shield edge-2: origin https://o refuses connections: os error 111";
+        failures.record_remote("www", message, &error);
         let reported = failures.describe_remote("www", "https://o").unwrap();
         assert!(
             reported.ends_with(&format!("{message}: {}", Fault::Refused.hint())),

@@ -69,7 +69,8 @@ impl PeerClient {
             let sent = sent.map(|(name, value)| (name.clone(), value.clone()));
             headers = sent.collect();
         }
-        let unusable = |e: String| PeerError::Connect(format!("{addr:?}: {e}"));
+        let unusable =
+            |e: String| PeerError::Connect(http_client::Fault::Connect, format!("{addr:?}: {e}"));
         let mut request = http_client::get(&format!("http://{addr}{path_and_query}"), headers)
             .map_err(|e| unusable(e.to_string()))?;
         for (name, value) in

@@ -263,7 +263,7 @@ impl DigestPuller {
                 self.events.digest_pulled(peer, "failed");
                 subscription.failures += 1;
                 subscription.not_before = now + wait.max(retry_after(subscription.failures));
-                if let PullError::Peer(PeerError::Connect(_)) = error {
+                if let PullError::Peer(PeerError::Connect(..)) = error {
                     self.client
                         .health
                         .with(peer, |h| h.failed(Severity::Failed, "connect", now));

@@ -29,8 +29,8 @@ pub enum PeerError {
     #[error("is ejected")]
     Ejected,
     /// Connecting failed.
-    #[error("cannot be reached: {0}")]
-    Connect(String),
+    #[error("cannot be reached: {1}")]
+    Connect(Fault, String),
     /// The response timed out.
     #[error("does not answer in time")]
     Timeout,
@@ -73,11 +73,10 @@ impl PeerError {
 
     /// Checks whether the peer was unresponsive. It may be hung, and each further request would wait just as long.
     pub(super) fn is_unresponsive(&self) -> bool {
-        match self {
-            Self::Timeout | Self::Stalled => true,
-            Self::Connect(detail) => Fault::find_in_message(detail) == Some(Fault::ConnectTimeout),
-            _ => false,
-        }
+        matches!(
+            self,
+            Self::Timeout | Self::Stalled | Self::Connect(Fault::ConnectTimeout, _)
+        )
     }
 
     /// Returns a label for metrics.
@@ -90,7 +89,7 @@ impl PeerError {
             Self::NotYet => "not_yet",
             Self::Busy => "busy",
             Self::Ejected => "ejected",
-            Self::Connect(_) => "connect",
+            Self::Connect(..) => "connect",
             Self::Timeout => "timeout",
             Self::Stalled => "stalled",
             Self::Denied => "denied",
@@ -106,7 +105,7 @@ impl PeerError {
 impl From<http_client::SendError> for PeerError {
     fn from(error: http_client::SendError) -> Self {
         match error.fault {
-            fault if fault.is_connect() => Self::Connect(error.to_string()),
+            fault if fault.is_connect() => Self::Connect(fault, error.to_string()),
             Fault::HeadTimeout => Self::Timeout,
             Fault::BodyTimeout => Self::Stalled,
             Fault::ClosedEarly | Fault::RequestBody => Self::ClosedEarly,

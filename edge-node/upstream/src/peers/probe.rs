@@ -100,7 +100,7 @@ pub(super) async fn ping(
         Ok(_) => None,
         Err(error) => {
             debug!(peer = %id, %error, "probe failed");
-            if let PeerError::Connect(_) = error {
+            if let PeerError::Connect(..) = error {
                 let now = Instant::now();
                 peers
                     .health()

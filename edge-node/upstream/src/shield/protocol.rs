@@ -33,6 +33,7 @@
 //! The response begins at once, with 200, or 503 when busy. [Frames](Frame) follow as soon as there is something to
 //! send. Until then, [`Frame::Wait`] distinguishes a shield that is waiting from one that is down.
 
+mod failure;
 mod frame;
 pub(super) mod page_file;
 mod private;
@@ -41,18 +42,18 @@ mod request;
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use cluster::{object::manifest::author::Author, wire};
+use cluster::{
+    object::{manifest::author::Author, source_error::SourceError},
+    wire,
+};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use self::request::set_next_header;
-pub(super) use self::{
-    frame::next_frame,
-    request::{REQUEST_HEADER, can_forward, pack_headers, split, unpack_headers},
-};
 pub use self::{
+    failure::{OriginFailure, OriginFault},
     frame::{
-        BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, OriginFault,
-        PADDED_WAIT_FRAME, PieceAt, Refusal, ShieldHead, SwarmStart,
+        BLOCK_BYTES, CONTROL_FRAME_BYTES_MAX, Frame, HEARTBEAT_INTERVAL, PADDED_WAIT_FRAME,
+        PieceAt, Refusal, ShieldHead, SwarmStart,
     },
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{
@@ -61,6 +62,10 @@ pub use self::{
         parse_confirmed, parse_first_piece, parse_purge_position, parse_scheme_and_port,
         parse_slice, parse_visitor, request_headers,
     },
+};
+pub(super) use self::{
+    frame::next_frame,
+    request::{REQUEST_HEADER, can_forward, pack_headers, split, unpack_headers},
 };
 use super::route::ShieldTarget;
 pub use crate::peers::{
@@ -93,7 +98,7 @@ pub enum ShieldBodyError {
     Shield(PeerError),
     /// The shield's own fetch of the body failed.
     #[error("{0}")]
-    Source(String),
+    Source(SourceError),
     /// The shield gets the body from a swarm, which this node should join too.
     #[error("the cluster's shield distributes the object in a swarm")]
     InSwarm,
@@ -189,7 +194,7 @@ impl<Head> ShieldBody<Head> {
                     let detail = format!("received {} of {total} bytes", self.total);
                     Some(ShieldBodyError::Shield(invalid_response(detail)))
                 }
-                Ok(Frame::Failed(detail)) => Some(ShieldBodyError::Source(detail)),
+                Ok(Frame::Failed(error)) => Some(ShieldBodyError::Source(error)),
                 Ok(Frame::InSwarm) => Some(ShieldBodyError::InSwarm),
                 Ok(_) => Some(ShieldBodyError::Shield(invalid_response(
                     "unexpected frame".into(),
@@ -391,11 +396,11 @@ mod tests {
         else {
             panic!("a length mismatch must be an error");
         };
-        let failed = Frame::Failed("the origin is gone".into());
+        let failed = Frame::Failed(SourceError::Changed);
         let failed = received_parts(encoded(&[head.clone(), one.clone(), failed]))
             .await
             .unwrap();
-        let source = Err(ShieldBodyError::Source("the origin is gone".into()));
+        let source = Err(ShieldBodyError::Source(SourceError::Changed));
         assert_eq!(failed, [good.clone(), source]);
         let moved = received_parts(encoded(&[head.clone(), one.clone(), Frame::InSwarm]));
         let in_swarm = Err(ShieldBodyError::InSwarm);

@@ -340,7 +340,7 @@ mod tests {
     use crate::{
         peers::PeerError,
         scripted::{RecordedEvents, serving, shield_request, upstream},
-        shield::protocol::{Frame, OriginFault, Refusal, ShieldRequest},
+        shield::protocol::{Frame, OriginFailure, OriginFault, Refusal, ShieldRequest},
     };
 
     fn ids(names: &[&str]) -> Vec<NodeId> {
@@ -594,10 +594,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_shield_is_ejected_but_not_for_a_failing_origin() {
-        let failed = Frame::Refused(Refusal::OriginFailed {
-            fault: OriginFault::Unreachable,
-            detail: "refused".into(),
-        });
+        let failure = OriginFailure::new(OriginFault::Unreachable, "refused".into(), None);
+        let failed = Frame::Refused(Refusal::OriginFailed(failure));
         for (frame, result, ejected) in [
             (Some(failed), "origin_failed", false),
             (Some(Frame::Refused(Refusal::Crossed)), "crossed", false),

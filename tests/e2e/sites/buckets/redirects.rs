@@ -10,12 +10,13 @@ use harness::{
     nodes::cluster::Cluster,
 };
 use http::Method;
+use tokio::net::TcpSocket;
 
 use super::{header_names, send};
 use crate::{
     hit,
     http::applications::credentials::{MEMBERS, file, is_member},
-    sites::rules::edge_with_rules,
+    sites::rules::{cluster_with_rules, edge_with_rules},
     unshared,
 };
 
@@ -200,4 +201,18 @@ async fn private_origins_applies_to_the_storage() {
         .await
         .unwrap();
     assert_eq!((origin.received("/a").len(), storage.requests()), (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn storage_that_is_down_costs_one_origin_request_through_a_shield() {
+    let (origin, cluster) = cluster_with_rules("follow_redirects = ['127.0.0.2']").await;
+    let storage = TcpSocket::new_v4().unwrap();
+    storage.bind(([127, 0, 0, 2], 0).into()).unwrap();
+    let to = format!("http://{}/blob", storage.local_addr().unwrap());
+    for (n, edge) in cluster.edges.iter().cycle().take(20).enumerate() {
+        let path = format!("/object/{n}");
+        origin.route(&path, redirect(&to).max_age(600));
+        assert_eq!(edge.get(&path).await.unwrap().status, 502);
+        assert_eq!(origin.received(&path).len(), 1, "{path}");
+    }
 }

@@ -30,7 +30,7 @@ use crate::{
         Fetcher,
         resumable_fill::{ResumableFill, StopReason},
         slice,
-        version::{is_digest_mismatch, strong_etag},
+        version::strong_etag,
     },
     request::{RANGE_AHEAD_MAX, SiteRequest, progress::LeaderSender},
 };
@@ -106,9 +106,7 @@ impl Fetcher {
         };
         match written {
             Ok(()) => Box::pin(writing.commit()).await,
-            Err(BodyError::Source(error))
-                if can_resume(&writing.entry().head) && !is_digest_mismatch(&error) =>
-            {
+            Err(BodyError::Source(error)) if can_resume(&writing.entry().head) => {
                 let body = ResumableFill::new(self, request, writing);
                 Box::pin(body.end(Err(StopReason::SourceFailed(error)), &[])).await;
             }
@@ -371,7 +369,7 @@ async fn pump(
 ) -> Result<(), BodyError> {
     let mut length: u64 = 0;
     while let Some(frame) = frames.next().await {
-        let frame = frame.map_err(|error| BodyError::Source(error.to_string()))?;
+        let frame = frame.map_err(|error| BodyError::Source(error.into()))?;
         match frame.into_data() {
             Ok(bytes) => {
                 length += bytes.len() as u64;
@@ -383,7 +381,7 @@ async fn pump(
     match expected {
         Some(expected) if expected != length => {
             let error = format!("received {length} bytes of a range, expected {expected}");
-            Err(BodyError::Source(error))
+            Err(BodyError::other(error))
         }
         _ => Ok(()),
     }

@@ -46,12 +46,13 @@ impl OriginStream {
     /// Appends bytes to `writing` until it has at least `end`. Discards those that it has already.
     async fn write_until(&mut self, writing: &mut BodyWriter, end: u64) -> Result<(), BodyError> {
         while writing.length() < end {
-            let frame =
-                self.frames.next().await.ok_or_else(|| {
-                    BodyError::Source("origin sent an incomplete range".to_owned())
-                })?;
+            let frame = self
+                .frames
+                .next()
+                .await
+                .ok_or_else(|| BodyError::other("origin sent an incomplete range"))?;
             let bytes = frame
-                .map_err(|error| BodyError::Source(error.to_string()))?
+                .map_err(|error| BodyError::Source(error.into()))?
                 .into_data()
                 .unwrap_or_default();
             let known = (writing.length() - self.position).min(bytes.len() as u64);

@@ -4,11 +4,15 @@
 use std::{iter, net::Ipv4Addr, sync::Arc};
 
 use cache::entry;
-use cluster::object::manifest::{Manifest, PIECE_BYTES};
+use cluster::object::{
+    manifest::{Manifest, PIECE_BYTES},
+    source_error::SourceError,
+};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use sites::forward;
 use tokio::time::{Instant, timeout_at};
 use upstream::{
+    origin::OriginError,
     peers::FIRST_PIECES,
     shield::{
         protocol::{self, ShieldRequest, ShieldResponse},
@@ -20,7 +24,7 @@ use super::{BodySource, ResumableFill};
 use crate::fill::{
     from_nodes::trusted,
     pieces,
-    version::{CHANGED, begins_at, describes_resent_body, strong_etag},
+    version::{begins_at, describes_resent_body, strong_etag},
 };
 
 impl ResumableFill<'_> {
@@ -149,7 +153,7 @@ impl ResumableFill<'_> {
     pub(super) async fn resume_from_origin(
         &self,
         written: u64,
-    ) -> Result<(BodySource<'static>, u64), String> {
+    ) -> Result<(BodySource<'static>, u64), SourceError> {
         let request = self.request;
         let stored = &self.writing.entry().head.headers;
         let mut headers = self.fetcher.whole_object_headers(request);
@@ -160,7 +164,10 @@ impl ResumableFill<'_> {
         let pending = self
             .fetcher
             .request_origin(None, request, Method::GET, headers);
-        let (response, _) = pending.await.map_err(|error| error.detail)?;
+        let (response, _) = pending.await.map_err(|error| {
+            let cause = error.cause::<OriginError>().cloned();
+            cause.map_or(SourceError::Other(error.detail), SourceError::from)
+        })?;
         let offset = request.slice_offset();
         let header_map = response.headers();
         let from = match response.status() {
@@ -172,9 +179,9 @@ impl ResumableFill<'_> {
             }
             StatusCode::OK if request.object.slice.is_none() => 0,
             status => {
-                return Err(format!(
+                return Err(SourceError::Other(format!(
                     "origin responded with {status} instead of the rest of an object"
-                ));
+                )));
             }
         };
         let status = StatusCode::OK;
@@ -183,7 +190,7 @@ impl ResumableFill<'_> {
             .split_headers(request, response.status(), header_map);
         let may_be_shared = self.has_known_bytes() || request.admit(status, header_map).is_ok();
         if !may_be_shared || !self.is_continued_by(status.as_u16(), &resent) {
-            return Err(CHANGED.to_owned());
+            return Err(SourceError::Changed);
         }
         Ok((BodySource::Origin(Box::new(response.into_body())), from))
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cache::entry::growing::BodyError;
-use cluster::membership::node::NodeId;
+use cluster::{membership::node::NodeId, object::source_error::SourceError};
 use http_body_util::BodyExt as _;
 use upstream::{
     origin::OriginBody,
@@ -16,9 +16,9 @@ use upstream::{
 /// The reason why a source stopped sending a body.
 pub(crate) enum StopReason {
     /// The source failed; another one may be tried.
-    SourceFailed(String),
+    SourceFailed(SourceError),
     /// The source's own upstream failed. Another source may be tried if it can resume at this offset.
-    UpstreamFailed(String),
+    UpstreamFailed(SourceError),
     /// The source switched to swarm distribution.
     Swarm(SwarmStart),
     /// The source gets the body from the swarm of the cluster's shield, which this node should join too.
@@ -27,9 +27,16 @@ pub(crate) enum StopReason {
     Fatal(BodyError),
 }
 
+impl StopReason {
+    /// Creates a failure of the source that is known only by its message.
+    pub(super) fn failed(message: impl ToString) -> Self {
+        Self::SourceFailed(SourceError::other(message))
+    }
+}
+
 pub(super) fn stop_reason(error: ShieldBodyError) -> StopReason {
     match error {
-        ShieldBodyError::Shield(error) => StopReason::SourceFailed(error.to_string()),
+        ShieldBodyError::Shield(error) => StopReason::failed(error),
         ShieldBodyError::Source(error) => StopReason::UpstreamFailed(error),
         ShieldBodyError::InSwarm => StopReason::InSwarm,
     }
@@ -58,18 +65,16 @@ impl BodySource<'_> {
             Self::Shield(incoming, _) => Some(match incoming.next().await? {
                 Ok(BodyPart::Bytes(bytes)) => Ok(bytes),
                 Ok(BodyPart::Swarm(start)) => Err(StopReason::Swarm(start)),
-                Ok(BodyPart::Piece(_)) => Err(StopReason::SourceFailed(
-                    super::PIECE_OUT_OF_ORDER.to_owned(),
-                )),
+                Ok(BodyPart::Piece(_)) => Err(StopReason::failed(super::PIECE_OUT_OF_ORDER)),
                 Err(error) => Err(stop_reason(error)),
             }),
             Self::Holders(gathering, _) => {
                 let piece = gathering.next().await?;
-                Some(piece.map_err(|error| StopReason::SourceFailed(error.to_string())))
+                Some(piece.map_err(StopReason::failed))
             }
             Self::Origin(body) => match body.frame().await? {
                 Ok(frame) => Some(Ok(frame.into_data().unwrap_or_default())),
-                Err(error) => Some(Err(StopReason::SourceFailed(error.to_string()))),
+                Err(error) => Some(Err(StopReason::SourceFailed(error.into()))),
             },
         }
     }

@@ -7,7 +7,10 @@ use cache::{
     entry::{Body, growing::BodyError},
     tiers::body_reader::BodyStream,
 };
-use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
+use cluster::{
+    membership::node::NodeId,
+    object::{manifest::PIECE_BYTES, source_error::SourceError},
+};
 use futures_util::StreamExt as _;
 use upstream::{
     peers::PeerError,
@@ -19,7 +22,7 @@ use upstream::{
 };
 
 use super::{BodySource, PIECE_OUT_OF_ORDER, ResumableFill, StopReason, source::stop_reason};
-use crate::fill::version::{CHANGED, changed_error};
+use crate::fill::version::changed_error;
 
 impl ResumableFill<'_> {
     /// Skips the `written` range, which is already written. The resent bytes must be identical, because only then is
@@ -52,8 +55,8 @@ impl ResumableFill<'_> {
                 return Ok(bytes);
             }
         }
-        let error = "the object became shorter at the origin during the transfer".to_owned();
-        Err(StopReason::Fatal(BodyError::Source(error)))
+        let error = "the object became shorter at the origin during the transfer";
+        Err(StopReason::Fatal(BodyError::other(error)))
     }
 
     /// Writes the pieces that `rest` distributes in a swarm.
@@ -66,7 +69,7 @@ impl ResumableFill<'_> {
             BodySource::Shield(incoming, shield) => {
                 self.write_from_swarm(shield, *incoming, start).await
             }
-            _ => Err(StopReason::SourceFailed(PIECE_OUT_OF_ORDER.to_owned())),
+            _ => Err(StopReason::failed(PIECE_OUT_OF_ORDER)),
         }
     }
 
@@ -84,7 +87,7 @@ impl ResumableFill<'_> {
         let first_index = start.first;
         let is_next = (offset..offset + PIECE_BYTES as u64).contains(&self.writing.length());
         let Some(length) = length.filter(|length| is_next && offset < *length) else {
-            return Err(StopReason::SourceFailed(PIECE_OUT_OF_ORDER.to_owned()));
+            return Err(StopReason::failed(PIECE_OUT_OF_ORDER));
         };
         let swarm_spec = SwarmObject {
             key: request.object.key,
@@ -159,7 +162,7 @@ impl ResumableFill<'_> {
                     put.map_err(StopReason::Fatal)?;
                 }
                 (Err(error), Some(shield)) => return Err(self.eject(shield, &error)),
-                (Err(_), None) => return Err(StopReason::SourceFailed(CHANGED.to_owned())),
+                (Err(_), None) => return Err(StopReason::SourceFailed(SourceError::Changed)),
             }
         }
         Ok(())
@@ -169,7 +172,7 @@ impl ResumableFill<'_> {
     fn eject(&self, shield: &NodeId, error: &PeerError) -> StopReason {
         let peers = &self.fetcher.services.upstream.peers;
         peers.report_bad_response(shield, error);
-        StopReason::SourceFailed(format!("peer {shield} {error}"))
+        StopReason::failed(format!("peer {shield} {error}"))
     }
 }
 

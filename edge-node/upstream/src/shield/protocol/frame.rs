@@ -5,12 +5,16 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use cluster::{
     membership::node::NodeId,
-    object::manifest::{Manifest, PieceHash, STORED_HEADERS_MAX, author::Author},
+    object::{
+        manifest::{Manifest, PieceHash, STORED_HEADERS_MAX, author::Author},
+        source_error::SourceError,
+    },
 };
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    failure::{self, OriginFailure},
     invalid_response,
     page_file::{FILE_RESPONSE_BYTES_MAX, PageFile},
     private::{ResponseHead, WireHeaders},
@@ -91,12 +95,7 @@ pub enum Refusal {
     /// The shield is at its load limit.
     Busy,
     /// The request to the origin failed.
-    OriginFailed {
-        /// The kind of failure.
-        fault: OriginFault,
-        /// Details for the log.
-        detail: String,
-    },
+    OriginFailed(OriginFailure),
     /// The origin responded with an error.
     OriginError {
         /// The status, 500 or above.
@@ -138,17 +137,6 @@ pub struct PieceAt {
     pub holder: Option<NodeId>,
 }
 
-/// How an origin failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OriginFault {
-    /// The origin is unreachable.
-    Unreachable,
-    /// The origin's response is malformed.
-    BadAnswer,
-    /// The origin did not respond in time.
-    Timeout,
-}
-
 impl Refusal {
     /// Returns a label for metrics.
     pub fn label(&self) -> &'static str {
@@ -161,7 +149,7 @@ impl Refusal {
             Self::Behind => "behind",
             Self::TakenDown => "taken_down",
             Self::SentOn => "sent_on",
-            Self::OriginFailed { .. } | Self::OriginError { .. } => "origin_failed",
+            Self::OriginFailed(_) | Self::OriginError { .. } => "origin_failed",
         }
     }
 }
@@ -197,7 +185,7 @@ pub enum Frame {
     /// The end of the body, with the number of bytes sent in blocks. A body without this frame is truncated.
     End(u64),
     /// The shield's own fetch failed in the middle of the body.
-    Failed(String),
+    Failed(SourceError),
     /// The shield returns no object; holds the reason.
     Refused(Refusal),
     /// An interim response of the origin, such as 103 Early Hints.
@@ -263,7 +251,7 @@ impl Frame {
             Self::InSwarm => (IN_SWARM, Vec::new()),
             Self::Author(author) => (AUTHOR, encoded(postcard::to_stdvec(author))?),
             Self::End(total) => (END, total.to_le_bytes().to_vec()),
-            Self::Failed(detail) => (FAILED, detail.as_bytes().to_vec()),
+            Self::Failed(error) => (FAILED, failure::encode(error)),
             Self::Refused(refusal) => (REFUSED, encoded(postcard::to_stdvec(refusal))?),
             Self::Interim(head) => (INTERIM, encoded(postcard::to_stdvec(head))?),
             Self::OwnHeaders(own) => (OWN_HEADERS, headers(own)?),
@@ -308,7 +296,7 @@ impl Frame {
             IN_SWARM => Self::InSwarm,
             AUTHOR => Self::Author(postcard::from_bytes(&payload).map_err(invalid)?),
             END if payload.len() == size_of::<u64>() => Self::End(payload.get_u64_le()),
-            FAILED => Self::Failed(String::from_utf8_lossy(&payload).into_owned()),
+            FAILED => Self::Failed(failure::decode(&payload)),
             REFUSED => Self::Refused(postcard::from_bytes(&payload).map_err(invalid)?),
             INTERIM => Self::Interim(postcard::from_bytes(&payload).map_err(invalid)?),
             OWN_HEADERS => Self::OwnHeaders(headers(&payload)?),
@@ -410,7 +398,7 @@ pub(super) mod tests {
             Frame::Swarm(SwarmStart { swarm: 9, first: 2 }),
             Frame::InSwarm,
             Frame::End(5),
-            Frame::Failed("why".into()),
+            Frame::Failed(SourceError::other("why")),
             Frame::Refused(Refusal::Crossed),
             Frame::Refused(Refusal::OriginBusy),
             Frame::Refused(Refusal::OriginError {
