@@ -373,7 +373,13 @@ impl Origins {
             let host = site.origin_host_header(origin, host);
             let is_call = is_call(origin, &parts.headers);
             let waiting = self.turn(site, origin, applicant.as_ref(), &parts.uri, !has_no_body);
-            let turn = waiting.await?;
+            let turn = match waiting.await {
+                Ok(turn) => turn,
+                Err(error) => {
+                    last_error = Some(error);
+                    break;
+                }
+            };
             let fetching = self.fetch_from(site, endpoint, host, &mut parts, body, repeatable);
             let result =
                 response::wait_for_head(pin!(fetching), is_call.then_some(&mut slot)).await;

@@ -112,6 +112,32 @@ async fn a_failover_status_sends_a_safe_request_to_the_next_origin() {
 }
 
 #[tokio::test]
+async fn the_first_response_is_used_if_the_next_origin_gives_no_turn() {
+    let busy = responding("HTTP/1.1 503 Busy\r\ncontent-length: 4\r\n\r\nbusy").await;
+    let good = responding("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ngood").await;
+    let mut fixture = Fixture::new(&[&busy.url(), &good.url()]);
+    backup(&mut fixture, 1);
+    fixture.site.origin_workers = Some(1);
+    fixture.site.failover = vec!["503".parse().unwrap()];
+    let site = Arc::new(fixture.site.clone());
+    let mut applicant = Applicant::new(&site, None).unwrap();
+    let mut request = get("/");
+    let origins = &fixture.origins;
+    let waiting = origins.turn(
+        &site,
+        &site.origins[1],
+        Some(&applicant),
+        request.uri(),
+        false,
+    );
+    let _only_turn = waiting.await.unwrap();
+    // The channel is closed, so the request waits in no queue.
+    applicant.wanted = Some(tokio::sync::watch::channel(()).1);
+    request.extensions_mut().insert(applicant);
+    assert_eq!(fixture.whole(request).await.unwrap(), "busy");
+}
+
+#[tokio::test]
 async fn failover_is_limited_by_how_long_the_client_can_wait() {
     let bad: Vec<_> = [(); ORIGINS_TRIED_MAX + 2].map(|()| ()).to_vec();
     let mut origins = Vec::new();
