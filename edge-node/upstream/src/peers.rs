@@ -43,6 +43,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
@@ -106,6 +107,8 @@ struct Inner {
     /// The number of key lookups in digests.
     lookups: AtomicU64,
     health: Arc<Health>,
+    /// The peers that requests are waiting for, each with the time for which it has been watched.
+    watched: Mutex<HashMap<NodeId, watch::Sender<Duration>>>,
     /// This node's network coordinate, from measured round trips; `None` until the first one.
     coordinate: Mutex<Option<Coordinate>>,
     ranking: Arc<ArcSwapOption<PeersResponse>>,
@@ -146,6 +149,7 @@ impl Peers {
             digests: Digests::default(),
             lookups: AtomicU64::new(0),
             health: health.unwrap_or_default(),
+            watched: Mutex::default(),
             coordinate: Mutex::default(),
             ranking: Arc::default(),
             data_dir,

@@ -7,7 +7,10 @@ use std::{pin::pin, time::Duration};
 use cluster::{membership::node::NodeId, timeouts, wire};
 use http::HeaderMap;
 use runtime::timer::timeout_excluding_stalls;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 use tracing::{info, warn};
 
 use super::{
@@ -15,6 +18,7 @@ use super::{
     health::{PeerHealth, PeerState, Severity, Suspicion},
     hedging,
 };
+use crate::locked;
 
 /// How often a request to a suspect peer checks the probe's result. A peer that has sent anything since the last check
 /// is not probed.
@@ -131,16 +135,33 @@ impl Peers {
 
     /// Probes `peer` for as long as it is awaited, and returns once the peer is suspected of hanging.
     pub(crate) async fn until_suspected(&self, peer: &NodeId) -> PeerError {
-        while !self.is_hung(peer) {
+        if !self.is_hung(peer) {
             sleep(QUIET_PERIOD).await;
-            self.start_probe(peer, QUIET_PERIOD);
+            self.await_suspicion(peer).await;
         }
         PeerError::Stalled
     }
 
+    /// Waits until `peer` is suspected of hanging, and returns how long that took, without stalls of this process. One
+    /// task probes the peer for all callers, so a waiting request has no timer.
+    async fn await_suspicion(&self, peer: &NodeId) -> Duration {
+        let start = |peer: &NodeId| {
+            runtime::spawn(watch_until_suspected(self.clone(), peer.clone()));
+            watch::Sender::default()
+        };
+        let mut watched_for = locked(&self.0.watched)
+            .entry(peer.clone())
+            .or_insert_with_key(start)
+            .subscribe();
+        let before = *watched_for.borrow();
+        // The task ends the wait by closing the channel.
+        let _ = watched_for.changed().await;
+        *watched_for.borrow() - before
+    }
+
     /// Waits for the next `part` of a response that `peer` has begun. Meanwhile, probes check that the peer is alive: a
-    /// shield may be waiting for its origin, or a link may be saturated. `should_abort` decides whether to give up,
-    /// from the probe state and the time without data.
+    /// shield may be waiting for its origin, or a link may be saturated. Once the peer is suspected, `should_abort`
+    /// decides whether to give up, from the probe state and the time without data.
     ///
     /// # Errors
     ///
@@ -158,13 +179,42 @@ impl Peers {
         // Count check intervals instead of wall time, so that stalls of this process do not count.
         let mut quiet = QUIET_PERIOD;
         while !should_abort(self.0.health.suspicion(peer), quiet) {
-            self.start_probe(peer, QUIET_PERIOD);
-            if let Ok(part) = timeout(CHECK_INTERVAL, part.as_mut()).await {
-                return part;
+            let check = async {
+                if self.is_hung(peer) {
+                    sleep(CHECK_INTERVAL).await;
+                    CHECK_INTERVAL
+                } else {
+                    self.await_suspicion(peer).await
+                }
+            };
+            tokio::select! {
+                biased;
+                part = part.as_mut() => return part,
+                waited = check => quiet += waited,
             }
-            quiet += CHECK_INTERVAL;
         }
         Err(PeerError::Stalled)
+    }
+}
+
+/// Probes `peer` whenever it has been quiet, until it is suspected of hanging or no request waits for it.
+async fn watch_until_suspected(peers: Peers, peer: NodeId) {
+    loop {
+        peers.start_probe(&peer, QUIET_PERIOD);
+        sleep(CHECK_INTERVAL).await;
+        let is_hung = peers.is_hung(&peer);
+        let mut watched = locked(&peers.0.watched);
+        let Some(watched_for) = watched
+            .get(&peer)
+            .filter(|sender| !is_hung && !sender.is_closed())
+        else {
+            watched.remove(&peer);
+            return;
+        };
+        watched_for.send_if_modified(|time| {
+            *time += CHECK_INTERVAL;
+            false
+        });
     }
 }
 
@@ -232,7 +282,11 @@ async fn probe_until_responsive(peers: Peers, client: PeerClient, peer: NodeId, 
 
 #[cfg(test)]
 mod tests {
-    use std::{future::pending, slice, sync::Arc};
+    use std::{
+        future::{pending, poll_fn},
+        slice,
+        sync::Arc,
+    };
 
     use cluster::{
         membership::{
@@ -244,7 +298,6 @@ mod tests {
     use http::{Request, Response};
     use http_body_util::Full;
     use hyper::body::Incoming;
-    use tokio::sync::watch;
 
     use super::*;
     use crate::{
@@ -347,6 +400,23 @@ mod tests {
         assert_eq!(request.await_part(never).await, Err(PeerError::Stalled));
         let again = fixture.peers.begin_request(&fixture.peer.id);
         assert_eq!(again.map(drop).unwrap_err(), PeerError::Ejected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_waits_for_a_live_peer_is_not_woken() {
+        let fixture = Fixture::new().await;
+        let id = &fixture.peer.id;
+        let (_, mut request) = fixture.peers.begin_request(id).unwrap();
+        let mut polls = 0;
+        let mut late = pin!(sleep(QUIET_PERIOD * 40));
+        let result = poll_fn(|context| {
+            polls += 1;
+            late.as_mut().poll(context).map(Ok)
+        });
+        assert_eq!(request.await_result(result).await, Ok(()));
+        // Three polls are for the quiet period, and one for the result.
+        assert_eq!(polls, 4);
+        eventually(|| locked(&fixture.peers.0.watched).is_empty()).await;
     }
 
     #[tokio::test(start_paused = true)]
