@@ -83,6 +83,17 @@ async fn edges_keep_serving_and_restart_without_the_control_plane() {
     }
     let mut cluster = started(Plan::new(3, &origin.url())).await;
     cluster.settled().await.unwrap();
+    eventually("every edge has saved the others' addresses", async || {
+        for edge in &cluster.edges {
+            let text = fs::read_to_string(edge.data_dir.join("seeds.json"))?;
+            let seeds: Vec<String> = serde_json::from_str(&text)?;
+            // The two other edges, and the control plane.
+            ensure!(seeds.len() == 3, "{seeds:?}");
+        }
+        Ok(())
+    })
+    .await
+    .unwrap();
     cluster.control().terminate().await.unwrap();
     for (n, edge) in cluster.edges.iter().enumerate() {
         assert_eq!(
@@ -102,6 +113,15 @@ async fn edges_keep_serving_and_restart_without_the_control_plane() {
     }
     cluster.settled().await.unwrap();
     for (n, edge) in cluster.edges.iter().enumerate() {
+        eventually(
+            "the edge has checked its purges with the others",
+            async || {
+                ensure!(edge.metric("edge_control_plane_outage", &[]).await? < 2.0);
+                Ok(())
+            },
+        )
+        .await
+        .unwrap();
         let kept = edge.get(&format!("/{n}")).await.unwrap();
         assert!(kept.cache_status().hit, "{:?}", kept.cache_status());
         let new = edge.get(&format!("/{}", n + 3)).await.unwrap();
