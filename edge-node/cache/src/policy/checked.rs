@@ -9,7 +9,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use super::{
     Basis, Freshness, Rules,
-    credentials::{has_explicit_lifetime, is_credential, is_listed, is_static_file},
+    credentials::{has_explicit_lifetime, has_type, is_credential, is_listed, is_static_file},
+    headers::FALLBACK,
     targeted::GoverningDirectives,
     validator::has_validator,
 };
@@ -66,6 +67,7 @@ pub fn doubt(
     let mark = earlier_mark(headers)?;
     let lacks_lifetime = !has_explicit_lifetime(freshness, rules);
     let may_be_private = is_wrong_in_0_4(freshness, headers, rules)
+        || !lacks_lifetime && may_be_substitute(status, headers, rules)
         || mark < 2 && is_wrong_in_0_2(freshness, headers, rules)
         || mark < 1 && lacks_lifetime;
     if may_be_private && rules.forwards_credentials {
@@ -105,6 +107,13 @@ fn is_wrong_in_0_4(freshness: &Freshness, headers: &impl HeaderLines, rules: &Ru
         let mut varied = varied.filter_map(|name| str::from_utf8(name).ok());
         varied.any(|name| is_credential(name, &KeyRules::default()))
     }
+}
+
+/// Checks whether a response may replace a 404 that only some visitors get.
+fn may_be_substitute(status: StatusCode, headers: &impl HeaderLines, rules: &Rules) -> bool {
+    headers.has(&FALLBACK)
+        || rules.replaces_not_found
+            && (status.is_redirection() || has_type(headers, &["text/html"]))
 }
 
 /// Checks whether the builds that set the mark 1 may have stored a response for the wrong visitors.

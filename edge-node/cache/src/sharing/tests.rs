@@ -175,6 +175,49 @@ fn what_0_4_may_have_stored_wrongly_is_not_served() {
 }
 
 #[test]
+fn what_0_4_may_have_stored_for_a_404_is_not_served() {
+    let page = "content-type: text/html; charset=utf-8";
+    let moved = "location: /help";
+    for (status, response, replaces_not_found, is_served) in [
+        (200, &[IMAGE, "cdn-fallback: 1"][..], false, false),
+        (200, &[page], true, false),
+        (301, &[moved], true, false),
+        (200, &[page], false, true),
+        (301, &[moved], false, true),
+        (200, &[IMAGE], true, true),
+        (200, &["content-type: application/json"], true, true),
+        (200, &[page, "cdn-checked: 4"], true, true),
+    ] {
+        let mut site = TestSite::default();
+        site.rules.replaces_not_found = replaces_not_found;
+        let status = StatusCode::from_u16(status).unwrap();
+        let mut received = headers(&["cache-control: max-age=60", "content-length: 0"]);
+        received.extend(headers(response));
+        let stored = Head {
+            status,
+            freshness: policy::Freshness::of(status, &received, &site.rules, NOW_MS),
+            requested_ms: NOW_MS,
+            ..head(received, &HeaderMap::new())
+        };
+        let member = headers(&["cookie: sid=ann"]);
+        let recipient = site.recipient("/", &member);
+        let found = decide(
+            &recipient,
+            &stored,
+            Validity::Good,
+            Occasion::Lookup,
+            NOW_MS,
+        );
+        let expected = if is_served {
+            Decision::Serve(Permit(ServeReason::Fresh))
+        } else {
+            Decision::Pass(PassReason::Gone)
+        };
+        assert_eq!(found, expected, "{response:?} {replaces_not_found}");
+    }
+}
+
+#[test]
 fn a_guessed_lifetime_depends_on_the_url() {
     const DAY_S: u64 = 86_400;
     let live = &format!(

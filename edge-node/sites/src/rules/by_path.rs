@@ -310,6 +310,9 @@ impl PathSettings {
         rules.may_ignore_signatures = !rules.share_bodies && may_ignore_signatures(site);
         rules.has_loopback_twin = context.has_loopback_twin;
         rules.has_sign_on = service_pages::services(site).next().is_some();
+        rules.replaces_not_found = site.preset == Some(Preset::Static)
+            || site.redirect_existing == Some(false)
+            || matching.iter().any(|rule| rule.written.fallback.is_some());
         if matches.is_service_path || service_pages::is_service(site, origins) {
             rules.ttls.retain(|ttl| !ttl.overrides);
         }

@@ -126,6 +126,47 @@ async fn upgraded_edges_keep_public_objects_and_drop_what_members_left() {
     assert_eq!(public_requests(), before);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: needs an older release in TESTS_RELEASES"]
+async fn upgraded_edges_drop_the_substitute_for_a_members_404() {
+    let bob = [("cookie", "bob=1"), ("accept", "text/html")];
+    let ann = [ANN, ("accept", "text/html")];
+    for rules in [
+        "fallback = '/index.html'",
+        "redirects = '/reports/* /index.html 200'",
+        "redirects = '/reports/* /help 301'\nredirect_existing = false",
+        "preset = 'static'",
+    ] {
+        let (service, origin) = Service::start().await;
+        for path in ["/index.html", "/reports/7.html"] {
+            origin.route(path, file("text/html", "app").max_age(3600));
+        }
+        origin.route("/app.js", file("text/javascript", "public").max_age(3600));
+        origin.route_by("/reports/7", |seen| {
+            if seen.header("cookie") == Some(ANN.1) {
+                MockResponse::bytes("report").into()
+            } else {
+                MockResponse::status(404).into()
+            }
+        });
+        let plan = plan(Plan::new(EDGES, &origin.url())).site(|site| apply_rules(site, rules));
+        let mut cluster = earlier_cluster(Release::V0_4, plan, |_| ()).await;
+        for edge in &cluster.edges {
+            hit(edge, "/app.js", &[]).await;
+            hit(edge, "/reports/7", &bob).await;
+            let hidden = edge.get_with("/reports/7", &ann).await.unwrap();
+            assert_ne!(hidden.text(), "report", "{rules}");
+        }
+        upgrade_all(&mut cluster, &service, async |edge| {
+            let own = edge.get_with("/reports/7", &ann).await.unwrap();
+            assert_eq!(own.text(), "report", "{rules}");
+            hit(edge, "/app.js", &ann).await;
+        })
+        .await;
+        assert_eq!(origin.received("/app.js").len(), 1, "{rules}");
+    }
+}
+
 /// Returns the directory with the segments that [`a_cache_of_0_4_is_saved_for_the_usual_tier`] has written.
 fn saved_segments() -> PathBuf {
     checkout().join("tests/data/releases/618e0ebb/segments")
