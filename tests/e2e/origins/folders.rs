@@ -13,7 +13,7 @@ use harness::{
 use rand::Rng as _;
 use tempfile::{TempDir, tempdir};
 
-use super::tunnels::with_tunnel;
+use super::tunnels::{origin_is_measured, with_tunnel};
 use crate::{hit, operations::doctor::doctor_finds, started};
 
 /// The time within which a change is seen, as the manual states it.
@@ -99,6 +99,7 @@ async fn a_file_behind_a_tunnel_leaves_the_home_once_for_three_edges() {
     let clock = TestClock::new().unwrap();
     let (cluster, token) = with_tunnel(Plan::new(3, text(&folder)).clock(&clock), 3).await;
     let _connector = cluster.connect(&token, text(&folder), 3).await.unwrap();
+    origin_is_measured(&cluster).await;
     for edge in &cluster.edges {
         let whole = edge.get("/film.mp4").await.unwrap();
         assert!(whole.body == film, "{}: {}", edge.id, whole.status);

@@ -50,6 +50,20 @@ pub(crate) async fn with_tunnel(plan: Plan, connected: usize) -> (Cluster, Strin
     (cluster, token)
 }
 
+/// Waits until each edge knows that all edges reach the origin. Until then, the shield of an object can change.
+pub(super) async fn origin_is_measured(cluster: &Cluster) {
+    for edge in &cluster.edges {
+        eventually(&format!("{} knows all routes", edge.id), async || {
+            let shields = &edge.explain("/").await?["homes"]["cluster"];
+            let measured = shields.to_string().matches("ms from the origin").count();
+            ensure!(measured == cluster.edges.len(), "{shields}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+}
+
 /// Returns an origin with a private page.
 pub(crate) async fn home() -> Origin {
     let origin = Origin::start().await.unwrap();
@@ -170,22 +184,7 @@ async fn an_object_crosses_the_tunnel_once_and_is_served_while_the_connector_is_
     let plan = Plan::new(3, &origin.url()).clock(origin.clock());
     let (cluster, token) = with_tunnel(plan, 2).await;
     let mut connector = cluster.connect(&token, &origin.url(), 2).await.unwrap();
-    eventually("the edges agree on the shield", async || {
-        let mut shields = Vec::new();
-        for edge in &cluster.edges {
-            let explained = edge.explain("/page").await?;
-            shields.push(explained["homes"]["cluster"][0]["id"].clone());
-        }
-        ensure!(
-            shields
-                .iter()
-                .all(|one| one.is_string() && *one == shields[0]),
-            "{shields:?}"
-        );
-        Ok(())
-    })
-    .await
-    .unwrap();
+    origin_is_measured(&cluster).await;
     join_all(cluster.edges.iter().map(|edge| stored(edge, "/page"))).await;
     assert_eq!(origin.received("/page").len(), 1);
 
