@@ -14,8 +14,8 @@ use serde_json::json;
 
 use crate::{SECOND, installed};
 
-/// Timeout for a watch to report a commit.
-const WATCH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+/// Timeout for a watch to report a commit. It may first wait for a request on a dead link.
+const WATCH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 pub(crate) fn config(etcd: &Etcd, prefix: &str) -> EtcdConfig {
     EtcdConfig {
