@@ -6,6 +6,7 @@ pub(crate) mod applications;
 mod buckets;
 mod checks;
 mod commands;
+mod denials;
 mod examples;
 mod files;
 mod handlers;

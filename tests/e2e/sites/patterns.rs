@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{
     security::tokens::{call, command},
-    sites::{registry, rules::database_of},
+    sites::{denials::database_of, registry},
 };
 
 /// Returns a site with these rules and the host `<name>.test`.

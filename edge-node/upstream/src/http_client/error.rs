@@ -164,7 +164,7 @@ impl Fault {
     }
 
     /// Checks whether the origin's tunnel is not connected.
-    pub fn lacks_connector(self) -> bool {
+    fn lacks_connector(self) -> bool {
         matches!(
             self,
             Self::NoConnector | Self::WrongToken | Self::UnknownTunnel
