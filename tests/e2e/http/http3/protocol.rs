@@ -386,18 +386,17 @@ async fn a_connection_survives_client_address_migration() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_finishes_running_requests_and_refuses_new_ones() {
-    let go_on = Arc::new(Notify::new());
+    let (go_on, waits) = watch::channel(false);
     let begun = Arc::new(Notify::new());
-    let waits = go_on.clone();
     let signal = begun.clone();
     let server = Server::start(
         |_| {},
         move |_, _| {
             let begun = signal.clone();
-            let waits = waits.clone();
+            let mut waits = waits.clone();
             async move {
                 begun.notify_one();
-                waits.notified().await;
+                waits.wait_for(|is_open| *is_open).await.unwrap();
                 whole(Pattern::new(1, 3 << 20).bytes())
             }
         },
@@ -417,7 +416,7 @@ async fn shutdown_finishes_running_requests_and_refuses_new_ones() {
     .unwrap();
     let late = Http3::connect(address, NAME, &server.root).await;
     assert!(late.is_err());
-    go_on.notify_waiters();
+    go_on.send_replace(true);
     assert!(running.await.unwrap().unwrap().body == Pattern::new(1, 3 << 20).bytes());
     server.serving.await.unwrap();
 }
