@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use harness::{
     clients::{
         cache_status::Source,
-        client::{Client, digest, get_h2c, raw, raw_status},
+        client::{Client, get_h2c, raw, raw_status},
     },
     doubles::origin::{Framing, MockResponse, Script},
     nodes::{
@@ -15,6 +16,8 @@ use harness::{
     pattern::Pattern,
 };
 use http::Method;
+use http_body_util::BodyExt as _;
+use tokio::sync::watch;
 
 use crate::{SECOND, alone, alone_with_clock, expire, stored};
 
@@ -279,26 +282,23 @@ async fn a_fill_is_shared_and_continues_after_its_first_client_disconnects() {
     let slow = MockResponse::pattern(&body)
         .max_age(60)
         .slowly(128 << 10, Duration::from_millis(95));
-    origin.route("/slow", slow);
+    let (open, gate) = watch::channel(false);
+    origin.route("/slow", slow.end_held(gate));
     let headers = [("host", HOST)];
     let url = edge.url("/slow");
     let beginner = Client::new();
     let (parts, mut first) = beginner.begin_get(&url, &headers).await.unwrap();
     assert_eq!(parts.status, 200);
-    http_body_util::BodyExt::frame(&mut first)
-        .await
-        .unwrap()
-        .unwrap();
-    // The second client is downloading when the first disconnects.
-    let (parts, second) = Client::new().begin_get(&url, &headers).await.unwrap();
-    let second = tokio::spawn(digest(parts, second));
+    first.frame().await.unwrap().unwrap();
+    // The second client gets its first bytes before the origin has sent the last, and before the first disconnects.
+    let (_, mut second) = Client::new().begin_get(&url, &headers).await.unwrap();
+    let start = second.frame().await.unwrap().unwrap().into_data().unwrap();
     drop(first);
     drop(beginner);
+    open.send_replace(true);
     let third = Client::new().digest(&url, &headers).await.unwrap();
-    let second = second.await.unwrap().unwrap();
-    assert_eq!((second.hash, third.hash), (body.hash(), body.hash()));
-    // The second client got its first bytes long before the origin had sent the last.
-    assert!(second.last_byte - second.first_byte > SECOND);
+    assert_eq!(third.hash, body.hash());
+    assert!([start, second.collect().await.unwrap().to_bytes()].concat() == body.bytes());
     assert_eq!(origin.received("/slow").len(), 1);
 }
 
@@ -313,22 +313,26 @@ async fn a_hundred_concurrent_misses_cause_one_origin_request() {
         .max_age(60)
         .head_after(SECOND)
         .slowly(64 << 10, Duration::from_millis(110));
-    origin.route("/cold", slow);
-    let clients = (0..CLIENTS).map(|_| {
-        let url = edge.url("/cold");
-        tokio::spawn(async move { Client::new().digest(&url, &[("host", HOST)]).await })
+    let (open, gate) = watch::channel(false);
+    origin.route("/cold", slow.end_held(gate));
+    let url = edge.url("/cold");
+    let clients = (0..CLIENTS).map(async |_| {
+        let (head, mut rest) = Client::new()
+            .begin_get(&url, &[("host", HOST)])
+            .await
+            .unwrap();
+        assert_eq!(head.status, 200);
+        let start = rest.frame().await.unwrap().unwrap().into_data().unwrap();
+        (start, rest)
     });
-    let mut first_bytes = Vec::new();
-    for client in Vec::from_iter(clients) {
-        let response = client.await.unwrap().unwrap();
-        assert_eq!((response.status, response.hash), (200, body.hash()));
-        first_bytes.push(response.first_byte);
-    }
-    let first = first_bytes.iter().min().unwrap();
-    let spread = first_bytes.iter().max().unwrap().duration_since(*first);
-    println!("first bytes of {CLIENTS} clients within {spread:?}");
-    // All clients get their first byte within about 50 ms on an idle machine, and always long before the body ends.
-    assert!(spread < SECOND * 2, "{spread:?}");
+    // All clients get their first bytes before the body ends.
+    let begun = join_all(clients).await;
+    open.send_replace(true);
+    let expected = body.bytes();
+    let ends = begun.into_iter().map(async |(start, rest)| {
+        assert!([start, rest.collect().await.unwrap().to_bytes()].concat() == expected);
+    });
+    join_all(ends).await;
     assert_eq!(origin.received("/cold").len(), 1);
 }
 
@@ -382,7 +386,7 @@ async fn memory_use_beyond_the_memory_tier_is_bounded() {
                 assert!(response.body == small(n), "/small/{n}");
             }
         });
-        futures_util::future::join_all(requests).await;
+        join_all(requests).await;
         let requests = (0..AT_ONCE).map(|n| {
             let large = &large;
             let path = format!("/large/{}", n % 4);
@@ -397,7 +401,7 @@ async fn memory_use_beyond_the_memory_tier_is_bounded() {
                 assert_eq!((part.status, part.hash), expected);
             }
         });
-        futures_util::future::join_all(requests).await;
+        join_all(requests).await;
     }
     assert_eq!(origin.requests(), SMALL as u64 + 4);
     let held = edge.metric("edge_cache_bytes", &["tier=\"memory\""]);

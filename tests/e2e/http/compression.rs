@@ -183,6 +183,10 @@ async fn incompressible_and_no_transform_responses_stay_unchanged() {
         ("/noise", html(&noise.clone().into()), &noise.into()),
     ] {
         origin.route(path, response.max_age(60));
+        if path == "/noise" {
+            // Only a complete body shows that it is incompressible.
+            stored(edge, path).await;
+        }
         for _ in 0..3 {
             let response = edge
                 .get_with(path, &[("accept-encoding", "gzip, br")])

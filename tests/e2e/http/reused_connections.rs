@@ -8,6 +8,7 @@ use harness::{
     },
 };
 
+use super::applications::cookies::in_flight;
 use crate::{started, stored};
 
 /// Headers that make a response cacheable for all clients.
@@ -231,6 +232,7 @@ async fn waiters_get_the_response_even_if_the_leading_client_leaves() {
         other.send(raw_request("/all", "")).await.unwrap();
         others.push(other);
     }
+    in_flight(edge, 1.0 + others.len() as f64).await;
     drop(leader);
     // Another client's request, which no other request waits for.
     let mut left = Wire::open(edge.http).await.unwrap();

@@ -42,22 +42,21 @@ async fn an_edge_killed_mid_mirror_causes_no_errors_and_restarts_warm() {
     heard_of(other, "edge-1", files as u64).await.unwrap();
 
     let url = other.url("");
-    let running = tokio::spawn({
-        let mirror = mirror.clone();
-        async move { mirror.fetch(&url, HOST, 4).await }
-    });
-    eventually("the mirror is under way", async || {
+    // It runs in this task, so that it cannot end while the test is paused.
+    let mut running = Box::pin(mirror.fetch(&url, HOST, 4));
+    let under_way = eventually("the mirror is under way", async || {
         let from_peer = other
             .metric("edge_peer_requests_total", &["peer=\"edge-1\""])
             .await?;
         ensure!(from_peer >= files as f64 / 8.0, "{from_peer}");
         Ok(())
-    })
-    .await
-    .unwrap();
-    assert!(!running.is_finished());
+    });
+    tokio::select! {
+        tally = &mut running => panic!("the mirror ended early: {tally}"),
+        result = under_way => result.unwrap(),
+    }
     cluster.edges[0].kill9().await.unwrap();
-    let tally = running.await.unwrap();
+    let tally = running.await;
     println!("with a dying peer: {tally}");
     assert_eq!((tally.equal, tally.failed), (files, 0), "{tally}");
     assert!(tally.peers > 0 && tally.origin > 0, "{tally}");

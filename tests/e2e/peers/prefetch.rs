@@ -186,8 +186,13 @@ async fn a_job_resumes_after_an_edge_and_the_control_plane_are_killed() {
     const OBJECTS: usize = 120;
     let origin = Origin::start().await.unwrap();
     let list: String = (0..OBJECTS).map(|n| format!("/{n}\n")).collect();
+    let (open, gate) = watch::channel(false);
     for n in 0..OBJECTS {
-        let response = MockResponse::bytes("object").max_age(600);
+        let mut response = MockResponse::bytes("object").max_age(600);
+        // The job must not end before the edge is killed.
+        if n == OBJECTS - 1 {
+            response = response.held(gate.clone());
+        }
         origin.route(&format!("/{n}"), response.head_after(SECOND / 4));
     }
     let mut cluster = start_registered(Plan::new(2, &origin.url())).await;
@@ -199,11 +204,23 @@ async fn a_job_resumes_after_an_edge_and_the_control_plane_are_killed() {
     // Real time: objects are only guaranteed to be on disk after a second.
     tokio::time::sleep(SECOND).await;
     cluster.edges[1].kill9().await.unwrap();
+    open.send_replace(true);
     let waits = |status: &WarmStatus| status.nodes[1].trouble.is_some();
     let killed = until(cluster.control.as_ref().unwrap(), &job.id, waits).await;
     assert_eq!(killed.state, WarmState::Running);
-    // The job's progress is on disk a second later.
-    tokio::time::sleep(SECOND * 2).await;
+    let file = cluster
+        .control()
+        .data_dir
+        .join(format!("warm-{}.progress.json", job.id));
+    eventually("the progress is saved", async || {
+        let saved: serde_json::Value = serde_json::from_slice(&std::fs::read(&file)?)?;
+        let nodes = saved["nodes"].as_object().context("no nodes")?.values();
+        let done: u64 = nodes.filter_map(|node| node["done"].as_u64()).sum();
+        ensure!(done >= settled(&killed) as u64, "{saved}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     cluster.control().kill9().await.unwrap();
     cluster.edges[1].start().await.unwrap();
     cluster.control().start().await.unwrap();

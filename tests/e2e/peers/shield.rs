@@ -35,7 +35,7 @@ use tokio::{
 };
 use toml::Value;
 
-use crate::{SECOND, expire, reached, started, stored};
+use crate::{SECOND, expire, http::applications::cookies::in_flight, reached, started, stored};
 
 /// Returns the plan for eight edges in three regions: three, three and two.
 fn three_regions(origin: &str) -> Plan {
@@ -327,21 +327,23 @@ async fn a_shield_forwards_stores_and_is_reported_as_the_source() {
         unreachable!()
     };
     let path = path_at(shield, "page").await;
-    // The body takes seconds to arrive, and each part is forwarded immediately.
+    // The first part is forwarded while the origin holds back the last.
     let body = Pattern::new(2, 300 << 10);
-    let response = MockResponse::pattern(&body).max_age(600);
-    origin.route(&path, response.slowly(100 << 10, SECOND));
-    let began = Instant::now();
-    let url = one.url(&path);
-    let response = Client::new().digest(&url, &[("host", HOST)]).await.unwrap();
-    assert_eq!(response.hash, body.hash());
-    assert_eq!(
-        response.cache_status().source(),
-        Source::Shield(shield.id.clone())
+    let (open, gate) = watch::channel(false);
+    origin.route(
+        &path,
+        MockResponse::pattern(&body).max_age(600).end_held(gate),
     );
-    let first = response.first_byte - began;
-    let last = response.last_byte - began;
-    assert!(last - first > SECOND, "{first:?} {last:?}");
+    let url = one.url(&path);
+    let (head, mut rest) = Client::new()
+        .begin_get(&url, &[("host", HOST)])
+        .await
+        .unwrap();
+    let start = rest.frame().await.unwrap().unwrap().into_data().unwrap();
+    open.send_replace(true);
+    assert!([start, rest.collect().await.unwrap().to_bytes()].concat() == body.bytes());
+    let status = head.headers["cache-status"].to_str().unwrap();
+    assert!(status.contains(&format!("home:{}", shield.id)), "{status}");
     // The shield stores the object.
     stored(shield, &path).await;
     let response = two.get(&path).await.unwrap();
@@ -552,9 +554,15 @@ async fn waiters_get_the_stale_response_with(header: &str) {
     assert_eq!(edge.get(&path).await.unwrap().text(), "as it was");
     expire(&cluster).await;
     let fails = MockResponse::status(503).header("cache-control", "no-store");
-    origin.route(&path, fails.head_after(SECOND));
+    let (open, gate) = watch::channel(false);
+    origin.route(&path, fails.held(gate).head_after(SECOND));
     let requests = origin.received(&path).len();
-    for response in join_all((0..5).map(|_| edge.get(&path))).await {
+    let release = async {
+        in_flight(edge, 5.0).await;
+        open.send_replace(true);
+    };
+    let (responses, ()) = tokio::join!(join_all((0..5).map(|_| edge.get(&path))), release);
+    for response in responses {
         let response = response.unwrap();
         assert_eq!(
             (response.status, response.text().as_str()),

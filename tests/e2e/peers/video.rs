@@ -14,6 +14,7 @@ use harness::{
     },
     pattern::Pattern,
 };
+use http_body_util::BodyExt as _;
 use tokio::sync::watch;
 
 use super::routes::{SINGAPORE, VIRGINIA, world};
@@ -275,10 +276,12 @@ async fn a_range_of_a_segment_in_progress_is_never_the_whole_segment() {
     });
     let edge = &cluster.edges[0];
     let client = Client::new();
-    let _whole = client
+    let (_, mut whole) = client
         .begin_get(&edge.url("/0.m4s"), &[("host", HOST)])
         .await
         .unwrap();
+    // The headers can arrive before the first chunk.
+    whole.frame().await.unwrap().unwrap();
     get_range(edge, "/0.m4s", 10..20).await;
     get_range(edge, "/0.m4s", 5_000..6_000).await;
     assert_eq!(ranges(&origin, "/0.m4s"), ["all", "bytes=5000-5999"]);

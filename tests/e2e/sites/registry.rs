@@ -145,6 +145,13 @@ async fn a_new_site_is_served_everywhere() {
     assert_eq!(get(&cluster.edges[0], "/2").await.text(), "old");
 
     // The site survives restarts of all nodes: edges keep it on disk, the control plane in its store.
+    eventually("the edge has saved the site", async || {
+        let saved = std::fs::read_to_string(cluster.edges[1].data_dir.join("sites.json"))?;
+        ensure!(saved.contains(HOST), "{saved}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     cluster.control().kill9().await.unwrap();
     cluster.edges[1].kill9().await.unwrap();
     cluster.edges[1].start().await.unwrap();

@@ -177,6 +177,13 @@ async fn one_control_plane_orders_and_any_edge_responds_to_the_challenge() {
     // An edge that starts without a control plane still serves HTTPS.
     cluster.control().kill9().await.unwrap();
     let edge = &mut cluster.edges[1];
+    eventually("the edge has saved the certificate", async || {
+        let saved = std::fs::read_to_string(edge.data_dir.join("certificates/handed-out.json"))?;
+        ensure!(saved.contains("\"auto:b.test\""), "{saved}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     edge.kill9().await.unwrap();
     edge.start().await.unwrap();
     page(https[1], "b.test", &root).await.unwrap();

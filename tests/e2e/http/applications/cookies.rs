@@ -34,7 +34,7 @@ async fn page(edge: &Node, path: &str, headers: &[(&str, &str)]) -> String {
 }
 
 /// Waits until `edge` has at least `requests` requests in flight.
-pub(super) async fn in_flight(edge: &Node, requests: f64) {
+pub(crate) async fn in_flight(edge: &Node, requests: f64) {
     eventually("the requests have arrived", async || {
         let now = edge.metric("edge_requests_in_flight", &[]).await?;
         ensure!(now >= requests, "{now}");

@@ -23,7 +23,7 @@ use harness::{
 };
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::{Body, Frame};
-use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
+use http_body_util::{BodyExt as _, StreamBody, combinators::UnsyncBoxBody};
 use hyper::service::service_fn;
 use runtime::clock::Clock;
 use serve::{
@@ -448,12 +448,22 @@ async fn a_response_does_not_time_out_while_the_client_reads_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_and_stalled_readers_are_closed() {
+    let has_head = Arc::new(Notify::new());
+    let signal = has_head.clone();
     let server = Server::start(
         |limits| {
-            limits.head_timeout.0 = Duration::from_millis(300);
+            limits.head_timeout.0 = Duration::from_secs(10);
             limits.write_timeout.0 = Duration::from_millis(300);
         },
-        async |_, _| whole(Pattern::new(1, 30 << 20).bytes()),
+        move |_, _| {
+            let has_head = signal.clone();
+            // Aborting the stream would discard headers that the client has not read.
+            let frames = futures_util::stream::once(async move {
+                has_head.notified().await;
+                Ok(Frame::data(Pattern::new(1, 30 << 20).bytes()))
+            });
+            std::future::ready(Response::new(StreamBody::new(frames).boxed_unsync()))
+        },
     );
     let mut client = server.client().await;
     let mut exchange = client
@@ -462,6 +472,7 @@ async fn idle_connections_and_stalled_readers_are_closed() {
         .unwrap();
     exchange.finish().await.unwrap();
     exchange.recv_response().await.unwrap();
+    has_head.notify_one();
     // One piece at a time, so that the reader stalls again if a busy server has not filled the window yet.
     eventually("the response is aborted", async || {
         // Real time: the reader must stall for longer than the timeout.

@@ -70,11 +70,14 @@ async fn a_request_shares_a_response_that_is_arriving(setup: Setup) {
     let edge = &cluster.edges[0];
     let body = Pattern::new(1, 1 << 20);
     let slow = MockResponse::pattern(&body).slowly(64 << 10, SECOND / 8);
-    origin.route("/page", slow.max_age(60));
+    let (open, gate) = watch::channel(false);
+    origin.route("/page", slow.max_age(60).end_held(gate));
     let url = edge.url("/page");
     let host = [("host", HOST)];
     let (parts, first) = Client::new().begin_get(&url, &host).await.unwrap();
-    let second = Client::new().digest(&url, &host).await.unwrap();
+    let (head, second) = Client::new().begin_get(&url, &host).await.unwrap();
+    open.send_replace(true);
+    let second = digest(head, second).await.unwrap();
     let first = digest(parts, first).await.unwrap();
     assert_eq!((first.hash, second.hash), (body.hash(), body.hash()));
     assert_eq!(origin.received("/page").len(), 1);

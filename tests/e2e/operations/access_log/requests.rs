@@ -190,8 +190,16 @@ async fn each_request_is_logged_once_with_its_bytes() {
         ("edge_access_log_lines_total", "", with("")),
         ("edge_access_log_dropped_total", "", 0.0),
     ] {
-        let counted = edge.metric(name, &[label]).await.unwrap();
-        assert_eq!(counted, expected, "{name} {label}");
+        eventually("the metric agrees with the log", async || {
+            let counted = edge.metric(name, &[label]).await?;
+            ensure!(
+                counted == expected,
+                "{name} {label}: {counted}, not {expected}"
+            );
+            Ok(())
+        })
+        .await
+        .unwrap();
     }
     fixture.cluster.edges[0].terminate().await.unwrap();
     assert_eq!(lines(&log).len(), all.len());

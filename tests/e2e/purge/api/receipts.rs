@@ -55,7 +55,6 @@ async fn purged_objects_are_gone_everywhere_when_the_response_arrives() {
     let page = log(control).await.unwrap();
     let numbers: Vec<_> = page.records.iter().map(|record| record.at.seq).collect();
     assert_eq!((numbers, page.head), (vec![last], last));
-    let scrape = control.get_admin("/metrics").await.unwrap().text();
     for link in [
         "control_plane_purges_total{outcome=\"complete\"} 14".to_owned(),
         format!("control_plane_purge_log_head {last}"),
@@ -63,7 +62,13 @@ async fn purged_objects_are_gone_everywhere_when_the_response_arrives() {
         "control_plane_purge_duration_seconds_count 14".to_owned(),
         "control_plane_purge_receipts{state=\"acknowledged\"} 42".to_owned(),
     ] {
-        assert!(scrape.lines().any(|l| l == link), "{link}\n{scrape}");
+        eventually("the last purge is counted", async || {
+            let scrape = control.get_admin("/metrics").await?.text();
+            ensure!(scrape.lines().any(|l| l == link), "{link}\n{scrape}");
+            Ok(())
+        })
+        .await
+        .unwrap();
     }
     let nodes = control
         .get_admin("/v1/nodes")

@@ -26,6 +26,7 @@ pub struct MockResponse {
     framing: Framing,
     head_after: Duration,
     held: Option<watch::Receiver<bool>>,
+    end_held: Option<watch::Receiver<bool>>,
     chunk_bytes: usize,
     chunk_every: Duration,
     cut_after: Option<u64>,
@@ -91,6 +92,7 @@ impl MockResponse {
             framing: Framing::Length,
             head_after: Duration::ZERO,
             held: None,
+            end_held: None,
             chunk_bytes: CHUNK_BYTES,
             chunk_every: Duration::ZERO,
             cut_after: None,
@@ -129,6 +131,15 @@ impl MockResponse {
     pub fn held(self, open: watch::Receiver<bool>) -> Self {
         Self {
             held: Some(open),
+            ..self
+        }
+    }
+
+    /// Holds back the last piece of the body until `open` becomes true or its sender is dropped.
+    #[must_use]
+    pub fn end_held(self, open: watch::Receiver<bool>) -> Self {
+        Self {
+            end_held: Some(open),
             ..self
         }
     }
@@ -283,6 +294,11 @@ async fn send_body(
             .min(response.chunk_bytes);
         let chunk = source.next(at, most).await?;
         let length = chunk.len();
+        if at + length as u64 == end
+            && let Some(mut open) = response.end_held.clone()
+        {
+            let _ = open.wait_for(|open| *open).await;
+        }
         if framing == Framing::Chunked {
             let size = format!("{length:x}\r\n");
             writer.write_all(size.as_bytes()).await?;
