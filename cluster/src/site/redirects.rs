@@ -207,6 +207,13 @@ impl Redirects {
         self.lines.is_empty()
     }
 
+    /// Checks whether a line applies only if the origin responds with 404.
+    pub fn replaces_not_found(&self) -> bool {
+        use RedirectKind::{Fallback, RedirectIfMissing};
+        let mut kinds = self.lines.iter().map(|line| line.kind);
+        kinds.any(|kind| matches!(kind, Fallback | RedirectIfMissing))
+    }
+
     /// Returns the number and the target of each line.
     pub(super) fn targets(&self) -> impl Iterator<Item = (usize, &str)> {
         self.lines.iter().map(|line| (line.number, &*line.target))

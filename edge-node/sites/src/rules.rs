@@ -98,7 +98,8 @@ impl CompiledSite {
         };
         let key = KeyRules::of(&site);
         let access = AccessList::new(&site);
-        let by_path = RuleList::new(&site, context);
+        let redirects = site.parse_redirects().unwrap_or_default();
+        let by_path = RuleList::new(&site, context, redirects.replaces_not_found());
         let mut read_headers = access.headers();
         read_headers.extend(site.key.headers.iter().map(String::as_str));
         let conditions = site.rule.iter().flat_map(|rule| &rule.when);
@@ -133,7 +134,7 @@ impl CompiledSite {
             whole_key: key.splits().then(|| key.unsplit()),
             takedowns: Takedowns::new(&site, &key),
             edits: ResponseEdits::new(&site, &by_path.general.rules.targets),
-            redirects: site.parse_redirects().unwrap_or_default(),
+            redirects,
             uses_countries: site.uses_countries(),
             read_headers: read_headers.into_iter().map(str::to_owned).collect(),
             bypass_paths: site

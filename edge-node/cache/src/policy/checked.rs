@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use super::{
     Basis, Freshness, Rules,
-    credentials::{has_explicit_lifetime, has_type, is_credential, is_listed, is_static_file},
+    credentials::{has_explicit_lifetime, has_file_type, is_credential, is_listed, is_static_file},
     headers::FALLBACK,
     targeted::GoverningDirectives,
     validator::has_validator,
@@ -112,8 +112,7 @@ fn is_wrong_in_0_4(freshness: &Freshness, headers: &impl HeaderLines, rules: &Ru
 /// Checks whether a response may replace a 404 that only some visitors get.
 fn may_be_substitute(status: StatusCode, headers: &impl HeaderLines, rules: &Rules) -> bool {
     headers.has(&FALLBACK)
-        || rules.replaces_not_found
-            && (status.is_redirection() || has_type(headers, &["text/html"]))
+        || rules.replaces_not_found && (status.is_redirection() || !has_file_type(headers))
 }
 
 /// Checks whether the builds that set the mark 1 may have stored a response for the wrong visitors.

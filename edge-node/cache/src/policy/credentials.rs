@@ -160,15 +160,10 @@ pub fn names_static_file(path: &str, rules: &Rules) -> bool {
 
 /// Checks whether a response is an image, a medium, a font, a style sheet, a script or a download.
 pub fn has_file_type(headers: &impl HeaderLines) -> bool {
-    has_type(headers, FILE_TYPES)
-}
-
-/// Checks whether the media type of a response [is listed](is_listed) in `types`.
-pub(super) fn has_type(headers: &impl HeaderLines, types: &[&str]) -> bool {
     let name = header::CONTENT_TYPE;
     let value = headers.lines(&name).next();
     let media_type = value.and_then(|value| value.split(|byte| *byte == b';').next());
-    media_type.is_some_and(|media_type| is_listed(media_type.trim_ascii(), types))
+    media_type.is_some_and(|media_type| is_listed(media_type.trim_ascii(), FILE_TYPES))
 }
 
 /// Checks whether `name` is in `list`, ignoring case. A final `*` in the list matches any ending.

@@ -67,7 +67,7 @@ pub struct Rules {
     pub override_is_guess: bool,
     /// Whether the site has a sign-on service. Nodes before 0.5.0 let an override store its users' responses.
     pub has_sign_on: bool,
-    /// Whether a page or a redirect may replace a 404. Nodes before 0.5.0 shared it as if the origin had sent it.
+    /// Whether another response may replace a 404. Nodes before 0.5.0 shared it as if the origin had sent it.
     pub replaces_not_found: bool,
     /// Whether a tunnel leads to the port of the site's origin at several loopback addresses. Connectors before 0.3.0
     /// took these for one server.

@@ -115,6 +115,16 @@ fn the_decision_names_its_reason() {
     }
 }
 
+/// Checks whether a lookup serves `stored` as fresh. Otherwise it must treat it as gone.
+fn is_still_served(site: &TestSite, request: &HeaderMap, stored: &Head) -> bool {
+    let recipient = site.recipient("/", request);
+    match decide(&recipient, stored, Validity::Good, Occasion::Lookup, NOW_MS) {
+        Decision::Serve(Permit(ServeReason::Fresh)) => true,
+        Decision::Pass(PassReason::Gone) => false,
+        other => panic!("unexpected decision: {other:?}"),
+    }
+}
+
 #[test]
 fn what_0_4_may_have_stored_wrongly_is_not_served() {
     let minute = "cache-control: max-age=60";
@@ -157,20 +167,8 @@ fn what_0_4_may_have_stored_wrongly_is_not_served() {
             ..head(received, &guest)
         };
         site.rules.ttl_max = std::time::Duration::from_hours(24);
-        let recipient = site.recipient("/", &guest);
-        let found = decide(
-            &recipient,
-            &stored,
-            Validity::Good,
-            Occasion::Lookup,
-            NOW_MS,
-        );
-        let expected = if is_served {
-            Decision::Serve(Permit(ServeReason::Fresh))
-        } else {
-            Decision::Pass(PassReason::Gone)
-        };
-        assert_eq!(found, expected, "{response:?}");
+        let found = is_still_served(&site, &guest, &stored);
+        assert_eq!(found, is_served, "{response:?}");
     }
 }
 
@@ -185,7 +183,7 @@ fn what_0_4_may_have_stored_for_a_404_is_not_served() {
         (200, &[page], false, true),
         (301, &[moved], false, true),
         (200, &[IMAGE], true, true),
-        (200, &["content-type: application/json"], true, true),
+        (200, &["content-type: application/json"], true, false),
         (200, &[page, "cdn-checked: 4"], true, true),
     ] {
         let mut site = TestSite::default();
@@ -200,20 +198,8 @@ fn what_0_4_may_have_stored_for_a_404_is_not_served() {
             ..head(received, &HeaderMap::new())
         };
         let member = headers(&["cookie: sid=ann"]);
-        let recipient = site.recipient("/", &member);
-        let found = decide(
-            &recipient,
-            &stored,
-            Validity::Good,
-            Occasion::Lookup,
-            NOW_MS,
-        );
-        let expected = if is_served {
-            Decision::Serve(Permit(ServeReason::Fresh))
-        } else {
-            Decision::Pass(PassReason::Gone)
-        };
-        assert_eq!(found, expected, "{response:?} {replaces_not_found}");
+        let found = is_still_served(&site, &member, &stored);
+        assert_eq!(found, is_served, "{response:?} {replaces_not_found}");
     }
 }
 

@@ -55,6 +55,8 @@ impl Default for SiteContext {
 pub(super) struct RuleList {
     site: Arc<Site>,
     pub context: SiteContext,
+    /// Whether a line of the site's redirects replaces a 404.
+    has_substitutes: bool,
     rules: Vec<Arc<CompiledRule>>,
     /// The paths of sign-on services.
     service_paths: LaxPatterns,
@@ -131,7 +133,7 @@ pub struct PathSettings {
 
 impl RuleList {
     /// Compiles the rules of `site`.
-    pub(super) fn new(site: &Arc<Site>, context: SiteContext) -> Self {
+    pub(super) fn new(site: &Arc<Site>, context: SiteContext, has_substitutes: bool) -> Self {
         let rules = site.rules_by_precedence(cookie_exceptions(site));
         let own = rules
             .iter()
@@ -141,13 +143,21 @@ impl RuleList {
         let rules: Vec<_> = rules.into_iter().map(compile).collect();
         let general = vec![rules[own].clone()];
         Self {
-            general: PathSettings::new(site, &general, &general, Matches::default(), context),
+            general: PathSettings::new(
+                site,
+                &general,
+                &general,
+                Matches::default(),
+                context,
+                has_substitutes,
+            ),
             service_paths: service_pages::paths(site),
             kept: (0..KEPT_PER_RULE * (rules.len() - 1))
                 .map(|_| OnceLock::new())
                 .collect(),
             site: site.clone(),
             context,
+            has_substitutes,
             rules,
             own,
         }
@@ -219,7 +229,14 @@ impl RuleList {
         } else {
             &matching
         };
-        PathSettings::new(&self.site, &matching, for_cache, matches, self.context)
+        PathSettings::new(
+            &self.site,
+            &matching,
+            for_cache,
+            matches,
+            self.context,
+            self.has_substitutes,
+        )
     }
 }
 
@@ -294,6 +311,7 @@ impl PathSettings {
         for_cache: &[Arc<CompiledRule>],
         matches: Matches,
         context: SiteContext,
+        has_substitutes: bool,
     ) -> Arc<Self> {
         let written: Vec<_> = for_cache.iter().map(|rule| &rule.written).collect();
         let mut rules = cache_rules(site, &written, context.honour_client);
@@ -311,7 +329,7 @@ impl PathSettings {
         rules.has_loopback_twin = context.has_loopback_twin;
         rules.has_sign_on = service_pages::services(site).next().is_some();
         rules.replaces_not_found = site.preset == Some(Preset::Static)
-            || site.redirect_existing == Some(false)
+            || has_substitutes
             || matching.iter().any(|rule| rule.written.fallback.is_some());
         if matches.is_service_path || service_pages::is_service(site, origins) {
             rules.ttls.retain(|ttl| !ttl.overrides);
