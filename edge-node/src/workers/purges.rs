@@ -64,7 +64,7 @@ const CATCHING_UP_EVERY: Duration = Duration::from_millis(200);
 /// Time after startup in which no peer is queried, because a control plane may still respond.
 const CONTROL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum wait for a successful check after startup. The node then serves without one, and contacts the origin first.
-const SETTLE_MAX: Duration = Duration::from_secs(4);
+const SETTLE_MAX: TimeLimit = TimeLimit::from_secs(4);
 /// Timeout for registering with the control planes. One that does not respond in time registers this node as soon as
 /// gossip shows it.
 const JOIN_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
@@ -259,7 +259,7 @@ impl Checker {
     /// Sets `settled` once the node has caught up with the purges, or has waited long enough for that.
     fn settle(&self, settled: &watch::Sender<bool>) {
         if !*settled.borrow()
-            && (self.purges.has_caught_up() || self.started.elapsed() >= SETTLE_MAX)
+            && (self.purges.has_caught_up() || self.started.elapsed() >= SETTLE_MAX.get())
         {
             settled.send_replace(true);
         }

@@ -509,6 +509,8 @@ impl BodyWriter {
 
     /// Ends the body with `error` for all readers, and discards its pieces.
     pub fn fail(self, error: BodyError) {
+        // A reader that retries after the error must not join this fill again.
+        self.filler.release();
         self.growing.end(Err(error));
         self.forget_pieces();
     }

@@ -14,6 +14,7 @@ use cluster::{
 };
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use http::StatusCode;
+use runtime::timer::TimeLimit;
 use state::pages::DEPTH_MAX;
 use tokio::{sync::mpsc, time::sleep};
 use upstream::{
@@ -45,8 +46,8 @@ const PAGE_BYTES_MAX: u64 = 2 << 20;
 const SEGMENT_BYTES_MAX: u64 = 16 << 20;
 /// The files wait for as long as a stored page takes at the rate of a warm link, so that they do not delay it.
 const LINK_BYTES_PER_S: f64 = 12.5e6;
-/// The request for the page may arrive after the one for its files: how often to look for its fill, and the pause.
-const LOOKUPS_MAX: u32 = 10;
+/// The request for the page may arrive after the one for its files: how long to look for its fill, and the pause.
+const PAGE_WAIT_MAX: TimeLimit = TimeLimit::from_millis(20);
 const LOOKUP_PAUSE: Duration = Duration::from_millis(2);
 
 /// The result of a job.
@@ -188,7 +189,7 @@ impl PeerService {
 
     /// Waits for `page`, without fetching it, and returns the files that it links to. `stage` is set for a player.
     async fn read_page(&self, page: &SiteRequest, stage: Option<Stage<'_>>) -> Prepared {
-        for _ in 0..LOOKUPS_MAX {
+        for _ in 0..PAGE_WAIT_MAX.get().as_millis() / LOOKUP_PAUSE.as_millis() {
             let entry = match self.fetcher.look_up(page, || false).await {
                 LookupResult::Fresh(entry, _) => entry,
                 LookupResult::Missing { role, .. }
