@@ -57,7 +57,7 @@ use std::{
 
 use bytes::Bytes;
 use cluster::object::key::Key;
-use runtime::process::directory::LockedDir;
+use runtime::{process::directory::LockedDir, timer::TimeLimit};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
     time::{Instant, timeout},
@@ -100,10 +100,10 @@ const READ_AHEADS_MAX: usize = 2;
 const QUEUE_BYTES: RangeInclusive<usize> = 2 * RECORD_BYTES_MAX..=16 << 20;
 /// How long a small object, and the requests for it, may wait for a slot in the write queue: a burst gets written, but
 /// a stalled disk does not delay misses.
-const SLOT_WAIT_MAX: Duration = Duration::from_millis(100);
+const SLOT_WAIT_MAX: TimeLimit = TimeLimit::from_millis(100);
 /// How long an incoming body, and its readers, may wait for a disk that makes no progress. After that, the body is not
 /// stored. A disk that is slow but makes progress is waited for.
-const BODY_WAIT_MAX: Duration = Duration::from_secs(1);
+const BODY_WAIT_MAX: TimeLimit = TimeLimit::from_secs(1);
 /// Largest record that is read from the page cache without the thread pool: copying and hashing it takes about 30 µs,
 /// and a runtime thread must not be blocked for more than about 100 µs.
 pub(super) const NONBLOCKING_BYTES_MAX: u32 = 128 << 10;
@@ -498,7 +498,10 @@ impl Store {
 
     /// Waits for a write (`done`) of a body that visitors are reading. Returns `None` if the disk makes no progress.
     pub(super) async fn wait_for_readers<T>(&self, done: impl Future<Output = T>) -> Option<T> {
-        self.shared.progress.wait_for(BODY_WAIT_MAX, done).await
+        self.shared
+            .progress
+            .wait_for(BODY_WAIT_MAX.get(), done)
+            .await
     }
 
     /// Returns the pool of reading threads, for other work that blocks on the disk.
@@ -581,7 +584,7 @@ impl Store {
         }
         let weight = slot_weight(bytes)?;
         let queue_space = Arc::clone(&self.queue_space);
-        let permit = timeout(SLOT_WAIT_MAX, queue_space.acquire_many_owned(weight)).await;
+        let permit = timeout(SLOT_WAIT_MAX.get(), queue_space.acquire_many_owned(weight)).await;
         if permit.is_err() {
             self.shared.progress.record_queue_full();
         }

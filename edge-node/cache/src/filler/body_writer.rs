@@ -230,8 +230,8 @@ impl BodyWriter {
         self.growing.length()
     }
 
-    /// Withholds the last byte from readers until the body is [committed](Self::commit), because it may still fail
-    /// verification. Call before the first byte. A body of unknown length always ends only with the commit.
+    /// Withholds the last byte from readers until the body is [committed](Self::commit), for example because it may
+    /// still fail verification. Call before the first byte. A body of unknown length always ends only with the commit.
     pub fn withhold_end(&self) {
         if let Some(length) = self.entry.head.length {
             self.growing.withhold_end(length);

@@ -3,12 +3,10 @@
 //! A link counts only if it has the same host. Anything that a browser may skip is left out, such as lazy images and
 //! alternatives. A file is *static* if it has the extension of its kind, and no query but a version.
 
-use std::time::Duration;
-
 use cache::{Cache, entry::Entry};
 use html5gum::{DefaultEmitter, StartTag, Token, Tokenizer};
 use http::{HeaderMap, Uri, header};
-use runtime::task::spawn_blocking;
+use runtime::{task::spawn_blocking, timer::TimeLimit};
 use state::pages::is_plain;
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
@@ -21,7 +19,7 @@ use crate::{
 /// How much of a body is read, before and after decompression.
 pub(crate) const TEXT_BYTES_MAX: usize = 256 << 10;
 /// How long to wait for a body that is still arriving. The files must be announced before the browser requests them.
-const READ_TIMEOUT: Duration = Duration::from_millis(10);
+const READ_TIMEOUT: TimeLimit = TimeLimit::from_millis(10);
 /// Maximum number of images in a page. Later ones are not on the first screen.
 const IMAGES_MAX: usize = 16;
 /// A style sheet with more fonts, or more images, is a library, of which a page uses little.
@@ -65,7 +63,7 @@ pub(crate) async fn read(
     host: String,
 ) -> Option<Vec<PageFile>> {
     let format = Format::of(&entry.head.headers)?;
-    let bytes = body_start::read(entry, cache, TEXT_BYTES_MAX, READ_TIMEOUT).await?;
+    let bytes = body_start::read(entry, cache, TEXT_BYTES_MAX, READ_TIMEOUT.get()).await?;
     let parsing = spawn_blocking(move || static_files(format.links(bytes), &base, &host));
     parsing.await.ok()
 }

@@ -96,6 +96,10 @@ impl Fetcher {
             return filler.share_complete(head, from, bytes).await;
         }
         let mut writing = filler.share(head, from);
+        if is_small {
+            // A client that has the whole body then gets a hit on its next request.
+            writing.withhold_end();
+        }
         writing.store_at_most(request.stored_bytes_max());
         let frames = stream::iter(start).chain(frames);
         let head = &writing.entry().head;
