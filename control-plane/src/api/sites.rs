@@ -26,15 +26,17 @@ use axum::{
 };
 use bytes::Bytes;
 use cluster::{
-    purge::{Purge, Scope},
+    purge::{Position, Purge, Scope},
     site::{Site, keys::KEYS},
     wire::{
-        CopyVersion, NODE_HEADER, PREVIEW, SITES, SITES_BYTES_MAX, SiteChangeResponse, SiteHistory,
-        SiteRollback, SitesPut, SitesPutResponse,
+        CopyVersion, NODE_HEADER, PREVIEW, PurgeWait, SITES, SITES_BYTES_MAX, SiteChangeResponse,
+        SiteHistory, SiteRollback, SitesPut, SitesPutResponse,
     },
 };
+use runtime::timer::TimeLimit;
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use self::{
     body::{JSON, parse_edit, with_line},
@@ -53,8 +55,7 @@ use super::{
 use crate::{
     access::rights::Caller,
     sites::{ChangeError, Members, Precondition, SiteEdit, SiteRejection, snapshot::Snapshot},
-    store::versions::Document,
-    store::{StoreError, json},
+    store::{StoreError, json, versions::Document},
 };
 
 /// Maximum size of a request for one site, in bytes. TOML with comments is longer than the stored site.
@@ -368,16 +369,31 @@ fn parse_edits(body: &[u8], by: &str) -> Result<Vec<(SiteEdit, Precondition)>, A
 /// Before a deleted site is created again, purges the objects that edges may still have cached for the old site. If the
 /// creation then fails, the purge was needless but does no harm.
 async fn purge_deleted_sites(app: &App, names: &[String], by: &str) -> Result<(), ApiError> {
+    let mut last = None;
     for name in app.sites.deleted(names).await? {
         let appended = app.purge_log.append(purge_all(name), by.to_owned()).await;
-        appended.map_err(|error| {
+        let position = appended.map_err(|error| {
             let reason = format!(
                 "{name:?} was deleted, but its cached objects could not be purged: {error}"
             );
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
         })?;
+        last = Some(position);
+    }
+    if let Some(position) = last {
+        wait_for_edges(app, position).await;
     }
     Ok(())
+}
+
+/// Waits until the edges have applied the purge at `position`, so that they get it before a change of its site.
+async fn wait_for_edges(app: &App, position: Position) {
+    /// How long a change waits for an edge that does not respond.
+    const WAIT_MAX: TimeLimit = TimeLimit::from_secs(3);
+    let deadline = Instant::now() + WAIT_MAX.get();
+    app.receipts
+        .wait_for(position.seq, PurgeWait::All, deadline)
+        .await;
 }
 
 /// Returns a purge of everything that is cached for a site.

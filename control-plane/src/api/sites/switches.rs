@@ -14,16 +14,15 @@ use axum::{
 use cluster::{
     object::key::Key,
     site::switches::{Maintenance, Switches},
-    wire::{PurgeWait, SITES},
+    wire::SITES,
 };
-use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use settings::quantity::Span;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tracing::warn;
 
-use super::{author, cluster_members, purge_all};
+use super::{author, cluster_members, purge_all, wait_for_edges};
 use crate::{
     access::rights::Caller,
     api::{
@@ -38,8 +37,6 @@ use crate::{
 const DEVELOP_DEFAULT: Span = Span(Duration::from_secs(3 * 3_600));
 /// Maximum duration of development mode, during which the origin gets every request.
 const DEVELOP_MAX: Span = Span(Duration::from_secs(24 * 3_600));
-/// How long edges get to apply the purge before development mode is turned off.
-const PURGE_WAIT_MAX: TimeLimit = TimeLimit::from_secs(3);
 /// Maximum pause of the timer, after which it retries a failure and notices a clock change.
 const TIMER_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The author of the changes that the timer makes.
@@ -133,10 +130,7 @@ async fn end_development(
             format!("development mode is still on, because the site cannot be purged: {error}");
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason)
     })?;
-    let deadline = Instant::now() + PURGE_WAIT_MAX.get();
-    app.receipts
-        .wait_for(position.seq, PurgeWait::All, deadline)
-        .await;
+    wait_for_edges(&app, position).await;
     switch(&app, &name, &by, |switches| {
         switches.develop_until_ms = None
     })
