@@ -339,6 +339,11 @@ impl Cache {
         bytes <= HASH_INLINE_MAX && bytes as u64 <= fits.min(self.shared.object_bytes_max)
     }
 
+    /// Returns the number of keys that are being fetched, revalidated or stored.
+    pub fn fill_count(&self) -> usize {
+        self.fills().len()
+    }
+
     pub(super) fn fills(&self) -> MutexGuard<'_, KeyMap<Arc<Fill>>> {
         locked(&self.shared.fills)
     }

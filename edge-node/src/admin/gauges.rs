@@ -33,6 +33,7 @@ impl Admin {
         };
         metrics.tier("disk", on_disk);
         let counters = &metrics.cache;
+        counters.fills.set(as_i64(self.cache.fill_count() as u64));
         counters.disk_limit.set(as_i64(disk.limit_bytes));
         counters.data_dir_up.set(i64::from(!disk.is_absent));
         for (counter, total) in [

@@ -165,6 +165,8 @@ metrics! {
             "Objects in the cache", ["tier"]),
         evictions: IntCounterVec("edge_evictions_total",
             "Objects evicted to free space", ["tier"]),
+        fills: IntGauge("edge_cache_fills",
+            "Cache keys that are being fetched, revalidated or stored"),
         disk_limit: IntGauge("edge_disk_limit_bytes",
             "Current size limit of the disk cache: cache.disk, or less if the disk is short of space"),
         data_dir_up: IntGauge("edge_data_dir_up",

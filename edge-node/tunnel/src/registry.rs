@@ -318,7 +318,6 @@ impl Tunnels {
             return;
         };
         let from = from.map_or_else(|peer| format!("peer {peer}"), |from| from.to_string());
-        info!(tunnel = name, from, "tunnel connected");
         self.change(&name, secret, |tunnel| {
             tunnel.sessions.push(session.clone());
             if tunnel.has_connector() {
@@ -327,6 +326,7 @@ impl Tunnels {
                 }
             }
         });
+        info!(tunnel = name, from, "tunnel connected");
         let this = self.clone();
         tokio::spawn(async move {
             let is_gone = |now: Option<&Tunnel>| now.is_none_or(|now| now.secret != secret);

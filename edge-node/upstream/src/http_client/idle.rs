@@ -12,6 +12,7 @@ use std::{
 
 use cluster::object::key::KeyHashes;
 use http::{HeaderMap, HeaderName};
+use runtime::timer::TimeLimit;
 use tokio::{
     runtime::Handle,
     sync::Notify,
@@ -33,7 +34,7 @@ const ACTIVE_FOR: Duration = Duration::from_secs(300);
 /// Number of idle connections that are kept open to a distant destination in use.
 const SPARES: usize = 2;
 /// A destination is distant if no connection to it was opened faster than this.
-pub(super) const DISTANT_OPENING: Duration = Duration::from_millis(5);
+pub(super) const DISTANT_OPENING: TimeLimit = TimeLimit::from_millis(5);
 /// Minimum time between two rounds of opening spares or resolving the name, and the timeout for each.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -123,8 +124,8 @@ impl Server {
         let is_expiring = |one: &IdleLink| one.link.expires < now + 2 * UPKEEP_INTERVAL;
         let resolves =
             limits.lifetime(&self.to.address) < AGE_MAX && self.idle.iter().any(is_expiring);
-        let spares = if limits.has_spares && self.opening >= DISTANT_OPENING && self.is_active(now)
-        {
+        let is_distant = self.opening >= DISTANT_OPENING.get();
+        let spares = if limits.has_spares && is_distant && self.is_active(now) {
             SPARES.saturating_sub(self.idle.len())
         } else {
             0

@@ -56,13 +56,17 @@ async fn run_batch(runs: &mut [CaseRun], client: &Client, cluster: &Cluster) {
     }
 }
 
-/// Waits until no edge has a request in flight. Otherwise, the next request could join a running fill instead of
-/// finding the stored response; separate scenarios test that.
+/// Waits until no edge has a request or a fill in progress. Otherwise, the next request could join that fill instead
+/// of finding the stored response; separate scenarios test that.
 async fn wait_until_idle(cluster: &Cluster) {
     // Responses travel from the last edge to the first.
     for edge in cluster.edges.iter().rev() {
         let is_idle = eventually("the edge is idle", async || {
-            for gauge in ["edge_origin_requests_in_flight", "edge_requests_in_flight"] {
+            for gauge in [
+                "edge_origin_requests_in_flight",
+                "edge_requests_in_flight",
+                "edge_cache_fills",
+            ] {
                 let count = edge.metric(gauge, &[]).await?;
                 ensure!(count == 0.0, "{}: {gauge} is {count}", edge.id);
             }
