@@ -131,11 +131,17 @@ async fn upgraded_edges_keep_public_objects_and_drop_what_members_left() {
 async fn upgraded_edges_drop_the_substitute_for_a_members_404() {
     let bob = [("cookie", "bob=1"), ("accept", "text/html")];
     let ann = [ANN, ("accept", "text/html")];
-    for rules in [
-        "fallback = '/index.html'",
-        "redirects = '/reports/* /index.html 200'",
-        "redirects = '/reports/* /help 301'\nredirect_existing = false",
-        "preset = 'static'",
+    let rewrite = "redirects = '/reports/* /index.html 200'";
+    for (release, rules) in [
+        (Release::V0_4, "fallback = '/index.html'"),
+        (Release::V0_4, rewrite),
+        (
+            Release::V0_4,
+            "redirects = '/reports/* /help 301'\nredirect_existing = false",
+        ),
+        (Release::V0_4, "preset = 'static'"),
+        // This release did not mark its substitutes.
+        (Release::V0_2, rewrite),
     ] {
         let (service, origin) = Service::start().await;
         for path in ["/index.html", "/reports/7.html"] {
@@ -150,7 +156,7 @@ async fn upgraded_edges_drop_the_substitute_for_a_members_404() {
             }
         });
         let plan = plan(Plan::new(EDGES, &origin.url())).site(|site| apply_rules(site, rules));
-        let mut cluster = earlier_cluster(Release::V0_4, plan, |_| ()).await;
+        let mut cluster = earlier_cluster(release, plan, |_| ()).await;
         for edge in &cluster.edges {
             hit(edge, "/app.js", &[]).await;
             hit(edge, "/reports/7", &bob).await;
