@@ -195,6 +195,17 @@ async fn reached(origin: &Origin, path: &str, times: usize) {
     .expect("the origin gets the requests");
 }
 
+/// Waits until `edge` has at least `requests` requests in flight.
+async fn in_flight(edge: &Node, requests: f64) {
+    eventually("the requests have arrived", async || {
+        let now = edge.metric("edge_requests_in_flight", &[]).await?;
+        ensure!(now >= requests, "{now}");
+        Ok(())
+    })
+    .await
+    .expect("the edge gets the requests");
+}
+
 /// Waits until `edge` knows that `of` holds at least `objects` objects.
 async fn heard_of(edge: &Node, of: &str, objects: u64) -> Result<()> {
     eventually(&format!("{} has the digest of {of}", edge.id), async || {
@@ -206,6 +217,17 @@ async fn heard_of(edge: &Node, of: &str, objects: u64) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Waits until the file at `path` contains `text`.
+async fn saved(path: &Path, text: &str) {
+    eventually(&format!("{text} is saved"), async || {
+        let content = std::fs::read_to_string(path)?;
+        ensure!(content.contains(text), "{content}");
+        Ok(())
+    })
+    .await
+    .expect("the node writes the file");
 }
 
 const SECOND: Duration = Duration::from_secs(1);

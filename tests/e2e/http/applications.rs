@@ -1,7 +1,7 @@
 //! Applications behave the same behind edges as they do alone.
 
 mod compression;
-pub(crate) mod cookies;
+mod cookies;
 pub(crate) mod credentials;
 mod diagnostics;
 mod lost_hits;

@@ -1,7 +1,5 @@
 //! One edge in front of one origin: the basic HTTP guarantees to clients and origins.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use harness::{
     clients::{
@@ -279,11 +277,11 @@ async fn a_fill_is_shared_and_continues_after_its_first_client_disconnects() {
     let edge = &cluster.edges[0];
     let body = Pattern::new(5, 4 << 20);
     // The origin takes three seconds to send this body.
-    let slow = MockResponse::pattern(&body)
-        .max_age(60)
-        .slowly(128 << 10, Duration::from_millis(95));
     let (open, gate) = watch::channel(false);
-    origin.route("/slow", slow.end_held(gate));
+    origin.route(
+        "/slow",
+        MockResponse::pattern(&body).max_age(60).end_held(gate),
+    );
     let headers = [("host", HOST)];
     let url = edge.url("/slow");
     let beginner = Client::new();
@@ -291,14 +289,13 @@ async fn a_fill_is_shared_and_continues_after_its_first_client_disconnects() {
     assert_eq!(parts.status, 200);
     first.frame().await.unwrap().unwrap();
     // The second client gets its first bytes before the origin has sent the last, and before the first disconnects.
-    let (_, mut second) = Client::new().begin_get(&url, &headers).await.unwrap();
-    let start = second.frame().await.unwrap().unwrap().into_data().unwrap();
+    let second = Client::new().download(&url, &headers).await.unwrap();
     drop(first);
     drop(beginner);
     open.send_replace(true);
     let third = Client::new().digest(&url, &headers).await.unwrap();
     assert_eq!(third.hash, body.hash());
-    assert!([start, second.collect().await.unwrap().to_bytes()].concat() == body.bytes());
+    assert!(second.finish().await.unwrap().body == body.bytes());
     assert_eq!(origin.received("/slow").len(), 1);
 }
 
@@ -309,28 +306,24 @@ async fn a_hundred_concurrent_misses_cause_one_origin_request() {
     let edge = &cluster.edges[0];
     let body = Pattern::new(6, 2 << 20);
     // One second until the headers, then 3.5 seconds of body.
-    let slow = MockResponse::pattern(&body)
-        .max_age(60)
-        .head_after(SECOND)
-        .slowly(64 << 10, Duration::from_millis(110));
+    let slow = MockResponse::pattern(&body).max_age(60).head_after(SECOND);
     let (open, gate) = watch::channel(false);
     origin.route("/cold", slow.end_held(gate));
     let url = edge.url("/cold");
     let clients = (0..CLIENTS).map(async |_| {
-        let (head, mut rest) = Client::new()
-            .begin_get(&url, &[("host", HOST)])
+        Client::new()
+            .download(&url, &[("host", HOST)])
             .await
-            .unwrap();
-        assert_eq!(head.status, 200);
-        let start = rest.frame().await.unwrap().unwrap().into_data().unwrap();
-        (start, rest)
+            .unwrap()
     });
     // All clients get their first bytes before the body ends.
     let begun = join_all(clients).await;
     open.send_replace(true);
     let expected = body.bytes();
-    let ends = begun.into_iter().map(async |(start, rest)| {
-        assert!([start, rest.collect().await.unwrap().to_bytes()].concat() == expected);
+    let ends = begun.into_iter().map(async |download| {
+        let response = download.finish().await.unwrap();
+        assert_eq!(response.status, 200);
+        assert!(response.body == expected);
     });
     join_all(ends).await;
     assert_eq!(origin.received("/cold").len(), 1);
@@ -484,11 +477,14 @@ async fn an_edge_caches_without_a_config_file() {
         });
         assert_eq!(hit.await.unwrap().text(), "hello");
     }
-    let ready = client
-        .get(&format!("http://127.0.0.1:{admin}/readyz"))
-        .await
-        .unwrap();
-    assert_eq!(ready.status, 200);
+    let readyz = format!("http://127.0.0.1:{admin}/readyz");
+    eventually("the edge is ready", async || {
+        let status = client.get(&readyz).await?.status;
+        anyhow::ensure!(status == 200, "{status}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     let bare = raw(
         ([127, 0, 0, 1], listen).into(),
         b"GET /page HTTP/1.0\r\nHost: a.test\r\n\r\n",

@@ -184,7 +184,9 @@ async fn incompressible_and_no_transform_responses_stay_unchanged() {
     ] {
         origin.route(path, response.max_age(60));
         if path == "/noise" {
-            // Only a complete body shows that it is incompressible.
+            // Only a complete body shows that it is incompressible, so the first response may have either form.
+            let (first, _) = decoded(edge, path, "gzip, br", &[]).await.unwrap();
+            assert!(first == *expected);
             stored(edge, path).await;
         }
         for _ in 0..3 {

@@ -8,8 +8,7 @@ use harness::{
     },
 };
 
-use super::applications::cookies::in_flight;
-use crate::{started, stored};
+use crate::{in_flight, started, stored};
 
 /// Headers that make a response cacheable for all clients.
 const SHARED: &str = "Date: Mon, 06 Jul 2026 08:00:00 GMT\r\nCache-Control: max-age=2000000000\r\n";
@@ -247,14 +246,18 @@ async fn waiters_get_the_response_even_if_the_leading_client_leaves() {
     // Makes it likely that the edge has noticed the disconnects; the test passes either way.
     tokio::time::sleep(crate::SECOND / 5).await;
     second.send(raw_response(SHARED, "nobody")).await.unwrap();
-    upstream
-        .send(raw_response(SHARED, "for all"))
-        .await
-        .unwrap();
+    // The last byte is held back until all clients have joined the fill.
+    let response = raw_response(SHARED, "for all");
+    let (start, end) = response.split_at(response.len() - 1);
+    upstream.send(start).await.unwrap();
     for other in &mut others {
-        let response = other.until("for all").await.unwrap();
-        assert!(response.contains("fwd=uri-miss"), "{response}");
-        assert!(response.contains("collapsed"), "{response}");
+        let head = other.head().await.unwrap();
+        assert!(head.contains("fwd=uri-miss"), "{head}");
+        assert!(head.contains("collapsed"), "{head}");
+    }
+    upstream.send(end).await.unwrap();
+    for other in &mut others {
+        other.until("for all").await.unwrap();
     }
     eventually("the abandoned response is stored", async || {
         let mut client = Wire::open(edge.http).await?;

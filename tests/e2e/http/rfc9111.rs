@@ -21,6 +21,7 @@
 
 mod age;
 mod cache_status;
+mod conditions;
 mod expired;
 mod gaps;
 mod invalidation;
@@ -56,6 +57,8 @@ const MODIFIED: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 /// Dates one day before and after [`MODIFIED`].
 const EARLIER: &str = "Sat, 05 Nov 1994 08:49:37 GMT";
 const LATER: &str = "Mon, 07 Nov 1994 08:49:37 GMT";
+const NONE_MATCH: &str = "if-none-match";
+const SINCE: &str = "if-modified-since";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conformance_cases_pass_on_one_edge() {
@@ -87,6 +90,7 @@ async fn check_rows(setup: Setup) {
         age::cases(),
         expired::cases(),
         validation::cases(),
+        conditions::cases(),
         invalidation::cases(),
         request_directives::cases(),
         ranges::cases(),

@@ -8,7 +8,7 @@ use harness::{
     doubles::origin::{Framing, MockResponse, Origin, Script},
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::eventually,
+        process::{eventually, free_port},
     },
     pattern::Pattern,
 };
@@ -46,7 +46,10 @@ async fn fetch_into_cache(edge: &Node, path: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_stays_up_while_its_origin_is_down() {
-    let (origin, cluster) = alone_with_clock().await;
+    // No other test gets this port while the origin is down.
+    let at = ([127, 0, 0, 1], free_port()).into();
+    let origin = Origin::start_at(at, None).await.unwrap();
+    let cluster = started(Plan::standalone(&origin.url()).clock(origin.clock())).await;
     let edge = &cluster.edges[0];
     for (path, control) in [
         ("/page", "max-age=120"),
@@ -72,7 +75,7 @@ async fn a_site_stays_up_while_its_origin_is_down() {
         .unwrap();
     expire(&cluster).await;
     let address = origin.address();
-    drop(origin);
+    origin.stop().await.unwrap();
     for path in ["/page", "/next", "/public"] {
         let response = edge.get(path).await.unwrap();
         assert_eq!((response.status, response.text().as_str()), (200, "old"));
@@ -130,7 +133,7 @@ async fn a_site_may_forbid_stale_responses() {
     origin.route("/page", page("old", "max-age=120"));
     edge.get("/page").await.unwrap();
     expire(&cluster).await;
-    drop(origin);
+    origin.stop().await.unwrap();
     assert_eq!(edge.get("/page").await.unwrap().status, 502);
 }
 
@@ -189,7 +192,7 @@ async fn the_indexes_of_the_apt_preset_survive_an_outage() {
     let path = "/debian/dists/stable/InRelease";
     origin.route(path, MockResponse::bytes("index").header("etag", "\"1\""));
     fetch_into_cache(&cluster.edges[0], path).await;
-    drop(origin);
+    origin.stop().await.unwrap();
     assert_eq!(cluster.edges[0].get(path).await.unwrap().text(), "index");
 }
 

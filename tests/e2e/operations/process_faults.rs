@@ -1,6 +1,6 @@
 //! Killed or stopped processes and damaged files, none of which clients should notice.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use anyhow::ensure;
 use harness::{
@@ -15,8 +15,9 @@ use harness::{
     },
     pattern::Pattern,
 };
+use tokio::{sync::watch, time::timeout};
 
-use crate::{Docs, alone, heard_of, started, stored};
+use crate::{Docs, SECOND, alone, heard_of, started, stored};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edge_killed_mid_mirror_causes_no_errors_and_restarts_warm() {
@@ -44,16 +45,14 @@ async fn an_edge_killed_mid_mirror_causes_no_errors_and_restarts_warm() {
     let url = other.url("");
     // It runs in this task, so that it cannot end while the test is paused.
     let mut running = Box::pin(mirror.fetch(&url, HOST, 4));
-    let under_way = eventually("the mirror is under way", async || {
-        let from_peer = other
-            .metric("edge_peer_requests_total", &["peer=\"edge-1\""])
-            .await?;
-        ensure!(from_peer >= files as f64 / 8.0, "{from_peer}");
-        Ok(())
-    });
-    tokio::select! {
-        tally = &mut running => panic!("the mirror ended early: {tally}"),
-        result = under_way => result.unwrap(),
+    let mut from_peer = 0.0;
+    while from_peer < files as f64 / 8.0 {
+        // The mirror starts no request while the metric is read.
+        let requests = other.metric("edge_peer_requests_total", &["peer=\"edge-1\""]);
+        from_peer = requests.await.unwrap();
+        if let Ok(tally) = timeout(SECOND / 100, &mut running).await {
+            panic!("the mirror ended early: {tally}");
+        }
     }
     cluster.edges[0].kill9().await.unwrap();
     let tally = running.await;
@@ -142,7 +141,7 @@ async fn without_the_origin_fresh_objects_are_served_and_others_fail_clearly() {
     edge.get("/fresh").await.unwrap();
     stored(edge, "/fresh").await;
     let address = origin.address();
-    drop(origin);
+    origin.stop().await.unwrap();
     eventually("the origin is gone", async || {
         ensure!(std::net::TcpStream::connect(address).is_err());
         Ok(())
@@ -178,10 +177,11 @@ async fn without_the_origin_fresh_objects_are_served_and_others_fail_clearly() {
 async fn an_edge_finishes_its_transfers_on_shutdown() {
     let origin = Origin::start().await.unwrap();
     let body = Pattern::new(1, 4 << 20);
-    let slow = MockResponse::pattern(&body)
-        .max_age(60)
-        .slowly(128 << 10, Duration::from_millis(95));
-    origin.route("/slow", slow);
+    let (open, gate) = watch::channel(false);
+    origin.route(
+        "/slow",
+        MockResponse::pattern(&body).max_age(60).end_held(gate),
+    );
     origin.route("/quick", MockResponse::bytes("quick").max_age(60));
     let mut cluster = started(Plan::new(2, &origin.url())).await;
     cluster.settled().await.unwrap();
@@ -198,6 +198,7 @@ async fn an_edge_finishes_its_transfers_on_shutdown() {
     .await
     .unwrap();
     assert!(!running.is_finished(), "the transfer ended early");
+    open.send_replace(true);
     let response = running.await.unwrap().unwrap();
     assert_eq!((response.status, response.hash), (200, body.hash()));
     let status = cluster.edges[0].process().wait().await.unwrap();

@@ -315,7 +315,8 @@ async fn upgraded_by_signal(
     let log = edge.log();
     log.wait_for("new process has taken over").await.unwrap();
     assert!(edge.get("/page").await.unwrap().cache_status().hit);
-    let started = log.matching("started a new process").remove(0);
+    let mut started = log.wait_for("started a new process").await.unwrap();
+    let started = started.remove(0);
     let id = started.split("process=").nth(1).unwrap().trim();
     let id = id.split(|c: char| !c.is_ascii_digit()).next().unwrap();
     let id = rustix::process::Pid::from_raw(id.parse().unwrap()).unwrap();

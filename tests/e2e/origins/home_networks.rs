@@ -75,14 +75,20 @@ async fn a_connector_follows_its_file_of_origins() {
     assert_eq!(edge.get("/private").await.unwrap().status, 502);
     fs::write(&file, origin.url()).unwrap();
     responds(edge, 200, "origin").await;
+    // Replace the file in one step, because an empty file allows no origin.
+    let replace = |content: &str| {
+        let new = file.with_extension("new");
+        fs::write(&new, content).unwrap();
+        fs::rename(&new, &file).unwrap();
+    };
     let changes = async {
-        fs::write(&file, "3000").unwrap();
+        replace("3000");
         connector
             .log()
             .wait_for("line 1: write http://localhost:3000")
             .await
             .unwrap();
-        fs::write(&file, format!("localhost:2\n{}", origin.url())).unwrap();
+        replace(&format!("localhost:2\n{}", origin.url()));
         connector.log().wait_for("localhost:2").await.unwrap();
     };
     loses_no_request(&origin, &private_urls(&cluster), changes).await;

@@ -364,7 +364,7 @@ async fn doctor_and_explain_name_each_mistake() {
     .await
     .unwrap();
 
-    drop(origin);
+    origin.stop().await.unwrap();
     responds(edge, 502, "origin-unreachable").await;
     both_say("refuses connections").await;
 }

@@ -5,14 +5,16 @@ use harness::{
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{Cluster, Node},
-        process::Release,
-        process::eventually,
+        process::{Release, eventually},
     },
 };
 use http::Method;
 use serde_json::json;
 
-use super::routes::{SINGAPORE, VIRGINIA, world, world_with};
+use super::{
+    routes::{SINGAPORE, VIRGINIA, world, world_with},
+    video::wait_until_cached,
+};
 use crate::http::early_hints::{Browser, file};
 
 const SHARED: &str = "max-age=600";
@@ -97,7 +99,9 @@ async fn the_files_that_a_visitor_needed_follow_a_shared_or_private_page() {
         publish(&origin, cache_control);
         view(&cluster.edges[VIRGINIA], 1).await;
         let browser = open_in_singapore(&cluster, &[]).await;
-        assert_eq!(cached(&browser).await, FILES.map(|(path, _)| path));
+        let paths = FILES.map(|(path, _)| path);
+        wait_until_cached(&cluster.edges[SINGAPORE], &paths).await;
+        assert_eq!(cached(&browser).await, paths);
         assert_eq!(
             browser.load("/a.woff2", "/theme.css", &[]).await.body(),
             "font"
@@ -123,10 +127,9 @@ async fn a_purged_file_is_neither_sent_nor_fetched_and_one_that_the_edge_has_is_
         .unwrap();
     assert_eq!(purged.json().unwrap()["complete"], true);
     let browser = open_in_singapore(&cluster, &[]).await;
-    assert_eq!(
-        cached(&browser).await,
-        ["/site.css", "/theme.css", "/a.woff2"]
-    );
+    let expected = ["/site.css", "/theme.css", "/a.woff2"];
+    wait_until_cached(&cluster.edges[SINGAPORE], &expected).await;
+    assert_eq!(cached(&browser).await, expected);
     assert_eq!(origin_requests(&origin), [1; 4]);
     let sent = cluster.edges[VIRGINIA].metric("edge_page_file_bytes_total", &["result=\"sent\""]);
     assert_eq!(
@@ -145,7 +148,9 @@ async fn the_links_of_an_unknown_page_are_fetched_only_if_it_is_shared_and_for_a
         let (origin, cluster) = world().await;
         publish(&origin, cache_control);
         let browser = open_in_singapore(&cluster, headers).await;
-        assert_eq!(cached(&browser).await, FILES.map(|(path, _)| path)[..count]);
+        let paths = FILES.map(|(path, _)| path);
+        wait_until_cached(&cluster.edges[SINGAPORE], &paths[..count]).await;
+        assert_eq!(cached(&browser).await, paths[..count]);
         assert_eq!(
             origin.requests() as usize - origin.received("/probe").len(),
             1 + count
@@ -164,6 +169,7 @@ async fn the_imports_of_an_unknown_pages_modules_are_fetched() {
         origin.route(path, file(path, body, SHARED));
     }
     let browser = open_in_singapore(&cluster, &[]).await;
+    wait_until_cached(&cluster.edges[SINGAPORE], &["/late.js"]).await;
     assert_eq!(cached(&browser).await, ["/late.js"]);
     assert!(origin.received("/lazy.js").is_empty());
 }

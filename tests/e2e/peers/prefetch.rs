@@ -201,6 +201,14 @@ async fn a_job_resumes_after_an_edge_and_the_control_plane_are_killed() {
     let job = submit(cluster.control.as_ref().unwrap(), &job).await;
     let begun = |status: &WarmStatus| status.nodes.iter().all(|node| node.done >= 10);
     let begun = until(cluster.control.as_ref().unwrap(), &job.id, begun).await;
+    eventually("the first objects are on disk", async || {
+        let on_disk = cluster.edges[1].metric("edge_cache_objects", &["tier=\"disk\""]);
+        let on_disk = on_disk.await?;
+        ensure!(on_disk >= begun.nodes[1].done as f64, "{on_disk}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     // Real time: objects are only guaranteed to be on disk after a second.
     tokio::time::sleep(SECOND).await;
     cluster.edges[1].kill9().await.unwrap();

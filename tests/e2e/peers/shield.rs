@@ -35,7 +35,7 @@ use tokio::{
 };
 use toml::Value;
 
-use crate::{SECOND, expire, http::applications::cookies::in_flight, reached, started, stored};
+use crate::{SECOND, expire, in_flight, reached, started, stored};
 
 /// Returns the plan for eight edges in three regions: three, three and two.
 fn three_regions(origin: &str) -> Plan {
@@ -335,15 +335,17 @@ async fn a_shield_forwards_stores_and_is_reported_as_the_source() {
         MockResponse::pattern(&body).max_age(600).end_held(gate),
     );
     let url = one.url(&path);
-    let (head, mut rest) = Client::new()
-        .begin_get(&url, &[("host", HOST)])
+    let download = Client::new()
+        .download(&url, &[("host", HOST)])
         .await
         .unwrap();
-    let start = rest.frame().await.unwrap().unwrap().into_data().unwrap();
     open.send_replace(true);
-    assert!([start, rest.collect().await.unwrap().to_bytes()].concat() == body.bytes());
-    let status = head.headers["cache-status"].to_str().unwrap();
-    assert!(status.contains(&format!("home:{}", shield.id)), "{status}");
+    let response = download.finish().await.unwrap();
+    assert!(response.body == body.bytes());
+    assert_eq!(
+        response.cache_status().source(),
+        Source::Shield(shield.id.clone())
+    );
     // The shield stores the object.
     stored(shield, &path).await;
     let response = two.get(&path).await.unwrap();
@@ -639,7 +641,7 @@ async fn an_origin_failure_is_not_retried_and_no_peer_is_blamed() {
     let before = origin.received(&page).len();
     assert_eq!(one.get(&page).await.unwrap().text(), "as it was");
     assert_eq!(origin.received(&page).len() - before, 1);
-    drop(origin);
+    origin.stop().await.unwrap();
     assert_eq!(one.get(&page).await.unwrap().text(), "as it was");
     let missing = path_at(shield, "missing").await;
     let response = two.get(&missing).await.unwrap();

@@ -36,31 +36,36 @@ async fn warm_up(cluster: &Cluster, origin: &Origin, edge: usize) {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shield_that_waits_for_the_origin_is_not_bypassed() {
+    let origin = Origin::start().await.unwrap();
+    let plan = one_region(3, &origin.url(), Shield::Region);
+    // Longer than a shield may be silent.
+    let delay = plan.timeout_slack + SECOND * 4;
+    let cluster = settled(plan).await;
+    warm_up(&cluster, &origin, 1).await;
+    let slow = path_at(&cluster.edges[0], "slow").await;
+    origin.route(
+        &slow,
+        MockResponse::bytes("slow").max_age(600).head_after(delay),
+    );
+    let response = cluster.edges[1].get(&slow).await.unwrap();
+    assert_eq!(response.text(), "slow");
+    assert_eq!(origin.received(&slow).len(), 1);
+}
+
 /// `tests/sim/timing.rs` checks how long the requests wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unresponsive_shield_is_bypassed() {
     let origin = Origin::start().await.unwrap();
     let mut cluster = settled(one_region(3, &origin.url(), Shield::Region).short_timeouts()).await;
     warm_up(&cluster, &origin, 1).await;
-    // A shield that is waiting for the origin does not count as unresponsive, however long that takes.
-    let slow = path_at(&cluster.edges[0], "slow").await;
-    origin.route(
-        &slow,
-        MockResponse::bytes("slow")
-            .max_age(600)
-            .head_after(SECOND * 5),
-    );
-    let response = cluster.edges[1].get(&slow).await.unwrap();
-    assert_eq!(response.text(), "slow");
-    assert_eq!(origin.received(&slow).len(), 1);
-
     let mut paths = Vec::new();
     for n in 0..5 {
         let path = path_at(&cluster.edges[0], &format!("silent-{n}")).await;
         origin.route(&path, MockResponse::bytes("there").max_age(600));
         paths.push(path);
     }
-    stored(&cluster.edges[1], &slow).await;
     cluster.edges[0].process().freeze();
     for path in &paths {
         assert_eq!(cluster.edges[1].get(path).await.unwrap().text(), "there");

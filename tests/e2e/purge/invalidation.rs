@@ -461,7 +461,13 @@ async fn an_object_purged_while_a_node_was_down_is_not_served_after_its_start() 
         .unwrap();
     assert!(first.text().ends_with("version 2"), "{}", first.text());
     assert!(!first.cache_status().hit);
-    let ready = edge.get_admin("/readyz").await.unwrap();
+    let ready = eventually("the edge has started", async || {
+        let ready = edge.get_admin("/readyz").await?;
+        ensure!(ready.text().trim() != "starting");
+        Ok(ready)
+    })
+    .await
+    .unwrap();
     assert_eq!(
         (ready.status, ready.text().trim()),
         (503, "catching up with purges")

@@ -462,7 +462,7 @@ async fn an_edge_rejects_control_plane_commands_from_another_edge() {
         assert_eq!(found.unwrap(), status, "{path} {order}");
     }
     assert_eq!(edge.get_admin("/readyz").await.unwrap().status, 200);
-    let reported = edge.log().matching("purges not applied");
+    let reported = edge.log().wait_for("purges not applied").await.unwrap();
     assert!(
         reported.len() == 1 && reported[0].contains(&other.id),
         "{reported:?}"

@@ -198,8 +198,13 @@ async fn a_secret_is_rotated_without_a_failed_request_and_persists() {
     }
     visitors.progress().await;
     visitors.assert_all_served().await;
+    let journal = eventually("the journal has both rotations", async || {
+        let journal = changes(control, "secret").await;
+        ensure!(journal.len() >= 4, "{journal:?}");
+        Ok(journal)
+    });
     assert_eq!(
-        changes(control, "secret").await,
+        journal.await.unwrap(),
         [
             "loopback changed the cluster's secret",
             "loopback began to change the cluster's secret",

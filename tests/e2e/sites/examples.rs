@@ -238,6 +238,7 @@ async fn rules_apply_to_hits_and_misses_in_each_protocol_and_through_a_shield() 
     cluster.control().write_config(&config).unwrap();
     let (alone, result) = tokio::join!(started(alone), cluster.start());
     result.unwrap();
+    cluster.settled().await.unwrap();
 
     let edges = [&alone.edges[0], &cluster.edges[0], &cluster.edges[1]];
     let runs = domains.iter().enumerate().map(async |(run, domain)| {

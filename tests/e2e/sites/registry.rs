@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    SECOND,
+    SECOND, saved,
     security::tokens::{call, command},
     started,
 };
@@ -145,13 +145,7 @@ async fn a_new_site_is_served_everywhere() {
     assert_eq!(get(&cluster.edges[0], "/2").await.text(), "old");
 
     // The site survives restarts of all nodes: edges keep it on disk, the control plane in its store.
-    eventually("the edge has saved the site", async || {
-        let saved = std::fs::read_to_string(cluster.edges[1].data_dir.join("sites.json"))?;
-        ensure!(saved.contains(HOST), "{saved}");
-        Ok(())
-    })
-    .await
-    .unwrap();
+    saved(&cluster.edges[1].data_dir.join("sites.json"), HOST).await;
     cluster.control().kill9().await.unwrap();
     cluster.edges[1].kill9().await.unwrap();
     cluster.edges[1].start().await.unwrap();

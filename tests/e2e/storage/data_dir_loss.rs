@@ -14,6 +14,7 @@ use harness::{
     },
 };
 use http::Method;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 
 use crate::{SECOND, security::tokens::call, sites::registry, stored};
@@ -172,9 +173,8 @@ async fn a_control_plane_without_a_directory_refuses_changes_with_the_reason() {
     .unwrap();
     has_sites(control, &["before".into()]).await;
 
-    // The same directory returns.
-    fs::remove_file(&dir).unwrap();
-    fs::rename(&elsewhere, &dir).unwrap();
+    // The same directory returns, in one step: if the path were missing, the control plane would create its own.
+    renameat_with(CWD, &elsewhere, CWD, &dir, RenameFlags::EXCHANGE).unwrap();
     ready(control).await;
     assert_eq!(put(control, "after", &origin).await.status, 201);
     control.kill9().await.unwrap();

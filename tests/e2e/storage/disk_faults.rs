@@ -349,9 +349,10 @@ async fn a_kill_at_any_instant_loses_nothing_older_than_a_second() {
             });
         }
         tokio::time::sleep_until(dies).await;
-        let killed = Instant::now();
         cluster.edges[0].kill9().await.unwrap();
         let done: Vec<_> = clients.join_all().await.concat();
+        // The last response shows until when the edge ran. A busy machine may have paused it before the kill.
+        let killed = done.iter().map(|(_, at)| *at).max().unwrap_or(begun);
         let safe = done.iter().filter(|(_, at)| *at + SECOND < killed);
         let safe: Vec<_> = safe.map(|(n, _)| *n).collect();
         next = done

@@ -28,7 +28,7 @@ use tokio::{
 use toml::Table;
 
 use crate::{
-    installed,
+    installed, saved,
     security::tokens::{call, command, create_token},
 };
 
@@ -177,13 +177,8 @@ async fn one_control_plane_orders_and_any_edge_responds_to_the_challenge() {
     // An edge that starts without a control plane still serves HTTPS.
     cluster.control().kill9().await.unwrap();
     let edge = &mut cluster.edges[1];
-    eventually("the edge has saved the certificate", async || {
-        let saved = std::fs::read_to_string(edge.data_dir.join("certificates/handed-out.json"))?;
-        ensure!(saved.contains("\"auto:b.test\""), "{saved}");
-        Ok(())
-    })
-    .await
-    .unwrap();
+    let certificates = edge.data_dir.join("certificates/handed-out.json");
+    saved(&certificates, "\"auto:b.test\"").await;
     edge.kill9().await.unwrap();
     edge.start().await.unwrap();
     page(https[1], "b.test", &root).await.unwrap();
@@ -251,7 +246,11 @@ async fn an_interrupted_order_is_restarted() {
     cluster.control().kill9().await.unwrap();
     drop((held, silent));
     let edges = cluster.edges.iter().map(|edge| edge.http).collect();
-    let _dns = round_robin(listening(port).await, edges);
+    // A process that another test is starting holds the old socket until its `exec`.
+    let listener = eventually("the port is free", async || {
+        Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?)
+    });
+    let _dns = round_robin(listener.await.unwrap(), edges);
     cluster.control().start().await.unwrap();
     let root = pebble.root().await.unwrap();
     pages(&cluster, &https, "a.test", &root).await;

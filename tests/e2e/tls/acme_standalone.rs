@@ -159,6 +159,14 @@ async fn a_fresh_edge_has_https_without_another_command() {
     assert!(edge.page("other.example.test", &root).await.is_err());
 
     // A restart needs no CA.
+    let ordered = edge.data.path().join("data/certificates/ordered");
+    eventually("the certificate is saved", async || {
+        let file = std::fs::read_dir(&ordered)?.next().context("no file")??;
+        ensure!(std::fs::read_to_string(file.path())?.contains("BEGIN CERTIFICATE"));
+        Ok(())
+    })
+    .await
+    .unwrap();
     pebble.stop().await.unwrap();
     edge.restart().await;
     assert_eq!(edge.page("www.example.test", &root).await.unwrap(), 200);
@@ -230,7 +238,7 @@ async fn a_certificate_is_renewed_under_load_without_a_failed_request() {
     let http_port = free_port();
     let pebble = start_ca(PebbleConfig {
         http_port,
-        validity_s: Some(12),
+        validity_s: Some(36),
         ..PebbleConfig::default()
     })
     .await;
@@ -242,19 +250,21 @@ async fn a_certificate_is_renewed_under_load_without_a_failed_request() {
         .certified_by(&pebble);
     edge.start().await;
     edge.first_page(name, &root).await;
-    let first_s = edge.expiry_s(name).await;
     let mut kept = connect_over_tls(edge.https, name, &root).await.unwrap();
-    eventually("the certificate is renewed twice", async || {
-        // Every request must succeed, on the existing connection and on new ones.
-        assert_eq!(edge.page(name, &root).await.unwrap(), 200);
-        let again = get_again(&mut kept, name, "/").await.unwrap();
-        assert_eq!(again.status, 200);
-        let now_s = edge.expiry_s(name).await;
-        ensure!(now_s > first_s + 12.0, "{now_s}");
-        Ok(())
-    })
-    .await
-    .unwrap();
+    for _ in 0..2 {
+        let before_s = edge.expiry_s(name).await;
+        eventually("the certificate is renewed", async || {
+            // Every request must succeed, on the existing connection and on new ones.
+            assert_eq!(edge.page(name, &root).await.unwrap(), 200);
+            let again = get_again(&mut kept, name, "/").await.unwrap();
+            assert_eq!(again.status, 200);
+            let now_s = edge.expiry_s(name).await;
+            ensure!(now_s > before_s, "{now_s}");
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
 }
 
 #[tokio::test]

@@ -149,7 +149,7 @@ async fn hsts_is_on_every_response_over_https_and_on_no_other() {
     let partly = edge.get_with("/a", &partly).await.unwrap();
     assert_eq!((partly.status, reported(&partly).len()), (206, 35));
     assert_eq!(reported(&edge.get("/none").await.unwrap()), "");
-    drop(origin);
+    origin.stop().await.unwrap();
     let failed = secure(edge, "/other").await;
     assert_eq!((failed.status, reported(&failed).len()), (502, 35));
 }

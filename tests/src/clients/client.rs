@@ -71,6 +71,26 @@ pub struct HashedResponse {
     pub last_byte: Instant,
 }
 
+/// A response whose first bytes have arrived.
+pub struct Download {
+    head: http::response::Parts,
+    start: Bytes,
+    rest: Incoming,
+}
+
+impl Download {
+    /// Reads the rest of the body, and returns the whole response.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::get`].
+    pub async fn finish(self) -> Result<Response> {
+        let mut response = Response::read(self.head, self.rest).await?;
+        response.body = [self.start, response.body].concat().into();
+        Ok(response)
+    }
+}
+
 impl Response {
     async fn read(parts: http::response::Parts, body: Incoming) -> Result<Self> {
         let whole = timeout(READ_TIMEOUT, body.collect())
@@ -260,6 +280,19 @@ impl Client {
         headers: &[(&str, &str)],
     ) -> Result<(http::response::Parts, Incoming)> {
         self.begin(Method::GET, url, headers, empty()).await
+    }
+
+    /// Sends a GET, and waits for the first bytes of the body.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::get`]; also fails if the body is empty.
+    pub async fn download(&self, url: &str, headers: &[(&str, &str)]) -> Result<Download> {
+        let (head, mut rest) = self.begin_get(url, headers).await?;
+        let frame = timeout(READ_TIMEOUT, rest.frame()).await;
+        let frame = frame.context("body stalled")?.context("no body")??;
+        let start = frame.into_data().ok().context("only trailers")?;
+        Ok(Download { head, start, rest })
     }
 
     async fn begin(

@@ -26,11 +26,12 @@ use tokio::{
 };
 
 use self::response::{not_found, respond};
+use crate::{clock::TestClock, lock, nodes::process::eventually};
+
 pub use self::{
     directory::Directory,
     response::{Framing, MockResponse},
 };
-use crate::{clock::TestClock, lock};
 
 /// Maximum size of request headers. It is above the edge's limit, so that tests hit the edge's limit first.
 const HEAD_BYTES_MAX: usize = 256 << 10;
@@ -264,6 +265,22 @@ impl Origin {
             .filter(|s| s.path() == path)
             .cloned()
             .collect()
+    }
+
+    /// Closes the socket and every connection, and waits until they are closed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a connection stays open.
+    pub async fn stop(mut self) -> anyhow::Result<()> {
+        self.accepting.abort();
+        let _ = (&mut self.accepting).await;
+        eventually("the origin's connections are closed", async || {
+            // The task of each connection holds a reference.
+            anyhow::ensure!(Arc::strong_count(&self.shared) == 1);
+            Ok(())
+        })
+        .await
     }
 }
 

@@ -1,16 +1,15 @@
 //! Site-configured TTLs, requests with cookies, and `strip_cookies`.
 
-use anyhow::ensure;
 use cluster::site::rules::Shield;
 use futures_util::future::{join, join_all};
 use harness::{
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
-    nodes::{cluster::Node, process::eventually},
+    nodes::cluster::Node,
 };
 use tokio::sync::watch;
 
 use crate::{
-    hit,
+    hit, in_flight,
     peers::shield::{one_region, settled},
     reached,
     sites::rules::{apply_rules, edge_with_rules},
@@ -31,17 +30,6 @@ fn greeting(seen: &ReceivedRequest) -> MockResponse {
 
 async fn page(edge: &Node, path: &str, headers: &[(&str, &str)]) -> String {
     edge.get_with(path, headers).await.unwrap().text()
-}
-
-/// Waits until `edge` has at least `requests` requests in flight.
-pub(crate) async fn in_flight(edge: &Node, requests: f64) {
-    eventually("the requests have arrived", async || {
-        let now = edge.metric("edge_requests_in_flight", &[]).await?;
-        ensure!(now >= requests, "{now}");
-        Ok(())
-    })
-    .await
-    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -249,7 +249,7 @@ async fn in_an_outage_a_visitor_with_a_cookie_gets_the_page_of_guests() {
     let substitute = edge.get_with("/a.html", &BANNER).await.unwrap();
     assert_eq!(substitute.text(), "page");
     assert_eq!(substitute.header("cache-control"), Some("no-store"));
-    drop(origin);
+    origin.stop().await.unwrap();
     assert_eq!(
         edge.get_with("/a.html", &BANNER).await.unwrap().text(),
         "page"

@@ -9,10 +9,11 @@ use harness::{
 };
 use tokio::sync::watch;
 
-use super::{cookies::in_flight, credentials::file};
+use super::credentials::file;
 use crate::{
     expire, hit,
     http::head_requests::head,
+    in_flight,
     peers::shield::settled,
     reached,
     sites::rules::{apply_rules, cluster_with_rules, edge_with_rules},

@@ -9,9 +9,8 @@ use harness::{
 };
 use tokio::sync::watch;
 
-use super::cookies::in_flight;
 use crate::{
-    hit,
+    hit, in_flight,
     peers::shield::{one_region, settled},
     reached,
     sites::rules::{apply_rules, edge_with_rules, restart_with_rules},

@@ -69,9 +69,11 @@ async fn a_request_shares_a_response_that_is_arriving(setup: Setup) {
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
     let body = Pattern::new(1, 1 << 20);
-    let slow = MockResponse::pattern(&body).slowly(64 << 10, SECOND / 8);
     let (open, gate) = watch::channel(false);
-    origin.route("/page", slow.max_age(60).end_held(gate));
+    origin.route(
+        "/page",
+        MockResponse::pattern(&body).max_age(60).end_held(gate),
+    );
     let url = edge.url("/page");
     let host = [("host", HOST)];
     let (parts, first) = Client::new().begin_get(&url, &host).await.unwrap();
@@ -213,7 +215,7 @@ async fn stored_responses_are_served_while_the_origin_is_down(setup: Setup) {
         origin.route(path, response.header("etag", "\"a\""));
         assert_eq!(edge.get(path).await.unwrap().status, 200);
     }
-    drop(origin);
+    origin.stop().await.unwrap();
     expire(&cluster).await;
     for (path, directives, status) in rows {
         let response = edge.get(path).await.unwrap();
@@ -340,7 +342,7 @@ async fn stored_responses_behave_the_same_after_a_restart(setup: Setup) {
     let seen = origin.received("/always");
     assert_eq!(seen[1].header("if-none-match"), Some("\"always\""));
 
-    drop(origin);
+    origin.stop().await.unwrap();
     let error = edge.get("/error").await.unwrap();
     assert_eq!((error.status, error.text().as_str()), (200, "error"));
     assert_eq!(edge.get("/must").await.unwrap().status, 502);

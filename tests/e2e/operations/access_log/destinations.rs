@@ -4,7 +4,7 @@ use std::{fs, path::Path, time::Duration};
 
 use anyhow::ensure;
 use harness::{
-    clients::client::Client,
+    clients::client::{Client, raw, raw_status},
     doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{HOST, Plan},
@@ -175,8 +175,11 @@ async fn a_full_disk_drops_log_lines_but_no_response() {
     let plan = plan.edge_setting("log", "access", access("/dev/full", "combined"));
     let mut cluster = started(plan).await;
     let edge = &mut cluster.edges[0];
+    // The edge logs a request before it closes the connection.
+    let request = format!("GET /page HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
     for _ in 0..VISITS {
-        assert_eq!(edge.get("/page").await.unwrap().status, 200);
+        let response = raw(edge.http, request.as_bytes()).await.unwrap();
+        assert_eq!(raw_status(&response), Some(200));
     }
     let output = edge.log();
     let reported = eventually("the write error is logged", async || {

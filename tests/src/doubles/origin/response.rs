@@ -303,14 +303,15 @@ async fn send_body(
             let size = format!("{length:x}\r\n");
             writer.write_all(size.as_bytes()).await?;
         }
+        // Count first, because a test may read the count as soon as its client has the bytes.
+        shared
+            .body_bytes
+            .fetch_add(length as u64, Ordering::Relaxed);
         writer.write_all(&chunk).await?;
         if framing == Framing::Chunked {
             writer.write_all(b"\r\n").await?;
         }
         at += length as u64;
-        shared
-            .body_bytes
-            .fetch_add(length as u64, Ordering::Relaxed);
         if !response.chunk_every.is_zero() {
             sleep(response.chunk_every).await;
         }

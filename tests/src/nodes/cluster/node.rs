@@ -218,7 +218,8 @@ impl Node {
         args.push("--take-over");
         let new = self.process.insert(self.spawn(&self.binary, &args)?);
         let serves = eventually("the new process serves", async || match new.try_wait()? {
-            Some(status) => Ok(Err(status)),
+            // This also waits for the rest of its log.
+            Some(_) => Ok(Err(new.wait().await?)),
             None if new.log().matching("serving").is_empty() => anyhow::bail!("not yet"),
             None => Ok(Ok(())),
         });
