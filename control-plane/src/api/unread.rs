@@ -4,7 +4,6 @@
 use std::{
     pin::Pin,
     task::{Context, Poll},
-    time::Duration,
 };
 
 use axum::{
@@ -13,12 +12,13 @@ use axum::{
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use runtime::timer::TimeLimit;
 use tokio::{sync::oneshot, time::timeout};
 
 /// Maximum bytes drained from a refused body: twice the largest body that any route accepts (a warming job's URLs).
 const DROPPED_BYTES_MAX: u64 = 32 << 20;
 /// Timeout for draining, so that a slow client does not delay its error response for long.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
+const DRAIN_TIME_MAX: TimeLimit = TimeLimit::from_secs(2);
 
 /// Runs the handler, and drains the rest of the body, within limits, before it returns a 4xx response.
 pub(super) async fn drain(request: Request, next: Next) -> Response {
@@ -36,7 +36,7 @@ pub(super) async fn drain(request: Request, next: Next) -> Response {
     let is_refusal = response.status().is_client_error() && !waits;
     if let (true, Ok(body)) = (is_refusal, left.try_recv()) {
         // If the request body is too large or too slow to drain, the client may miss the error response.
-        let _ = timeout(DRAIN_TIME_MAX, discard(body)).await;
+        let _ = timeout(DRAIN_TIME_MAX.get(), discard(body)).await;
     }
     response
 }

@@ -15,6 +15,7 @@ use http::{HeaderMap, header::EXPECT};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
+use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::{http2::Http2Body, interim_queue::StreamInterimQueue};
@@ -24,7 +25,7 @@ use self::{http2::Http2Body, interim_queue::StreamInterimQueue};
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long an unread body is drained after the response: long enough for the response and the client's in-flight bytes
 /// to arrive, too short for an upload.
-pub(crate) const LINGER: Duration = Duration::from_secs(2);
+pub(crate) const LINGER: TimeLimit = TimeLimit::from_secs(2);
 
 /// Why a body ended early.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;

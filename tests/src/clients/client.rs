@@ -65,10 +65,6 @@ pub struct HashedResponse {
     pub bytes: u64,
     /// Hash of the body.
     pub hash: blake3::Hash,
-    /// The time of the body's first byte, or of its end if it is empty.
-    pub first_byte: Instant,
-    /// The time at which the body ended.
-    pub last_byte: Instant,
 }
 
 /// A response whose first bytes have arrived.
@@ -376,25 +372,20 @@ impl Connection {
 pub async fn digest(parts: http::response::Parts, mut body: Incoming) -> Result<HashedResponse> {
     let mut hasher = blake3::Hasher::new();
     let mut bytes = 0;
-    let mut first_byte = None;
     while let Some(frame) = timeout(READ_TIMEOUT, body.frame())
         .await
         .context("body stalled")?
     {
         if let Ok(data) = frame.context("body aborted")?.into_data() {
-            first_byte.get_or_insert_with(Instant::now);
             bytes += data.len() as u64;
             hasher.update(&data);
         }
     }
-    let last_byte = Instant::now();
     Ok(HashedResponse {
         status: parts.status.as_u16(),
         headers: parts.headers,
         bytes,
         hash: hasher.finalize(),
-        first_byte: first_byte.unwrap_or(last_byte),
-        last_byte,
     })
 }
 

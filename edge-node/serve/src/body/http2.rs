@@ -81,7 +81,7 @@ impl Drop for Http2Body {
             .take_if(|stream| self.lingers && !stream.is_end_stream());
         // Without a runtime the process is about to end.
         if let (Some(mut rest), Ok(runtime)) = (rest, Handle::try_current()) {
-            runtime.spawn(timeout(LINGER, async move {
+            runtime.spawn(timeout(LINGER.get(), async move {
                 while let Some(Ok(data)) = rest.data().await {
                     release(&mut rest, data.len());
                 }

@@ -49,7 +49,7 @@ impl Linger {
     pub(super) fn closing() -> Self {
         Self {
             phase: Phase::Closing,
-            until: Box::pin(sleep(LINGER)),
+            until: Box::pin(sleep(LINGER.get())),
         }
     }
 
@@ -83,7 +83,7 @@ impl Linger {
                 }
                 Phase::Closing => {
                     ready!(socket.poll_shutdown(context))?;
-                    self.until.as_mut().reset(Instant::now() + LINGER);
+                    self.until.as_mut().reset(Instant::now() + LINGER.get());
                     self.phase = Phase::HalfClosed;
                 }
                 Phase::HalfClosed if is_over => return Poll::Ready(Ok(())),
