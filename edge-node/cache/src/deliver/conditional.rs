@@ -27,12 +27,16 @@ pub enum Verdict {
 /// clients (RFC 9110 §3.7). They are done because a client that sends `If-Match` wants an error rather than bytes of
 /// another version to mix with its own.
 pub fn evaluate(request: &HeaderMap, status: StatusCode, stored: &HeaderMap) -> Verdict {
-    // RFC 9110 §13.2.1: preconditions apply only if the response would otherwise be a success.
-    if !status.is_success() {
-        return Verdict::Proceed;
-    }
     // Compression does not change which version an ETag names.
     let own = EntityTag::of(stored).map(etag::original);
+    // RFC 9110 §13.2.1: preconditions apply only if the response would otherwise be a success. They come before the
+    // range, so they also apply to a 416, if it shows which version the origin has.
+    let has_validator = own.is_some() || stored.contains_key(header::LAST_MODIFIED);
+    let applies =
+        status.is_success() || (status == StatusCode::RANGE_NOT_SATISFIABLE && has_validator);
+    if !applies {
+        return Verdict::Proceed;
+    }
     if request.contains_key(header::IF_MATCH) {
         let matches = |tag: &EntityTag<'_>| own.is_some_and(|own| own.strongly_matches(tag));
         if !lists_etag(request, &header::IF_MATCH, matches) {
@@ -196,13 +200,15 @@ mod tests {
             (vec![(um, MODIFIED), (ms, MODIFIED)], NotModified),
         ] {
             let request = map(&request);
-            assert_eq!(
-                evaluate(&request, StatusCode::OK, &stored),
-                expected,
-                "{request:?}"
-            );
-            // Preconditions are ignored if the response is not a 2xx (RFC 9110 §13.2.1).
+            let beyond_end = StatusCode::RANGE_NOT_SATISFIABLE;
+            for status in [StatusCode::OK, beyond_end] {
+                let verdict = evaluate(&request, status, &stored);
+                assert_eq!(verdict, expected, "{status} {request:?}");
+            }
+            // Preconditions are ignored for other errors (RFC 9110 §13.2.1), and for a 416 without a validator.
             assert_eq!(evaluate(&request, StatusCode::NOT_FOUND, &stored), Proceed);
+            let dated = map(&[("date", SENT)]);
+            assert_eq!(evaluate(&request, beyond_end, &dated), Proceed);
         }
     }
 
