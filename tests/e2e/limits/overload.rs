@@ -299,6 +299,7 @@ async fn concurrent_fills_are_limited() {
         .origin
         .route("/hot", MockResponse::bytes("hot").max_age(600));
     stored(fixture.edge(), "/hot").await;
+    fixture.until("edge_cache_fills", "", 0.0).await;
     let mut misses = fixture.misses(5);
     for _ in 0..3 {
         let response = misses.join_next().await.unwrap().unwrap().unwrap();
