@@ -383,6 +383,8 @@ impl Checker {
         if has_control && is_starting {
             return None;
         }
+        let visible = self.view.borrow().serving_edges().count();
+        self.purges.record_visible_edges(visible);
         // A control plane that is cut off from its store knows no more than a peer.
         let queried_ms = self.purges.now_ms();
         let furthest = self.query_peers(reuse, peers_pace()).await;

@@ -128,7 +128,7 @@ struct Shared {
     is_released: AtomicBool,
     /// Whether the last write of purge records to disk failed.
     is_unwritten: AtomicBool,
-    /// The number of edges, as a control plane last reported it; 0 if none has.
+    /// The number of edges in the cluster; 0 if no control plane has reported it.
     edges: AtomicUsize,
     /// By how many milliseconds this node's clock is ahead of a control plane's.
     clock_ahead_ms: AtomicI64,
@@ -357,7 +357,14 @@ impl Purges {
         self.shared.edges.store(edges, Ordering::Relaxed);
     }
 
-    /// Returns the number of edges that a control plane last reported; 0 if none has.
+    /// Raises the number of edges to those that are `visible` in gossip. Some may have joined since the last report.
+    pub fn record_visible_edges(&self, visible: usize) {
+        if self.edges() > 0 {
+            self.shared.edges.fetch_max(visible, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the number of edges in the cluster; 0 if no control plane has reported it.
     pub fn edges(&self) -> usize {
         self.shared.edges.load(Ordering::Relaxed)
     }

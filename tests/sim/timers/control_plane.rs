@@ -12,7 +12,10 @@ use http_body_util::Full;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::world::{API, CONTROL, EDGE, EDGES, SECOND, TESTER, get, origin, until, with_cluster};
+use super::world::{
+    API, CONTROL, EDGE, EDGES, SECOND, TESTER, get, origin, ready, sees_its_peer, until,
+    with_cluster, with_starting_cluster,
+};
 use crate::hosts::{SimResponse, admin, send};
 
 const API_HOST: &str = "api.test";
@@ -117,6 +120,24 @@ fn an_edge_that_is_disconnected_for_half_a_minute_goes_to_the_origin_first() {
         let explained = admin(EDGE, "/explain?url=http://site.test/a").await?;
         let doubt = explained["purges"]["doubt"].as_str().unwrap_or_default();
         ensure!(doubt.starts_with("cut off"), "{explained}");
+        Ok(())
+    });
+}
+
+/// The control plane has reported a single edge, which would be a majority by itself.
+#[test]
+fn a_disconnected_edge_counts_an_edge_that_joined_after_the_control_planes_last_report() {
+    with_starting_cluster("shield = 'none'", async || {
+        let origin = origin().await?;
+        turmoil::hold(EDGES[1], CONTROL);
+        ready(EDGE).await?;
+        sleep(5 * SECOND).await;
+        turmoil::hold(EDGE, CONTROL);
+        turmoil::release(EDGES[1], CONTROL);
+        sees_its_peer(EDGE).await?;
+        let cut_at = miss_a_purge(&origin).await?;
+        sleep_until(cut_at + PURGE_LIMIT).await;
+        ensure!(get(EDGE, "/a").await?.0.text() == "new");
         Ok(())
     });
 }

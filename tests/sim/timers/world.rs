@@ -44,6 +44,20 @@ pub(super) fn with_one_edge(keys: &str, scenario: impl AsyncFnOnce() -> Result<(
 
 /// Like [`with_one_edge`], with a control plane and [`EDGES`].
 pub(super) fn with_cluster(keys: &str, scenario: impl AsyncFnOnce() -> Result<()> + 'static) {
+    with_starting_cluster(keys, async || {
+        for edge in EDGES {
+            ready(edge).await?;
+            sees_its_peer(edge).await?;
+        }
+        scenario().await
+    });
+}
+
+/// Like [`with_cluster`], but runs `scenario` while the nodes start.
+pub(super) fn with_starting_cluster(
+    keys: &str,
+    scenario: impl AsyncFnOnce() -> Result<()> + 'static,
+) {
     let dir = tempfile::tempdir().unwrap();
     let secret = dir.path().join("secret");
     write_secret(&secret).unwrap();
@@ -72,18 +86,17 @@ pub(super) fn with_cluster(keys: &str, scenario: impl AsyncFnOnce() -> Result<()
         );
         start_edge(&mut simulation, name, dir.path(), settings);
     }
-    run(simulation, async move {
-        for edge in EDGES {
-            ready(edge).await?;
-            until(async || {
-                let peers = hosts::admin(edge, "/peers").await?;
-                ensure!(peers["peers"][0]["phase"] == "ready", "{peers}");
-                Ok(())
-            })
-            .await?;
-        }
-        scenario().await
-    });
+    run(simulation, scenario());
+}
+
+/// Waits until `edge` knows that the other one is ready.
+pub(super) async fn sees_its_peer(edge: &str) -> Result<()> {
+    until(async || {
+        let peers = hosts::admin(edge, "/peers").await?;
+        ensure!(peers["peers"][0]["phase"] == "ready", "{peers}");
+        Ok(())
+    })
+    .await
 }
 
 /// Forwards [`API`] to the control plane's listener, as an SSH tunnel would. Without a token, only its own machine may write.
@@ -126,7 +139,7 @@ fn run(mut simulation: Simulation, scenario: impl Future<Output = Result<()>> + 
     while !simulation.step().unwrap() {}
 }
 
-async fn ready(edge: &str) -> Result<()> {
+pub(super) async fn ready(edge: &str) -> Result<()> {
     let is_ready = async || {
         let response = hosts::get(&format!("{edge}:9090"), "/readyz").await?;
         ensure!(response.status == 200, "{edge} is not ready");
