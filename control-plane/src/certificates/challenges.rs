@@ -13,7 +13,7 @@ use cluster::{
     membership::node::NodeInfo,
     wire::acme_challenge_name,
 };
-use runtime::{net::Net, sync::locked};
+use runtime::{net::Net, sync::locked, timer::TimeLimit};
 use tokio::{
     sync::{Semaphore, watch},
     time::{sleep, timeout},
@@ -37,12 +37,12 @@ use crate::{
 };
 
 /// How long an order waits for all live name servers to serve its challenge.
-const NAME_SERVERS_TIMEOUT: Duration = Duration::from_secs(20);
+const NAME_SERVERS_TIMEOUT: TimeLimit = TimeLimit::from_secs(20);
 /// How long a resolver may reuse a response with TTL 0. A name and its wildcard share a TXT record, so the CA's resolver
 /// may have just fetched it for the other order.
 const RESOLVER_REUSE_MAX: Duration = Duration::from_secs(1);
 /// How long an order waits for all live nodes to have its HTTP token.
-const NODES_TIMEOUT: Duration = Duration::from_secs(10);
+const NODES_TIMEOUT: TimeLimit = TimeLimit::from_secs(10);
 
 impl Certificates {
     /// Checks whether DNS challenges can be published.
@@ -218,7 +218,8 @@ impl AcmeChallenges for ClusterChallenges {
                 .all(|server| server.steering.zone_version >= version),
         };
         let mut topology = self.topology.clone();
-        if timeout(limit, topology.wait_for(is_served)).await.is_err() {
+        let serving = topology.wait_for(is_served);
+        if timeout(limit.get(), serving).await.is_err() {
             warn!(
                 name,
                 "some nodes lack the ACME challenge, so the order may fail; `control-plane nodes` shows them"

@@ -4,7 +4,6 @@ use std::{
     collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    time::Duration,
 };
 
 pub use domain::base::Rtype;
@@ -12,7 +11,10 @@ use domain::{
     base::{Message, MessageBuilder, Name, iana::Rcode},
     rdata::AllRecordData,
 };
-use runtime::net::{Net, SystemNet};
+use runtime::{
+    net::{Net, SystemNet},
+    timer::TimeLimit,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
@@ -21,7 +23,7 @@ use tokio::{
 /// The port of DNS.
 pub const PORT: u16 = 53;
 /// Timeout for one query.
-const TIMEOUT: Duration = Duration::from_millis(1500);
+const TIMEOUT: TimeLimit = TimeLimit::from_millis(1500);
 /// Maximum size of a UDP response: queries have no EDNS.
 const DATAGRAM_BYTES_MAX: usize = 512;
 /// Maximum number of resolvers that are tried, as in the C library.
@@ -179,7 +181,7 @@ async fn exchange(
         }
         parse(over_tcp(server, query.as_slice()).await?)
     };
-    let response = timeout(TIMEOUT, exchanging)
+    let response = timeout(TIMEOUT.get(), exchanging)
         .await
         .unwrap_or_else(|_| Err(io::Error::other("no response")))?;
     match response.header().rcode() {

@@ -73,7 +73,7 @@ pub(crate) async fn look_up(
     resolver: &Resolver,
     comparison: Comparison,
 ) -> (Vec<DnsChange>, Vec<String>) {
-    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let deadline = Instant::now() + LOOKUP_TIMEOUT.get();
     let lookups = stream::iter(comparison).map(|((name, rtype), values)| async move {
         let now = until(deadline, resolver.lookup(&name, rtype)).await;
         (name, rtype, values, now.and_then(Result::ok))

@@ -4,11 +4,11 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    time::Duration,
 };
 
 use cluster::{certificate::names::is_public, membership::node::NodeInfo, wire::Zone};
 use futures_util::future::join_all;
+use runtime::timer::TimeLimit;
 use steering::{
     dns::{
         client::{self, Protocol, Rtype, Values},
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::Dns;
 
 /// Timeout for looking up the delegation.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+const LOOKUP_TIMEOUT: TimeLimit = TimeLimit::from_secs(4);
 /// Maximum number of addresses of one name server that are checked.
 const ADDRESSES_MAX: usize = 4;
 
@@ -78,7 +78,7 @@ impl DnsProblem {
 pub(crate) async fn check(dns: &Dns, zone: &Zone, edges: &[&NodeInfo]) -> Delegation {
     let at_parent = async |rtype| {
         timeout(
-            LOOKUP_TIMEOUT,
+            LOOKUP_TIMEOUT.get(),
             Box::pin(dns.resolver.lookup_at_parent(&zone.name, rtype)),
         )
         .await?
@@ -135,7 +135,7 @@ async fn glue_of(dns: &Dns, zone: &Zone, server: &str) -> Option<(String, Values
         .then(|| dns.resolver.glue(&zone.name, server))?;
     Some((
         server.to_owned(),
-        timeout(LOOKUP_TIMEOUT, lookup).await.ok()??,
+        timeout(LOOKUP_TIMEOUT.get(), lookup).await.ok()??,
     ))
 }
 

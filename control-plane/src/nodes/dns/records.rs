@@ -1,9 +1,10 @@
 //! The DNS records that an owner must create, in order, and whether they are in place.
 
-use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use cluster::wire::{Zone, acme_challenge_name};
 use futures_util::{StreamExt, stream};
+use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use steering::dns::{
@@ -17,7 +18,7 @@ use super::delegation::Delegation;
 /// Maximum number of hosts that are looked up concurrently.
 pub(super) const LOOKUPS_MAX: usize = 32;
 /// Timeout for the lookups of all hosts. The rest are reported as unknown.
-pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const LOOKUP_TIMEOUT: TimeLimit = TimeLimit::from_secs(6);
 /// Number of edges whose addresses an apex gets.
 const APEX_EDGES: usize = 2;
 
@@ -111,7 +112,7 @@ pub(crate) async fn of_hosts(
     hosts: Vec<Host>,
     edges: &[Vec<IpAddr>],
 ) -> Vec<DnsRecord> {
-    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let deadline = Instant::now() + LOOKUP_TIMEOUT.get();
     let mut checks = Vec::new();
     let may_need_records =
         |host: &Host| !zone.contains(&host.name) || (host.is_ordered && !zone.records.is_empty());
