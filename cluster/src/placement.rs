@@ -7,10 +7,6 @@
 //! cluster shield there is also the region's shield, and no request passes through two of its nodes.
 //!
 //! With `shield = "auto"`, the candidates are the nodes on the fastest [routes] to the origin.
-//!
-//! **Bounded load**: a first shield that is [overloaded](is_overloaded) passes requests on to the next one. Only the
-//! shield decides that, from its own view. If peers judged its load from gossip, two peers with different information
-//! would use two shields for one key.
 
 pub mod routes;
 
@@ -18,7 +14,7 @@ use std::borrow::Cow;
 
 use crate::{
     membership::{
-        node::{Load, NodeId, NodeInfo, SITE_KEYS, UNREACHABLE_MS},
+        node::{NodeId, NodeInfo, SITE_KEYS, UNREACHABLE_MS},
         view::ClusterView,
     },
     object::key::{Key, mix},
@@ -36,17 +32,8 @@ const NEAR_ORIGIN_MAX: usize = 16;
 const NEAR_ORIGIN_FACTOR: f64 = 2.0;
 /// A node whose origin latency is within this many milliseconds of the lowest always counts as near.
 const NEAR_ORIGIN_MS: f64 = 10.0;
-/// A node with more than this many times the mean load of the candidates is overloaded. A smaller factor would react to
-/// gossip delays.
-const SPILL_FACTOR: f64 = 1.5;
-/// Load below which no node is overloaded, even if all others are idle (see [`load`]).
-const SPILL_LOAD_MIN: f64 = 1.0;
 /// Capacity assumed for a node that publishes none: the default cache size of an edge.
 const CAPACITY_DEFAULT: u64 = 10 << 30;
-/// The number of concurrent requests that counts as a full load.
-const IN_FLIGHT_FULL: f64 = 200.0;
-/// The bytes per second that count as a full load: 1 Gbit/s.
-const BYTES_PER_S_FULL: f64 = 125e6;
 
 impl ClusterView {
     /// Returns the nodes that know the [required keys](Site::required_key) of `site`. Only they can be its shields or
@@ -145,30 +132,6 @@ pub fn order(key: Key, nodes: Vec<&NodeInfo>) -> Vec<&NodeInfo> {
     let mut scored: Vec<(f64, &NodeInfo)> = scored.collect();
     scored.sort_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.id.cmp(&b.1.id)));
     scored.into_iter().map(|(_, node)| node).collect()
-}
-
-/// Checks whether `node`, one of `nodes`, is too loaded to be the shield for new objects.
-pub fn is_overloaded(node: &NodeId, nodes: &[&NodeInfo]) -> bool {
-    let limit = spill_limit(nodes);
-    nodes
-        .iter()
-        .any(|known| known.id == *node && load(known) > limit)
-}
-
-/// Returns the load above which one of `nodes` is overloaded. The limit is above the mean, so not all can exceed it.
-pub fn spill_limit(nodes: &[&NodeInfo]) -> f64 {
-    let sum: f64 = nodes.iter().map(|node| load(node)).sum();
-    let mean = sum / nodes.len().max(1) as f64;
-    (mean * SPILL_FACTOR).max(SPILL_LOAD_MIN)
-}
-
-/// Returns a node's load, where 1 is a full load.
-pub fn load(node: &NodeInfo) -> f64 {
-    let Load {
-        in_flight,
-        bytes_per_s,
-    } = node.load;
-    f64::from(in_flight) / IN_FLIGHT_FULL + bytes_per_s as f64 / BYTES_PER_S_FULL
 }
 
 /// Returns the score of `node` for `key`; the highest score is the first shield. With `-w / ln h` and `h` uniform in
@@ -294,27 +257,18 @@ mod tests {
         }
     }
 
+    /// Otherwise nodes with different gossip would disagree.
     #[test]
-    fn an_overloaded_node_has_far_more_load_than_the_others() {
+    fn the_order_does_not_depend_on_load() {
         let mut nodes = edges(4);
-        let busy = nodes[0].id.clone();
         let before: Vec<String> = shields(7, &nodes).iter().map(|&n| n.to_owned()).collect();
-        let mut overloaded = |loads: [u32; 4]| {
-            for (node, in_flight) in nodes.iter_mut().zip(loads) {
-                node.load.in_flight = in_flight;
-            }
-            // The order must not depend on load, or nodes with different gossip would disagree.
-            assert_eq!(shields(7, &nodes), before);
-            let all: Vec<&NodeInfo> = nodes.iter().collect();
-            is_overloaded(&busy, &all)
-        };
-        // The node is the only busy one, but is not above the minimum load for being overloaded.
-        assert!(!overloaded([200, 0, 0, 0]));
-        assert!(overloaded([900, 0, 0, 0]));
-        // No node is overloaded if all have the same load.
-        assert!(!overloaded([900, 900, 900, 900]));
-        assert!(!overloaded([0, 900, 0, 0]));
-        assert!(!is_overloaded(&busy, &[]));
+        for node in nodes
+            .iter_mut()
+            .filter(|node| node.id.as_str() == before[0])
+        {
+            node.load.in_flight = 900;
+        }
+        assert_eq!(shields(7, &nodes), before);
     }
 
     #[test]
@@ -386,15 +340,5 @@ mod tests {
             prop_assert_eq!(shields(number, &nodes), expected);
         }
 
-        /// Whatever the loads, at least one node is not overloaded.
-        #[test]
-        fn at_least_one_node_is_never_overloaded(loads in prop::collection::vec((0..5_000_u32, 0..1_000_000_000_u64), 1..20)) {
-            let mut nodes = edges(loads.len());
-            for (node, (in_flight, bytes_per_s)) in nodes.iter_mut().zip(loads) {
-                node.load = Load { in_flight, bytes_per_s };
-            }
-            let all: Vec<&NodeInfo> = nodes.iter().collect();
-            prop_assert!(nodes.iter().any(|node| !is_overloaded(&node.id, &all)));
-        }
     }
 }

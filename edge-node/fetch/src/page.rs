@@ -238,7 +238,6 @@ impl Fetcher {
             id: holder.id.clone(),
             addr: holder.addr.clone(),
             level: Level::Origin,
-            may_send_on: false,
         });
         let node = holder.or_else(|| last_hop.cloned())?;
         upstream.shields.is_distant(&node.id).then_some(node)

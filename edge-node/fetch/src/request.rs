@@ -139,8 +139,6 @@ pub struct Client {
 pub(crate) struct Requester {
     pub(crate) level: Level,
     pub(crate) node: Option<NodeId>,
-    /// Whether the requesting node knows another shield that it may be referred to.
-    pub(crate) may_be_referred: bool,
     /// Whether the node has requested a slice, which it does only if it knows that the URL is cacheable.
     pub(crate) wants_slice: bool,
     /// The callback for interim responses, set if the node forwarded a visitor's request. Such a node also gets
@@ -152,7 +150,6 @@ impl Requester {
     const CLIENT: Self = Self {
         level: Level::Client,
         node: None,
-        may_be_referred: false,
         wants_slice: false,
         forwarder: None,
     };
@@ -344,7 +341,6 @@ impl SiteRequest {
                 ..self.client
             },
             requester: Requester {
-                may_be_referred: false,
                 forwarder: None,
                 ..self.requester.clone()
             },

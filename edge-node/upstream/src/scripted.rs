@@ -179,7 +179,6 @@ impl ScriptedServer {
             id: name.parse().unwrap(),
             addr: self.address(),
             level: Level::Region,
-            may_send_on: false,
         }
     }
 

@@ -10,11 +10,8 @@ pub mod protocol;
 pub mod report;
 pub mod route;
 
-use std::sync::{Arc, Mutex};
-
 use http::HeaderMap;
 
-use self::route::SpillDeadlines;
 use crate::peers::{Peers, is_impersonal};
 
 /// The shields of all keys. Clones share everything.
@@ -25,7 +22,6 @@ pub struct Shields {
     is_enabled: bool,
     /// Whether shields may get all of a visitor's headers.
     shares_headers: bool,
-    spilling: Arc<Mutex<SpillDeadlines>>,
 }
 
 impl Shields {
@@ -34,7 +30,6 @@ impl Shields {
             peers,
             is_enabled,
             shares_headers,
-            spilling: Arc::default(),
         }
     }
 

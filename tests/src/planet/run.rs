@@ -80,8 +80,7 @@ enum Event {
 enum Fault {
     Miss,
     Timeout,
-    /// The shield declined, to avoid a wait cycle or to redirect to the next shield. This does not count against its
-    /// health.
+    /// The shield declined, to avoid a wait cycle. This does not count against its health.
     Declined,
 }
 
@@ -90,8 +89,8 @@ enum Fault {
 enum Step {
     /// A cache-only request to a peer.
     Hold(usize),
-    /// A request to a shield, with the level and whether it may redirect to the next shield.
-    Fill(usize, Level, bool),
+    /// A request to a shield, with its level.
+    Fill(usize, Level),
     Origin,
 }
 
@@ -348,7 +347,7 @@ impl Run {
                 let fetch = self.fetches.len();
                 let steps = self.steps(node, object, level);
                 let fills = steps.iter().filter_map(|step| match step {
-                    Step::Fill(_, level, _) => Some(*level),
+                    Step::Fill(_, level) => Some(*level),
                     Step::Hold(_) | Step::Origin => None,
                 });
                 self.fetches.push(Fetch {
@@ -457,20 +456,7 @@ impl Run {
             return self.at(until, Event::Failed(fetch, peer, Fault::Timeout));
         }
         match step {
-            Step::Fill(_, level, true)
-                if self.edges[peer].state(object).is_none()
-                    && placement::is_overloaded(
-                        &self.edges[peer].info.id,
-                        &self.candidates(peer, level),
-                    ) =>
-            {
-                let delay = noisy(self.world.rtt_ms(node, peer) / 2.0, &mut self.rng);
-                self.at(
-                    self.now_ms + delay,
-                    Event::Failed(fetch, peer, Fault::Declined),
-                );
-            }
-            Step::Fill(_, level, _) => self.want(peer, object, level, Waiter::Fetch(fetch)),
+            Step::Fill(_, level) => self.want(peer, object, level, Waiter::Fetch(fetch)),
             _ if self.edges[peer].state(object) == Some(State::Cached) => {
                 self.deliver(fetch, peer, self.now_ms);
             }

@@ -90,7 +90,6 @@ mod tests {
             id: id.parse().unwrap(),
             addr: String::new(),
             level: Level::Region,
-            may_send_on: false,
         });
         let sources = |has_strong_etag: bool, changes_after: usize| {
             let mut remaining = RemainingSources::new(&shields, has_strong_etag);
@@ -130,7 +129,6 @@ mod tests {
             id: "edge-1".parse().unwrap(),
             addr: String::new(),
             level,
-            may_send_on: false,
         });
         let mut remaining = RemainingSources::new(&shields, true);
         remaining.skip_regional_shields();

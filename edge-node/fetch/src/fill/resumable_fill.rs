@@ -55,7 +55,6 @@ impl Fetcher {
             id: holder.id.clone(),
             addr: holder.addr.clone(),
             level: RESUME_LEVEL,
-            may_send_on: false,
         };
         let rest = Err(StopReason::failed(
             "switching to the only holder as a shield",

@@ -374,7 +374,7 @@ impl Fetcher {
     ) -> ShieldStep {
         debug!(home = %shield.id, uri = %request.head.uri, refusal = refusal.label(), "shield refused the request");
         let error = match refusal {
-            Refusal::Crossed | Refusal::Unknown | Refusal::Behind | Refusal::SentOn => {
+            Refusal::Crossed | Refusal::Unknown | Refusal::Behind => {
                 filler.set_reach(reach as u8);
                 return ControlFlow::Continue((filler, leader));
             }

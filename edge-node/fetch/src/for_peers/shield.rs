@@ -506,7 +506,6 @@ impl PeerService {
         request.requester = Requester {
             level: fill_request.level,
             node: Some(fill_request.requester),
-            may_be_referred: protocol::may_be_redirected(&fill_request.fields),
             wants_slice: slice.is_some(),
             forwarder,
         };

@@ -191,18 +191,6 @@ impl Fetcher {
         ))
     }
 
-    /// Checks whether the requester should be referred to the next shield.
-    fn should_refer(&self, request: &SiteRequest) -> bool {
-        let upstream = &self.services.upstream;
-        let requester = &request.requester;
-        requester.may_be_referred
-            && upstream.shields.should_redirect(
-                request.site(),
-                request.object.url_key,
-                requester.level,
-            )
-    }
-
     /// Starts a fill or joins the running one. Returns `None` if the lookup must be repeated.
     async fn fill_as_shield(
         self: &Arc<Self>,
@@ -211,20 +199,11 @@ impl Fetcher {
         stored: Option<Arc<Entry>>,
         fwd: Fwd,
     ) -> Option<ShieldResult> {
-        match &mut role {
-            FillRole::Follow(waiter) => {
-                let reach = waiter.reach().await;
-                if reach.is_some_and(|reach| !may_join(request.requester.level, reach)) {
-                    return Some(ShieldResult::Refused(Refusal::Crossed));
-                }
-            }
-            // Never refer the requester elsewhere for an object that is already being fetched here or only needs
-            // revalidation: one node decides for a key and sticks to its decision.
-            FillRole::Fill(_) if stored.is_none() && self.should_refer(request) => {
-                role.leave();
-                return Some(ShieldResult::Refused(Refusal::SentOn));
-            }
-            FillRole::Fill(_) => {}
+        if let FillRole::Follow(waiter) = &mut role
+            && let Some(reach) = waiter.reach().await
+            && !may_join(request.requester.level, reach)
+        {
+            return Some(ShieldResult::Refused(Refusal::Crossed));
         }
         let result = self.fill_or_join(request, role, stored, fwd).await;
         self.shield_result(request, result, fwd).await

@@ -14,8 +14,7 @@
 //! `cdn-purged` says which purges the requester knows. A shield that lacks some of them catches up first, or responds
 //! that it is behind.
 //!
-//! `cdn-next: known` says that the requester knows a second shield, so an overloaded first shield redirects it there.
-//! `cdn-next: asked` marks the request to that second shield.
+//! `cdn-next: asked` marks the request to a second shield.
 //!
 //! `cdn-slice: PIECE,KEY` requests one piece as an object of its own: piece number `PIECE` of the object `KEY`.
 //! Requests to holders use the header in the same way.
@@ -58,9 +57,9 @@ pub use self::{
     private::{ConditionsSent, PrivateResponse, ResponseHead},
     request::{
         CLAIM_HEADER, Forwarded, HAVE_HEADER, SLICE_HEADER, SWARM_HEADER, ShieldRequest, Slice,
-        VisitorRequest, anonymous_headers, is_for_second_shield, may_be_redirected, parse_claim,
-        parse_confirmed, parse_first_piece, parse_purge_position, parse_scheme_and_port,
-        parse_slice, parse_visitor, request_headers,
+        VisitorRequest, anonymous_headers, is_for_second_shield, parse_claim, parse_confirmed,
+        parse_first_piece, parse_purge_position, parse_scheme_and_port, parse_slice, parse_visitor,
+        request_headers,
     },
 };
 pub(super) use self::{
@@ -348,10 +347,7 @@ mod tests {
             health: Arc::default(),
             shares_headers: true,
         };
-        let shield = ShieldTarget {
-            may_send_on: true,
-            ..server.as_shield("edge-2")
-        };
+        let shield = server.as_shield("edge-2");
         let headers = HeaderMap::new();
         let wanted = ShieldRequest {
             scheme: Scheme::Https,

@@ -21,9 +21,8 @@ impl Shields {
         let [region, cluster] = self.shields_of(&view, site, key);
         let label = placement::origin_label(site).unwrap_or_default();
         let report = |shields: &[&NodeInfo]| -> Vec<ShieldReport> {
-            let limit = placement::spill_limit(shields);
             let most = shields.iter().take(SHIELDS_REPORTED_MAX);
-            most.map(|node| ShieldReport::of(node, &label, limit, node.id == *me))
+            most.map(|node| ShieldReport::of(node, &label, node.id == *me))
                 .collect()
         };
         let asked = self.route(site, key, Level::Client);
@@ -68,13 +67,8 @@ pub struct ShieldReport {
 }
 
 impl ShieldReport {
-    fn of(node: &NodeInfo, label: &str, limit: f64, is_me: bool) -> Self {
-        let load = placement::load(node);
-        let mut why = if load > limit {
-            format!("by its hash, but redirects new objects: load {load:.2} over {limit:.2}")
-        } else {
-            format!("by its hash; load {load:.2} of {limit:.2}")
-        };
+    fn of(node: &NodeInfo, label: &str, is_me: bool) -> Self {
+        let mut why = "by its hash".to_owned();
         match node.origins_ms.get(label) {
             Some(ms) if *ms >= UNREACHABLE_MS => why.push_str(", cannot reach the origin"),
             Some(ms) => why.push_str(&format!(", {ms:.1} ms from the origin")),

@@ -5,8 +5,6 @@
 //! may wait only for a fill whose reach is below the request's level ([`may_join`]). So the level falls along any chain
 //! of requests and waiting fills, even if nodes disagree about which of them is the shield.
 
-use std::time::Duration;
-
 use cluster::{
     membership::{
         node::{NodeId, NodeInfo},
@@ -17,10 +15,8 @@ use cluster::{
     site::{Site, rules::Shield},
 };
 use serde::Serialize;
-use tokio::time::Instant;
 
 use super::Shields;
-use crate::locked;
 
 /// The level of a request in the shield hierarchy, or the highest level that a fill uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -30,7 +26,7 @@ pub enum Level {
     Origin,
     /// A request to the cluster's first shield.
     Cluster,
-    /// A request to the cluster's second shield, because the first failed or redirected. The second may itself be
+    /// A request to the cluster's second shield, because the first failed. The second may itself be
     /// fetching from the first, for a visitor; this request then waits for that fill.
     ClusterNext,
     /// A request to the region's first shield.
@@ -83,54 +79,6 @@ pub struct ShieldTarget {
     pub addr: String,
     /// The level of the request to the shield.
     pub level: Level,
-    /// Whether the shield may redirect to the next one when it is overloaded.
-    pub may_send_on: bool,
-}
-
-/// For which keys this node redirects to the second shield, because it is their first shield and overloaded.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SpillFlags {
-    /// Whether to redirect keys for which this node is the region's first shield.
-    pub region: bool,
-    /// Whether to redirect keys for which this node is the cluster's first shield.
-    pub cluster: bool,
-}
-
-impl SpillFlags {
-    /// Narrows the flags to one key, given this node's `rank` among the cluster's shields: first (0), second (1) or
-    /// none. A cluster shield does not redirect because of its region's load: the region's next shield could then use
-    /// only this node, and would fetch the key as well.
-    #[must_use]
-    fn of_key(self, rank: Option<usize>) -> Self {
-        let region = match rank {
-            Some(0) => self.cluster,
-            Some(_) => false,
-            None => self.region,
-        };
-        Self { region, ..self }
-    }
-}
-
-/// After an overload, keep redirecting for this long, until the second shield's digest lists what it fetched. Otherwise
-/// a key would have two shields at once.
-const SPILL_DURATION: Duration = Duration::from_secs(10);
-
-/// Until when this overloaded node redirects requests to the second shield, as a regional and as a cluster shield.
-#[derive(Debug, Default)]
-pub(super) struct SpillDeadlines([Option<Instant>; 2]);
-
-impl SpillDeadlines {
-    /// Returns for which keys to redirect now. `is_overloaded`: whether the region's and the cluster's keys overload
-    /// this node.
-    fn now(&mut self, is_overloaded: [bool; 2], now: Instant) -> SpillFlags {
-        for (until, is_overloaded) in self.0.iter_mut().zip(is_overloaded) {
-            if is_overloaded {
-                *until = Some(now + SPILL_DURATION);
-            }
-        }
-        let [region, cluster] = self.0.map(|until| until.is_some_and(|until| now < until));
-        SpillFlags { region, cluster }
-    }
 }
 
 /// The shields that a fill tries in order, before the origin.
@@ -152,57 +100,41 @@ pub struct Step {
     pub level: Level,
     /// The shield's node ID.
     pub id: NodeId,
-    /// Whether the shield may redirect to the next one.
-    pub may_redirect: bool,
 }
 
 /// Returns the shields that `me` tries before the origin, for a request of `level`. `region` and `cluster` are the
 /// key's shields, in order of rank.
-///
-/// Only the first shield may redirect, to the second, so that one node decides which edge fetches a key.
 pub fn steps(
     level: Level,
     shield: Shield,
     me: &NodeId,
     region: &[NodeId],
     cluster: &[NodeId],
-    spilling: SpillFlags,
 ) -> Vec<Step> {
     let regional = shield != Shield::None && level > Level::RegionNext;
     let global = matches!(shield, Shield::Cluster | Shield::Auto) && level > Level::ClusterNext;
     let is_end = global && cluster.first() == Some(me);
     let mut route: Vec<Step> = Vec::new();
     // One shield for each level: [`SHIELDS_TRIED_MAX`].
-    for (is_used, levels, shields, spills) in [
+    for (is_used, levels, shields) in [
         // The cluster's first shield uses no regional shield: every route ends there, or at the cluster's second
         // shield.
         (
             regional && !is_end,
             [Level::Region, Level::RegionNext] as [_; SHIELDS_TRIED_MAX],
             region,
-            spilling.region,
         ),
-        (
-            global,
-            [Level::Cluster, Level::ClusterNext],
-            cluster,
-            spilling.cluster,
-        ),
+        (global, [Level::Cluster, Level::ClusterNext], cluster),
     ] {
-        for (turn, (id, level)) in shields.iter().zip(levels).enumerate() {
+        for (id, level) in shields.iter().zip(levels) {
             if id == me {
-                if turn == 0 && spills {
-                    continue;
-                } else {
-                    // This node is the next shield in rank, so it fetches the object itself.
-                    break;
-                }
+                // This node is the next shield in rank, so it fetches the object itself.
+                break;
             }
             if is_used && !route.iter().any(|step| step.id == *id) {
                 route.push(Step {
                     level,
                     id: id.clone(),
-                    may_redirect: turn == 0 && shields.len() > 1,
                 });
             }
         }
@@ -220,47 +152,21 @@ impl Shields {
         let view = peers.view();
         let [region, cluster] = self.shields_of(&view, site, key);
         let names = |shields: &[&'_ NodeInfo]| shields.iter().map(|node| node.id.clone()).collect();
-        let spilling = self.spilling(&region, &cluster);
         let region: Vec<_> = names(&region);
         let cluster: Vec<_> = names(&cluster);
-        steps(
-            level,
-            site.shield(),
-            peers.me(),
-            &region,
-            &cluster,
-            spilling,
-        )
-        .into_iter()
-        .filter_map(|step| {
-            // Skip a shield without a public key, because it would get the visitor's request unencrypted.
-            let node = view.node(&step.id);
-            let node = node.filter(|node| node.key.is_some() || !peers.can_sign())?;
-            Some(ShieldTarget {
-                addr: peers.address(node).to_owned(),
-                id: step.id,
-                level: step.level,
-                may_send_on: step.may_redirect,
+        steps(level, site.shield(), peers.me(), &region, &cluster)
+            .into_iter()
+            .filter_map(|step| {
+                // Skip a shield without a public key, because it would get the visitor's request unencrypted.
+                let node = view.node(&step.id);
+                let node = node.filter(|node| node.key.is_some() || !peers.can_sign())?;
+                Some(ShieldTarget {
+                    addr: peers.address(node).to_owned(),
+                    id: step.id,
+                    level: step.level,
+                })
             })
-        })
-        .collect()
-    }
-
-    /// Checks whether to redirect a request of `level` for `key` to the next shield, because this node is the first
-    /// shield and overloaded.
-    pub fn should_redirect(&self, site: &Site, key: Key, level: Level) -> bool {
-        let view = self.peers.view();
-        let [region, cluster] = self.shields_of(&view, site, key);
-        let spilling = self.spilling(&region, &cluster);
-        let (shields, spills) = match level {
-            Level::Region => (region, spilling.region),
-            Level::Cluster => (cluster, spilling.cluster),
-            _ => return false,
-        };
-        spills
-            && shields
-                .first()
-                .is_some_and(|first| first.id == *self.peers.me())
+            .collect()
     }
 
     /// Returns the measured routes to the origin of `site`, if it has `shield = "auto"`.
@@ -289,16 +195,6 @@ impl Shields {
         let view = self.peers.view();
         self.routes(&view, site)
             .is_some_and(|routes| routes.is_relay_for(requester))
-    }
-
-    /// Returns for which keys this node now redirects, given the load of one key's shields.
-    fn spilling(&self, region: &[&NodeInfo], cluster: &[&NodeInfo]) -> SpillFlags {
-        let is_overloaded =
-            [region, cluster].map(|shields| placement::is_overloaded(self.peers.me(), shields));
-        let mut until = locked(&self.spilling);
-        let mut shields = cluster.iter().take(SHIELDS_TRIED_MAX);
-        let rank = shields.position(|shield| shield.id == *self.peers.me());
-        until.now(is_overloaded, Instant::now()).of_key(rank)
     }
 
     /// Returns the shields of `key` for this node's region and for the cluster; empty if the site does not use them.
@@ -354,18 +250,10 @@ mod tests {
         me: &str,
         region: &[&str],
         cluster: &[&str],
-        spilling: SpillFlags,
     ) -> String {
         let region = ids(region);
         let cluster = ids(cluster);
-        let route = steps(
-            level,
-            shield,
-            &me.parse().unwrap(),
-            &region,
-            &cluster,
-            spilling,
-        );
+        let route = steps(level, shield, &me.parse().unwrap(), &region, &cluster);
         let words: Vec<String> = route
             .iter()
             .map(|step| {
@@ -375,15 +263,6 @@ mod tests {
             .collect();
         words.join(" ")
     }
-
-    const CALM: SpillFlags = SpillFlags {
-        region: false,
-        cluster: false,
-    };
-    const BUSY: SpillFlags = SpillFlags {
-        region: true,
-        cluster: true,
-    };
 
     #[test]
     fn the_route_depends_on_the_fill_level_and_shield_mode() {
@@ -425,77 +304,13 @@ mod tests {
             (Level::Cluster, Shield::Cluster, "d", ""),
             (Level::Cluster, Shield::Region, "d", ""),
         ] {
-            let route = route_text(level, shield, me, &region, &cluster, CALM);
+            let route = route_text(level, shield, me, &region, &cluster);
             assert_eq!(route, expected, "{level:?} {shield:?} {me}");
         }
-        let nobody = |spilling| route_text(Level::Client, Shield::Cluster, "a", &[], &[], spilling);
-        assert_eq!((nobody(CALM), nobody(BUSY)), (String::new(), String::new()));
-    }
-
-    /// An overloaded first shield fetches through the second one, and redirects others to it.
-    #[test]
-    fn overloaded_first_shield_fetches_through_the_second() {
-        let region = ["a", "b", "c", "d"];
-        let cluster = ["x", "a", "y"];
-        for (level, shield, me, expected) in [
-            (Level::Client, Shield::Region, "a", "region-next:b"),
-            (Level::Client, Shield::Region, "b", "region:a"),
-            (Level::Client, Shield::Region, "d", "region:a region-next:b"),
-            (Level::Client, Shield::Cluster, "x", "cluster-next:a"),
-            (Level::Region, Shield::Cluster, "x", "cluster-next:a"),
-            (
-                Level::Client,
-                Shield::Cluster,
-                "a",
-                "region-next:b cluster:x",
-            ),
-            (Level::Region, Shield::Region, "a", ""),
-            (Level::Cluster, Shield::Cluster, "x", ""),
-        ] {
-            let route = route_text(level, shield, me, &region, &cluster, BUSY);
-            assert_eq!(route, expected, "{level:?} {shield:?} {me}");
-        }
-        // A single shield has none to redirect to.
-        let alone = |me| route_text(Level::Client, Shield::Region, me, &["a"], &[], BUSY);
-        assert_eq!((alone("a"), alone("b")), (String::new(), "region:a".into()));
-        let [d, alone] = [&["a", "b", "d"][..], &["a"]].map(|region| {
-            let region = ids(region);
-            let me = "d".parse().unwrap();
-            let route = steps(Level::Client, Shield::Region, &me, &region, &[], BUSY);
-            route
-                .iter()
-                .map(|step| step.may_redirect)
-                .collect::<Vec<_>>()
-        });
-        assert_eq!((d, alone), (vec![true, false], vec![false]));
-    }
-
-    #[test]
-    fn a_busy_shield_keeps_redirecting_for_a_while() {
-        let mut until = SpillDeadlines::default();
-        let start = Instant::now();
-        let mut at =
-            |ms, is_overloaded| until.now(is_overloaded, start + Duration::from_millis(ms));
-        let only_region = SpillFlags {
-            region: true,
-            cluster: false,
-        };
-        assert_eq!(at(0, [false, false]), CALM);
-        assert_eq!(at(10, [true, false]), only_region);
-        assert_eq!(at(5_000, [true, false]), only_region);
-        assert_eq!(at(14_999, [false, false]), only_region);
-        assert_eq!(at(15_000, [false, false]), CALM);
-        assert_eq!(at(15_001, [true, true]), BUSY);
-    }
-
-    #[test]
-    fn cluster_shields_ignore_regional_overload() {
-        for (region, cluster) in [(true, false), (false, true)] {
-            let spilling = SpillFlags { region, cluster };
-            assert_eq!(spilling.of_key(None), spilling);
-            assert_eq!(spilling.of_key(Some(0)), if cluster { BUSY } else { CALM });
-            assert!(!spilling.of_key(Some(1)).region);
-        }
+        assert_eq!(
+            route_text(Level::Client, Shield::Cluster, "a", &[], &[]),
+            ""
+        );
     }
 
     /// The level falls with every request and with every fill that is waited for, even if nodes
@@ -517,12 +332,8 @@ mod tests {
                     let with = |c| ["a", "b", "d"].map(|me| (*r, c, me));
                     views.iter().flat_map(move |c| with(*c))
                 }) {
-                    let [calm, busy] = [CALM, BUSY]
-                        .map(|spilling| route_text(level, shield, me, region, cluster, spilling));
-                    for (route, word) in [&calm, &busy]
-                        .into_iter()
-                        .flat_map(|route| route.split_whitespace().map(move |word| (route, word)))
-                    {
+                    let route = route_text(level, shield, me, region, cluster);
+                    for word in route.split_whitespace() {
                         let requested = word.split(':').next().unwrap();
                         let first = requested.strip_suffix("-next").unwrap_or(requested);
                         let query = format!("level={first}");

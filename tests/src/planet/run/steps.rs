@@ -14,7 +14,7 @@ use upstream::{
         ranking,
         selection::{self, Claim, HOLDERS_TRIED_BY_SHIELD_MAX, HOLDERS_TRIED_MAX},
     },
-    shield::route::{self, Level, SpillFlags},
+    shield::route::{self, Level},
 };
 
 use super::{Run, Step, number_of};
@@ -29,7 +29,7 @@ impl Run {
             (Strategy::NoPeers, _) => {}
             (Strategy::Hashing, Level::Client) => {
                 let owner = self.owner(key);
-                steps.extend((owner != node).then_some(Step::Fill(owner, Level::Region, false)));
+                steps.extend((owner != node).then_some(Step::Fill(owner, Level::Region)));
             }
             (Strategy::Hashing, _) => {}
             (Strategy::Nearest, _) => {
@@ -48,9 +48,11 @@ impl Run {
                         .map(Step::Hold),
                 );
                 let shields = self.route(node, key, level);
-                steps.extend(shields.iter().map(|shield| {
-                    Step::Fill(number_of(&shield.id), shield.level, shield.may_redirect)
-                }));
+                steps.extend(
+                    shields
+                        .iter()
+                        .map(|shield| Step::Fill(number_of(&shield.id), shield.level)),
+                );
             }
         }
         steps.push_back(Step::Origin);
@@ -58,7 +60,7 @@ impl Run {
     }
 
     /// Returns the shield candidates of `node` at `level`.
-    pub(super) fn candidates(&self, node: usize, level: Level) -> Vec<&NodeInfo> {
+    fn candidates(&self, node: usize, level: Level) -> Vec<&NodeInfo> {
         let region = &self.edges[node].info.region;
         let own = self.regions.get(region).map_or(&[][..], Vec::as_slice);
         let all = match level {
@@ -72,14 +74,10 @@ impl Run {
     fn route(&self, node: usize, key: Key, level: Level) -> Vec<route::Step> {
         let me = &self.edges[node].info;
         let [region, cluster] = [Level::Region, Level::Cluster].map(|l| self.candidates(node, l));
-        let spilling = SpillFlags {
-            region: placement::is_overloaded(&me.id, &region),
-            cluster: placement::is_overloaded(&me.id, &cluster),
-        };
         let names = |shields: Vec<&NodeInfo>| shields.into_iter().map(|n| n.id.clone()).collect();
         let region: Vec<NodeId> = names(placement::region_shields(key, &me.region, region));
         let cluster: Vec<NodeId> = names(placement::order(key, cluster));
-        route::steps(level, Shield::Cluster, &me.id, &region, &cluster, spilling)
+        route::steps(level, Shield::Cluster, &me.id, &region, &cluster)
     }
 
     /// The neighbours with `key` in their digests, the nearest first.

@@ -113,8 +113,6 @@ pub enum Refusal {
     Behind,
     /// The site has taken the object down.
     TakenDown,
-    /// The shield has more load than others, and redirects to the next one.
-    SentOn,
 }
 
 /// The start of a node's part in a swarm.
@@ -148,7 +146,6 @@ impl Refusal {
             Self::OriginBusy | Self::OriginOverloaded => "origin_busy",
             Self::Behind => "behind",
             Self::TakenDown => "taken_down",
-            Self::SentOn => "sent_on",
             Self::OriginFailed(_) | Self::OriginError { .. } => "origin_failed",
         }
     }

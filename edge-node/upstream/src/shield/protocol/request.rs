@@ -33,8 +33,6 @@ const FROM_HEADER: &str = "cdn-from";
 pub const SWARM_HEADER: &str = "cdn-swarm";
 /// Request: whether the requester knows a second shield, or this request goes to it.
 const NEXT_HEADER: &str = "cdn-next";
-/// The `cdn-next` value for a first shield, if there is a second one.
-const NEXT_KNOWN: &str = "known";
 /// The `cdn-next` value for the second shield.
 const NEXT_REQUESTED: &str = "asked";
 /// Request: the position in the purge log up to which the requester knows every purge, `LOG,NUMBER`.
@@ -188,15 +186,10 @@ pub struct Slice {
     pub whole: Key,
 }
 
-/// Sets `cdn-next` if `shield` is a second shield, or may redirect to one.
+/// Sets `cdn-next` if `shield` is a second shield.
 pub(super) fn set_next_header(shield: &ShieldTarget, headers: &mut HeaderMap) {
-    let next = match (shield.level.is_next(), shield.may_send_on) {
-        (true, _) => Some(NEXT_REQUESTED),
-        (false, true) => Some(NEXT_KNOWN),
-        (false, false) => None,
-    };
-    if let Some(next) = next {
-        headers.insert(NEXT_HEADER, HeaderValue::from_static(next));
+    if shield.level.is_next() {
+        headers.insert(NEXT_HEADER, HeaderValue::from_static(NEXT_REQUESTED));
     }
 }
 
@@ -212,13 +205,6 @@ pub fn parse_visitor(headers: &HeaderMap) -> Option<IpAddr> {
 /// Returns the visitor's claim in a request, if it has a valid one.
 pub fn parse_claim(headers: &HeaderMap) -> Option<Claim> {
     parse_header(headers, CLAIM_HEADER)
-}
-
-/// Checks whether the requester can be redirected to a second shield.
-pub fn may_be_redirected(headers: &HeaderMap) -> bool {
-    headers
-        .get(NEXT_HEADER)
-        .is_some_and(|next| next == NEXT_KNOWN)
 }
 
 /// Checks whether the request addresses this node as the second shield.
