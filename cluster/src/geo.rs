@@ -2,7 +2,6 @@
 //! `record` decodes its records, `archive` unpacks its file, and `reload` reloads it.
 
 mod archive;
-pub mod coordinates;
 mod database;
 mod record;
 mod reload;
@@ -15,7 +14,7 @@ pub use self::{
 };
 
 /// Mean radius of the Earth (IUGG).
-pub(crate) const EARTH_RADIUS_KM: f64 = 6371.0088;
+const EARTH_RADIUS_KM: f64 = 6371.0088;
 /// RTT per kilometre. Light in fibre travels 200 km per millisecond, it goes there and back, and cables are 1.5 times
 /// as long as the great circle. The measured median between 49 cloud regions is 0.017.
 pub const MS_PER_KM: f64 = 1.5 * 2.0 / 200.0;

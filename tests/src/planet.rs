@@ -1,5 +1,5 @@
 //! A discrete-event simulation of up to some thousand nodes at real sites, in virtual time. All decisions are made by
-//! the project's own code: digests, ranking, selection, health, coordinates, placement.
+//! the project's own code: digests, ranking, selection, health, placement.
 //!
 //! In reading order: [`world`]: places and round trips; [`demand`]: requests of clients; [`plan`]: parameters; `edge`:
 //! one node; [`run`](mod@run): the events; [`outcome`]: results; [`report`]: the table of results.

@@ -27,7 +27,7 @@ pub(super) const DIRECT_INTERVAL: Duration = Duration::from_millis(600);
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(2_700);
 /// A round that starts later than this shows a machine that is too overloaded to handle direct heartbeats.
 const DIRECT_LATENESS_MAX: Duration = Duration::from_millis(50);
-/// The keys whose changes are not news: they spread with the next exchanges, at any pace.
+/// The keys whose changes are not news: they spread with the next exchanges, at any pace. Only 0.4.0 and earlier send `at`.
 const MEASUREMENTS: [&str; 3] = ["rtt", "at", "load"];
 /// The key that is no news in a large cluster either, where it changes on some edge all the time.
 const DIGEST: &str = "digest";

@@ -14,11 +14,7 @@ use super::{
     steering::SteeringInfo,
     tunnels::{ConnectedTunnels, LABEL_CHARS, TUNNELS_MAX},
 };
-use crate::{
-    crypto::identity::PublicKey,
-    geo::{GeoPoint, coordinates::Coordinate},
-    purge::Position,
-};
+use crate::{crypto::identity::PublicKey, geo::GeoPoint, purge::Position};
 
 /// Maximum number of gossip keys per node.
 const KEYS_MAX: usize = 24;
@@ -183,8 +179,6 @@ pub struct NodeInfo {
     pub trust_version: u64,
     /// Measured round-trip times to other nodes, in milliseconds.
     pub round_trips_ms: BTreeMap<NodeId, f64>,
-    /// The node's network coordinate; `None` until there are enough measurements.
-    pub coordinate: Option<Coordinate>,
     /// The cache size in bytes, or 0 if unknown. Used as the node's weight in key placement.
     pub capacity_bytes: u64,
     /// Clock skew relative to the control planes in seconds, positive if ahead. 0 if unknown, or small enough for
@@ -226,7 +220,6 @@ impl NodeInfo {
             certificates_version: 0,
             trust_version: 0,
             round_trips_ms: BTreeMap::new(),
-            coordinate: None,
             capacity_bytes: 0,
             clock_ahead_s: 0,
             origins_ms: BTreeMap::new(),
@@ -335,9 +328,6 @@ impl NodeInfo {
         if let Some(digest) = self.digest {
             keys.push(("digest", format!("{},{}", digest.epoch, digest.seq)));
         }
-        if let Some(coordinate) = self.coordinate {
-            keys.push(("at", coordinate.to_text()));
-        }
         let round_trips = self.round_trips_ms.iter().take(ROUND_TRIPS_MAX);
         let origins = self.origins_ms.iter().take(ORIGINS_MAX);
         for (key, value) in [
@@ -397,10 +387,6 @@ impl NodeInfo {
             let (latitude, longitude): (f64, f64) = pair("geo", text)?;
             node.location =
                 Some(GeoPoint::new(latitude, longitude).ok_or_else(|| unreadable("geo", text))?);
-        }
-        if let Some(text) = get("at") {
-            let at = Coordinate::from_text(text, node.location);
-            node.coordinate = Some(at.ok_or_else(|| unreadable("at", text))?);
         }
         let (in_flight, bytes_per_s) = get("load").map_or(Ok((0, 0)), |text| pair("load", text))?;
         node.load = Load {
@@ -552,7 +538,6 @@ mod tests {
         node.trust_version = 7;
         node.purged = Position { log: 9, seq: 4 };
         node.round_trips_ms.insert("edge-2".parse().unwrap(), 12.5);
-        node.coordinate = Coordinate::from_text("1.5,-20.0,0.0,3.1,0.25", node.location);
         node.capacity_bytes = 10 << 30;
         node.clock_ahead_s = -3_600;
         node.origins_ms.insert("www".into(), 31.5);
@@ -600,7 +585,6 @@ mod tests {
             ("geo", "91,0"),
             ("load", "x,1"),
             ("rtt", "edge-2=NaN"),
-            ("at", "1,2,3"),
             ("origins", "www=-1"),
             ("capacity", "much"),
             ("clock", "late"),

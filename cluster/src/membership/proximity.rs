@@ -1,12 +1,11 @@
 //! Estimates the cost of a request to another node. Used by both edges and the control plane. No I/O.
 //!
-//! The best available source is used, in this order: a measured round-trip time (RTT), a prediction from coordinates,
-//! the distance, the region labels.
+//! The best available source is used, in this order: a measured round-trip time (RTT), the distance, the region labels.
 
 use serde::Serialize;
 
 use crate::{
-    geo::{GeoPoint, LIGHT_MS_PER_KM, MS_PER_KM, NEAR_MS, coordinates::Prediction},
+    geo::{GeoPoint, LIGHT_MS_PER_KM, MS_PER_KM, NEAR_MS},
     membership::node::{Load, NodeInfo},
 };
 
@@ -32,8 +31,6 @@ pub enum CostSource {
     Measured,
     /// An RTT that the other node measured, or that the control plane knows.
     Reported,
-    /// The coordinates of both nodes.
-    Coordinates,
     /// The distance.
     Distance,
     /// The same region label.
@@ -49,8 +46,6 @@ pub struct NetworkPath {
     pub measured_ms: Option<f64>,
     /// The RTT in milliseconds, as measured by the other node.
     pub reported_ms: Option<f64>,
-    /// The RTT that the nodes' coordinates predict.
-    pub predicted: Option<Prediction>,
     /// Great-circle distance in kilometres, if both locations are known.
     pub distance_km: Option<f64>,
     /// Whether both have the same region label.
@@ -63,10 +58,6 @@ impl NetworkPath {
         Self {
             measured_ms: me.round_trips_ms.get(&other.id).copied(),
             reported_ms: other.round_trips_ms.get(&me.id).copied(),
-            predicted: me
-                .coordinate
-                .zip(other.coordinate)
-                .and_then(|(mine, theirs)| mine.predict(&theirs)),
             distance_km: distance_km(me.location, other.location),
             same_region: same_region(&me.region, &other.region),
         }
@@ -87,8 +78,6 @@ impl NetworkPath {
             (possible(ms), CostSource::Measured)
         } else if let Some(ms) = self.reported_ms {
             (possible(ms), CostSource::Reported)
-        } else if let Some(by) = self.predicted {
-            (possible(by.ms), CostSource::Coordinates)
         } else if let Some(km) = self.distance_km {
             (NEAR_MS + km * MS_PER_KM, CostSource::Distance)
         } else if self.same_region {
@@ -109,10 +98,6 @@ impl NetworkPath {
         match why {
             CostSource::Measured => format!("{rtt_ms:.1} ms measured{}", km()),
             CostSource::Reported => format!("{rtt_ms:.1} ms reported{}", km()),
-            CostSource::Coordinates => {
-                let margin = self.predicted.map_or(0.0, |by| by.margin_ms);
-                format!("{ms:.1} ms predicted by coordinates ± {margin:.1}")
-            }
             CostSource::Distance => format!("{ms:.1} ms by distance{}", km()),
             CostSource::Region => format!("{ms:.0} ms by the same region"),
             CostSource::Unknown => "its location is unknown".to_owned(),
@@ -146,10 +131,6 @@ mod tests {
         let mut path = NetworkPath {
             measured_ms: Some(40.0),
             reported_ms: Some(41.0),
-            predicted: Some(Prediction {
-                ms: 60.0,
-                margin_ms: 12.0,
-            }),
             distance_km: Some(1_000.0),
             same_region: true,
         };
@@ -171,9 +152,6 @@ mod tests {
             "41.0 ms reported, 1000 km",
         );
         path.reported_ms = None;
-        let words = "60.0 ms predicted by coordinates ± 12.0";
-        check(&path, 60.0, CostSource::Coordinates, words);
-        path.predicted = None;
         check(
             &path,
             20.0,

@@ -1,5 +1,5 @@
 //! Publishes this node's state to the cluster: load, digest version and origin latencies once a second; measured
-//! round-trip times and the coordinate when they are due.
+//! round-trip times when they are due.
 
 use std::{
     collections::BTreeMap,
@@ -8,12 +8,9 @@ use std::{
 };
 
 use cache::Cache;
-use cluster::{
-    geo::coordinates::Coordinate,
-    membership::{
-        Membership,
-        node::{Load, NodeId},
-    },
+use cluster::membership::{
+    Membership,
+    node::{Load, NodeId},
 };
 use runtime::clock::Clock;
 use state::metrics::Metrics;
@@ -47,7 +44,6 @@ pub(crate) async fn run(
     };
     let mut before = (Instant::now(), 0);
     let mut trips_published: Option<Instant> = None;
-    let mut coordinate_published: Option<(Coordinate, Instant)> = None;
     loop {
         ticks.tick().await;
         let sent = metrics.sent_bytes.load(Ordering::Relaxed);
@@ -65,12 +61,6 @@ pub(crate) async fn run(
         let round_trips = trips_published
             .is_none_or(is_due)
             .then(|| upstream.peers.round_trips());
-        let coordinate = upstream.peers.coordinate().filter(|coordinate| {
-            coordinate_published.is_none_or(|(published, at)| {
-                is_due(at) && coordinate.should_publish(&published, now - at)
-            })
-        });
-        coordinate_published = coordinate.map(|c| (c, now)).or(coordinate_published);
         let origins = upstream.origins.times();
         membership.update(|me| {
             me.load = load;
@@ -79,13 +69,12 @@ pub(crate) async fn run(
                 me.round_trips_ms = new;
                 trips_published = Some(now);
             }
-            me.coordinate = coordinate.or(me.coordinate);
             me.origins_ms = origins;
         });
     }
 }
 
-/// Returns the interval between announcements of the round-trip times or the coordinate, in a cluster of `nodes`.
+/// Returns the interval between announcements of the round-trip times, in a cluster of `nodes`.
 fn round_trips_interval(nodes: u32) -> Duration {
     INTERVAL.max(INTERVAL * nodes.saturating_pow(2) / SMALL_CLUSTER.pow(2))
 }

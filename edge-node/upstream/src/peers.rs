@@ -49,7 +49,6 @@ use std::{
 use arc_swap::ArcSwapOption;
 use cluster::{
     crypto::identity::NodeKey,
-    geo::coordinates::Coordinate,
     membership::{
         node::{NodeId, NodeInfo, ROUND_TRIPS_MAX, Role},
         proximity::NetworkPath,
@@ -109,8 +108,6 @@ struct Inner {
     health: Arc<Health>,
     /// The peers that requests are waiting for, each with the time for which it has been watched.
     watched: Mutex<HashMap<NodeId, watch::Sender<Duration>>>,
-    /// This node's network coordinate, from measured round trips; `None` until the first one.
-    coordinate: Mutex<Option<Coordinate>>,
     ranking: Arc<ArcSwapOption<PeersResponse>>,
     data_dir: PathBuf,
     /// The budget for hedged requests; `None` if hedging is off.
@@ -150,7 +147,6 @@ impl Peers {
             lookups: AtomicU64::new(0),
             health: health.unwrap_or_default(),
             watched: Mutex::default(),
-            coordinate: Mutex::default(),
             ranking: Arc::default(),
             data_dir,
             hedges: hedge.then(Mutex::default),
@@ -223,11 +219,6 @@ impl Peers {
         self.0.health.with(peer, |health| {
             health.distance_ms().or_else(|| health.round_trip_ms())
         })
-    }
-
-    /// Returns this node's network coordinate, to publish through gossip; `None` until a round trip was measured.
-    pub fn coordinate(&self) -> Option<Coordinate> {
-        *locked(&self.0.coordinate)
     }
 
     /// Returns the other serving edges in `region` that do not advertise `key`, with their addresses.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use cluster::{
-    geo::{GeoPoint, coordinates::Coordinate},
+    geo::GeoPoint,
     membership::node::{NodeInfo, Phase, Role},
     object::{digest::Holdings, key::Key},
 };
@@ -28,7 +28,6 @@ pub(super) struct Edge {
     pub(super) alive: bool,
     pub(super) holdings: Holdings,
     pub(super) health: BTreeMap<usize, PeerHealth>,
-    pub(super) coordinate: Coordinate,
     /// The peers whose digests it has, nearest first.
     pub(super) neighbours: Vec<usize>,
     /// When the edge's uplink will have finished its current transfers, in milliseconds.
@@ -57,7 +56,6 @@ impl Edge {
             alive: true,
             holdings: Holdings::new(1),
             health: BTreeMap::new(),
-            coordinate: Coordinate::at(Some(point)),
             neighbours: Vec::new(),
             uplink_free_ms: 0.0,
             sent_bytes: 0,

@@ -10,7 +10,7 @@ pub enum Strategy {
     Hashing,
     /// It tries the peers whose digests list the key, geographically nearest first, then the origin.
     Nearest,
-    /// This CDN's strategy: peers chosen by digests, measurements, coordinates and health, then the key's shields.
+    /// This CDN's strategy: peers chosen by digests, measurements and health, then the key's shields.
     Measured,
 }
 

@@ -106,10 +106,7 @@ fn best_first<T>(mut all: Vec<T>, limit: usize, key: impl Fn(&T) -> (f64, &NodeI
 
 #[cfg(test)]
 mod tests {
-    use cluster::{
-        geo::coordinates::Coordinate,
-        membership::node::{Load, Phase, Role},
-    };
+    use cluster::membership::node::{Load, Phase, Role};
     use proptest::prelude::*;
 
     use super::*;
@@ -177,21 +174,6 @@ mod tests {
         assert_eq!(ranked[0].why, "1.0 ms reported, 478 km");
         assert_eq!(ranked[0].peer_addr, "near:7947");
         assert!((ranked[0].distance_km.unwrap() - 479.0).abs() < 10.0);
-    }
-
-    #[test]
-    fn without_measurements_coordinates_decide() {
-        let [mut me, mut near, mut far] = ["me", "near", "far"].map(edge);
-        let at = |text, (lat, lon)| Coordinate::from_text(text, GeoPoint::new(lat, lon));
-        me.coordinate = at("1.0,0.0,0.0,2.5,0.2", FRANKFURT);
-        // The near peer has a slow link.
-        near.coordinate = at("1.0,0.0,0.0,250.0,0.2", PARIS);
-        far.coordinate = at("1.0,0.0,0.0,2.5,0.2", SINGAPORE);
-        let placed_nodes = [placed(&near, Some(PARIS)), placed(&far, Some(SINGAPORE))];
-        let ranked = peers_for(&placed(&me, Some(FRANKFURT)), placed_nodes.into_iter(), 9);
-        assert_eq!(ranked[0].id, far.id);
-        let words = "ms predicted by coordinates ±";
-        assert!(ranked.iter().all(|p| p.why.contains(words)), "{ranked:?}");
     }
 
     #[test]

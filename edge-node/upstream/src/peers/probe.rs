@@ -1,9 +1,8 @@
-//! Pings one peer after the other, so that round trips are known before they matter. This node also calculates its
-//! network coordinate from them.
+//! Pings one peer after the other, so that round trips are known before they matter.
 
 use std::{collections::HashMap, time::Duration};
 
-use cluster::{geo::coordinates::Coordinate, membership::node::NodeId, wire};
+use cluster::{membership::node::NodeId, wire};
 use http::{HeaderMap, StatusCode};
 use rand::{Rng, RngExt as _};
 use tokio::time::{Instant, sleep_until};
@@ -14,7 +13,6 @@ use super::{
     health::{PeerState, Severity},
     ranking::PeerDistance,
 };
-use crate::locked;
 
 /// Time between two pings in a small cluster, until each of the [`NEIGHBOURS`] has had its turn.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +27,6 @@ pub(super) async fn probe(peers: Peers, client: PeerClient) {
     let health = peers.health();
     let mut due = Instant::now();
     let mut probed: HashMap<NodeId, u64> = HashMap::new();
-    let mut own_coordinate: Option<Coordinate> = None;
     for turn in 1.. {
         sleep_until(due).await;
         let interval = if turn < 2 * NEIGHBOURS as u64 {
@@ -48,16 +45,7 @@ pub(super) async fn probe(peers: Peers, client: PeerClient) {
         };
         probed.retain(|id, _| candidates.iter().any(|p| p.node.id == *id));
         probed.insert(peer.node.id.clone(), turn);
-        let pinged = ping(&peers, &client, &peer.node.id, peers.address(&peer.node));
-        let Some(smoothed) = pinged.await else {
-            continue;
-        };
-        let location = peers.view().node(peers.me()).and_then(|me| me.location);
-        let coordinate = own_coordinate.get_or_insert_with(|| Coordinate::at(location));
-        let theirs = peer.node.coordinate;
-        let theirs = theirs.unwrap_or_else(|| Coordinate::at(peer.node.location));
-        coordinate.observe(&theirs, smoothed, &mut rand::rng());
-        *locked(&peers.0.coordinate) = Some(*coordinate);
+        ping(&peers, &client, &peer.node.id, peers.address(&peer.node)).await;
     }
 }
 

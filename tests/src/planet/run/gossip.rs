@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use cluster::{
-    geo::coordinates::Coordinate,
     membership::view::ClusterView,
     object::{digest::Digest, key::Key},
     placement,
@@ -39,12 +38,6 @@ impl Run {
             let load = &mut edge.info.load;
             load.bytes_per_s = ((edge.sent_bytes - edge.gossiped_bytes) as f64 / seconds) as u64;
             edge.gossiped_bytes = edge.sent_bytes;
-            let published = edge.info.coordinate;
-            if published
-                .is_none_or(|published| edge.coordinate.should_publish(&published, Duration::ZERO))
-            {
-                edge.info.coordinate = Some(edge.coordinate);
-            }
             let version = self.digests[node].version();
             if version != Some(edge.holdings.version()) {
                 let response = edge.holdings.update_since(version).encode();
@@ -113,18 +106,7 @@ impl Run {
             0.0
         };
         let took = noisy(self.world.rtt_ms(node, peer), &mut self.rng) + slow;
-        let health = self.health(node, peer);
-        health.measured(took, now);
-        let smoothed = health.round_trip_ms().unwrap_or(took);
-        let Some(info) = &self.published[peer] else {
-            return;
-        };
-        let theirs = info
-            .coordinate
-            .unwrap_or_else(|| Coordinate::at(info.location));
-        self.edges[node]
-            .coordinate
-            .observe(&theirs, smoothed, &mut self.rng);
+        self.health(node, peer).measured(took, now);
     }
 
     /// Chooses the peers that `node` has digests of from now on.
