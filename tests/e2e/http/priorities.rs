@@ -1,11 +1,12 @@
 //! Priorities and flow control over HTTP/2.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use std::{
+    pin::pin,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
 use bytes::Bytes;
+use futures_util::future::{join_all, select};
 use harness::{
     doubles::origin::MockResponse,
     links::proxy::{Conditions, Proxy},
@@ -54,19 +55,19 @@ async fn an_urgent_response_overtakes_images() {
         let line = Proxy::start(&edge.http.to_string(), Conditions::limited(20 * MIB as u64)).await;
         let line = line.unwrap();
         let mut sender = over_http2(line.address()).await;
-        let image_bytes = Arc::new(AtomicUsize::new(0));
-        for _ in 0..32 {
-            let mut sender = sender.clone();
-            let image_bytes = image_bytes.clone();
-            tokio::spawn(async move {
-                let mut body = get(&mut sender, "/image", None).await.into_body();
-                while let Some(Ok(frame)) = body.frame().await {
-                    image_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len), Relaxed);
-                }
-            });
-        }
-        let body = get(&mut sender, path, priority).await.into_body();
-        assert_eq!(body.collect().await.unwrap().to_bytes().len(), 2 * MIB);
+        let image_bytes = AtomicUsize::new(0);
+        let images = [(); 32].map(|()| sender.clone()).map(async |mut sender| {
+            let mut body = get(&mut sender, "/image", None).await.into_body();
+            while let Some(Ok(frame)) = body.frame().await {
+                image_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len), Relaxed);
+            }
+        });
+        let urgent = async {
+            let body = get(&mut sender, path, priority).await.into_body();
+            assert_eq!(body.collect().await.unwrap().to_bytes().len(), 2 * MIB);
+        };
+        // One task reads all responses, so that a busy machine cannot pause only the reader of the urgent one.
+        select(pin!(join_all(images)), pin!(urgent)).await;
         let before = image_bytes.load(Relaxed);
         assert!(
             before < 32 * MIB,

@@ -339,10 +339,14 @@ async fn an_idle_connection_makes_room_for_a_new_one() {
     let mut waiting = KeptConnection::new(fixture.edge()).await;
     waiting.send("/held").await;
 
-    first.is_closed().await;
+    // Either may have been idle for longer, because a thread can pause just after it has sent a response.
+    let mut other = tokio::select! {
+        () = first.is_closed() => second,
+        () = second.is_closed() => first,
+    };
     let mut new = KeptConnection::new(fixture.edge()).await;
     assert!(new.request("/hot").await.ends_with("hot"));
-    second.is_closed().await;
+    other.is_closed().await;
     assert!((fixture.shed("idle-connection").await - 2.0).abs() < 0.5);
     // Now there is room again. Real time: the remaining connections must not be closed later either.
     tokio::time::sleep(2 * SECOND).await;

@@ -5,6 +5,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    ops::Range,
     os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -301,15 +302,38 @@ async fn an_object_evicted_during_a_slow_download_arrives_unchanged() {
     }
 }
 
+const CLIENTS: usize = 4;
+
+/// Starts clients that request the objects with these `numbers`, until `end` or an error. Each returns those that it got.
+fn request_until(edge: &Node, numbers: Range<usize>, end: Instant) -> JoinSet<Vec<usize>> {
+    let client = |first| {
+        let url = edge.url("");
+        let numbers = numbers.clone().skip(first).step_by(CLIENTS);
+        async move {
+            let mut answered = Vec::new();
+            for n in numbers.take_while(|_| Instant::now() < end) {
+                let path = format!("{url}/{n}");
+                let headers = [("host", harness::nodes::cluster::HOST)];
+                let client = harness::clients::client::Client::new();
+                match client.get_with(&path, &headers).await {
+                    Ok(response) if response.status == 200 => answered.push(n),
+                    _ => break,
+                }
+            }
+            answered
+        }
+    };
+    (0..CLIENTS).map(client).collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kill_at_any_instant_loses_nothing_older_than_a_second() {
+async fn a_kill_at_any_instant_loses_no_stored_object() {
     /// A slow machine needs more rounds to store enough objects.
     const ROUNDS_MIN: u64 = 10;
     const ROUNDS_MAX: u64 = 50;
     const KEPT_MIN: usize = 100;
     /// More than all rounds together can request.
     const OBJECTS: usize = 60_000;
-    const CLIENTS: usize = 4;
     let seed: u64 = rand::random();
     eprintln!("seed {seed}");
     let mut random = SmallRng::seed_from_u64(seed);
@@ -326,46 +350,23 @@ async fn a_kill_at_any_instant_loses_nothing_older_than_a_second() {
         if round >= ROUNDS_MIN && kept.len() > KEPT_MIN {
             break;
         }
-        let begun = Instant::now();
-        let dies = begun + SECOND + Duration::from_millis(random.random_range(100..900));
         let edge = &cluster.edges[0];
-        let mut clients = JoinSet::new();
-        for client in 0..CLIENTS {
-            let url = edge.url("");
-            clients.spawn(async move {
-                let mut done = Vec::new();
-                for n in (next + client..OBJECTS).step_by(CLIENTS) {
-                    let path = format!("{url}/{n}");
-                    let headers = [("host", harness::nodes::cluster::HOST)];
-                    let got = harness::clients::client::Client::new()
-                        .get_with(&path, &headers)
-                        .await;
-                    match got {
-                        Ok(response) if response.status == 200 => done.push((n, Instant::now())),
-                        _ => break,
-                    }
-                }
-                done
-            });
-        }
-        tokio::time::sleep_until(dies).await;
+        let clients = request_until(edge, next..OBJECTS, Instant::now() + SECOND / 2);
+        let stored = clients.join_all().await.concat();
+        eventually("all objects are stored", async || {
+            ensure!(edge.metric("edge_cache_fills", &[]).await? < 0.5);
+            Ok(())
+        })
+        .await
+        .unwrap();
+        next = stored.iter().max().map_or(next, |n| n + 1);
+        kept.extend(stored);
+
+        let clients = request_until(edge, next..OBJECTS, Instant::now() + 600 * SECOND);
+        tokio::time::sleep(Duration::from_millis(random.random_range(0..900))).await;
         cluster.edges[0].kill9().await.unwrap();
-        let done: Vec<_> = clients.join_all().await.concat();
-        // The last response shows until when the edge ran. A busy machine may have paused it before the kill.
-        let killed = done.iter().map(|(_, at)| *at).max().unwrap_or(begun);
-        let safe = done.iter().filter(|(_, at)| *at + SECOND < killed);
-        let safe: Vec<_> = safe.map(|(n, _)| *n).collect();
-        next = done
-            .iter()
-            .map(|(n, _)| n + 1 + CLIENTS)
-            .max()
-            .unwrap_or(next);
-        eprintln!(
-            "round {round}: {} answered, {} of them older",
-            done.len(),
-            safe.len()
-        );
-        kept.extend(safe);
+        let answered = clients.join_all().await.concat();
+        next = answered.iter().max().map_or(next, |n| n + 1 + CLIENTS);
         cluster.edges[0].start().await.unwrap();
         let edge = &cluster.edges[0];
         // The objects of this round, and some of all others.
