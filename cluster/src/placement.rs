@@ -14,7 +14,7 @@ use std::borrow::Cow;
 
 use crate::{
     membership::{
-        node::{NodeId, NodeInfo, SITE_KEYS, UNREACHABLE_MS},
+        node::{NodeInfo, SITE_KEYS, UNREACHABLE_MS},
         view::ClusterView,
     },
     object::key::{Key, mix},

@@ -2,9 +2,10 @@
 //!
 //! 1. [`Proxy::handle`] starts its accounting.
 //! 2. [`Proxy::dispatch`] validates it, and gets its site and its [plan](sites::plan).
-//! 3. [`Proxy::serve`] applies the access checks, and then the plan's action: this node's own response, a pass, or a
-//!    lookup, for which the [`Fetcher`] finds or fetches the object.
-//! 4. [`Proxy::finish`] turns an error into a response, and applies the site's response headers.
+//! 3. [`Proxy::complete`] applies the access checks. Those for misses follow in its [`Gate`], if it needs the origin.
+//! 4. [`Proxy::serve`] carries out the plan's action: this node's own response, a pass, or a lookup, for which a
+//!    [`VisitorSearch`](fetch::VisitorSearch) finds or fetches the object.
+//! 5. [`Proxy::finish`] turns an error into a response, and applies the site's response headers.
 //!
 //! A client always reads from an entry, complete or growing, so the same code delivers a hit, a miss and a coalesced
 //! request.
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cache::{Source, deliver::cache_status::Fwd, policy::headers::FALLBACK};
 use cluster::wire::visit;
-use fetch::{Fetcher, SiteRequest, add_server_timing};
+use fetch::{Fetcher, GuestRequests, Miss, MissRules as _, Page, SiteRequest, add_server_timing};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use runtime::{
@@ -42,6 +43,7 @@ use upstream::http_client::grpc;
 
 use self::{
     access::AccessControl,
+    receive::gate::Gate,
     respond::{
         alt_svc,
         body::{InFlightRequest, Payload, Trace},
@@ -65,6 +67,7 @@ pub(crate) struct Proxy {
 /// The state that only client requests need.
 struct ProxyState {
     fetcher: Arc<Fetcher>,
+    guests: Arc<GuestRequests>,
     /// The counters and keys of access rules.
     access: AccessControl,
     compressor: Compressor,
@@ -104,10 +107,12 @@ impl Proxy {
             .as_ref()
             .map(|cluster| cluster.secret.clone());
         let trusted_proxies = TrustedProxies::new(&config.listen.trusted_proxies);
+        let fetcher = Arc::new(fetcher);
         let state = Arc::new(ProxyState {
             compressor: Compressor::new(fetcher.services().clone()),
             access: AccessControl::new(secret),
-            fetcher: Arc::new(fetcher),
+            guests: Arc::new(GuestRequests::new(fetcher.clone())),
+            fetcher,
             certificates,
             floods,
             records,
@@ -213,7 +218,7 @@ impl Proxy {
         // cannot be found. No further request is read after a malformed header block either.
         let closes = flaw.is_some()
             || request.version() < Version::HTTP_2 && !request.body().is_end_stream();
-        let (site_request, upgrade, body) =
+        let (mut site_request, upgrade, body) =
             match self.receive(request, connection, flaw, in_flight.identity()) {
                 Ok(received) => received,
                 Err(error) => {
@@ -221,30 +226,53 @@ impl Proxy {
                 }
             };
         in_flight.belongs_to(&site_request);
-        let mut site_request = Arc::new(site_request);
-        let origin_response = self.serve(&mut site_request, upgrade, body).await;
-        if let Ok(response) = &origin_response {
+        let has_body = !body.is_end_stream();
+        let mut body = Some(body);
+        let mut cookies = Vec::new();
+        let completed = self
+            .complete(&mut site_request, &mut body, &mut cookies)
+            .await;
+        let mut gate = Gate::new(self, site_request, cookies);
+        let result = match completed {
+            Ok(()) => self.serve(&mut gate, upgrade, body, has_body).await,
+            Err(error) => Err(error),
+        };
+        if let Ok(response) = &result {
             in_flight.set_unedited_response(response.headers());
         }
-        let response = self.finish(&site_request, origin_response, closes).await;
+        let response = self.finish(gate, result, closes).await;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             connection.set_tunnel();
         }
         response
     }
 
+    /// Applies the access rules, which may add an identity, and checks the purge state. The request does not change after
+    /// that.
+    async fn complete(
+        &self,
+        request: &mut SiteRequest,
+        body: &mut Option<RequestBody>,
+        cookies: &mut Vec<HeaderValue>,
+    ) -> Result<(), ServeError> {
+        if request.decisions.scheme == SchemeDecision::Serve {
+            self.authorize(request, body, cookies).await?;
+        }
+        if matches!(request.action, Action::LookUp) {
+            request.check_purge_state().await;
+        }
+        Ok(())
+    }
+
     /// Carries out the request's plan.
     async fn serve(
         &self,
-        request: &mut Arc<SiteRequest>,
+        gate: &mut Gate,
         upgrade: Option<hyper::upgrade::OnUpgrade>,
-        body: RequestBody,
+        body: Option<RequestBody>,
+        has_body: bool,
     ) -> Result<Response<Payload>, ServeError> {
-        let has_body = !body.is_end_stream();
-        let mut body = Some(body);
-        if request.decisions.scheme == SchemeDecision::Serve {
-            self.authorize(request, &mut body).await?;
-        }
+        let request = &gate.request;
         let mut own_response = match &request.action {
             Action::RefusePlainHttp => return Err(ServeError::new(Kind::PlainHttp, "")),
             Action::RedirectToHttps => self.redirect_to_https(request)?,
@@ -261,10 +289,10 @@ impl Proxy {
             Action::Respond(fixed) => self.fixed_response(request, fixed),
             Action::NoOrigin => return Err(ServeError::new(Kind::NoOrigin, "")),
             Action::LookUp if !has_body && request.client.login.is_none() => {
-                return self.serve_from_cache(request).await;
+                return self.serve_from_cache(gate).await;
             }
             Action::LookUp | Action::Pass => {
-                return self.forward(request, upgrade, body, has_body).await;
+                return self.forward(gate, upgrade, body, has_body).await;
             }
         };
         // On HTTP/1.1, the next request cannot be found if this body is not read.
@@ -279,36 +307,38 @@ impl Proxy {
     /// Sends a request to the origin without a lookup.
     async fn forward(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         upgrade: Option<hyper::upgrade::OnUpgrade>,
         body: Option<RequestBody>,
         has_body: bool,
     ) -> Result<Response<Payload>, ServeError> {
+        let request = &gate.request;
         if let Some(last) = self.max_forwards_response(request) {
             return last;
         }
         if let Some(upgrade) = upgrade {
-            self.admit_miss(request, &mut None).await?;
-            return Box::pin(self.tunnel(request, upgrade)).await;
+            gate.admit().await?;
+            return Box::pin(self.tunnel(gate, upgrade)).await;
         }
         if !matches!(request.head.method, Method::GET | Method::HEAD) {
-            return self.pass(request, body, Fwd::Method).await;
+            return self.pass(gate, body, &Miss::new(Fwd::Method)).await;
         }
         if request.cache_control.only_if_cached && !has_body {
             return Err(ServeError::new(Kind::OnlyIfCached, ""));
         }
-        self.pass(request, body.filter(|_| has_body), Fwd::Bypass)
-            .await
+        let body = body.filter(|_| has_body);
+        self.pass(gate, body, &Miss::new(Fwd::Bypass)).await
     }
 
     /// Stops interim responses, and returns the final response with the site's changes. An error `closes` the
     /// connection.
     async fn finish(
         &self,
-        request: &Arc<SiteRequest>,
+        mut gate: Gate,
         result: Result<Response<Payload>, ServeError>,
         closes: bool,
     ) -> Response<Payload> {
+        let request = &gate.request;
         if let Some(interim) = &request.client.interim {
             interim.end().await;
         }
@@ -319,7 +349,8 @@ impl Proxy {
             {
                 let (verdict, checks) = request.decisions.fallback;
                 let checks = checks.without(request.decisions.checks);
-                let checking = Box::pin(self.check_fallback(request, verdict, checks));
+                let checking =
+                    Box::pin(self.check_fallback(request, verdict, checks, &mut gate.cookies));
                 checking.await.map(|()| response)
             }
             result => result,
@@ -328,17 +359,16 @@ impl Proxy {
             Ok(response) => (response, None),
             Err(error) => {
                 let request_line = format!("{} {}", request.head.method, request.head.uri);
-                (
-                    self.error_response(Some(request), request_line, &error, closes),
-                    Some(error),
-                )
+                let planned = Some((&**request, gate.forwarded));
+                let response = self.error_response(planned, request_line, &error, closes);
+                (response, Some(error))
             }
         };
         if error.is_none() {
-            let reader = self.fetcher().page_reader(request, &response);
+            let reader = Page::reader(self.fetcher(), request, &response);
             response.body_mut().set_reader(reader);
         }
-        self.edit_response(request, &mut response, error.as_ref());
+        self.edit_response(request, &mut response, error.as_ref(), gate.cookies);
         let started_ms = request.validity.now_ms;
         add_server_timing(
             self.services(),

@@ -7,7 +7,7 @@ use harness::doubles::origin::{MockResponse, Origin};
 use http::Request;
 use tokio::{net::TcpStream, runtime::Builder};
 
-use super::measurement::{REQUESTS, config, edge, fewest_allocations_of};
+use super::measurement::{Allocated, REQUESTS, config, edge, fewest_allocations_of};
 
 const HEADERS: [(&str, &str); 9] = [
     (
@@ -26,51 +26,74 @@ const HEADERS: [(&str, &str); 9] = [
 
 /// A kind of request, and its allocation budget.
 struct Kind {
+    path: &'static str,
     cache_control: &'static str,
     has_new_urls: bool,
     /// A part of `Cache-Status`, which proves that the intended path was measured.
     status: &'static str,
     /// Allocations per request. Raising a budget needs a comment that explains why.
     budget: usize,
+    /// The size of those allocations, in KiB.
+    kib_budget: usize,
 }
 
 #[test]
 fn a_hit_stays_within_its_budget() {
     check(&Kind {
+        path: "/a.jpg",
         cache_control: "max-age=3600",
         has_new_urls: false,
         status: "hit",
         budget: 14,
+        kib_budget: 1,
     });
 }
 
 #[test]
 fn a_pass_stays_within_its_budget() {
     check(&Kind {
+        path: "/a.jpg",
         cache_control: "private",
         has_new_urls: false,
         status: "fwd=",
         budget: 86,
+        kib_budget: 1,
     });
 }
 
 #[test]
 fn a_new_private_url_stays_within_its_budget() {
     check(&Kind {
+        path: "/a.jpg",
         cache_control: "private",
         has_new_urls: true,
         status: "fwd=",
         budget: 92,
+        kib_budget: 1,
+    });
+}
+
+#[test]
+fn a_private_api_call_stays_within_its_budget() {
+    check(&Kind {
+        path: "/api/cart",
+        cache_control: "private",
+        has_new_urls: true,
+        status: "fwd=",
+        budget: 60,
+        kib_budget: 1,
     });
 }
 
 #[test]
 fn a_miss_stays_within_its_budget() {
     check(&Kind {
+        path: "/a.jpg",
         cache_control: "max-age=3600",
         has_new_urls: true,
         status: "stored",
         budget: 132,
+        kib_budget: 1,
     });
 }
 
@@ -81,7 +104,7 @@ fn check(kind: &Kind) {
     let origin = others.block_on(Origin::start()).unwrap();
     let picture = MockResponse::bytes(vec![0; 4 << 10]).header("content-type", "image/jpeg");
     origin.route(
-        "/a.jpg",
+        kind.path,
         picture.header("cache-control", kind.cache_control),
     );
     let site = Site {
@@ -95,23 +118,27 @@ fn check(kind: &Kind) {
     let (client, connection) = others.block_on(h2::client::handshake(stream)).unwrap();
     others.spawn(connection);
 
-    let budget = (kind.budget * REQUESTS) as u64;
+    let budget = Allocated {
+        count: (kind.budget * REQUESTS) as u64,
+        bytes: (kind.kib_budget * 1024 * REQUESTS) as u64,
+    };
     let mut sent = 0;
     let fewest = fewest_allocations_of(&runtime, budget, || {
         let status = others.block_on(get(
             client.clone(),
+            kind.path,
             if kind.has_new_urls { sent } else { 0 },
         ));
         assert!(sent < REQUESTS || status.contains(kind.status), "{status}");
         sent += 1;
     });
-    println!("{fewest} allocations in {REQUESTS} requests");
-    assert!(fewest <= budget, "the budget is {budget}");
+    println!("{fewest:?} in {REQUESTS} requests");
+    assert!(fewest.is_within(budget), "the budget is {budget:?}");
 }
 
-/// Requests the picture with this number, and returns the `Cache-Status`.
-async fn get(client: SendRequest<Bytes>, number: usize) -> String {
-    let mut request = Request::get(format!("http://a.test/a.jpg?id={number}"));
+/// Requests `path` with this number, and returns the `Cache-Status`.
+async fn get(client: SendRequest<Bytes>, path: &str, number: usize) -> String {
+    let mut request = Request::get(format!("http://a.test{path}?id={number}"));
     for (name, value) in HEADERS {
         request = request.header(name, value);
     }

@@ -27,6 +27,20 @@ const RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// Read timeout. It is generous because the machine may be busy, and timing is not under test.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The allocations of a batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Allocated {
+    pub(super) count: u64,
+    /// Their total size. Most of it is that of boxed futures, which are also copied.
+    pub(super) bytes: u64,
+}
+
+impl Allocated {
+    pub(super) fn is_within(self, budget: Self) -> bool {
+        self.count <= budget.count && self.bytes <= budget.bytes
+    }
+}
+
 /// Returns the configuration of an edge with these sites and an optional access log.
 pub(super) fn config(data_dir: &Path, sites: &[Site], log: Option<&str>) -> Config {
     let mut file = ConfigFile::default();
@@ -56,15 +70,19 @@ pub(super) fn fewest_allocations(
     mut send_one: impl FnMut(&mut Client) + Send,
 ) -> u64 {
     let mut client = Client::open(edge);
-    fewest_allocations_of(runtime, budget, move || send_one(&mut client))
+    let budget = Allocated {
+        count: budget,
+        bytes: u64::MAX,
+    };
+    fewest_allocations_of(runtime, budget, move || send_one(&mut client)).count
 }
 
-/// Like [`fewest_allocations`], with any client.
+/// Like [`fewest_allocations`], with any client, and with a budget for their size.
 pub(super) fn fewest_allocations_of(
     runtime: &Runtime,
-    budget: u64,
+    budget: Allocated,
     mut send_one: impl FnMut() + Send,
-) -> u64 {
+) -> Allocated {
     let (begin, begun) = std::sync::mpsc::channel();
     let (done, mut ended) = tokio::sync::mpsc::channel(1);
     thread::scope(|scope| {
@@ -80,19 +98,31 @@ pub(super) fn fewest_allocations_of(
                 let ended = runtime.block_on(ended.recv());
                 ended.expect("the client got its responses");
             });
-            counted.count_total
+            Allocated {
+                count: counted.count_total,
+                bytes: counted.bytes_total,
+            }
         };
         assert_ne!(
-            count(REQUESTS),
+            count(REQUESTS).count,
             0,
             "no allocations counted, although accepting a connection allocates"
         );
-        let mut fewest = u64::MAX;
+        let mut fewest = Allocated {
+            count: u64::MAX,
+            bytes: u64::MAX,
+        };
         without_timers(runtime, || {
             for _ in 0..BATCHES_MAX {
-                let parts = (0..PARTS).map(|_| within_one_second(&mut count));
-                fewest = fewest.min(parts.sum());
-                if fewest <= budget {
+                let mut batch = Allocated::default();
+                for _ in 0..PARTS {
+                    let part = within_one_second(&mut count);
+                    batch.count += part.count;
+                    batch.bytes += part.bytes;
+                }
+                fewest.count = fewest.count.min(batch.count);
+                fewest.bytes = fewest.bytes.min(batch.bytes);
+                if fewest.is_within(budget) {
                     break;
                 }
             }
@@ -104,7 +134,7 @@ pub(super) fn fewest_allocations_of(
 
 /// Counts the allocations of one part of a batch. The first request in each second of the system clock formats the date, so
 /// the part must not include one.
-fn within_one_second(count: &mut impl FnMut(usize) -> u64) -> u64 {
+fn within_one_second(count: &mut impl FnMut(usize) -> Allocated) -> Allocated {
     let second = || Clock::system().unix_ms() / 1_000;
     let counted = (0..BATCHES_MAX).find_map(|_| {
         let began = second();

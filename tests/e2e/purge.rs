@@ -2,7 +2,7 @@
 
 mod api;
 pub(crate) mod clock_skew;
-mod completeness;
+pub(crate) mod completeness;
 mod invalidation;
 mod outage;
 pub(crate) mod standalone;

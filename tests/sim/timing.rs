@@ -289,12 +289,7 @@ fn a_request_is_hedged_to_a_second_holder_when_the_first_is_late() {
                     sleep(STALL).await;
                 } else {
                     let (source, _) = visit(edge, path).await?;
-                    // One request in 50 may go to the origin, to measure it.
-                    let is_trial = source == Source::Origin && number % 50 == 0;
-                    ensure!(
-                        is_trial || source == Source::Peer("edge-1".into()),
-                        "{path}: {source}"
-                    );
+                    ensure!(source == Source::Peer("edge-1".into()), "{path}: {source}");
                 }
             }
             anyhow::Ok(stalled)

@@ -188,9 +188,14 @@ impl ServeError {
 
     /// Creates an error that keeps its `cause`, whose message is the detail.
     pub fn caused_by(kind: Kind, cause: impl Error + Send + Sync + 'static) -> Self {
-        let mut error = Self::new(kind, &cause);
-        error.cause = Some(Arc::new(cause));
-        error
+        Self::new(kind, &cause).with_cause(cause)
+    }
+
+    /// Attaches a `cause` that is not part of the detail.
+    #[must_use]
+    pub fn with_cause(mut self, cause: impl Error + Send + Sync + 'static) -> Self {
+        self.cause = Some(Arc::new(cause));
+        self
     }
 
     /// Returns the cause, if it has the type `E`.

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cluster::object::key::Key;
 use runtime::request_error::ServeError;
-use tokio::sync::oneshot;
 
 use super::{
     entry::{Body, Entry, Head, Provenance},
@@ -47,8 +46,6 @@ pub struct Filler {
     /// The fill level of the body once it is shared, which decides which requests may wait for it; see
     /// [`set_reach`](crate::entry::growing::GrowingBody::set_reach).
     pub(super) body_reach: u8,
-    /// If this fill fails, the filler is sent here to try another source, before the waiters are notified.
-    rescue: Option<oneshot::Sender<(Self, ServeError)>>,
     concluded: bool,
 }
 
@@ -68,7 +65,6 @@ impl Filler {
             dropped: Vec::new(),
             fill,
             body_reach: 0,
-            rescue: None,
             concluded: false,
         }
     }
@@ -211,28 +207,9 @@ impl Filler {
         self.conclude(Outcome::Retry);
     }
 
-    /// Fails the fill. All waiters get the error, unless a [rescue](Self::rescue) takes over.
+    /// Fails the fill. All waiters get the error.
     pub fn fail(mut self, error: ServeError) {
-        let unsaved = match self.rescue.take() {
-            Some(rescue) => rescue.send((self, error)).err(),
-            None => Some((self, error)),
-        };
-        if let Some((mut filler, error)) = unsaved {
-            filler.conclude(Outcome::Failed(error));
-        }
-    }
-
-    /// Returns a channel that receives this filler and the error on the next failure, so that the receiver can try
-    /// another source.
-    pub fn rescue(&mut self) -> oneshot::Receiver<(Self, ServeError)> {
-        let (rescue, rescued) = oneshot::channel();
-        self.rescue = Some(rescue);
-        rescued
-    }
-
-    /// Checks whether a [rescue](Self::rescue) takes over if this fill fails.
-    pub fn has_rescue(&self) -> bool {
-        self.rescue.is_some()
+        self.conclude(Outcome::Failed(error));
     }
 
     pub(super) fn conclude(&mut self, outcome: Outcome) {

@@ -77,7 +77,7 @@ const UNWRITTEN_FILLS_MAX: usize = 4;
 /// Maximum number of lookup attempts when the cache changes concurrently.
 const LOOKUP_TRIES: usize = 4;
 
-/// The result of a cache lookup. The only thing `proxy` branches on.
+/// The result of a cache lookup.
 pub enum Lookup {
     /// A cached response that can be served without revalidation.
     Fresh(Arc<Entry>, Permit),
@@ -100,6 +100,18 @@ pub enum Lookup {
     Unavailable,
     /// Fetch without coalescing, mostly because of hit-for-pass: the last response for this key could not be shared.
     Pass,
+}
+
+impl Lookup {
+    /// Returns the request's role in the fill, and the stale response that this revalidates; `None` if there is no fill.
+    pub fn into_fill(self) -> Option<(FillRole, Option<Arc<Entry>>)> {
+        match self {
+            Self::Stale { entry, role, .. } => Some((role, Some(entry))),
+            Self::Filling(waiter) => Some((FillRole::Follow(waiter), None)),
+            Self::Absent(filler) => Some((FillRole::Fill(filler), None)),
+            Self::Fresh(..) | Self::Unsuitable(..) | Self::Unavailable | Self::Pass => None,
+        }
+    }
 }
 
 /// Whether a request fetches, or waits for one that does.

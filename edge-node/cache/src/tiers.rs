@@ -333,7 +333,7 @@ impl Cache {
     }
 
     /// Checks whether a body of this size is stored in one step; see
-    /// [`Filler::share_whole`](super::Filler::share_whole).
+    /// [`Filler::share_complete`](super::Filler::share_complete).
     pub fn fits_one_step(&self, bytes: usize) -> bool {
         let fits = self.shared.memory.object_bytes_max();
         bytes <= HASH_INLINE_MAX && bytes as u64 <= fits.min(self.shared.object_bytes_max)

@@ -37,7 +37,7 @@ use self::{
     probe::{BODY_BYTES_MAX, HeaderProfile, ProbeError},
 };
 use super::{
-    fill::Fetcher,
+    fetcher::Fetcher,
     prefetch::Prefetcher,
     request::{
         SiteRequest,

@@ -2,16 +2,21 @@
 //!
 //! On many sites the first page sets a cookie, so no guest ever requests a file. Where the site says that a path
 //! has static files, the edge then requests a small one as a guest itself, when
-//! [`Witnesses`](crate::fill::witnesses::Witnesses) allows that. It stores the response if that is the file that the
+//! [`Witnesses`] allows that. It stores the response if that is the file that the
 //! visitors got. The request has nothing of a visitor's but what selects the cached object, so any stranger could have
 //! sent it. For a page, the edge counts the lost hit, so that the owner can be told.
 
 mod fingerprint;
+mod witnesses;
 
-use std::{net::Ipv4Addr, sync::Arc};
+use std::{
+    net::Ipv4Addr,
+    sync::{Arc, Mutex},
+};
 
 use cache::{
     FillRole, Filler,
+    deliver::cache_status::Fwd,
     entry::content_length,
     headers::cookie,
     key,
@@ -29,15 +34,15 @@ use sites::rules::access::{Checks, Verdict};
 use tracing::debug;
 use upstream::{http_client, origin::OriginBody};
 
-use self::fingerprint::Fingerprint;
+use self::{
+    fingerprint::Fingerprint,
+    witnesses::{Folder, GuestResult, Witnesses},
+};
 use crate::{
-    fill::{
-        Fetcher,
-        admission::FillSlot,
-        witnesses::{Folder, GuestResult},
-    },
-    lookup::{LookupResult, ROUNDS_MAX, StaleEntry},
-    request::{SiteRequest, validity::Validators},
+    fetcher::{Fetcher, admission::FillSlot, origin_request::UpstreamResponse},
+    fill::Fill,
+    lookup::{ROUNDS_MAX, Search},
+    request::{SiteRequest, miss::Miss, validity::Validators},
 };
 
 /// The client address of a guest request. An origin may admit a visitor's address, the edge's own or any private one, and
@@ -55,14 +60,29 @@ struct Witness {
     fingerprint: Fingerprint,
 }
 
-impl Fetcher {
+/// The component that requests files as a guest.
+pub struct GuestRequests {
+    fetcher: Arc<Fetcher>,
+    witnesses: Mutex<Witnesses>,
+}
+
+impl GuestRequests {
+    /// Creates the component, which stores public files through `fetcher`.
+    pub fn new(fetcher: Arc<Fetcher>) -> Self {
+        Self {
+            fetcher,
+            witnesses: Mutex::default(),
+        }
+    }
+
     /// Learns from a `response` that a visitor gets, and that is not stored. Returns it with the same content.
     pub fn learn_from_unstored(
         self: &Arc<Self>,
         request: &SiteRequest,
+        miss: &Miss,
         response: Response<OriginBody>,
     ) -> Response<OriginBody> {
-        let is_file = self.record_unlocked(request, &response);
+        let is_file = self.record_unlocked(request, miss, &response);
         let witness = (is_file && request.rules.guest_requests)
             .then(|| self.new_witness(request, &response))
             .flatten();
@@ -74,7 +94,12 @@ impl Fetcher {
 
     /// Records for the owner that only the request's credentials keep `response` out of the cache, if that is so.
     /// Returns whether everybody would get it from there after a guest's request.
-    fn record_unlocked(&self, request: &SiteRequest, response: &Response<OriginBody>) -> bool {
+    fn record_unlocked(
+        &self,
+        request: &SiteRequest,
+        miss: &Miss,
+        response: &Response<OriginBody>,
+    ) -> bool {
         let is_candidate = matches!(
             response.status(),
             StatusCode::OK | StatusCode::PARTIAL_CONTENT
@@ -86,7 +111,7 @@ impl Fetcher {
         }
         let headers = response.headers();
         let rules = &request.rules;
-        let now_ms = self.services.now();
+        let now_ms = self.fetcher.services.now();
         let guest = RequestFacts {
             url: Some(request.spelled_url()),
             ..RequestFacts::of(&Method::GET, &HeaderMap::new())
@@ -99,8 +124,8 @@ impl Fetcher {
         }
         let names = request.named_credentials();
         let refusal = Refusal::unlocked(&names, rules, now_ms);
-        self.refusals.record(request.object.key, refusal);
-        if let Some(copy) = request.progress.guest_copy.get() {
+        self.fetcher.refusals.record(request.object.key, refusal);
+        if let Some(copy) = miss.guest_copy() {
             if freshness.is_shareable()
                 && Validators::of(&copy.head.headers) == Validators::of(headers)
             {
@@ -129,7 +154,8 @@ impl Fetcher {
         let is_small = response.status() == StatusCode::OK
             && content_length(headers).map_or(is_code, |bytes| bytes <= SMALL_BYTES_MAX);
         if !is_small
-            || !locked(&self.witnesses).may_try(request.folder(is_code), self.services.now())
+            || !locked(&self.witnesses)
+                .may_try(request.folder(is_code), self.fetcher.services.now())
         {
             return None;
         }
@@ -172,7 +198,12 @@ impl Fetcher {
             headers.append(header::COOKIE, line.clone());
         }
         cookie::retain(&mut headers, |name| request.site.key.has_cookie(name));
-        let guest = request.on_same_host(GUEST_ADDRESS.into(), &self.services, target, headers)?;
+        let guest = request.on_same_host(
+            GUEST_ADDRESS.into(),
+            &self.fetcher.services,
+            target,
+            headers,
+        )?;
         let decisions = guest.decisions;
         let needs_login = |checks: Checks| {
             let mut rules = guest.site.access.selected(checks);
@@ -187,7 +218,7 @@ impl Fetcher {
 
     /// Returns a body that passes `body` on, and completes the fingerprint of `witness` meanwhile.
     fn watch(self: &Arc<Self>, witness: Witness, body: OriginBody) -> OriginBody {
-        let fetcher = self.clone();
+        let guests = self.clone();
         let mut witness = Some(witness);
         let length = body.size_hint().exact();
         let mut frames = BodyStream::new(body);
@@ -203,7 +234,7 @@ impl Fetcher {
                 None => true,
             };
             if let Some(witness) = witness.take_if(is_complete) {
-                fetcher.consider_guest_request(witness);
+                guests.consider_guest_request(witness);
             }
             frame.into()
         });
@@ -216,27 +247,30 @@ impl Fetcher {
         let is_due = {
             let mut witnesses = locked(&self.witnesses);
             let folder = guest.folder(witness.is_code);
-            let now_ms = self.services.now();
+            let now_ms = self.fetcher.services.now();
             let needs_only_one = witnesses.is_public(folder, now_ms);
             witnesses.may_try(folder, now_ms)
                 && (needs_only_one || witnesses.is_second(version, witness.visitor))
         };
-        if is_due && let Some(slot) = self.spare_slot() {
+        if is_due && let Some(slot) = self.fetcher.spare_slot() {
             tokio::spawn(self.clone().fetch_as_guest(witness, slot));
         }
     }
 
     /// Sends the guest's request straight to the origin. A shield would store a placeholder too.
     async fn fetch_as_guest(self: Arc<Self>, witness: Witness, slot: FillSlot) -> Option<()> {
-        let services = &self.services;
-        let guest = Arc::new(witness.guest);
+        let services = &self.fetcher.services;
+        let mut guest = witness.guest;
         guest.check_purge_state().await;
+        let guest = Arc::new(guest);
         let origin_slot = services.upstream.origins.acquire_spare_slot(guest.site())?;
         let moment = services.moment();
-        let headers = self.whole_object_headers(&guest);
+        let headers = self.fetcher.whole_object_headers(&guest);
         let request = guest.to_origin(Method::GET, headers, http_client::empty());
         let host = guest.host_for_origin();
-        let response = self.send_to_origin(&guest, &host, request, origin_slot);
+        let response = self
+            .fetcher
+            .send_to_origin(&guest, &host, request, origin_slot);
         let response = response.await.ok();
         let status = response.as_ref().map(Response::status);
         let is_admitted =
@@ -253,26 +287,32 @@ impl Fetcher {
             _ => GuestResult::Failed,
         };
         locked(&self.witnesses).record(guest.folder(witness.is_code), result, services.now());
+        let miss = Miss::new(Fwd::UriMiss);
         let Some(response) = public else {
-            self.withdraw(&guest, status?, moment).await;
+            let invalidation = &self.fetcher.invalidation;
+            (invalidation.withdraw(&guest, &miss, status?, moment, None, None)).await;
             return None;
         };
         let filler = self.claim_after_others(&guest).await?;
-        let mut fill = self.begin_storing(filler, &guest, response, moment, slot);
-        fill.finish().await;
+        let fill = Fill::new(&self.fetcher, filler, &guest, &miss, slot);
+        fill.adopt(UpstreamResponse::new(response, moment))
+            .finish()
+            .await;
         Some(())
     }
 
     /// Claims the fill of an object that is not fresh. The fill of a visitor with credentials may be running, and will
     /// store nothing.
-    async fn claim_after_others(&self, guest: &SiteRequest) -> Option<Filler> {
+    async fn claim_after_others(&self, guest: &Arc<SiteRequest>) -> Option<Filler> {
         for _ in 0..ROUNDS_MAX {
-            self.services.cache.stop_hit_for_pass(guest.object.key);
-            let (LookupResult::Missing { role, .. } | LookupResult::Stale(StaleEntry { role, .. })) =
-                self.look_up(guest, || false).await
-            else {
-                return None;
-            };
+            self.fetcher
+                .services
+                .cache
+                .stop_hit_for_pass(guest.object.key);
+            let (role, _) = Search::new(&self.fetcher, guest)
+                .look_up()
+                .await
+                .into_fill()?;
             match role {
                 FillRole::Fill(filler) => return Some(filler),
                 FillRole::Follow(waiter) => drop(waiter.outcome().await),

@@ -1,20 +1,22 @@
 //! Looks objects up in the cache, and fetches missing ones from peers, a shield or the origin. The cache and the
 //! upstream crate do not depend on each other; this crate connects them.
 //!
-//! A caller builds a [`SiteRequest`] and gives it to the [`Fetcher`]. The result is an entry, complete or growing, or a
-//! response for that request only. A fetch outlives the request that leads it ([`fill::running_fill`]), so a client
-//! that disconnects does not cancel the response for others.
+//! A caller builds a [`SiteRequest`] and starts a search for it. The result is an entry, complete or growing, or a
+//! response for that request only. Read [`search`], [`lookup`] and [`fill`] first.
 //!
 //! The modules form layers. Each uses only those that come later in this list:
 //!
-//! 1. [`search`]: finds what serves a visitor, who may need the origin's [`Confirmation`] first.
-//! 2. [`guest_request`], [`ranges`], [`pass`], [`player`], [`page`]: fetch for a visitor a file without credentials, a
-//!    range of an uncached object, a response that bypasses the cache, or the next files of a video or page.
-//! 3. [`audit`], [`prefetch`], [`for_peers`]: [`Auditor`] compares objects from other nodes with the origin,
-//!    [`Prefetcher`] fetches objects ahead of demand, and [`PeerService`] serves other nodes.
-//! 4. [`lookup`], [`fill`]: [`Fetcher`] looks objects up and fetches them, for all of the above.
-//! 5. [`media`]: reads playlists, from a [`body_start`]; [`invalidation`]: removes changed objects, here and on other nodes.
-//! 6. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
+//! 1. [`search`], [`for_peers`]: [`VisitorSearch`] finds what serves a visitor, and [`PeerService`] serves other nodes.
+//! 2. [`pass`], [`guest_request`], [`ranges`], [`player`], [`page`]: for a visitor, [`Pass`] sends a request without a
+//!    fill, [`GuestRequests`] fetches a file without credentials, [`Slices`] a range of an uncached object, and
+//!    [`Player`] and [`Page`] the files that come next.
+//! 3. [`audit`], [`prefetch`]: [`Auditor`] compares objects from other nodes with the origin, and [`Prefetcher`] fetches
+//!    objects ahead of demand.
+//! 4. [`lookup`]: looks an object up, and starts or joins its fill, for all of the above.
+//! 5. [`fill`]: fetches the object.
+//! 6. [`fetcher`]: [`Fetcher`] has the state that all fills share, and sends requests to the origin.
+//! 7. [`media`]: reads playlists; [`invalidation`]: removes changed objects, here and on other nodes.
+//! 8. [`request`]: a request that has been matched to a site; [`server_timing`]: the header that shows its route.
 //!
 //! **Invariant:** all modules are private. Nothing here builds a visitor's response or enforces an access rule that
 //! needs state, such as a rate limit.
@@ -22,7 +24,7 @@
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 mod audit;
-mod body_start;
+mod fetcher;
 mod fill;
 mod for_peers;
 mod guest_request;
@@ -40,29 +42,32 @@ mod server_timing;
 
 pub use self::{
     audit::{Auditor, Forgeries},
-    fill::{
+    fetcher::{
         Fetcher, FetcherConfig,
-        origin::{FetchingShield, mark_if_conditions_ignored},
-        origin_request::origin_error,
-        slice::{SliceInputs, wanted_slices},
+        origin_request::{UpstreamResponse, origin_error},
     },
+    fill::mark_if_conditions_ignored,
     for_peers::{
-        links::fuzz_links,
         shield::{FillRequest, PeerService},
         swarm::SwarmBody,
     },
-    lookup::DeliveryInfo,
+    guest_request::GuestRequests,
+    lookup::{Found, delivery::DeliveryInfo},
     media::playlist::fuzz_playlist,
-    page::reader::PageReader,
-    pass::{StoreResult, confirmation::Confirmation},
+    page::{Page, links::fuzz_links, reader::PageReader},
+    pass::{Pass, confirmation::Confirmation},
+    player::Player,
     prefetch::{PrefetchError, Prefetcher, RetryAdvice},
     ranges::{
-        BytesBySource, SlicedBody, SlicedResponse, SlicedResult, unreadable::RequestedObject,
+        BytesBySource, SlicedBody, SlicedResponse, SlicedResult, Slices,
+        unreadable::RequestedObject,
     },
     request::{
         Caller, Credentials, PreviousHop, RequestHead, SiteRequest,
+        miss::Miss,
+        slice::{SliceInputs, wanted_slices},
         validity::{SiteUrl, ValidityCheck},
     },
-    search::{Found, MissRules, Search},
+    search::{MissRules, VisitorSearch},
     server_timing::add_server_timing,
 };

@@ -3,6 +3,7 @@
 //!
 //! This edge claims the fill of each announced file, so the browser's requests wait for it and cause no second transfer.
 
+pub(crate) mod links;
 pub(crate) mod reader;
 
 use std::{
@@ -11,23 +12,27 @@ use std::{
     time::Duration,
 };
 
-use cache::{FillRole, Filler, policy::media::MediaFile};
-use cluster::purge::Position;
+use cache::{FillRole, Filler, deliver::cache_status::Fwd, policy::media::MediaFile};
+use cluster::{purge::Position, site::rules::Shield};
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header};
 use tokio::{
     task::{JoinHandle, JoinSet},
     time::{Instant, timeout_at},
 };
 use tracing::debug;
-use upstream::shield::{
-    page_files::{FILES_MAX, FileKind, IncomingFile, Needs, PageFile, PagePart},
-    route::{Level, ShieldTarget},
+use upstream::{
+    peers::order::Order,
+    shield::{
+        page_files::{FILES_MAX, FileKind, IncomingFile, Needs, PageFile, PagePart},
+        route::{Level, ShieldTarget},
+    },
 };
 
 use crate::{
-    fill::{Fetcher, admission::FillSlot},
-    lookup::{LookupResult, StaleEntry},
-    request::SiteRequest,
+    fetcher::{Fetcher, admission::FillSlot},
+    fill::Fill,
+    lookup::Search,
+    request::{SiteRequest, miss::Miss, slice::RangeMode},
 };
 
 /// Maximum size of the `Link` header of Early Hints.
@@ -37,87 +42,79 @@ const FILES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An announced file whose fill this edge has claimed. Dropping it lets the waiters fetch the file themselves.
 struct ExpectedFile {
-    request: SiteRequest,
-    filler: Option<Filler>,
-    _slot: FillSlot,
+    request: Arc<SiteRequest>,
+    claim: Option<(Filler, FillSlot)>,
 }
 
 impl Drop for ExpectedFile {
     fn drop(&mut self) {
-        if let Some(filler) = self.filler.take() {
+        if let Some((filler, _)) = self.claim.take() {
             filler.retry_lookups();
         }
     }
 }
 
-impl Fetcher {
-    /// Starts to bring the files of a page to the browser, if `request` is for one. Call it when the request has passed
-    /// the access rules and must wait for another node or the origin.
-    pub(crate) fn prepare_page(self: &Arc<Self>, request: &Arc<SiteRequest>) {
-        if !request.is_for_page()
-            // The requests for the files have some of the visitor's headers.
-            || request.pending_checks().next().is_some()
-            || request
-                .progress
-                .has_prepared_page
-                .swap(true, Ordering::Relaxed)
-        {
+/// A visitor's request for a page or a playlist, whose files are to follow.
+#[derive(Clone)]
+pub struct Page {
+    pub(crate) fetcher: Arc<Fetcher>,
+    pub(crate) request: Arc<SiteRequest>,
+}
+
+impl Page {
+    /// Starts to bring the files of a page to the browser, if `request` is for one. Call it once, when the request must
+    /// wait for another node or the origin. It must have passed all access rules, because the requests for the files have
+    /// some of its headers.
+    pub fn prepare(fetcher: &Arc<Fetcher>, request: &Arc<SiteRequest>) {
+        if !request.is_for_page() {
             return;
         }
-        self.send_hints(request);
+        let page = Self {
+            fetcher: fetcher.clone(),
+            request: request.clone(),
+        };
+        page.send_hints();
         if request.site().sends_early_hints() {
-            self.read_modules(request);
+            page.read_modules();
         }
-        if self.services.upstream.peers.is_enabled()
-            && let Some(slot) = self.spare_slot()
-            && (self.services.pages).should_request(request.url().named(), self.services.now())
+        let services = &fetcher.services;
+        if services.upstream.peers.is_enabled()
+            && let Some(slot) = fetcher.spare_slot()
+            && (services.pages).should_request(request.url().named(), services.now())
         {
-            let fetcher = self.clone();
-            let page = request.clone();
-            tokio::spawn(async move {
-                let _slot = slot;
-                let accept = page.head.headers.get(header::ACCEPT);
-                let accept = accept.and_then(|value| Some(("accept", value.to_str().ok()?)));
-                let guest = page.as_guest(&fetcher.services, page.target(), accept)?;
-                let node = fetcher.source_of_page(&guest)?;
-                let needs = Needs {
-                    has: fetcher.fingerprints(&page),
-                    ..Needs::default()
-                };
-                fetcher.receive_files(&page, &guest, &node, &needs).await
-            });
+            tokio::spawn(page.request_files(slot));
         }
     }
 
-    /// Starts a task that receives what a player `needs` after `request`, if that comes from a distant edge.
-    pub(crate) fn request_player_files(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
-        needs: Needs,
-    ) -> Option<JoinHandle<Option<()>>> {
+    /// Receives the files that this edge lacks, if the page comes from a distant edge.
+    async fn request_files(self, _slot: FillSlot) -> Option<()> {
+        let page = &self.request;
+        let accept = page.head.headers.get(header::ACCEPT);
+        let accept = accept.and_then(|value| Some(("accept", value.to_str().ok()?)));
+        let guest = page.as_guest(&self.fetcher.services, page.target(), accept)?;
+        let node = self.source(&guest)?;
+        let needs = Needs {
+            has: self.fingerprints(),
+            ..Needs::default()
+        };
+        self.receive_files(&guest, &node, &needs).await
+    }
+
+    /// Starts a task that receives what a player `needs` next, if the playlist comes from a distant edge.
+    pub(crate) fn request_player_files(self, needs: Needs) -> Option<JoinHandle<Option<()>>> {
+        let request = &self.request;
         let is_range = request.head.headers.contains_key(header::RANGE);
-        let guest = request.as_player(&self.services, request.target(), is_range)?;
-        let node = self.source_of_page(&guest)?;
-        let slot = self.spare_slot()?;
-        let fetcher = self.clone();
-        let request = request.clone();
+        let guest = request.as_player(&self.fetcher.services, request.target(), is_range)?;
+        let node = self.source(&guest)?;
+        let slot = self.fetcher.spare_slot()?;
         Some(tokio::spawn(async move {
             let _slot = slot;
-            fetcher.receive_files(&request, &guest, &node, &needs).await
+            self.receive_files(&guest, &node, &needs).await
         }))
     }
 
-    /// Records that `file` is on its way here, before a player has sent this `request` for it.
-    pub(crate) fn record_fetched_ahead(&self, request: &SiteRequest, file: &PageFile) {
-        if matches!(file.kind, FileKind::Playlist | FileKind::Segment) {
-            self.viewers
-                .set_trigger(request.object.key, self.services.now());
-        }
-        self.viewers
-            .record_fetched(request.folder_key(&file.target), file.fingerprint());
-    }
-
-    fn send_hints(&self, page: &SiteRequest) {
+    fn send_hints(&self) {
+        let page = &self.request;
         // Browsers ignore hints over HTTP/1.1, and some other clients take them for the response. They use only the
         // first hints, and the origin knows better.
         let is_wanted = page.site().sends_early_hints()
@@ -126,7 +123,7 @@ impl Fetcher {
         let Some(interim) = page.client.interim.as_ref().filter(|_| is_wanted) else {
             return;
         };
-        let services = &*self.services;
+        let services = &*self.fetcher.services;
         let url = page.url().named();
         let is_allowed = |file: &PageFile| page.for_file(services, file, page.target()).is_some();
         if let Some(links) = preload_links(&services.pages.hints(url), is_allowed) {
@@ -138,14 +135,14 @@ impl Fetcher {
         }
     }
 
-    /// Requests the files of `page` from `node`, and stores them as they arrive. `guest` is the request that `node` gets.
+    /// Requests the files from `node`, and stores them as they arrive. `guest` is the request that `node` gets.
     async fn receive_files(
-        self: &Arc<Self>,
-        page: &SiteRequest,
+        &self,
         guest: &SiteRequest,
         node: &ShieldTarget,
         needs: &Needs,
     ) -> Option<()> {
+        let page = &self.request;
         // A visitor with credentials may get other files than the guest for whom the last hop would fetch them.
         let may_fetch =
             node.level == Level::Cluster && page.is_anonymous() && !page.decisions.bypasses;
@@ -155,9 +152,9 @@ impl Fetcher {
         } else {
             guest.anonymous_request(headers)
         };
-        let purge_position = self.services.purges.as_of();
+        let purge_position = self.fetcher.services.purges.as_of();
         let deadline = Instant::now() + FILES_TIMEOUT;
-        let shields = &self.services.upstream.shields;
+        let shields = &self.fetcher.services.upstream.shields;
         let files = timeout_at(deadline, shields.page_files(node, wanted, needs))
             .await
             .ok()?;
@@ -182,7 +179,7 @@ impl Fetcher {
             match part {
                 Some(PagePart::Announced(announced)) => {
                     for file in announced.iter().take(FILES_MAX - expected.len()) {
-                        expected.push(self.expect(page, file).await);
+                        expected.push(self.expect(file).await);
                     }
                 }
                 Some(PagePart::File(number, incoming)) => {
@@ -206,34 +203,37 @@ impl Fetcher {
     }
 
     async fn store_expected(
-        self: Arc<Self>,
+        self,
         mut file: ExpectedFile,
         incoming: Box<IncomingFile>,
         node: ShieldTarget,
         purge_position: Position,
     ) -> Option<()> {
         let response = incoming.response().await?;
-        let filler = file.filler.take()?;
-        self.store_page_file(filler, &file.request, response, &node, purge_position)
-            .await;
+        let (filler, slot) = file.claim.take()?;
+        let miss = Miss::new(Fwd::UriMiss);
+        let fill = Fill::new(&self.fetcher, filler, &file.request, &miss, slot);
+        fill.store_page_file(response, &node, purge_position).await;
         Some(())
     }
 
     /// Returns the node that `page` comes from, if it is distant: a holder, at [`Level::Origin`], or the last hop.
-    fn source_of_page(&self, page: &SiteRequest) -> Option<ShieldTarget> {
-        let upstream = &self.services.upstream;
-        let route = self.route(page);
+    fn source(&self, page: &SiteRequest) -> Option<ShieldTarget> {
+        let upstream = &self.fetcher.services.upstream;
+        let route = self.fetcher.route(page, RangeMode::ByRule);
         let last_hop = route
             .iter()
             .find(|shield| shield.level == Level::Cluster)
             .or_else(|| route.first());
-        let distrust = self.services.cache.distrusted();
-        let now_ms = self.services.now();
+        let distrust = self.fetcher.services.cache.distrusted();
+        let now_ms = self.fetcher.services.now();
         let mut holders = upstream.peers.holders(page.object.key);
         holders.retain(|holder| !distrust.has(&holder.id, now_ms));
-        let holder = holders.first().filter(|holder| {
-            last_hop.is_none_or(|hop| hop.id != holder.id) && !self.is_origin_nearer(page, &holders)
-        });
+        let is_origin_nearer = page.site().shield() == Shield::Auto
+            && upstream.peers.compare(page.site(), &holders).order == Order::OriginFirst;
+        let holder = holders
+            .first()
+            .filter(|holder| !is_origin_nearer && last_hop.is_none_or(|hop| hop.id != holder.id));
         let holder = holder.map(|holder| ShieldTarget {
             id: holder.id.clone(),
             addr: holder.addr.clone(),
@@ -243,11 +243,15 @@ impl Fetcher {
         upstream.shields.is_distant(&node.id).then_some(node)
     }
 
-    /// Returns the fingerprints of the files that `page` may need and that are fresh here.
-    fn fingerprints(&self, page: &SiteRequest) -> Vec<u32> {
-        let services = &*self.services;
+    /// Returns the fingerprints of the files that the page may need and that are fresh here.
+    fn fingerprints(&self) -> Vec<u32> {
+        let page = &self.request;
+        let services = &*self.fetcher.services;
         let is_fresh = |file: &PageFile| {
-            Some(self.has_fresh(&page.for_file(services, file, page.target())?))
+            Some(
+                page.for_file(services, file, page.target())?
+                    .has_fresh(services),
+            )
         };
         let files = services.pages.related_files(page.url().named()).into_iter();
         let fresh = files.filter(|needed| is_fresh(&needed.file) == Some(true));
@@ -255,36 +259,29 @@ impl Fetcher {
     }
 
     /// Claims the fill of an announced file, unless it is fresh here or being fetched.
-    async fn expect(&self, page: &SiteRequest, file: &PageFile) -> Option<ExpectedFile> {
-        let request = page.for_file(&self.services, file, page.target())?;
-        let slot = self.spare_slot()?;
-        match self.look_up(&request, || false).await {
-            LookupResult::Missing {
-                role: FillRole::Fill(filler),
-                ..
-            }
-            | LookupResult::Stale(StaleEntry {
-                role: FillRole::Fill(filler),
-                ..
-            }) => {
-                // The sender may wait for a shield of the cluster.
-                filler.set_reach(Level::ClusterNext as u8);
-                if file.kind.is_media() {
-                    self.record_fetched_ahead(&request, file);
-                }
-                if let FileKind::Slice(_) = file.kind
-                    && !matches!(MediaFile::of(page.target()), Some(MediaFile::Mp4))
-                {
-                    self.viewers.record_ranged(request.object_key());
-                }
-                Some(ExpectedFile {
-                    request,
-                    filler: Some(filler),
-                    _slot: slot,
-                })
-            }
-            _ => None,
+    async fn expect(&self, file: &PageFile) -> Option<ExpectedFile> {
+        let fetcher = &self.fetcher;
+        let page = &self.request;
+        let request = Arc::new(page.for_file(&fetcher.services, file, page.target())?);
+        let slot = fetcher.spare_slot()?;
+        let lookup = Search::new(fetcher, &request).look_up().await;
+        let (FillRole::Fill(filler), _) = lookup.into_fill()? else {
+            return None;
+        };
+        // The sender may wait for a shield of the cluster.
+        filler.set_reach(Level::ClusterNext as u8);
+        if file.kind.is_media() {
+            (fetcher.viewers).record_fetched_ahead(&request, file, fetcher.services.now());
         }
+        if let FileKind::Slice(_) = file.kind
+            && !matches!(MediaFile::of(page.target()), Some(MediaFile::Mp4))
+        {
+            fetcher.viewers.record_ranged(request.object_key());
+        }
+        Some(ExpectedFile {
+            request,
+            claim: Some((filler, slot)),
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Sends a visitor's request to the origin without a lookup, and applies the response to the cache.
+//! A pass: a visitor's request that goes to the origin without a fill, and the effect of its response on the cache.
 
 pub(super) mod confirmation;
 
@@ -7,157 +7,203 @@ use std::sync::Arc;
 use cache::{
     Outcome,
     deliver::cache_status::Fwd,
-    entry::Entry,
-    policy::{self, Freshness, UnstorableReason},
-    sharing::Admitted,
+    policy::{self, UnstorableReason, refusals::Refusal},
 };
 use http::{HeaderMap, Method, Response, StatusCode, header};
-use sites::rules::selection::Selection;
-use state::Moment;
+use sites::{forward, rules::selection::Selection};
 use upstream::{
     http_client,
     origin::{OriginBody, OriginError, queue::OriginSlot},
 };
 
 use crate::{
-    fill::{Fetcher, origin::FetchingShield},
+    fetcher::{
+        Fetcher,
+        origin_request::{Path, UpstreamResponse},
+    },
+    fill::{Fill, running_fill::Own},
     invalidation::targets,
-    lookup::DeliveryInfo,
-    request::SiteRequest,
+    lookup::{Found, Search, delivery::DeliveryInfo},
+    request::{SiteRequest, miss::Miss},
 };
 
-/// The result of [`Fetcher::store`].
-#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation")]
-pub enum StoreResult {
-    /// The response has become this entry.
-    Stored(Arc<Entry>, DeliveryInfo),
-    /// The response is not stored.
-    Declined(Response<OriginBody>),
-    /// The fill has failed.
-    Lost,
+/// A visitor's request on its way to the origin.
+#[derive(Clone, Copy)]
+pub struct Pass<'a> {
+    /// The node's fetcher.
+    pub fetcher: &'a Arc<Fetcher>,
+    /// The visitor's request.
+    pub request: &'a Arc<SiteRequest>,
+    /// The reason for the pass.
+    pub miss: &'a Miss,
 }
 
-impl Fetcher {
-    /// Sends `request` to the origin with these `headers` and this `body`. `fwd` is the reason for `Cache-Status`.
-    pub async fn pass(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
+impl Pass<'_> {
+    /// Checks whether the request passes only because its response was not expected to be shareable. It is then sent like
+    /// a fill's, so that the response can be [adopted](Self::adopt). The caller must check that it has no body.
+    pub fn may_be_cacheable(self) -> bool {
+        let request = self.request;
+        let headers = &request.head.headers;
+        // A fill would remove the conditions for a URL that is known to be cacheable.
+        let is_sent_unchanged = || {
+            !headers.contains_key(header::RANGE)
+                && !request.may_be_signed()
+                && !self.fetcher.is_known_cacheable(request)
+        };
+        request.head.method == Method::GET
+            && matches!(self.miss.fwd, Fwd::UriMiss | Fwd::VaryMiss)
+            && (!forward::is_selective(headers) || is_sent_unchanged())
+    }
+
+    /// Returns the headers for the origin.
+    pub fn headers(self, may_be_cacheable: bool) -> HeaderMap {
+        let mut headers = if may_be_cacheable {
+            self.fetcher.fill_headers(self.request)
+        } else {
+            self.request.head.headers.clone()
+        };
+        self.fetcher.add_hop(self.request, &mut headers);
+        headers
+    }
+
+    /// Sends the request with these `headers` and this `body`, through a relay if that is faster.
+    pub fn send(
+        self,
         headers: HeaderMap,
         body: http_client::Body,
         slot: OriginSlot,
-        fwd: Fwd,
-    ) -> Result<Response<OriginBody>, OriginError> {
-        request.progress.forwarded.get_or_init(|| fwd);
-        self.prepare_page(request);
+    ) -> impl Future<Output = Result<UpstreamResponse, OriginError>> {
+        let request = self.request;
         request.open_interim();
-        let to_origin = request.to_origin(request.head.method.clone(), headers, body);
-        let result = self.send_by_fastest_route(request, to_origin, slot).await;
-        let mut response =
-            result.inspect_err(|error| self.admission.record_refusal(request, error))?;
-        self.mark(request, &mut response).await;
-        Ok(response)
+        let message = request.to_origin(request.head.method.clone(), headers, body);
+        self.fetcher.send(request, message, slot, Path::Fastest)
     }
 
-    /// Invalidates the cached objects that the response to a pass-through request shows to be outdated.
-    pub async fn invalidate(
-        &self,
-        request: &SiteRequest,
-        status: StatusCode,
-        headers: &HeaderMap,
-        moment: Moment,
-    ) {
+    /// Invalidates the cached objects that `response` shows to be outdated.
+    pub async fn invalidate(self, response: &UpstreamResponse) {
+        let request = self.request;
         // A gRPC call is a POST even if it only reads, and its path names no object.
         if http_client::grpc::is_grpc(&request.head.headers) {
             return;
         }
-        let invalidation = &self.invalidation;
+        let invalidation = &self.fetcher.invalidation;
+        let status = response.status();
+        let headers = response.headers();
         if policy::invalidates(&request.head.method, status) {
             invalidation.invalidate_changed(request, headers).await;
         }
         invalidation.purge_on_write(request, status, headers).await;
         // A response on a visitor's authenticated origin connection says nothing about the shared cached copy.
         if request.client.login.is_none() {
-            self.withdraw(request, status, moment).await;
+            self.withdraw(response).await;
         }
     }
 
-    /// Invalidates the cached copies of a page if `status` says that the origin has removed or closed it.
-    pub async fn withdraw(&self, request: &SiteRequest, status: StatusCode, moment: Moment) {
-        let invalidation = &self.invalidation;
-        (invalidation.withdraw(request, status, moment, None, None)).await;
+    /// Invalidates the cached copies of a page if `response` says that the origin has removed or closed it.
+    pub async fn withdraw(self, response: &UpstreamResponse) {
+        let invalidation = &self.fetcher.invalidation;
+        let status = response.status();
+        (invalidation.withdraw(self.request, self.miss, status, response.moment, None, None)).await;
     }
 
-    /// Decides from the `response` to a passed GET whether the next requests for its URL pass too, or wait for each other.
-    /// Long polls outlast the hit-for-pass marker, so each response renews it.
-    pub fn update_hit_for_pass(
-        &self,
-        request: &SiteRequest,
-        response: &Response<OriginBody>,
-        storable: &Result<Admitted<Freshness>, UnstorableReason>,
-    ) {
-        let cache = &self.services.cache;
+    /// Decides from the `response` to a request that [may be cacheable](Self::may_be_cacheable) whether the next requests
+    /// for its URL pass too, or wait for each other. Returns whether the response is worth [adopting](Self::adopt).
+    pub fn learn(self, response: &UpstreamResponse) -> bool {
+        let request = self.request;
+        let cache = &self.fetcher.services.cache;
         let key = request.object.key;
-        match storable {
-            // A relayed response leaves no entry that could tell the next long polls not to wait for each other.
-            Ok(freshness)
-                if is_relayed(response)
-                    && !freshness.is_ever_reusable()
-                    && policy::is_made_for_each_request(freshness, response.headers()) =>
-            {
-                cache.start_hit_for_pass(key);
-            }
-            Ok(_) => cache.stop_hit_for_pass(key),
+        let headers = response.headers();
+        let status = match response.status() {
+            // The visitor's own condition has failed, which says nothing about the URL.
+            StatusCode::PRECONDITION_FAILED => return false,
+            // A 304 is cacheable if a 200 with the same headers would be.
+            StatusCode::NOT_MODIFIED => StatusCode::OK,
+            status => status,
+        };
+        let freshness = match request.admit(status, headers) {
+            Ok(freshness) => freshness,
             Err(reason) => {
-                let is_for_group = request.start_group_pass(cache, *reason, response);
-                let is_private = reason.is_persistent()
-                    && response.status().is_success()
-                    && !request.is_authorized();
-                if is_private && !is_for_group {
-                    cache.start_hit_for_pass(key);
-                }
+                self.record_unstorable(status, response, reason);
+                return false;
             }
+        };
+        let is_relayed = response.via.is_some();
+        // A relayed response leaves no entry that could tell the next long polls not to wait for each other.
+        if is_relayed
+            && !freshness.is_ever_reusable()
+            && policy::is_made_for_each_request(&freshness, headers)
+        {
+            cache.start_hit_for_pass(key);
+        } else {
+            cache.stop_hit_for_pass(key);
+        }
+        let is_adoptable = !is_relayed && response.status() != StatusCode::NOT_MODIFIED;
+        if !is_adoptable && freshness.is_shareable() {
+            // The next request then starts a fill.
+            cache.mark_cacheable(key);
+        }
+        is_adoptable
+    }
+
+    /// Records that `response` may not be stored for `reason`. Long polls outlast the hit-for-pass marker, so each
+    /// response renews it.
+    fn record_unstorable(
+        self,
+        status: StatusCode,
+        response: &UpstreamResponse,
+        reason: UnstorableReason,
+    ) {
+        let fetcher = self.fetcher;
+        let request = self.request;
+        let cache = &fetcher.services.cache;
+        let key = request.object.key;
+        let refusal = Refusal::of(
+            reason,
+            status,
+            response.headers(),
+            &request.rules,
+            response.moment.ms,
+        );
+        fetcher.refusals.record(key, refusal);
+        let is_for_group = request.start_group_pass(cache, self.miss, reason, &response.message);
+        let is_private = reason.is_persistent() && status.is_success() && !request.is_authorized();
+        if is_private && !is_for_group {
+            cache.start_hit_for_pass(key);
         }
     }
 
-    /// Starts storing the response to a pass-through request that was sent at `moment`.
-    pub async fn store(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
-        response: Response<OriginBody>,
-        moment: Moment,
-        fwd: Fwd,
-    ) -> StoreResult {
-        if is_relayed(&response) {
-            return StoreResult::Declined(response);
-        }
-        let Ok(slot) = self.admission.fill_slot() else {
-            return StoreResult::Declined(response);
+    /// Starts a fill that stores `response`. Returns its entry, or the response itself if it is not stored after all;
+    /// `None` if the fill has failed.
+    pub async fn adopt(self, response: UpstreamResponse) -> Option<Found> {
+        let fetcher = self.fetcher;
+        let request = self.request;
+        let slot = fetcher
+            .admission
+            .try_fill_slot()
+            .filter(|_| response.via.is_none());
+        // Without a claim, the object is already cached, or another request has just started to fetch it.
+        let claim = match slot {
+            Some(slot) => Search::new(fetcher, request).claim().await.zip(Some(slot)),
+            None => None,
         };
-        let Some(filler) = self.claim(request).await else {
-            // The object is already cached, or another request has just started to fetch it.
-            return StoreResult::Declined(response);
+        let Some((filler, slot)) = claim else {
+            return Some(Found::Private(Box::new(response)));
         };
         let waiter = filler.follow();
-        let mut fill = self.begin_storing(filler, request, response, moment, slot);
-        let Outcome::Shared(entry) = fill.outcome(waiter).await else {
-            return fill
-                .private_response()
-                .await
-                .map_or(StoreResult::Lost, StoreResult::Declined);
-        };
-        let Some(permit) = request.confirmed(&entry) else {
-            return StoreResult::Lost;
-        };
-        let delivery = DeliveryInfo {
-            own_headers: request.progress.take_own_headers(),
-            ..DeliveryInfo::filled(permit, true, fwd, entry.head.status)
-        };
-        StoreResult::Stored(entry, delivery)
+        let fill = Fill::new(fetcher, filler, request, self.miss, slot).adopt(response);
+        match fill.outcome(waiter).await {
+            (_, Own::Response(response)) => Some(Found::Private(response)),
+            (Outcome::Shared(entry), Own::Headers(headers)) => {
+                let permit = request.confirmed(&entry)?;
+                let delivery = DeliveryInfo {
+                    own_headers: Some(headers),
+                    ..DeliveryInfo::filled(permit, true, self.miss.fwd, entry.head.status)
+                };
+                Some(Found::Entry(entry, delivery))
+            }
+            _ => None,
+        }
     }
-}
-
-fn is_relayed(response: &Response<OriginBody>) -> bool {
-    response.extensions().get::<FetchingShield>().is_some()
 }
 
 impl SiteRequest {

@@ -7,24 +7,26 @@
 //! If the object varies by `Accept-Encoding`, the most common variants are fetched too (`ENCODINGS`). Variants by other
 //! headers are not, because there is no way to know which will be requested.
 //!
-//! [`Admission::has_spare_capacity`]: super::fill::admission::Admission::has_spare_capacity
+//! [`Admission::has_spare_capacity`]: super::fetcher::admission::Admission::has_spare_capacity
 
 use std::{net::Ipv4Addr, sync::Arc};
 
 use cache::{
-    FillRole, Outcome,
+    FillRole, Lookup, Outcome,
     entry::{Body, Entry, Provenance},
+    policy::media::MediaFile,
 };
 use cluster::{object::key::Key, wire::WarmSource};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use runtime::request_error::{ServeError, Side};
 use serve::visitor::{Scheme, Visitor, is_host};
 use sites::{public_endpoints::SchemeDecision, rules::access::Verdict};
 use state::Services;
 
 use super::{
-    fill::Fetcher,
-    lookup::{LookupResult, ROUNDS_MAX},
+    fetcher::Fetcher,
+    fill::running_fill::Own,
+    lookup::{Found, ROUNDS_MAX, Search},
     request::{Caller, PreviousHop, RequestHead, SiteRequest},
 };
 
@@ -140,28 +142,24 @@ impl Prefetcher {
         request: Arc<SiteRequest>,
     ) -> Result<(Arc<Entry>, WarmSource), PrefetchError> {
         let mut from = None;
+        let mut search = Search::new(&self.fetcher, &request);
         for _ in 0..ROUNDS_MAX {
-            let (role, stored) = match self.fetcher.look_up(&request, || false).await {
-                LookupResult::Fresh(entry, _) => {
+            let (role, stored) = match search.look_up().await {
+                Lookup::Fresh(entry, _) => {
                     return check_status(entry, from.unwrap_or(WarmSource::Stored));
                 }
-                LookupResult::Stale(stale)
-                    if from.is_some() && !stale.entry.head.freshness.is_shareable() =>
+                Lookup::Stale { entry, role, .. }
+                    if from.is_some() && !entry.head.freshness.is_shareable() =>
                 {
-                    stale.role.leave();
+                    role.leave();
                     return Err(PrefetchError::new(
                         RetryAdvice::Never,
                         "it must be revalidated on every request",
                     ));
                 }
-                LookupResult::Stale(stale) => (stale.role, Some(stale.entry)),
-                LookupResult::Missing { role, .. } => (role, None),
-                LookupResult::Retry => continue,
-                LookupResult::Pass(_) | LookupResult::Unavailable | LookupResult::MissingSlices => {
-                    return Err(self.not_shared(&request));
-                }
+                lookup => (lookup.into_fill()).ok_or_else(|| self.not_shared(&request))?,
             };
-            from = self.run_fill(&request, role, stored).await?.or(from);
+            from = self.run_fill(&search, role, stored).await?.or(from);
         }
         Err(PrefetchError::new(
             RetryAdvice::Later,
@@ -172,11 +170,11 @@ impl Prefetcher {
     /// Runs or joins the fill until it ends. Returns the body's source, or `None` if the lookup must be repeated.
     async fn run_fill(
         &self,
-        request: &Arc<SiteRequest>,
+        search: &Search<'_>,
         role: FillRole,
         stored: Option<Arc<Entry>>,
     ) -> Result<Option<WarmSource>, PrefetchError> {
-        let (outcome, private_response) = match role {
+        let (outcome, own) = match role {
             // A waiter would keep the other fill in the origin's queue, even if no client wants it.
             FillRole::Follow(waiter) if !waiter.is_ready() => {
                 return Err(PrefetchError::new(
@@ -184,7 +182,7 @@ impl Prefetcher {
                     "another request is fetching it",
                 ));
             }
-            FillRole::Follow(waiter) => (Some(waiter.outcome().await), None),
+            FillRole::Follow(waiter) => (Some(waiter.outcome().await), Own::Nothing),
             FillRole::Fill(filler) if !self.fetcher.admission.has_spare_capacity() => {
                 // Requests that have joined this fill meanwhile look the object up again.
                 filler.retry_lookups();
@@ -195,11 +193,8 @@ impl Prefetcher {
             }
             FillRole::Fill(filler) => {
                 let observer = filler.observe();
-                let mut fill = self
-                    .fetcher
-                    .begin_fill(filler, request, stored, Method::GET);
-                fill.finish().await;
-                (observer.outcome(), fill.private_response().await)
+                let own = search.begin_fill(filler, stored).finish().await;
+                (observer.outcome(), own)
             }
         };
         match outcome {
@@ -213,9 +208,11 @@ impl Prefetcher {
             }
             Some(Outcome::Refreshed(entry)) => Ok(Some(source(&entry.from))),
             Some(Outcome::Retry) => Ok(None),
-            Some(Outcome::NotShared) => match private_response.map(|response| response.status()) {
-                Some(status) if !status.is_success() => Err(status_error(status)),
-                _ => Err(self.not_shared(request)),
+            Some(Outcome::NotShared) => match own {
+                Own::Response(response) if !response.status().is_success() => {
+                    Err(status_error(response.status()))
+                }
+                _ => Err(self.not_shared(search.request)),
             },
             Some(Outcome::Failed(error)) => Err(error.into()),
             None => Err(PrefetchError::new(
@@ -312,6 +309,24 @@ impl Prefetcher {
             caller,
         ))
     }
+}
+
+/// Checks whether what was `found` for the prefetch of `file` can serve the visitor's own request from the cache. If the
+/// origin's response cannot, nothing more is prefetched from that folder for a while.
+pub(crate) fn judge(fetcher: &Fetcher, file: &SiteRequest, found: &Found) -> bool {
+    let status = match found {
+        Found::Entry(_, delivery) if delivery.origin_error.is_some() => return false,
+        Found::Entry(entry, _) if entry.head.freshness.is_shareable() => return true,
+        Found::Entry(entry, _) => entry.head.status,
+        Found::Private(response) => response.status(),
+        _ => return false,
+    };
+    // Neither an error nor a playlist says anything about the files beside it.
+    if status < StatusCode::BAD_REQUEST && MediaFile::of(file.target()) != Some(MediaFile::Playlist)
+    {
+        fetcher.paused_folders.pause(file);
+    }
+    false
 }
 
 /// Checks whether the site's rules allow caching the object of `request`.

@@ -6,7 +6,7 @@
 //! Clients never get a slice as such. This module joins slices in order, as long as they are certainly of one version
 //! (RFC 9110 §13.1.5, RFC 9111 §3.4). Otherwise the rest of the range comes from the origin in one request.
 
-mod first_range;
+pub(crate) mod first_range;
 pub(crate) mod unreadable;
 
 use std::{
@@ -35,7 +35,7 @@ use cache::{
 };
 use cluster::object::{key::Key, manifest::PIECE_BYTES};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::{HeaderMap, HeaderName, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, StatusCode, header};
 use http_body_util::BodyExt as _;
 use runtime::request_error::{Kind, ServeError};
 use tokio::{
@@ -43,17 +43,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tracing::{debug, info};
-use upstream::{origin::OriginBody, shield::protocol::Refusal};
 
-use super::{
-    fill::{
-        Fetcher, pieces, shield,
-        slice::{AHEAD_MAX, bytes_of, slices_of},
-        version::changed_error,
+use crate::{
+    fetcher::{Fetcher, origin_request::UpstreamResponse},
+    fill::version::changed_error,
+    lookup::{Found, Search, delivery::DeliveryInfo},
+    player::Player,
+    request::{
+        SiteRequest,
+        miss::Miss,
+        peer_file::SharedPeerFile,
+        pieces,
+        slice::{AHEAD_MAX, RangeMode, bytes_of, slices_of},
     },
-    for_peers::shield_result::ShieldResult,
-    lookup::DeliveryInfo,
-    request::SiteRequest,
 };
 
 /// Maximum attempts to get a slice that is outdated or temporarily unavailable.
@@ -113,13 +115,24 @@ fn range_delivery(slice: DeliveryInfo, fwd: Fwd) -> DeliveryInfo {
     }
 }
 
-/// The result of [`Fetcher::fetch_slices`].
+/// The slices of the object that one request is for.
+#[derive(Clone)]
+pub struct Slices {
+    fetcher: Arc<Fetcher>,
+    request: Arc<SiteRequest>,
+    mode: RangeMode,
+    peer_file: SharedPeerFile,
+    /// The slice that was fetched early to compare versions, and its source. Its bytes do not count as a cache hit.
+    early: Option<(u32, Source)>,
+}
+
+/// The result of [`Slices::fetch`].
 #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation")]
 pub enum SlicedResult {
     /// The first slice has arrived.
     Response(SlicedResponse),
     /// An error response from the origin.
-    Failed(Box<Response<OriginBody>>),
+    Failed(Box<UpstreamResponse>),
     /// Slices cannot serve the request: the origin sends no ranges, uncacheable ones, or ones without a strong
     /// validator.
     Unavailable,
@@ -167,21 +180,10 @@ impl BytesBySource {
     }
 }
 
-/// The result of fetching a slice.
-enum SliceResult {
-    /// The slice, complete or growing, its range in the object, and how this node obtained it.
-    Entry(Arc<Entry>, Part, DeliveryInfo),
-    /// An error response from the origin.
-    Failed(Box<Response<OriginBody>>),
-    /// No shareable slice is available.
-    Unavailable,
-}
-
 /// A range that is assembled from slices.
 #[derive(Clone)]
 struct SlicedRange {
-    fetcher: Arc<Fetcher>,
-    request: Arc<SiteRequest>,
+    slices: Slices,
     /// A bodiless entry for the whole object, built from the first slice.
     object: Arc<Entry>,
     /// The index of the piece that the response starts with.
@@ -209,50 +211,70 @@ struct SliceStream {
     unrequested: Range<u32>,
 }
 
-impl Fetcher {
-    /// Starts the response to a range request with the slice `at` ([`SiteRequest::first_slice`]). `stored` is the growing
-    /// entry that has not reached the range, if any.
+impl Slices {
+    /// Creates the slices for `request`, whose lookup has had this `miss`.
+    pub fn new(fetcher: &Arc<Fetcher>, request: &Arc<SiteRequest>, miss: &Miss) -> Self {
+        Self {
+            fetcher: fetcher.clone(),
+            request: request.clone(),
+            mode: miss.range_mode,
+            peer_file: miss.peer_file.clone().unwrap_or_default(),
+            early: None,
+        }
+    }
+
+    /// Returns the first piece that the request wants, or `None` if it cannot use slices. `stored` is the growing entry
+    /// that has not reached the range, if any.
+    pub fn first_piece(&self, stored: Option<&Entry>) -> Option<u32> {
+        self.request.first_slice(self.mode, stored)
+    }
+
+    /// Starts the response with the [first piece](Self::first_piece) `at`.
     ///
     /// # Errors
     ///
     /// Fails if the fetch fails.
-    pub async fn fetch_slices(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
+    pub async fn fetch(
+        &mut self,
         at: u32,
         stored: Option<&Entry>,
         fwd: Fwd,
     ) -> Result<SlicedResult, ServeError> {
-        request.progress.forwarded.get_or_init(|| fwd);
         if let Some(stored) = stored {
-            self.record_cacheable(request, stored);
-            let cache = &self.services.cache;
-            cache.adopt_version(request.object.key, &stored.head).await;
+            self.fetcher.record_cacheable(&self.request, stored);
+            let cache = &self.fetcher.services.cache;
+            cache
+                .adopt_version(self.request.object.key, &stored.head)
+                .await;
         }
-        Ok(match self.first_slice(request, at).await? {
-            SliceResult::Entry(first, part, delivery) => {
-                self.follow_slices(request, &first, &delivery);
-                let response = self.sliced_response(request, first, part.of, delivery, fwd);
+        Ok(match self.first_slice(at).await? {
+            Found::Entry(first, delivery) => {
+                let player = Player {
+                    fetcher: self.fetcher.clone(),
+                    request: self.request.clone(),
+                };
+                player.follow_slices(self.mode, &first, &delivery);
+                let response = self.response(first, delivery, fwd);
                 response.map_or(SlicedResult::Unavailable, SlicedResult::Response)
             }
-            SliceResult::Failed(response) => SlicedResult::Failed(response),
-            SliceResult::Unavailable => SlicedResult::Unavailable,
+            Found::Private(error) => SlicedResult::Failed(error),
+            _ => SlicedResult::Unavailable,
         })
     }
 
-    /// Builds the response that starts with the slice `first` of an object of `object_length` bytes. Returns `None` if
-    /// slices cannot serve the request after all.
-    fn sliced_response(
-        self: &Arc<Self>,
-        request: &SiteRequest,
+    /// Builds the response that starts with the slice `first`. Returns `None` if slices cannot serve the request after
+    /// all.
+    fn response(
+        &self,
         first: Arc<Entry>,
-        object_length: u64,
         delivery: DeliveryInfo,
         fwd: Fwd,
     ) -> Option<SlicedResponse> {
-        self.record_cacheable(request, &first);
+        let request = &self.request;
+        let object_length = Part::of(&first.head.headers)?.of;
+        self.fetcher.record_cacheable(request, &first);
         let object = object_of(&first, request.object.key, object_length);
-        let now_ms = self.services.now();
+        let now_ms = self.fetcher.services.now();
         let plan = deliver::plan(
             &request.head.method,
             &request.head.headers,
@@ -271,14 +293,13 @@ impl Fetcher {
         };
         let pieces = range.as_ref().map_or(0..0, pieces::touched);
         if pieces.len() > 1 && !is_same_version(&first, &first) {
-            self.disable_slicing(request.object.key);
+            self.fetcher.disable_slicing(request.object.key);
             return None;
         }
         // With `range_miss = "part"`, the owner has said that requests can be repeated.
         let must_fetch_now = request.may_expire()
-            && (request.progress.is_large.load(Ordering::Relaxed)
-                || request.rules.confirmed.is_some());
-        if must_fetch_now && !self.fetch_missing_now(request, pieces.start + 1..pieces.end) {
+            && (self.mode == RangeMode::Large || request.rules.confirmed.is_some());
+        if must_fetch_now && !self.fetch_missing_now(pieces.start + 1..pieces.end) {
             return None;
         }
         let fetched_from = fetched_from(&first, &delivery);
@@ -298,10 +319,11 @@ impl Fetcher {
         })
     }
 
-    /// Starts to fetch those of `pieces` that no edge has, while the origin still admits `request`. Returns false if they are
+    /// Starts to fetch those of `pieces` that no edge has, while the origin still admits the request. Returns false if they are
     /// too many.
-    fn fetch_missing_now(self: &Arc<Self>, request: &SiteRequest, pieces: Range<u32>) -> bool {
-        let services = &self.services;
+    fn fetch_missing_now(&self, pieces: Range<u32>) -> bool {
+        let request = &self.request;
+        let services = &self.fetcher.services;
         if !services
             .upstream
             .peers
@@ -319,20 +341,16 @@ impl Fetcher {
             return false;
         }
         for piece in missing {
-            let fetcher = self.clone();
-            let slice = Arc::new(request.for_slice(piece, services));
-            tokio::spawn(async move {
-                fetcher.find_as_shield(&slice).await;
-            });
+            let slices = self.clone();
+            tokio::spawn(async move { slices.slice(piece).await.map(drop) });
         }
         true
     }
 
     /// Opens the `body` that starts with the slice `first`, and starts fetching the next slice. The counters get the
     /// bytes as they are read. Returns `None` if the first slice has been evicted.
-    pub async fn open_slices(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
+    pub async fn open(
+        self,
         first: &Entry,
         body: SlicedBody,
         from_disk: Arc<AtomicU64>,
@@ -340,8 +358,7 @@ impl Fetcher {
     ) -> Option<BodyReader> {
         let pieces = pieces::touched(&body.range);
         let wanted = SlicedRange {
-            fetcher: self.clone(),
-            request: request.clone(),
+            slices: self,
             object: Arc::new(body.object),
             first: pieces.start,
             range: body.range,
@@ -349,7 +366,7 @@ impl Fetcher {
             fetched,
         };
         let Ok(current) = wanted.open(first, pieces.start, body.fetched_from).await else {
-            self.services.cache.forget(first.key).await;
+            wanted.slices.fetcher.services.cache.forget(first.key).await;
             return None;
         };
         Some(SliceStream::start(wanted, current, pieces))
@@ -361,100 +378,79 @@ impl Fetcher {
     /// # Errors
     ///
     /// Fails if the fetch fails or the object is taken down.
-    async fn first_slice(
-        self: &Arc<Self>,
-        request: &SiteRequest,
-        at: u32,
-    ) -> Result<SliceResult, ServeError> {
+    async fn first_slice(&mut self, at: u32) -> Result<Found, ServeError> {
+        let inputs = self.request.slice_inputs(self.mode);
         // Any slice shows that a range is beyond the end.
-        let at = request.peer_file().get().map_or(at, |file| {
-            slices_of(request.slice_inputs(), Some(file.manifest.length))
-                .map_or(0, |pieces| pieces.start)
+        let at = self.peer_file.get().map_or(at, |file| {
+            slices_of(inputs, Some(file.manifest.length)).map_or(0, |pieces| pieces.start)
         });
-        let found = self.slice(request, at).await?;
-        let SliceResult::Entry(first, part, delivery) = &found else {
+        let found = self.slice(at).await?;
+        let Found::Entry(first, delivery) = &found else {
             return Ok(found);
         };
-        let Some(pieces) = slices_of(request.slice_inputs(), Some(part.of)) else {
+        let Some(pieces) = slices_of(inputs, Part::of(&first.head.headers).map(|part| part.of))
+        else {
             return Ok(found);
         };
         if pieces.start != at {
-            return self.slice(request, pieces.start).await;
+            return self.slice(pieces.start).await;
         }
         if fetched_from(first, delivery).is_some() || pieces.len() <= 1 {
             return Ok(found);
         }
-        let next = timeout(PAUSE, self.slice(request, at + 1)).await;
-        let Ok(Ok(SliceResult::Entry(next, _, next_delivery))) = next else {
+        let Ok(Ok(Found::Entry(next, next_delivery))) = timeout(PAUSE, self.slice(at + 1)).await
+        else {
             return Ok(found);
         };
-        if let Some(source) = fetched_from(&next, &next_delivery) {
-            request
-                .progress
-                .fetched_slice
-                .get_or_init(|| (at + 1, source));
-        }
+        self.early = fetched_from(&next, &next_delivery).map(|source| (at + 1, source));
         if !is_same_version(&next, first) && next.head.fetched_at >= first.head.fetched_at {
             // The next slice is of a newer version, so the first slice is outdated: fetch it again.
-            self.forget_slice(request, at).await;
-            return self.slice(request, at).await;
+            self.forget(at).await;
+            return self.slice(at).await;
         }
         Ok(found)
     }
 
-    /// Looks up or fetches one slice of the requested object.
+    /// Looks up or fetches one slice. Returns its entry, the origin's error response, or [`Found::Pass`]. The client's own
+    /// range is then requested from the origin, so the client sees any other error from there.
     ///
     /// # Errors
     ///
     /// Fails if the fetch fails or the object is taken down.
-    async fn slice(
-        self: &Arc<Self>,
-        request: &SiteRequest,
-        piece: u32,
-    ) -> Result<SliceResult, ServeError> {
-        let request = Arc::new(request.for_slice(piece, &self.services));
-        let kind = match self.find_as_shield(&request).await {
-            ShieldResult::Entry(slice, delivery)
-            | ShieldResult::StaleOnError(slice, delivery, _) => {
-                self.takedowns.check_body(&request, &slice).await?;
-                let part = Part::of(&slice.head.headers);
-                let Some(part) = part.filter(|part| {
+    async fn slice(&self, piece: u32) -> Result<Found, ServeError> {
+        let fetcher = &self.fetcher;
+        let mut request = self.request.for_slice(piece, &fetcher.services);
+        request.check_purge_state().await;
+        let request = Arc::new(request);
+        let mut search = Search::new(fetcher, &request);
+        search.miss.peer_file = Some(self.peer_file.clone());
+        match search.find_shared().await {
+            Ok(Found::Entry(slice, delivery)) => {
+                fetcher.takedowns.check_body(&request, &slice).await?;
+                let is_piece = Part::of(&slice.head.headers).is_some_and(|part| {
                     part.range == bytes_of(piece, part.of) && slice.length() == Some(part.length())
-                }) else {
-                    self.services.cache.forget(slice.key).await;
-                    return Ok(SliceResult::Unavailable);
-                };
-                return Ok(SliceResult::Entry(slice, part, delivery));
+                });
+                if is_piece {
+                    return Ok(Found::Entry(slice, delivery));
+                }
+                fetcher.services.cache.forget(slice.key).await;
+                Ok(Found::Pass)
             }
-            ShieldResult::Refused(Refusal::OriginError {
-                status,
-                fields: headers,
-                body,
-            }) => {
-                let response = shield::error_response(status, &headers, body).map(Box::new);
-                return Ok(response.map_or(SliceResult::Unavailable, SliceResult::Failed));
+            Ok(Found::Private(response)) if response.status().is_server_error() => {
+                Ok(Found::Private(response))
             }
-            ShieldResult::Refused(Refusal::OriginFailed(failure)) => {
-                return Err(shield::reported_error(&failure));
+            Err(error) if error.kind != Kind::Internal && !fetcher.admission.is_shutting_down() => {
+                Err(error)
             }
-            ShieldResult::Refused(Refusal::OriginBusy | Refusal::OriginOverloaded) => {
-                Kind::OriginBusy
-            }
-            ShieldResult::Refused(Refusal::Busy) => Kind::Overloaded,
-            ShieldResult::Refused(Refusal::TakenDown) => Kind::Blocked,
-            // If no slice is available, the client's range is requested from the origin, so the client sees any error
-            // from there.
-            ShieldResult::Refused(_) | ShieldResult::Private(_) => {
-                return Ok(SliceResult::Unavailable);
-            }
-        };
-        Err(ServeError::new(kind, ""))
+            Ok(_) | Err(_) => Ok(Found::Pass),
+        }
     }
 
     /// Drops an outdated slice, and rejects the existing copies of it on other nodes.
-    async fn forget_slice(&self, request: &SiteRequest, piece: u32) {
-        let key = key::slice_key(request.object.key, piece);
-        self.services.cache.outdate(key, self.services.now()).await;
+    async fn forget(&self, piece: u32) {
+        let services = &self.fetcher.services;
+        let key = key::slice_key(self.request.object.key, piece);
+        services.cache.outdate(key, services.now()).await;
     }
 }
 
@@ -479,7 +475,7 @@ impl SlicedRange {
     ) -> Result<BodyStream, BodyError> {
         let offset = bytes_of(piece, self.length()).start;
         let Range { start, end } = self.of_piece(piece);
-        let cache = &self.fetcher.services.cache;
+        let cache = &self.slices.fetcher.services.cache;
         let memory = cache.budget().slices.reserve(PIECE_BYTES as u64);
         let end = if memory.is_some() {
             end
@@ -487,7 +483,7 @@ impl SlicedRange {
             end.min(start + UNRESERVED_BYTES_MAX)
         };
         let range = start - offset..end - offset;
-        let open = |from_disk| self.request.open(slice, range, cache, from_disk);
+        let open = |from_disk| self.slices.request.open(slice, range, cache, from_disk);
         let bytes = match fetched_from {
             // The slice may have reached the disk meanwhile, which does not make it a hit.
             Some(source) => self.counted(source, open(&Arc::default())?),
@@ -516,16 +512,16 @@ impl SlicedRange {
     /// Returns the slice of a later piece, or `None` if there is no cacheable one of the same version. Retries after a
     /// failure, and if the slice is older than the first one.
     async fn open_later_slice(self, piece: u32) -> Result<Option<BodyStream>, BodyError> {
-        let fetcher = &self.fetcher;
-        let request = &self.request;
+        let fetcher = &self.slices.fetcher;
+        let request = &self.slices.request;
         let object = &self.object;
         let cache = &fetcher.services.cache;
         let mut failed = None;
         for attempt in 1..=TRIES {
-            match fetcher.slice(request, piece).await {
-                Ok(SliceResult::Entry(slice, _, delivery)) if is_same_version(&slice, object) => {
-                    let source = match request.progress.fetched_slice.get() {
-                        Some(&(early, source)) if early == piece => Some(source),
+            match self.slices.slice(piece).await {
+                Ok(Found::Entry(slice, delivery)) if is_same_version(&slice, object) => {
+                    let source = match self.slices.early {
+                        Some((early, source)) if early == piece => Some(source),
                         _ => fetched_from(&slice, &delivery),
                     };
                     match self.open(&slice, piece, source).await {
@@ -535,23 +531,21 @@ impl SlicedRange {
                     }
                     continue;
                 }
-                Ok(SliceResult::Entry(slice, ..))
-                    if slice.head.fetched_at < object.head.fetched_at =>
-                {
+                Ok(Found::Entry(slice, ..)) if slice.head.fetched_at < object.head.fetched_at => {
                     debug!(uri = %request.head.uri, piece, "a slice is of an older version");
-                    fetcher.forget_slice(request, piece).await;
+                    self.slices.forget(piece).await;
                     continue;
                 }
-                Ok(SliceResult::Entry(..)) => {
+                Ok(Found::Entry(..)) => {
                     info!(uri = %request.head.uri, piece, "slices have different validators; requesting the rest from \
                         the origin");
-                    fetcher.forget_slice(request, self.first).await;
+                    self.slices.forget(self.first).await;
                     fetcher.disable_slicing(request.object.key);
                     return Ok(None);
                 }
-                Ok(SliceResult::Unavailable) => return Ok(None),
                 // The origin may limit its clients' connections or requests, and accept one request for the rest.
-                Ok(SliceResult::Failed(_)) => failed = None,
+                Ok(Found::Private(_)) => failed = None,
+                Ok(_) => return Ok(None),
                 Err(error) if error.kind == Kind::Blocked => {
                     return Err(BodyError::other(error.detail));
                 }
@@ -566,20 +560,20 @@ impl SlicedRange {
 
     /// Requests the rest of the range from the origin, for this client only. It must be of the same version.
     async fn fetch_rest(&self) -> Result<BodyStream, BodyError> {
-        let fetcher = &self.fetcher;
+        let fetcher = &self.slices.fetcher;
         let stored = &self.object.head.headers;
         let range = self.range.clone();
         let of = self.length();
         let condition = validator::range_condition(stored).ok_or_else(changed_error)?;
-        let request = self.request.for_slice(self.first, &fetcher.services);
+        let request = self.slices.request.for_slice(self.first, &fetcher.services);
         let mut headers = fetcher.whole_object_headers(&request);
         headers.insert(header::RANGE, range::header_value(&range, of));
         headers.insert(header::IF_RANGE, condition);
         let wanted = Part { range, of };
         let mut errors = 0;
         for _ in 0..REST_REQUESTS_MAX {
-            let sent = fetcher.request_origin(None, &request, Method::GET, headers.clone());
-            let (response, _) = sent.await.map_err(|e| BodyError::other(e.detail))?;
+            let sent = fetcher.request_origin(&request, headers.clone());
+            let response = sent.await.map_err(|e| BodyError::other(e.detail))?.message;
             let status = response.status();
             if policy::is_error(status) && errors < TRIES {
                 // The requests for slices may still count towards the origin's limit.
@@ -639,7 +633,7 @@ impl SliceStream {
     /// Starts fetching the next slices. The look-ahead grows the longer the client keeps reading, and ends while memory is short.
     fn look_ahead(&mut self) {
         let delivered = (self.piece - self.wanted.first) as usize;
-        let budget = self.wanted.fetcher.services.cache.budget();
+        let budget = self.wanted.slices.fetcher.services.cache.budget();
         let count = if budget.slices.reserve(PIECE_BYTES as u64).is_some() {
             AHEAD_MAX.min(delivered + 1)
         } else {
@@ -673,7 +667,7 @@ impl SliceStream {
                         return Some((Err(error), None));
                     };
                     self.tries = tries;
-                    info!(uri = %self.wanted.request.head.uri, piece = self.piece, %error, "slice ended early");
+                    info!(uri = %self.wanted.slices.request.head.uri, piece = self.piece, %error, "slice ended early");
                     if self.is_rest {
                         Ok(None)
                     } else {
@@ -704,7 +698,7 @@ impl SliceStream {
             match next {
                 Ok(bytes) => self.current = bytes,
                 Err(error) => {
-                    info!(uri = %self.wanted.request.head.uri, %error, "cannot complete a response from slices");
+                    info!(uri = %self.wanted.slices.request.head.uri, %error, "cannot complete a response from slices");
                     return Some((Err(error), None));
                 }
             }

@@ -1,24 +1,24 @@
-//! A request that has been matched to a site: the object it wants, the rules that apply, and its progress.
+//! A request that has been matched to a site: the object it wants, and the rules that apply. It does not
+//! change once it is planned. What a lookup learns about it is a [`miss`].
 
 mod audience;
 pub(super) mod audit_item;
 mod confirmed;
+pub(super) mod miss;
 pub(super) mod page_file;
 pub(super) mod peer_file;
+pub(super) mod pieces;
 pub(super) mod player;
-pub(super) mod progress;
 mod rules;
 mod sharing;
+pub(super) mod slice;
 pub(super) mod takedown;
 pub(super) mod validity;
 
 use std::{
     borrow::Cow,
     ops::Range,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, OnceLock, atomic::AtomicU64},
 };
 
 use cache::{
@@ -56,8 +56,6 @@ use upstream::{
     shield::{protocol::Slice, route::Level},
 };
 
-use self::progress::RequestProgress;
-
 /// Maximum gap between the received bytes and the start of a requested range. A range further ahead is fetched
 /// separately, so that the client does not wait for bytes it does not want.
 pub(crate) const RANGE_AHEAD_MAX: u64 = 8 << 20;
@@ -91,8 +89,10 @@ pub struct SiteRequest {
     pub(crate) requester: Requester,
     /// The time and the purge state at the request's arrival.
     pub validity: ValidityFacts,
-    /// The state that the request has accumulated.
-    pub progress: RequestProgress,
+    /// The request ID and trace context, created on first use.
+    identity: OnceLock<Identity>,
+    /// The names of the request's credentials, determined on first use.
+    credential_names: OnceLock<Vec<String>>,
 }
 
 /// The identity of the requested object.
@@ -161,7 +161,7 @@ pub struct ValidityFacts {
     /// The objects that may have been invalidated without this node knowing.
     pub(crate) doubts: cache::tiers::changes::Doubts,
     /// Whether this node's purge state is recent enough to serve from the cache.
-    pub(crate) is_up_to_date: AtomicBool,
+    pub(crate) is_up_to_date: bool,
     pub now_ms: u64,
 }
 
@@ -171,7 +171,7 @@ impl ValidityFacts {
         Self {
             purges: services.purges.clone(),
             doubts: services.cache.doubts(now_ms),
-            is_up_to_date: AtomicBool::new(true),
+            is_up_to_date: true,
             now_ms,
         }
     }
@@ -226,7 +226,7 @@ impl SiteRequest {
     pub(crate) fn identity(&self) -> &Identity {
         let is_trusted = self.client.is_proxied || self.requester.node.is_some();
         let create = || Identity::of(&self.head.headers, is_trusted);
-        self.progress.identity.get_or_init(create)
+        self.identity.get_or_init(create)
     }
 
     /// Returns the key of the whole object, even if the request is for a slice.
@@ -347,10 +347,11 @@ impl SiteRequest {
             validity: ValidityFacts {
                 purges: self.validity.purges.clone(),
                 doubts: self.validity.doubts,
-                is_up_to_date: AtomicBool::new(true),
+                is_up_to_date: self.validity.is_up_to_date,
                 now_ms,
             },
-            progress: RequestProgress::with_identity(Some(self.identity().clone())),
+            identity: self.identity().clone().into(),
+            credential_names: OnceLock::new(),
         }
     }
 
@@ -362,20 +363,10 @@ impl SiteRequest {
         self.object.changed_ms = cache.changed_ms(whole);
     }
 
-    /// Checks whether a miss of a range fetches the whole object.
-    pub(crate) fn fills_whole(&self) -> bool {
-        self.rules.fills_whole()
-            && !self.progress.is_listed_range.load(Ordering::Relaxed)
-            && !self.progress.is_large.load(Ordering::Relaxed)
-    }
-
-    /// Returns the checks for misses that the request has not passed yet, each with its index.
-    pub fn pending_checks(&self) -> impl Iterator<Item = (usize, &AccessRule)> {
-        let is_pending = !self.progress.is_checked_miss.load(Ordering::Relaxed);
+    /// Returns the rules by which access services decide about a miss, each with its index.
+    pub fn miss_checks(&self) -> impl Iterator<Item = (usize, &AccessRule)> {
         let rules = self.site.access.selected(self.decisions.checks);
-        rules.filter(move |(_, rule)| {
-            is_pending && rule.written.service.is_some() && rule.written.is_for_misses()
-        })
+        rules.filter(|(_, rule)| rule.written.service.is_some() && rule.written.is_for_misses())
     }
 
     /// Checks whether the request has `Range` or conditional headers that its `Authorization` may sign, so that they

@@ -3,6 +3,7 @@
 
 mod challenge;
 pub(super) mod decoding;
+pub(super) mod denial;
 pub(super) mod evidence;
 mod limiter;
 mod passwords;

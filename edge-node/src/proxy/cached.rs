@@ -6,19 +6,21 @@ mod ranges;
 use std::sync::Arc;
 
 use cache::{deliver::cache_status::Fwd, entry::Entry, policy};
-use fetch::{DeliveryInfo, Found, MissRules, SiteRequest};
+use fetch::{DeliveryInfo, Found, Miss, VisitorSearch};
 use http::{HeaderValue, Response, header};
 use runtime::request_error::{Kind, ServeError, Side};
 
-use super::{Proxy, respond::body::Payload};
+use super::{Proxy, receive::gate::Gate, respond::body::Payload};
 
 impl Proxy {
     /// Serves a request through the cache. If the origin fails, a visitor with credentials gets the page that is cached for guests.
     pub(super) async fn serve_from_cache(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
     ) -> Result<Response<Payload>, ServeError> {
-        let result = self.look_up_and_serve(request).await;
+        let request = &gate.request.clone();
+        let mut search = VisitorSearch::new(self.fetcher(), request);
+        let result = self.serve_found(gate, &mut search).await;
         let error = match &result {
             // A 429 is about this client, who must learn of it.
             Ok(response)
@@ -32,7 +34,10 @@ impl Proxy {
             Err(error) if error.side() == Side::Origin => error.clone(),
             _ => return result,
         };
-        let Some((entry, permit)) = request.guest_copy_on_error(self.services().now()) else {
+        let Some((entry, permit)) = search
+            .miss()
+            .guest_copy_on_error(request, self.services().now())
+        else {
             return result;
         };
         let delivery = DeliveryInfo::stale_on_error(permit, &error, Fwd::Stale);
@@ -50,31 +55,32 @@ impl Proxy {
         Ok(response)
     }
 
-    async fn look_up_and_serve(
+    /// Responds with the first result of `search` that serves the request.
+    async fn serve_found(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
+        search: &mut VisitorSearch<'_>,
     ) -> Result<Response<Payload>, ServeError> {
-        let mut search = self.fetcher().search(request, self);
         loop {
-            let response = match search.next().await? {
+            let found = search.next(gate).await?;
+            let miss = search.miss();
+            let response = match found {
                 Found::Entry(entry, delivery) => {
-                    self.serve_entry(request, &entry, delivery).await?
+                    self.serve_entry(gate, &entry, delivery, miss).await?
                 }
-                Found::Slices => {
-                    Box::pin(self.serve_from_slices(request, None, Fwd::UriMiss)).await?
-                }
-                Found::Head { has_holders } => match self.pass(request, None, Fwd::UriMiss).await {
+                Found::Slices => Box::pin(self.serve_from_slices(gate, None, miss)).await?,
+                Found::Head { has_holders } => match self.pass(gate, None, miss).await {
                     Err(error) if error.side() == Side::Origin && has_holders => None,
                     result => return result,
                 },
-                Found::Unvalidated(entry, fwd) => {
-                    return Box::pin(self.pass_validating(request, &entry, fwd)).await;
+                Found::Unvalidated(entry) => {
+                    return Box::pin(self.pass_validating(gate, &entry, miss)).await;
                 }
-                Found::Private(response, fwd) => {
-                    return Ok(self.pass_fill_response(request, *response, fwd));
+                Found::Private(response) => {
+                    return Ok(self.pass_fill_response(&gate.request, *response, miss));
                 }
-                Found::Unconfirmed => return self.serve_confirmed(request).await,
-                Found::Pass(fwd) => return self.pass(request, None, fwd).await,
+                Found::Unconfirmed => return self.serve_confirmed(gate).await,
+                Found::Pass | Found::Crossed => return self.pass(gate, None, miss).await,
             };
             if let Some(response) = response {
                 return Ok(response);
@@ -86,35 +92,26 @@ impl Proxy {
     /// the entry lacks the requested bytes, for example after an eviction.
     async fn serve_entry(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         entry: &Arc<Entry>,
         delivery: DeliveryInfo,
+        miss: &Miss,
     ) -> Result<Option<Response<Payload>>, ServeError> {
         // If the origin has ignored this request's range, requesting it again would not help.
         let may_skip_ahead = delivery.own_headers.is_none();
-        if may_skip_ahead && request.is_range_out_of_reach(entry) {
-            let sliced = self.serve_from_slices(request, Some(entry), Fwd::Partial);
-            if let Some(response) = Box::pin(sliced).await? {
-                return Ok(Some(response));
+        if may_skip_ahead && gate.request.is_range_out_of_reach(entry) {
+            let sliced = Box::pin(self.serve_from_slices(gate, Some(entry), miss)).await?;
+            if sliced.is_some() {
+                return Ok(sliced);
             }
         }
-        if may_skip_ahead && request.is_far_ahead(entry) {
-            return Box::pin(self.pass(request, None, Fwd::Request))
-                .await
-                .map(Some);
+        if may_skip_ahead && gate.request.is_far_ahead(entry) {
+            let miss = Miss::new(Fwd::Request);
+            return Box::pin(self.pass(gate, None, &miss)).await.map(Some);
         }
+        let request = &gate.request;
         request.record_page_file(self.services(), entry);
         self.deliver(request, &request.head.headers, entry, delivery)
             .await
-    }
-}
-
-impl MissRules for Proxy {
-    async fn admit(&self, request: &Arc<SiteRequest>) -> Result<(), ServeError> {
-        self.admit_miss(request, &mut None).await
-    }
-
-    async fn check(&self, request: &Arc<SiteRequest>) -> Result<(), ServeError> {
-        self.check_miss(request, &mut None).await
     }
 }

@@ -7,81 +7,57 @@ pub(super) mod upload;
 use std::sync::Arc;
 
 use cache::{
-    deliver::cache_status::Fwd,
     entry::{self, Entry},
     policy,
 };
-use fetch::{DeliveryInfo, SiteRequest, StoreResult, mark_if_conditions_ignored, origin_error};
+use fetch::{
+    DeliveryInfo, Found, Miss, MissRules as _, Pass, SiteRequest, UpstreamResponse,
+    mark_if_conditions_ignored, origin_error,
+};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
 use settings::quantity::Bytes;
-use sites::forward;
-use state::Moment;
 use tracing::warn;
-use upstream::{
-    http_client,
-    origin::{OriginBody, is_call},
-};
+use upstream::{http_client, origin::is_call};
 
 use self::upload::UploadLimits;
-use super::{Proxy, respond::body::Payload};
+use super::{
+    Proxy,
+    receive::{gate::Gate, inspected_call::CallRefusal},
+    respond::body::Payload,
+};
 
 impl Proxy {
     /// Forwards the request to the origin and streams the response to this client.
     pub(super) async fn pass(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         body: Option<RequestBody>,
-        fwd: Fwd,
+        miss: &Miss,
     ) -> Result<Response<Payload>, ServeError> {
-        // If the request is passed only because the last response was not shareable, this response may be cacheable.
-        let may_store = body.is_none()
-            && request.head.method == Method::GET
-            && matches!(fwd, Fwd::UriMiss | Fwd::VaryMiss)
-            && !forward::is_selective(&request.head.headers);
-        let headers = if may_store {
-            self.fetcher().whole_object_headers(request)
-        } else {
-            let mut headers = request.head.headers.clone();
-            self.fetcher().add_hop(request, &mut headers);
-            headers
-        };
-        let PassResponse {
-            response,
-            moment,
-            is_unread,
-        } = self.send(request, body, headers, fwd).await?;
-        let status = response.status();
-        let header_map = response.headers();
-        self.fetcher()
-            .invalidate(request, status, header_map, moment)
-            .await;
-        let storable = may_store.then(|| request.admit(status, header_map));
-        if let Some(storable) = &storable {
-            self.fetcher()
-                .update_hit_for_pass(request, &response, storable);
-        }
+        let request = &gate.request.clone();
+        let pass = self.pass_of(request, miss);
+        let may_be_cacheable = body.is_none() && pass.may_be_cacheable();
+        let headers = pass.headers(may_be_cacheable);
+        let sent = self.send(gate, body, headers, miss).await?;
+        pass.invalidate(&sent.response).await;
         let mut response = if request.head.method == Method::POST
             && request.client.login.is_none()
-            && request.is_reusable(&response)
+            && request.is_reusable(&sent.response.message)
         {
             // The conditional and range headers of a POST do not apply to its response.
-            let plain = HeaderMap::new();
-            Box::pin(self.store_and_deliver(request, response, moment, Fwd::Method, &plain)).await?
-        } else if let Some(Ok(_)) = storable {
-            Box::pin(self.store_and_deliver(request, response, moment, fwd, &request.head.headers))
-                .await?
+            Box::pin(self.adopt(pass, sent.response, &HeaderMap::new())).await?
+        } else if may_be_cacheable && pass.learn(&sent.response) {
+            Box::pin(self.adopt(pass, sent.response, &request.head.headers)).await?
         } else {
-            self.pass_response(request, response, fwd)
+            self.pass_response(request, sent.response, miss)
         };
-        if request.firewalls().next().is_some()
-            && http_client::grpc::is_native(&request.head.headers)
-        {
-            response.body_mut().report_refusal_of(request);
+        if let Some(refusal) = sent.call_refusal {
+            response.body_mut().report_refusal(refusal);
         }
-        if is_unread {
+        if sent.is_unread {
             // The client may or may not send its body, so the start of its next request is unknown.
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
@@ -89,88 +65,81 @@ impl Proxy {
         Ok(response)
     }
 
+    fn pass_of<'a>(&'a self, request: &'a Arc<SiteRequest>, miss: &'a Miss) -> Pass<'a> {
+        Pass {
+            fetcher: self.fetcher(),
+            request,
+            miss,
+        }
+    }
+
     /// Forwards a request that `entry` can serve only after revalidation, as a conditional request if possible.
     pub(super) async fn pass_validating(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         entry: &Arc<Entry>,
-        fwd: Fwd,
+        miss: &Miss,
     ) -> Result<Response<Payload>, ServeError> {
-        if request.is_far_ahead(entry) {
-            // Even if it is still valid, the entry would deliver the requested range much later, so forward the request
-            // instead.
-            return self.pass(request, None, fwd).await;
-        }
+        let request = &gate.request.clone();
         let stored = &entry.head.headers;
+        // Even if it is still valid, an entry that is far behind would deliver the requested range much later.
+        let may_validate = request.head.method == Method::GET
+            && !request.is_signed_selection()
+            && !request.is_far_ahead(entry);
         let conditional = self.fetcher().conditional_headers(request, stored);
-        let conditional = conditional
-            .filter(|_| request.head.method == Method::GET && !request.is_signed_selection());
-        let Some(headers) = conditional else {
-            return self.pass(request, None, fwd).await;
+        let Some(headers) = conditional.filter(|_| may_validate) else {
+            return self.pass(gate, None, miss).await;
         };
-        let response = self.send(request, None, headers, fwd).await;
+        let sent = self.send(gate, None, headers, miss).await;
         let fallback = request.fallback(entry, self.services().now());
-        let delivery = match response {
-            Ok(PassResponse { response, .. }) if response.status() == StatusCode::NOT_MODIFIED => {
-                match DeliveryInfo::not_modified(
-                    request,
-                    entry,
-                    response.into_parts().0.headers,
-                    fwd,
-                ) {
-                    Some(delivery) => delivery,
-                    None => return self.pass(request, None, fwd).await,
-                }
+        let delivery = match (sent.map(|sent| sent.response), fallback) {
+            (Ok(response), _) if response.status() == StatusCode::NOT_MODIFIED => {
+                let headers = response.message.into_parts().0.headers;
+                DeliveryInfo::not_modified(request, entry, headers, miss.fwd)
             }
-            Ok(PassResponse { response, .. })
-                if let Some(permit) = fallback
-                    && policy::is_error(response.status()) =>
-            {
+            (Ok(response), Some(permit)) if policy::is_error(response.status()) => {
                 let detail = format!("origin responded with {}", response.status());
-                DeliveryInfo::stale_on_error(
-                    permit,
-                    &ServeError::new(Kind::BadResponse, detail),
-                    fwd,
-                )
+                let error = ServeError::new(Kind::BadResponse, detail);
+                Some(DeliveryInfo::stale_on_error(permit, &error, miss.fwd))
             }
-            Ok(PassResponse {
-                mut response,
-                moment,
-                ..
-            }) => {
-                mark_if_conditions_ignored(stored, &mut response);
-                let status = response.status();
-                self.fetcher().withdraw(request, status, moment).await;
-                return Ok(self.pass_fill_response(request, response, fwd));
+            (Ok(mut response), _) => {
+                mark_if_conditions_ignored(stored, &mut response.message);
+                self.pass_of(request, miss).withdraw(&response).await;
+                return Ok(self.pass_fill_response(request, response, miss));
             }
-            Err(error) if let Some(permit) = fallback => {
-                DeliveryInfo::stale_on_error(permit, &error, fwd)
+            (Err(error), Some(permit)) => {
+                Some(DeliveryInfo::stale_on_error(permit, &error, miss.fwd))
             }
-            Err(error) => return Err(error),
+            (Err(error), None) => return Err(error),
         };
-        match self
-            .deliver(request, &request.head.headers, entry, delivery)
-            .await?
+        if let Some(delivery) = delivery
+            && let Some(response) = self
+                .deliver(request, &request.head.headers, entry, delivery)
+                .await?
         {
-            Some(response) => Ok(response),
-            None => self.pass(request, None, fwd).await,
+            return Ok(response);
         }
+        self.pass(gate, None, miss).await
     }
 
     /// Sends the client's request to the origin, after acquiring an origin slot.
     pub(super) async fn send(
         &self,
-        site_request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         mut body: Option<RequestBody>,
         mut headers: HeaderMap,
-        fwd: Fwd,
+        miss: &Miss,
     ) -> Result<PassResponse, ServeError> {
-        self.admit_miss(site_request, &mut body).await?;
+        gate.admit_with(&mut body).await?;
+        let site_request = &gate.request;
         let site = site_request.site();
         let is_call = (site_request.origins().iter()).any(|origin| is_call(origin, &headers));
+        let call_refusal = is_call.then(CallRefusal::default);
         let body = match body.filter(|body| !body.is_end_stream()) {
             // The server may speak first, so do not wait for the client's first message.
-            Some(body) if is_call => Some(Box::pin(self.inspect_call(site_request, body)).await?),
+            Some(body) if let Some(refusal) = call_refusal.clone() => {
+                Some(Box::pin(self.inspect_call(site_request, body, refusal)).await?)
+            }
             None if is_call => None,
             body => upload::content(body, &site_request.head, &mut headers).await,
         };
@@ -201,27 +170,26 @@ impl Proxy {
             None => (http_client::empty(), None),
         };
         let slot = self.fetcher().origin_slot(site_request).await?;
-        let moment = self.services().moment();
-        let sending = self.fetcher().pass(site_request, headers, body, slot, fwd);
-        let result = sending.await;
-        let response = result.map_err(|error| match &upload {
-            Some(upload) if upload.is_too_large() => self.refuse_upload(site_request, limits),
-            _ => match site_request.progress.refusal.get() {
-                Some(refusal) if is_call => ServeError::new(refusal.kind(), error),
-                _ => origin_error(error),
-            },
+        gate.record_forward(miss.fwd);
+        let site_request = &gate.request;
+        let pass = self.pass_of(site_request, miss);
+        let result = pass.send(headers, body, slot).await;
+        let response = result.map_err(|error| {
+            if upload.as_ref().is_some_and(|upload| upload.is_too_large()) {
+                return self.refuse_upload(site_request, limits);
+            }
+            let refusal = call_refusal.as_ref().and_then(|refusal| refusal.get());
+            refusal.cloned().unwrap_or_else(|| origin_error(error))
         })?;
         if let Some(upload) = &upload {
             upload.response_started();
         }
-        self.fetcher()
-            .record_response(site_request, response.status());
         let is_unread = site_request.head.version == Version::HTTP_11
             && upload.is_some_and(|upload| upload.is_unread());
         Ok(PassResponse {
             response,
-            moment,
             is_unread,
+            call_refusal,
         })
     }
 
@@ -237,21 +205,22 @@ impl Proxy {
         ServeError::new(kind, detail)
     }
 
-    /// Stores the response to a pass-through request, such as a POST, and streams it to the client.
-    async fn store_and_deliver(
+    /// Stores the `response` to a passed request, and streams it to the client. `headers` has its range and conditions.
+    async fn adopt(
         &self,
-        request: &Arc<SiteRequest>,
-        response: Response<OriginBody>,
-        moment: Moment,
-        fwd: Fwd,
+        pass: Pass<'_>,
+        response: UpstreamResponse,
         headers: &HeaderMap,
     ) -> Result<Response<Payload>, ServeError> {
-        let response = match self.fetcher().store(request, response, moment, fwd).await {
-            StoreResult::Stored(entry, delivery) => {
+        let request = pass.request;
+        let response = match pass.adopt(response).await {
+            Some(Found::Entry(entry, delivery)) => {
                 self.deliver(request, headers, &entry, delivery).await?
             }
-            StoreResult::Declined(response) => Some(self.pass_response(request, response, fwd)),
-            StoreResult::Lost => None,
+            Some(Found::Private(response)) => {
+                Some(self.pass_response(request, *response, pass.miss))
+            }
+            _ => None,
         };
         response.ok_or_else(|| ServeError::new(Kind::Internal, "the origin's response was lost"))
     }
@@ -259,9 +228,9 @@ impl Proxy {
 
 /// The result of forwarding a client's request to the origin.
 pub(super) struct PassResponse {
-    pub(super) response: Response<OriginBody>,
-    /// When the request was sent, which may be long after it arrived.
-    moment: Moment,
+    pub(super) response: UpstreamResponse,
     /// Whether the client's body was left unread on HTTP/1.1.
     is_unread: bool,
+    /// For a gRPC call, the place for the refusal of a later message.
+    call_refusal: Option<CallRefusal>,
 }

@@ -3,8 +3,9 @@
 
 mod accounting;
 pub(super) mod acme;
-mod check;
-mod inspected_call;
+pub(super) mod check;
+pub(super) mod gate;
+pub(super) mod inspected_call;
 mod login;
 pub(super) mod parse;
 mod plain_http;

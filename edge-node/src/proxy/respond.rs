@@ -20,12 +20,12 @@ use cache::{
     policy::{self, Freshness},
 };
 use cluster::site::signed::without_token;
-use fetch::{DeliveryInfo, FetchingShield, RequestedObject, SiteRequest};
+use fetch::{DeliveryInfo, Miss, RequestedObject, SiteRequest, UpstreamResponse};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use runtime::request_error::{ERROR_TYPE, Kind, RETRY_AFTER, ServeError};
 use sites::forward;
 use state::metrics::Outcome;
-use upstream::{http_client::grpc, origin::OriginBody, shield::protocol::ConditionsSent};
+use upstream::{http_client::grpc, shield::protocol::ConditionsSent};
 
 use self::{
     body::{Payload, Trace},
@@ -74,7 +74,7 @@ impl Proxy {
         };
         let open = |range: Range<u64>| {
             let body = request.open(stored, range.clone(), &self.services().cache, &from_disk)?;
-            Ok(self.fetcher().with_fallback(object, stored, range, body))
+            Ok(object.with_fallback(self.fetcher(), stored, range, body))
         };
         let Ok(reading) = plan.content.open(open) else {
             self.services().cache.forget(stored.key).await;
@@ -195,10 +195,10 @@ impl Proxy {
     pub(super) fn pass_response(
         &self,
         request: &SiteRequest,
-        origin_response: Response<OriginBody>,
-        fwd: Fwd,
+        origin_response: UpstreamResponse,
+        miss: &Miss,
     ) -> Response<Payload> {
-        let mut response = self.pass_response_unchanged(request, origin_response, fwd);
+        let mut response = self.pass_response_unchanged(request, origin_response, miss);
         self.state.compressor.compress(request, &mut response);
         response
     }
@@ -206,18 +206,19 @@ impl Proxy {
     fn pass_response_unchanged(
         &self,
         request: &SiteRequest,
-        origin_response: Response<OriginBody>,
-        fwd: Fwd,
+        origin_response: UpstreamResponse,
+        miss: &Miss,
     ) -> Response<Payload> {
-        let origin_response = self.fetcher().learn_from_unstored(request, origin_response);
-        let (mut parts, body) = origin_response.into_parts();
-        policy::strip_hop_by_hop(&mut parts.headers);
-        let from = match parts.extensions.remove() {
-            Some(FetchingShield(shield)) => Provenance::Shield(shield, None),
+        let from = match &origin_response.via {
+            Some(shield) => Provenance::Shield(shield.clone(), None),
             None => Provenance::Origin,
         };
+        let message = origin_response.into_message(self.fetcher(), request);
+        let message = (self.state.guests).learn_from_unstored(request, miss, message);
+        let (mut parts, body) = message.into_parts();
+        policy::strip_hop_by_hop(&mut parts.headers);
         let detail = from.to_string();
-        self.add_unstored_status(request, fwd, parts.status, &detail, &mut parts.headers);
+        self.add_unstored_status(request, miss.fwd, parts.status, &detail, &mut parts.headers);
         let trace = Trace::of(request, Outcome::Pass, from.source(), parts.status);
         let payload = match request.head.method {
             Method::HEAD => Payload::empty(trace),
@@ -257,10 +258,10 @@ impl Proxy {
     pub(super) fn pass_fill_response(
         &self,
         request: &SiteRequest,
-        origin_response: Response<OriginBody>,
-        fwd: Fwd,
+        origin_response: UpstreamResponse,
+        miss: &Miss,
     ) -> Response<Payload> {
-        let mut response = self.pass_response_unchanged(request, origin_response, fwd);
+        let mut response = self.pass_response_unchanged(request, origin_response, miss);
         let status = response.status();
         let headers = response.headers();
         if response.extensions().get::<ConditionsSent>().is_none()
@@ -276,13 +277,15 @@ impl Proxy {
         response
     }
 
+    /// Builds the response for `error`. `planned` is the request, if it has a site, and why it has gone upstream.
     pub(super) fn error_response(
         &self,
-        request: Option<&SiteRequest>,
+        planned: Option<(&SiteRequest, Option<Fwd>)>,
         what: String,
         error: &ServeError,
         closes: bool,
     ) -> Response<Payload> {
+        let request = planned.map(|(request, _)| request);
         let status = error.status();
         let message = error.sentence();
         let what = without_token(&what).into_owned();
@@ -301,11 +304,11 @@ impl Proxy {
         headers.insert(header::CONTENT_TYPE, ERROR_TYPE);
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         let is_shed = error.kind.is_shed();
-        let forwarded = request.and_then(|request| request.progress.forwarded.get());
+        let forwarded = planned.and_then(|(_, forwarded)| forwarded);
         let handled = match forwarded.filter(|_| !is_shed) {
             None => Handling::Generated,
             Some(why) => Handling::Forwarded {
-                reason: *why,
+                reason: why,
                 status: None,
                 stored: false,
                 collapsed: false,

@@ -13,7 +13,7 @@ use harness::{
     pattern::Pattern,
 };
 
-use crate::{Docs, SECOND, heard_of, started, stored};
+use crate::{Docs, SECOND, heard_of, purge::completeness::purge, started, stored};
 
 /// Returns the number of mirror files to use. `TESTS_MIRROR_FILES=1000000` selects all.
 fn files_max() -> usize {
@@ -299,6 +299,34 @@ async fn slow_peers_are_used_when_the_origin_fails() {
     // If no peer has the object either, the client gets the origin's error.
     origin.route("/new/20", MockResponse::status(503));
     assert_eq!(requester.get("/new/20").await.unwrap().status, 503);
+}
+
+/// A peer that lists a purged object may still have the old version, so the origin comes first.
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_purge_peers_are_used_only_when_the_origin_fails() {
+    let origin = Origin::start().await.unwrap();
+    let plan = Plan::new(4, &origin.url()).edge_setting("peer", "audits", false);
+    let mut cluster = started(plan.site(|site| site.shield = Some(Shield::None))).await;
+    cluster.settled().await.unwrap();
+    origin.route("/a", MockResponse::bytes("held").max_age(600));
+    purge(cluster.control()).await;
+    let [holder, first, second, third] = &cluster.edges[..] else {
+        unreachable!()
+    };
+    holder.get("/a").await.unwrap();
+    for requester in [first, second, third] {
+        heard_of(requester, "edge-1", 1).await.unwrap();
+    }
+    let response = first.get("/a").await.unwrap();
+    assert_eq!(response.cache_status().source(), Source::Origin);
+
+    let invalid = MockResponse::bytes("").header("content-length", "many");
+    for (requester, failure) in [(second, MockResponse::status(503)), (third, invalid)] {
+        origin.route("/a", failure);
+        let response = requester.get("/a").await.unwrap();
+        assert_eq!((response.status, &*response.text()), (200, "held"));
+        assert!(matches!(response.cache_status().source(), Source::Peer(_)));
+    }
 }
 
 /// Once two nodes of a region have requested an object, it is offered to the others, which prefetch it.

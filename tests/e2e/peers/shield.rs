@@ -30,7 +30,6 @@ use http_body_util::BodyExt as _;
 use runtime::clock::Clock;
 use tokio::{
     sync::watch,
-    task::JoinHandle,
     time::{Instant, sleep},
 };
 use toml::Value;

@@ -50,7 +50,7 @@ async fn numbered() -> (Origin, Arc<AtomicU64>) {
     (origin, version)
 }
 
-async fn purge(control: &Node) -> PurgeStatus {
+pub(crate) async fn purge(control: &Node) -> PurgeStatus {
     let request_body = json!({"site": "site", "urls": ["/a"]});
     let response = call(control, Method::POST, "/v1/purges", None, &request_body).await;
     assert_eq!(response.status, 200, "{}", response.text());

@@ -14,7 +14,7 @@ use anyhow::Result;
 use cluster::{
     membership::node::{NodeId, NodeInfo},
     object::{digest::Digest, key::Key},
-    placement, timeouts,
+    timeouts,
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::Instant;

@@ -17,25 +17,6 @@ use crate::{
 };
 
 impl Filler {
-    /// Shares and stores a response whose body is complete. Fails if the response needs the streaming path: it has
-    /// `Vary`, or is [too large](crate::Cache::fits_one_step).
-    ///
-    /// # Errors
-    ///
-    /// Returns `self` and `head` for the streaming path.
-    pub async fn share_whole(
-        self,
-        head: Admitted<Head>,
-        from: Provenance,
-        bytes: Bytes,
-    ) -> Result<(), Box<(Self, Admitted<Head>)>> {
-        if !self.is_one_step(&head, bytes.len()) {
-            return Err(Box::new((self, head)));
-        }
-        self.share_in_one_step(head, from, bytes).await;
-        Ok(())
-    }
-
     /// Shares and stores a complete body: in one step if possible, otherwise on the streaming path.
     pub async fn share_complete(self, head: Admitted<Head>, from: Provenance, bytes: Bytes) {
         if !self.is_one_step(&head, bytes.len()) {

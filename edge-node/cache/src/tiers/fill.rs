@@ -1,7 +1,7 @@
 //! A fill: the one fetch of an object, as its waiters see it. The fetching side has a [`Filler`](crate::Filler).
 
 use std::sync::{
-    Arc, Mutex, OnceLock,
+    Arc, Mutex,
     atomic::{AtomicBool, Ordering},
 };
 
@@ -47,8 +47,6 @@ pub(crate) struct Fill {
     /// The fill that this one replaced while it was still being written to disk.
     replaced: Option<Arc<Self>>,
     state: Mutex<State>,
-    /// When the outcome became known.
-    outcome_at: OnceLock<Instant>,
 }
 
 /// The state of a fill. Most have no waiters, and need no channel to them.
@@ -79,7 +77,6 @@ impl Fill {
                 reach: None,
                 waiters: None,
             }),
-            outcome_at: OnceLock::new(),
         })
     }
 
@@ -120,7 +117,6 @@ impl Fill {
     }
 
     pub(crate) fn end(&self, outcome: Outcome) {
-        let _ = self.outcome_at.set(Instant::now());
         let before = std::mem::replace(&mut *locked(&self.state), State::Ended(outcome.clone()));
         if let State::Running {
             waiters: Some(waiters),
@@ -239,10 +235,5 @@ impl FillObserver {
     /// Returns the outcome; `None` if it is not known yet.
     pub fn outcome(&self) -> Option<Outcome> {
         self.0.outcome()
-    }
-
-    /// Returns when the outcome became known.
-    pub fn outcome_at(&self) -> Option<Instant> {
-        self.0.outcome_at.get().copied()
     }
 }

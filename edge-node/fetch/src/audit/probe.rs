@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use upstream::{http_client, origin::OriginBody};
 
 use super::Auditor;
-use crate::{fill::slice, request::SiteRequest};
+use crate::request::{SiteRequest, slice};
 
 /// Timeout for the whole response, including its body.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);

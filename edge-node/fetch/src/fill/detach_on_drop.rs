@@ -8,23 +8,16 @@ use std::{
 use tokio::runtime::Handle;
 
 /// A future that runs inside the request that leads it. If it is dropped before completion, the work continues in its
-/// own task. Once the work is done or detached, polling returns the default value at once.
-pub(crate) struct DetachOnDrop<T: Default + Send + 'static>(
-    pub(crate) Option<Pin<Box<dyn Future<Output = T> + Send>>>,
+/// own task. Without work, or once it is done, polling returns the default value at once.
+#[derive(Default)]
+pub(super) struct DetachOnDrop<T: Default + Send + 'static>(
+    Option<Pin<Box<dyn Future<Output = T> + Send>>>,
 );
 
 impl<T: Default + Send + 'static> DetachOnDrop<T> {
     /// Wraps `work`, which starts at the first poll.
-    pub(crate) fn new(work: impl Future<Output = T> + Send + 'static) -> Self {
+    pub(super) fn new(work: impl Future<Output = T> + Send + 'static) -> Self {
         Self(Some(Box::pin(work)))
-    }
-
-    /// Moves the remaining work to its own task.
-    pub(crate) fn detach(&mut self) {
-        // Without a runtime the process is about to end.
-        if let (Some(work), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
-            runtime.spawn(work);
-        }
     }
 }
 
@@ -43,6 +36,11 @@ impl<T: Default + Send + 'static> Future for DetachOnDrop<T> {
 
 impl<T: Default + Send + 'static> Drop for DetachOnDrop<T> {
     fn drop(&mut self) {
-        self.detach();
+        // Without a runtime the process is about to end.
+        if let Some(work) = self.0.take()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(work);
+        }
     }
 }

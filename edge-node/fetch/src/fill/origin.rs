@@ -1,10 +1,6 @@
-//! Fills from the origin: the requests for missing and stale objects, and the storing of their responses.
+//! The origin step of a fill: the requests for missing and for stale objects.
 
-mod response;
-mod stored_slices;
-mod unstored;
-
-use std::sync::atomic::Ordering;
+use std::{convert::Infallible, future::pending, pin::pin, sync::Arc};
 
 use cache::{
     Filler,
@@ -16,165 +12,134 @@ use cache::{
     },
     sharing::Renewal,
 };
-use cluster::membership::node::NodeId;
-use http::{HeaderMap, Method, Response, StatusCode};
+use futures_util::FutureExt as _;
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use sites::forward;
 use state::Moment;
-use upstream::{origin::OriginBody, shield::protocol::ConditionsSent};
-
-use super::Fetcher;
-use crate::{
-    media::marks,
-    request::{SiteRequest, progress::LeaderSender},
+use tokio::{sync::watch, time::timeout_at};
+use upstream::{
+    http_client,
+    origin::{OriginBody, overload::Applicant},
+    shield::protocol::ConditionsSent,
 };
 
-/// A response extension that names the shield that fetched the response from the origin for this node.
-#[derive(Clone)]
-pub struct FetchingShield(pub NodeId);
+use super::{
+    End, Fill, Step,
+    running_fill::Own,
+    store::{Object, ObjectBody},
+};
+use crate::{
+    fetcher::origin_request::{Path, UpstreamResponse},
+    media::marks,
+};
 
-/// A response extension for a range or a download whose pieces may be stored as slices while its visitor reads it.
-#[derive(Clone, Copy)]
-pub(crate) struct StorableRange {
-    /// When the request was sent.
-    pub(crate) moment: Moment,
-    /// The version, if the slices are those of a confirmed body.
-    pub(crate) confirmed: Option<policy::version::Version>,
-}
-
-impl Fetcher {
-    /// Sends the visitor's request to the origin, without regard to a stored response.
-    pub(crate) async fn fetch(&self, filler: Filler, request: &SiteRequest, leader: LeaderSender) {
-        let headers = self.origin_headers(request, self.fill_headers(request));
+impl Fill {
+    /// Sends the leader's request, without regard to a stored response.
+    pub(super) async fn request_missing(&mut self) -> Result<Step, ServeError> {
+        let fetcher = &self.fetcher;
+        let request = &self.request;
+        let headers = fetcher.origin_headers(request, fetcher.fill_headers(request));
         let is_conditional = forward::is_conditional(&headers);
-        if request.is_authorized()
+        let is_likely_private = request.is_authorized()
             && request.rules.confirmed.is_none()
             && request.requester.node.is_none()
-            && !self.services.cache.is_cacheable(request.object_key())
-        {
-            request
-                .progress
-                .is_likely_private
-                .store(true, Ordering::Relaxed);
-        }
-        let result = self.request_origin(Some(&filler), request, Method::GET, headers);
-        let (mut response, moment) = match result.await {
-            Ok(result) => result,
-            Err(error) => return filler.fail(error),
+            && !fetcher.services.cache.is_cacheable(request.object_key());
+        let path = if is_likely_private {
+            Path::Fastest
+        } else {
+            Path::Direct
         };
-        if policy::is_error(response.status()) && filler.has_rescue() {
-            return fail_with(filler, request, response, leader);
+        let mut response = self.send(Method::GET, headers, path).await?;
+        if self.may_replace(&response) {
+            return Ok(self.replace(response));
         }
         if is_conditional {
-            response.extensions_mut().insert(ConditionsSent);
+            response.message.extensions_mut().insert(ConditionsSent);
         }
-        self.fill_from_response(filler, request, response, moment, leader)
-            .await;
+        Ok(Step::Decide(response))
     }
 
-    /// Revalidates `entry` with the origin.
-    pub(crate) async fn validate(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        entry: &Entry,
-        method: Method,
-        leader: LeaderSender,
-    ) {
-        let stored = &entry.head.headers;
-        let headers = self.conditional_headers(request, stored);
-        let headers = headers.unwrap_or_else(|| self.unconditional_headers(request));
+    /// Revalidates the `stale` entry. A leader's HEAD request stays one.
+    pub(super) async fn revalidate(&mut self, stale: Arc<Entry>) -> Result<Step, ServeError> {
+        let stored = &stale.head.headers;
+        let headers = self.fetcher.conditional_headers(&self.request, stored);
+        let headers = headers.unwrap_or_else(|| self.fetcher.unconditional_headers(&self.request));
+        let method = self.request.head.method.clone();
         let is_head = method == Method::HEAD;
-        let result = self.request_origin(Some(&filler), request, method, headers);
-        let (mut response, moment) = match result.await {
-            Ok(result) => result,
-            Err(error) => return filler.fail(error),
-        };
-        mark_if_conditions_ignored(stored, &mut response);
+        let mut response = self.send(method, headers, Path::Direct).await?;
+        mark_if_conditions_ignored(stored, &mut response.message);
         let status = response.status();
-        if status == StatusCode::NOT_MODIFIED {
-            self.renew(filler, request, entry, response.headers(), moment, leader)
-                .await;
-        } else if policy::is_error(status) && request.fallback(entry, self.services.now()).is_some()
-        {
-            fail_with(filler, request, response, leader);
-        } else if !is_head {
-            if status == StatusCode::PARTIAL_CONTENT && request.object.slice.is_none() {
-                // The response is a range of a newer version, and may not replace the entry, so drop the entry.
-                filler.forget_stored().await;
-            }
-            self.fill_from_response(filler, request, response, moment, leader)
-                .await;
-        } else {
-            let comparison = (status == StatusCode::OK)
-                .then(|| validator::compare_head(stored, entry.length(), response.headers()));
-            if comparison == Some(HeadMatch::Same) {
-                return self
-                    .renew(filler, request, entry, response.headers(), moment, leader)
-                    .await;
-            }
-            if comparison == Some(HeadMatch::Changed) {
-                // Copies on other nodes are outdated too.
-                let before_ms = moment.ms.saturating_sub(1);
-                let cache = &self.services.cache;
-                cache.outdate(request.object.key, before_ms).await;
-            }
-            let invalidation = &self.invalidation;
-            let own_filler = Some(&mut filler);
-            (invalidation.withdraw(request, status, moment, own_filler, None)).await;
-            filler.retry_lookups();
-            let _ = leader.send(response);
+        let comparison = (is_head && status == StatusCode::OK)
+            .then(|| validator::compare_head(stored, stale.length(), response.headers()));
+        if status == StatusCode::NOT_MODIFIED || comparison == Some(HeadMatch::Same) {
+            return Ok(self.renew(stale, response).await);
         }
+        if self.may_replace(&response) {
+            return Ok(self.replace(response));
+        }
+        if !is_head {
+            if status == StatusCode::PARTIAL_CONTENT && self.request.object.slice.is_none() {
+                // The response is a range of a newer version, and may not replace the entry, so drop the entry.
+                self.filler.forget_stored().await;
+            }
+            return Ok(Step::Decide(response));
+        }
+        if comparison == Some(HeadMatch::Changed) {
+            // Copies on other nodes are outdated too.
+            let before_ms = response.moment.ms.saturating_sub(1);
+            let cache = &self.fetcher.services.cache;
+            cache.outdate(self.request.object.key, before_ms).await;
+        }
+        self.withdraw(response.status(), response.moment, None)
+            .await;
+        self.own = Own::Response(response);
+        Ok(Step::End(End::Retry))
     }
 
-    /// Applies the `received` headers, with which the origin has validated `entry` for the request sent at `moment`.
-    async fn renew(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        entry: &Entry,
-        received: &HeaderMap,
-        moment: Moment,
-        leader: LeaderSender,
-    ) {
+    /// Applies the `response` with which the origin has validated `entry`.
+    async fn renew(&mut self, entry: Arc<Entry>, response: Box<UpstreamResponse>) -> Step {
+        let fetcher = &self.fetcher;
+        let request = &self.request;
         let status = entry.head.status;
         let rules = &*request.rules;
-        let (_, withheld) = policy::split_headers(received, &rules.targets, moment.ms);
-        match request.renew(&entry.head, received, moment.ms) {
+        let moment = response.moment;
+        let received = response.message.into_parts().0.headers;
+        let (_, withheld) = policy::split_headers(&received, &rules.targets, moment.ms);
+        match request.renew(&entry.head, &received, moment.ms) {
             Renewal::Shared(renewed) => {
                 let head = renewed.map(|(headers, freshness)| {
                     marks::record_if_unshared(request, &headers);
-                    self.renewed_head(request, entry, headers, freshness, moment)
+                    self.renewed_head(&entry, headers, freshness, moment)
                 });
                 let own_headers = if request.has_credentials() {
-                    policy::confirmed::own_headers(received.clone())
+                    policy::confirmed::own_headers(received)
                 } else {
                     withheld
                 };
-                request.progress.set_own_headers(own_headers);
-                filler.refresh(entry, head, Provenance::Origin).await;
+                self.own = Own::Headers(Box::new(own_headers));
+                let object = Object::new(head, Provenance::Origin, ObjectBody::Stored(entry));
+                Step::End(End::Store(object))
             }
             Renewal::Own(headers, reason) => {
-                let refusal = Refusal::of(reason, status, &headers, rules, self.services.now());
-                self.refusals.record(request.object.key, refusal);
-                let response = self.last_response(request, entry, headers, withheld);
+                let refusal = Refusal::of(reason, status, &headers, rules, fetcher.services.now());
+                fetcher.refusals.record(request.object.key, refusal);
+                if let Some(message) = self.last_response(&entry, headers, withheld) {
+                    self.own = Own::Response(Box::new(UpstreamResponse::new(message, moment)));
+                }
                 // A guest can still renew a guess. Any other entry makes way for the next whole response.
                 if reason.is_persistent() || !credentials::is_guess(&entry.head.freshness, rules) {
-                    (self.invalidation)
-                        .drop_outdated(request, status, reason, &mut filler)
-                        .await;
+                    self.drop_outdated(status, reason).await;
                 }
-                if let Some(response) = response {
-                    let _ = leader.send(response);
-                }
-                filler.retry_lookups();
+                Step::End(End::Retry)
             }
             Renewal::Unconfirmed => {
-                filler.forget_stored().await;
+                self.filler.forget_stored().await;
+                self.stale = None;
                 if request.head.method == Method::HEAD {
-                    return filler.retry_lookups();
+                    return Step::End(End::Retry);
                 }
-                Box::pin(self.fetch(filler, request, leader)).await;
+                Step::Origin
             }
         }
     }
@@ -182,7 +147,6 @@ impl Fetcher {
     /// Builds the `Head` of `entry` after its renewal.
     fn renewed_head(
         &self,
-        request: &SiteRequest,
         entry: &Entry,
         headers: HeaderMap,
         freshness: Freshness,
@@ -191,16 +155,56 @@ impl Fetcher {
         let head = Head {
             length: entry.length(),
             selected_by: entry.head.selected_by.clone(),
-            ..self.head(request, entry.head.status, headers, freshness, moment)
+            ..self.head(entry.head.status, headers, freshness, moment)
         };
         let author = entry.head.author.as_ref();
         // Keep the entry's authorship if another node fetched it, or vouched for some of its stored headers.
         let is_vouched = author.is_some_and(|author| author.voucher.is_some());
-        if is_vouched || entry.head.fetched_by != self.services.me {
+        if is_vouched || entry.head.fetched_by != self.fetcher.services.me {
             head.with_authorship_of(&entry.head)
         } else {
             head
         }
+    }
+
+    /// Sends a request to the origin within the fill's deadline, if it has one.
+    async fn send(
+        &self,
+        method: Method,
+        headers: HeaderMap,
+        path: Path,
+    ) -> Result<Box<UpstreamResponse>, ServeError> {
+        // Pinned, because each move would copy several kilobytes.
+        let result = pin!(self.queue_and_send(method, headers, path));
+        let Some(deadline) = self.deadline else {
+            return result.await;
+        };
+        timeout_at(deadline, result).await.unwrap_or_else(|_| {
+            let detail = "fill timed out after waiting for shields";
+            Err(ServeError::new(Kind::Timeout, detail))
+        })
+    }
+
+    /// Sends a request to the origin once a slot is free. It queues only while the fill has waiters.
+    async fn queue_and_send(
+        &self,
+        method: Method,
+        headers: HeaderMap,
+        path: Path,
+    ) -> Result<Box<UpstreamResponse>, ServeError> {
+        let fetcher = &self.fetcher;
+        let request = &self.request;
+        let slot = (fetcher.admission)
+            .fill_origin_slot(request, &self.filler)
+            .await?;
+        let mut message = request.to_origin(method, headers, http_client::empty());
+        let watching = watch_waiters(&self.filler, &mut message);
+        let result = tokio::select! {
+            result = fetcher.send(request, message, slot, path) => result,
+            never = watching => match never {},
+        };
+        let response = result.map_err(|error| fetcher.record_failure(request, error))?;
+        Ok(Box::new(response))
     }
 }
 
@@ -216,16 +220,24 @@ pub fn mark_if_conditions_ignored(stored: &HeaderMap, response: &mut Response<Or
     }
 }
 
-/// Fails a fill with the origin's error `response`, which is kept for the request in case no holder can replace it.
-fn fail_with(
-    filler: Filler,
-    request: &SiteRequest,
-    response: Response<OriginBody>,
-    leader: LeaderSender,
-) {
-    let detail = format!("origin responded with {}", response.status());
-    if let (true, Ok(mut page)) = (filler.has_rescue(), request.progress.error_page.lock()) {
-        *page = Some(Box::new((response, leader)));
+/// Returns a future that takes `request` out of its origin's queue once the waiters of `filler` have left. A background
+/// revalidation, which never has waiters, stays.
+fn watch_waiters<'a>(
+    filler: &'a Filler,
+    request: &mut Request<http_client::Body>,
+) -> impl Future<Output = Infallible> + use<'a> {
+    let is_awaited = filler.no_waiters().now_or_never().is_none();
+    let applicant = request.extensions_mut().get_mut::<Applicant>();
+    let watched = applicant.filter(|_| is_awaited).map(|applicant| {
+        let (sender, wanted) = watch::channel(());
+        applicant.wanted = Some(wanted);
+        sender
+    });
+    async move {
+        if let Some(sender) = watched {
+            filler.no_waiters().await;
+            drop(sender);
+        }
+        pending().await
     }
-    filler.fail(ServeError::new(Kind::BadResponse, detail));
 }

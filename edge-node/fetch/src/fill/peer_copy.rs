@@ -4,14 +4,13 @@
 //! Holders are queried one at a time. If their copies all come from one node, this node fetches from the origin too. An
 //! [`Auditor`](crate::Auditor) then compares the rejected copies with the stored one in the background.
 
-use std::{mem, ops::Range};
+use std::ops::Range;
 
 use cache::{entry::Head, memory::budget::Reservation, sharing::Admitted};
 use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
-use runtime::sync::locked;
 use upstream::peers::{PeerObject, selection::Candidate};
 
-use super::Fetcher;
+use super::Fill;
 use crate::request::{SiteRequest, audit_item::AuditItem};
 
 /// Maximum number of holders queried to find two witnesses. Each costs a round trip. If the copies come from two nodes
@@ -19,17 +18,17 @@ use crate::request::{SiteRequest, audit_item::AuditItem};
 pub(super) const WITNESS_QUERIES_MAX: usize = 4;
 
 /// A peer's copy of an object that can serve a request.
-pub(crate) struct PeerCopy {
+pub(super) struct PeerCopy {
     /// The peer that has this copy, followed by the other holders, best first.
-    pub(crate) holders: Vec<Candidate>,
+    pub(super) holders: Vec<Candidate>,
     /// The object, with the pieces of the peer's first response.
-    pub(crate) object: PeerObject,
+    pub(super) object: PeerObject,
     /// The object's status, headers and cache metadata.
-    pub(crate) head: Admitted<Head>,
+    pub(super) head: Admitted<Head>,
     /// The pieces that the request needs.
-    pub(crate) pieces: Range<u32>,
+    pub(super) pieces: Range<u32>,
     /// The memory for the pieces in transit.
-    pub(crate) _memory: Option<Reservation>,
+    pub(super) _memory: Option<Reservation>,
 }
 
 impl PeerCopy {
@@ -39,7 +38,7 @@ impl PeerCopy {
     }
 }
 
-impl Fetcher {
+impl Fill {
     /// Adds one more holder's copy to those in `copies`. Returns the object once this node or two others are known to
     /// have fetched it; only the copies that differ from it then remain in `copies`.
     pub(super) fn add_witness(
@@ -53,8 +52,9 @@ impl Fetcher {
             Some((witness, &copy.object.manifest))
         });
         let signed: Vec<_> = signed.collect();
-        let is_confirmed =
-            |copy: &PeerCopy| is_witnessed(&copy.object.manifest, &self.services.me, &signed);
+        let is_confirmed = |copy: &PeerCopy| {
+            is_witnessed(&copy.object.manifest, &self.fetcher.services.me, &signed)
+        };
         let at = copies.iter().position(is_confirmed)?;
         // Store the signature of a random one of the nodes that fetched the object, so that a node that queries several
         // holders finds different signers.
@@ -80,33 +80,18 @@ impl Fetcher {
         let PeerObject {
             manifest, author, ..
         } = &copy.object;
-        let peers = &self.services.upstream.peers;
+        let peers = &self.fetcher.services.upstream.peers;
         peers.witness(manifest, author.as_ref()?)
     }
 
-    /// Queues the [rejected copies](SiteRequest::reject_copies) for comparison with the object that is now stored.
-    pub(super) fn audit_rejected(&self, request: &SiteRequest) {
-        if !self.services.upstream.two_witnesses {
-            return;
-        }
-        let rejected = mem::take(&mut *locked(&request.progress.rejected_copies));
-        for item in rejected {
-            self.audits.add(Some(Box::new(item)));
-        }
-    }
-}
-
-impl SiteRequest {
-    /// Records the holders' `copies` that this node rejected, for a later audit.
-    pub(super) fn reject_copies(&self, copies: &[PeerCopy]) {
-        if copies.is_empty() || self.rules.confirmed.is_some() {
+    /// Keeps the holders' `copies` that this node has rejected for `request`, for a later audit.
+    pub(super) fn reject_copies(&mut self, request: &SiteRequest, copies: &[PeerCopy]) {
+        if request.rules.confirmed.is_some() {
             return;
         }
         let rejected = copies.iter().map(|copy| {
-            let from = &copy.holders[0].id;
-            let object = &copy.object;
-            AuditItem::rejected(self, &copy.head, from, object)
+            AuditItem::rejected(request, &copy.head, &copy.holders[0].id, &copy.object)
         });
-        locked(&self.progress.rejected_copies).extend(rejected);
+        self.rejected_copies.extend(rejected);
     }
 }

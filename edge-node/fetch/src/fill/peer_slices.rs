@@ -3,58 +3,73 @@
 use std::{
     collections::BTreeMap,
     ops::Range,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
 use cache::{
-    Filler,
     deliver::range::{self, Ranges},
     entry::{Head, Provenance},
     policy::validator,
 };
 use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
 use http::{StatusCode, header};
-use runtime::sync::locked;
+use runtime::{request_error::ServeError, sync::locked};
 use tokio::sync::oneshot;
 use upstream::peers::selection::{Candidate, HOLDERS_TRIED_MAX};
 
-use super::{Fetcher, from_nodes::trusted, peer_copy::PeerCopy, slice};
-use crate::request::{SiteRequest, peer_file::PeerFile};
+use super::{
+    End, Fill,
+    peer_copy::PeerCopy,
+    store::{Object, ObjectBody},
+};
+use crate::{
+    fetcher::from_nodes::trusted,
+    request::{
+        SiteRequest,
+        peer_file::PeerFile,
+        slice::{self, RangeMode},
+    },
+};
 
 /// Holders take turns if their round trips exceed the best one's by at most this much.
 const NEAR_MS: f64 = 25.0;
 
-impl SiteRequest {
+impl Fill {
     /// Checks whether slices of the file with this `head` can serve the request's range.
     pub(super) fn can_use_slices_of(&self, head: &Head, length: u64) -> bool {
-        let ranges = range::requested(&self.head.headers, &head.headers, length);
+        let mode = self.miss.range_mode;
+        let ranges = range::requested(&self.request.head.headers, &head.headers, length);
         matches!(ranges, Ranges::One(_) | Ranges::Unsatisfiable)
             && head.status == StatusCode::OK
             && validator::range_condition(&head.headers).is_some()
-            && self.first_slice(None).is_some()
-            && !self.progress.has_tried_slices.load(Ordering::Relaxed)
+            && self.request.first_slice(mode, None).is_some()
+            && mode != RangeMode::Unsliced
+            && self.miss.peer_file.is_some()
     }
-}
 
-impl Fetcher {
-    /// Makes `copy` the source of the slices for `request`. `whole` is the request that has found it.
-    pub(super) async fn use_for_slices(
-        &self,
-        request: &SiteRequest,
-        whole: &SiteRequest,
-        mut copy: PeerCopy,
-    ) {
-        let cache = &self.services.cache;
+    pub(super) fn peer_file(&self) -> Option<&PeerFile> {
+        self.miss.peer_file.as_ref()?.get()
+    }
+
+    /// Makes `copy` the source of the leader's slices. `whole` is the request that has found it.
+    pub(super) async fn use_for_slices(&self, whole: &SiteRequest, mut copy: PeerCopy) {
+        let Some(peer_file) = &self.miss.peer_file else {
+            return;
+        };
+        let cache = &self.fetcher.services.cache;
         let sender = copy.holders[0].id.clone();
-        self.audits.add(
-            self.audits
-                .sample(whole, &copy.head, &sender, Some(&copy.object)),
-        );
+        let audits = &self.fetcher.audits;
+        audits.add(audits.sample(whole, &copy.head, &sender, Some(&copy.object)));
         // The author has signed the whole file, and no slice of it.
-        copy.head = copy
-            .head
-            .map(|head| head.with_author(&sender, &self.services.me, &copy.object.manifest, None));
+        copy.head = copy.head.map(|head| {
+            head.with_author(
+                &sender,
+                &self.fetcher.services.me,
+                &copy.object.manifest,
+                None,
+            )
+        });
         cache.mark_cacheable(whole.object.key);
         let mut record = Head::clone(&copy.head);
         record
@@ -73,7 +88,7 @@ impl Fetcher {
             senders.push(sender);
             arriving.insert(piece, (receiver, memory));
         }
-        let _ = request.peer_file().set(PeerFile {
+        let _ = peer_file.set(PeerFile {
             head: copy.head,
             manifest: Arc::new(copy.object.manifest),
             sender,
@@ -87,72 +102,62 @@ impl Fetcher {
         });
     }
 
-    /// Fills the slice of `piece` from the holders of its whole file. Returns the filler as the error if none could help.
-    pub(super) async fn fill_slice_from_peers(
-        &self,
-        filler: Filler,
-        request: &SiteRequest,
+    /// Requests the slice of `piece` from the holders of its whole file. Returns `None` if none can help.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is taken down.
+    pub(super) async fn slice_from_holders(
+        &mut self,
         piece: u32,
         holders: &[Candidate],
-    ) -> Result<(), Filler> {
-        let services = &self.services;
+    ) -> Result<Option<End>, ServeError> {
         let mut first = None;
         let mut first_hash = None;
-        if request.peer_file().get().is_none() {
-            let whole = whole_request(request, slice::bytes_of(piece, u64::MAX), services.now());
-            match self.find_peer_copy(&whole, holders).await {
-                Ok(Some(mut copy)) if copy.head.status == StatusCode::OK => {
-                    let position = copy.object.pieces.position() as usize;
-                    first_hash = copy.object.manifest.pieces.get(position).copied();
-                    let bytes = copy.object.pieces.next().await.and_then(Result::ok);
-                    first = bytes.map(|bytes| (copy.holders[0].id.clone(), bytes));
-                    self.use_for_slices(request, &whole, copy).await;
-                }
-                Ok(_) => return Err(filler),
-                Err(error) => {
-                    filler.fail(error);
-                    return Ok(());
-                }
-            }
+        if self.peer_file().is_none() {
+            let bytes = slice::bytes_of(piece, u64::MAX);
+            let whole = whole_request(&self.request, bytes, self.fetcher.services.now());
+            let copy = self.find_peer_copy(&whole, holders).await?;
+            let Some(mut copy) = copy.filter(|copy| copy.head.status == StatusCode::OK) else {
+                return Ok(None);
+            };
+            let position = copy.object.pieces.position() as usize;
+            first_hash = copy.object.manifest.pieces.get(position).copied();
+            let bytes = copy.object.pieces.next().await.and_then(Result::ok);
+            first = bytes.map(|bytes| (copy.holders[0].id.clone(), bytes));
+            self.use_for_slices(&whole, copy).await;
         }
-        let Some(file) = request
-            .peer_file()
-            .get()
-            .filter(|file| self.is_current(request, &file.head))
-        else {
-            return Err(filler);
+        let Some(file) = self.peer_file().filter(|file| self.is_current(&file.head)) else {
+            return Ok(None);
         };
         // Another slice may have found another version meanwhile.
         let hash = file.manifest.pieces.get(piece as usize);
         let found = match first.filter(|_| first_hash.as_ref() == hash) {
-            None if hash.is_some() => self.piece_of(file, request, piece, holders).await,
+            None if hash.is_some() => self.piece_of(file, piece, holders).await,
             first => first,
         };
-        let Some((holder, bytes)) = found else {
-            return Err(filler);
-        };
-        let head =
-            (file.head.clone()).map(|whole| slice::head_of(whole, piece, file.manifest.length));
-        filler
-            .share_complete(head, Provenance::Peer(holder), bytes)
-            .await;
-        // Peers accept no object without a signature.
-        services.cache.digest().remove(request.object.key);
-        Ok(())
+        Ok(found.map(|(holder, bytes)| {
+            let length = file.manifest.length;
+            let head = (file.head.clone()).map(|whole| slice::head_of(whole, piece, length));
+            let body = ObjectBody::UnsignedSlice(bytes);
+            End::Store(Object::new(head, Provenance::Peer(holder), body))
+        }))
     }
 
     /// Checks whether a copy that was accepted at the start of a long response may still be stored.
-    fn is_current(&self, request: &SiteRequest, head: &Head) -> bool {
-        head.freshness.is_fresh(self.services.now())
-            && self.is_usable_here(request, head)
-            && self.is_unchanged(request, head)
-            && self.is_newer(request, &head.headers, head.as_of, "peer")
+    fn is_current(&self, head: &Head) -> bool {
+        let request = &self.request;
+        head.freshness.is_fresh(self.fetcher.services.now())
+            && self.fetcher.is_usable_here(request, head)
+            && self.fetcher.is_unchanged(request, head)
+            && self
+                .fetcher
+                .is_newer(request, &head.headers, head.as_of, "peer")
     }
 
     async fn piece_of(
         &self,
         file: &PeerFile,
-        request: &SiteRequest,
         piece: u32,
         holders: &[Candidate],
     ) -> Option<(NodeId, Bytes)> {
@@ -162,7 +167,7 @@ impl Fetcher {
         {
             return Some((file.sender.clone(), bytes));
         }
-        let services = &self.services;
+        let services = &self.fetcher.services;
         let mut holders =
             trusted(holders, services.cache.distrusted(), services.now()).into_owned();
         let near_ms = holders.first()?.round_trip_ms + NEAR_MS;
@@ -174,8 +179,8 @@ impl Fetcher {
         for holder in holders.into_iter().take(HOLDERS_TRIED_MAX) {
             let id = holder.id.clone();
             let mut fetch = services.upstream.transfers.gather(
-                request.object_key(),
-                &request.head.headers,
+                self.request.object_key(),
+                &self.request.head.headers,
                 file.manifest.clone(),
                 piece..piece + 1,
                 None,

@@ -3,18 +3,17 @@
 
 use std::{ops::Range, time::Duration};
 
+use bytes::Bytes;
 use cache::{
-    BodyWriter, Filler, Validity,
+    Validity,
     entry::{self, Head, Provenance},
     sharing::{self, Admitted, Occasion},
 };
 use cluster::{
     membership::node::NodeId,
-    object::{
-        integrity::Check,
-        manifest::{Manifest, PIECE_BYTES},
-    },
+    object::{integrity::Check, manifest::PIECE_BYTES},
     purge::Position,
+    site::rules::Shield,
     timeouts,
 };
 use http::Method;
@@ -25,95 +24,135 @@ use upstream::{
     peers::{
         FIRST_PIECES, NO_PIECES, PeerError, PeerObject, PieceStream,
         digest_accuracy::FalseClaim,
+        order::Order,
         selection::{Candidate, HOLDERS_TRIED_BY_SHIELD_MAX, HOLDERS_TRIED_MAX},
     },
-    shield::{protocol, route::Level},
+    shield::{
+        protocol::{self, Slice},
+        route::Level,
+    },
 };
 
 use super::{
-    Fetcher,
-    from_nodes::{headers_with_age, trusted},
+    End, Fill,
     peer_copy::{PeerCopy, WITNESS_QUERIES_MAX},
-    pieces,
-    resumable_fill::RESUME_LEVEL,
-    version::strong_etag,
+    store::{Object, ObjectBody},
 };
-use crate::request::SiteRequest;
+use crate::{
+    fetcher::from_nodes::{headers_with_age, trusted},
+    request::{SiteRequest, pieces},
+};
 
-impl Fetcher {
-    /// Fills from the holders, best first. Returns the filler as the error if none could help. For a range request,
-    /// only the pieces of that range are stored, as slices.
-    pub(crate) async fn fill_from_peers(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        candidates: &[Candidate],
-    ) -> Result<(), Filler> {
-        let mut copy = match self.find_peer_copy(request, candidates).await {
-            Ok(Some(copy)) => copy,
-            Ok(None) => return Err(filler),
-            Err(error) => {
-                filler.fail(error);
-                return Ok(());
-            }
+/// The peers whose digests list an object, best first.
+pub(super) struct Holders {
+    pub(super) nodes: Vec<Candidate>,
+    /// The slice that the fill is for, if the peers hold its whole file.
+    pub(super) slice: Option<Slice>,
+}
+
+impl Fill {
+    /// Returns the holders, if there are any. A visitor's slice comes from the whole file if peers have that.
+    pub(super) fn find_holders(&self) -> Option<Holders> {
+        let request = &self.request;
+        let peers = &self.fetcher.services.upstream.peers;
+        let of = |key, slice| {
+            let nodes = peers.holders(key);
+            (!nodes.is_empty()).then_some(Holders { nodes, slice })
+        };
+        let slice = (request.object.slice).filter(|_| request.requester.level == Level::Client);
+        let of_file = slice.and_then(|slice| of(slice.whole, Some(slice)));
+        of_file.or_else(|| of(request.object.key, None))
+    }
+
+    /// Decides whether `holders` are tried before the origin.
+    pub(super) fn order(&self, holders: &Holders) -> Order {
+        let site = self.request.site();
+        let peers = &self.fetcher.services.upstream.peers;
+        if self.is_just_purged() {
+            return Order::OriginFirst;
+        }
+        let keeps_to_peers = if self.is_own_miss() {
+            // The slices of one response come from one file.
+            holders.slice.is_some() && self.peer_file().is_some()
+        } else {
+            // With the other modes, a shield spares the origin whatever that costs.
+            site.shield() != Shield::Auto
+        };
+        let order = if keeps_to_peers {
+            Order::PeersFirst
+        } else {
+            peers.compare(site, &holders.nodes).order
+        };
+        if self.is_own_miss() {
+            peers.record_order(site, order);
+        }
+        order
+    }
+
+    /// Requests the object from `holders`. Returns `None` if none can help. For a range, only its pieces are stored, as
+    /// slices.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the object is taken down.
+    pub(super) async fn object_from_holders(
+        &mut self,
+        holders: &[Candidate],
+    ) -> Result<Option<End>, ServeError> {
+        let fetcher = self.fetcher.clone();
+        let request = self.request.clone();
+        let Some(mut copy) = self.find_peer_copy(&request, holders).await? else {
+            return Ok(None);
         };
         let length = copy.object.manifest.length;
         if copy.pieces != pieces::all(length) {
-            let is_large = request.is_sliced(length, &self.services.cache);
+            let is_large = request.is_sliced(length, &fetcher.services.cache);
             // A takedown by hash can be checked only on the whole body.
-            if request.can_use_slices_of(&copy.head, length)
+            if self.can_use_slices_of(&copy.head, length)
                 && (is_large || !request.site.takedowns.has_hashes())
             {
-                self.use_for_slices(request, request, copy).await;
-                filler.retry_lookups();
-                return Ok(());
+                self.use_for_slices(&request, copy).await;
+                return Ok(Some(End::Retry));
             }
             if is_large {
-                return Err(filler);
+                return Ok(None);
             }
             copy.pieces = pieces::all(length);
         }
-        let from = Provenance::Peer(copy.holders[0].id.clone());
-        let mut small = None;
-        if copy.pieces.len() == 1
+        let holder = copy.holders[0].id.clone();
+        let from = Provenance::Peer(holder.clone());
+        let to_audit = (fetcher.audits).sample(&request, &copy.head, &holder, Some(&copy.object));
+        let mut object = if copy.pieces.len() == 1
             && let Some(Ok(bytes)) = copy.object.pieces.next().await
         {
-            // Check the digest before any client gets the body, so that the next source can still send the right one.
-            if let Some(check) = Check::of(&copy.head.headers) {
-                let matches = self.matches_digest(request, &copy.head, &from, check, &bytes);
-                if !matches.await {
-                    filler.supersede(self.services.now()).await;
-                    return Err(filler);
-                }
+            if !self.matches_digest(&copy.head, &from, &bytes).await {
+                return Ok(None);
             }
-            small = Some(bytes);
+            Object::new(copy.head, from, ObjectBody::Whole(bytes))
+        } else {
+            Object::new(copy.head.clone(), from, ObjectBody::Holders(Box::new(copy)))
+        };
+        object.to_audit = to_audit;
+        Ok(Some(End::Store(object)))
+    }
+
+    /// Checks a small `body` from another node against the digests in its headers. No client has seen it yet, so if it
+    /// is wrong, the next source can still send the right one.
+    pub(super) async fn matches_digest(
+        &mut self,
+        head: &Head,
+        from: &Provenance,
+        body: &Bytes,
+    ) -> bool {
+        let Some(check) = Check::of(&head.headers) else {
+            return true;
+        };
+        let matching = (self.fetcher).matches_digest(&self.request, head, from, check, body);
+        let is_match = matching.await;
+        if !is_match {
+            self.filler.supersede(self.fetcher.services.now()).await;
         }
-        let manifest = &copy.object.manifest;
-        if copy.holders.len() == 1 && self.should_swarm(&copy.head, manifest, &copy.pieces) {
-            filler.set_body_reach(RESUME_LEVEL as u8);
-        }
-        let audits = &self.audits;
-        let holder = &copy.holders[0].id;
-        let to_audit = audits.sample(request, &copy.head, holder, Some(&copy.object));
-        if let Some(bytes) = small {
-            filler.share_complete(copy.head, from, bytes).await;
-            audits.add(to_audit);
-            return Ok(());
-        }
-        let is_duplicate =
-            self.duplicates
-                .skips(&self.services, request, &filler, &copy.head, holder);
-        let mut writing = filler.share(copy.head, from);
-        if is_duplicate {
-            writing.stop_storing();
-        }
-        writing.use_memory_of_source();
-        writing.start_digest_check();
-        let filling =
-            self.fill_from_pieces(writing, request, copy.object, copy.holders, copy.pieces);
-        Box::pin(filling).await;
-        audits.add(to_audit);
-        Ok(())
+        is_match
     }
 
     /// Returns the first copy among `candidates` that can serve this request. If [witnesses](super::peer_copy) are
@@ -122,8 +161,8 @@ impl Fetcher {
     /// # Errors
     ///
     /// Fails if the object is taken down.
-    pub(crate) async fn find_peer_copy(
-        &self,
+    pub(super) async fn find_peer_copy(
+        &mut self,
         request: &SiteRequest,
         candidates: &[Candidate],
     ) -> Result<Option<PeerCopy>, ServeError> {
@@ -132,17 +171,17 @@ impl Fetcher {
         else {
             return Ok(None);
         };
-        let distrust = self.services.cache.distrusted();
-        let trusted = trusted(candidates, distrust, self.services.now());
+        let distrust = self.fetcher.services.cache.distrusted();
+        let trusted = trusted(candidates, distrust, self.fetcher.services.now());
         let candidates = &*trusted;
-        let upstream = &self.services.upstream;
+        let upstream = &self.fetcher.services.upstream;
         let queries_max = candidates.len().min(self.queries_max(request));
         let range = (request.requester.level == Level::Client
             && request.head.method == Method::GET)
             .then(|| pieces::initial_pieces(&request.head.headers))
             .flatten();
         let first = range.clone().unwrap_or(0..FIRST_PIECES);
-        let purge_position = self.services.purges.as_of();
+        let purge_position = self.fetcher.services.purges.as_of();
         let mut tried = 0;
         let mut copies = Vec::new();
         let mut copy = None;
@@ -182,14 +221,14 @@ impl Fetcher {
                 copy = copy.and_then(|copy| self.add_witness(&mut copies, copy));
             }
         }
-        request.reject_copies(&copies);
+        self.reject_copies(request, &copies);
         Ok(copy)
     }
 
     /// Returns the maximum number of holders to query for `request`.
     fn queries_max(&self, request: &SiteRequest) -> usize {
         match request.requester.level {
-            _ if self.services.upstream.two_witnesses => WITNESS_QUERIES_MAX,
+            _ if self.fetcher.services.upstream.two_witnesses => WITNESS_QUERIES_MAX,
             Level::Client => HOLDERS_TRIED_MAX,
             _ => HOLDERS_TRIED_BY_SHIELD_MAX,
         }
@@ -210,7 +249,7 @@ impl Fetcher {
         purge_position: Position,
         may_be_range: bool,
     ) -> Result<Option<PeerCopy>, ServeError> {
-        let takedowns = &self.takedowns;
+        let takedowns = &self.fetcher.takedowns;
         takedowns.check_manifest(request, &object.manifest)?;
         let Some(head) = self.usable_head(request, &holder.id, &object) else {
             debug!(peer = %holder.id, "peer's object cannot serve this request");
@@ -219,8 +258,13 @@ impl Fetcher {
         // Clone the object's author, because a later audit needs it too.
         let author = object.author.clone();
         let head = head.map(|head| {
-            head.clamp_dates(purge_position, self.services.now())
-                .with_author(&holder.id, &self.services.me, &object.manifest, author)
+            head.clamp_dates(purge_position, self.fetcher.services.now())
+                .with_author(
+                    &holder.id,
+                    &self.fetcher.services.me,
+                    &object.manifest,
+                    author,
+                )
         });
         let length = object.manifest.length;
         let pieces = if may_be_range {
@@ -230,7 +274,8 @@ impl Fetcher {
         };
         let memory = if length > PIECE_BYTES as u64 {
             let bytes = pieces.len().min(FIRST_PIECES as usize) * PIECE_BYTES;
-            self.services
+            self.fetcher
+                .services
                 .cache
                 .budget()
                 .fills
@@ -261,10 +306,10 @@ impl Fetcher {
         peer: &NodeId,
         object: &PeerObject,
     ) -> Option<Admitted<Head>> {
-        let now_ms = self.services.clock.unix_ms();
+        let now_ms = self.fetcher.services.clock.unix_ms();
         let facts = request.facts().for_copy();
         let rules = &*request.rules;
-        let distrust = self.services.cache.distrusted();
+        let distrust = self.fetcher.services.cache.distrusted();
         let (headers, then_ms) = headers_with_age(&object.manifest, object.age, now_ms);
         let status = entry::status_of(&object.manifest);
         let admitted = sharing::admit(&facts, status, &headers, rules, then_ms).ok()?;
@@ -279,103 +324,20 @@ impl Fetcher {
             now_ms,
         )
         .fresh()?;
-        let fits = self.is_usable_here(request, &head)
-            && self.is_unchanged(request, &head)
+        let fits = self.fetcher.is_usable_here(request, &head)
+            && self.fetcher.is_unchanged(request, &head)
             && !distrust.has_signed(&head.fetched_by, object.author.as_ref(), now_ms);
         if !fits {
             return None;
         }
-        let is_newer = self.is_newer(request, &head.headers, head.as_of, "peer");
+        let is_newer = self
+            .fetcher
+            .is_newer(request, &head.headers, head.as_of, "peer");
         if !is_newer {
-            let peers = &self.services.upstream.peers;
+            let peers = &self.fetcher.services.upstream.peers;
             peers.record_false_claim(peer, FalseClaim::Purged);
         }
         is_newer.then_some(head)
-    }
-
-    /// Writes the `wanted` pieces from peers, after verifying them. The first of `holders`, which is already sending
-    /// `object`, is tried first. If no holder is left, the rest comes from the origin or from a node that has it by
-    /// then.
-    async fn fill_from_pieces(
-        &self,
-        mut writing: BodyWriter,
-        request: &SiteRequest,
-        object: PeerObject,
-        holders: Vec<Candidate>,
-        wanted: Range<u32>,
-    ) {
-        let manifest = object.manifest;
-        let mut in_progress = stream_in_progress(object.pieces, &wanted);
-        if wanted.len() == 1
-            && let Some(pieces) = &mut in_progress
-            && let Some(Ok(bytes)) = pieces.next().await
-        {
-            // A single piece arrives with the first response and needs no task.
-            return writing.commit_with(bytes).await;
-        }
-        if let (Some(started), [holder]) = (&mut in_progress, &holders[..])
-            && self.should_swarm(&writing.entry().head, &manifest, &wanted)
-        {
-            // Read just one piece here, and have the holder distribute the rest in a swarm. It would otherwise send the
-            // first pieces to every requesting node separately.
-            if let Some(Ok(bytes)) = started.next().await {
-                writing.count_peer_bytes(bytes.len() as u64);
-                if let Err(error) = writing.write(bytes).await {
-                    return writing.fail(error);
-                }
-            }
-            drop(in_progress);
-            return Box::pin(self.resume_from_holder(writing, request, manifest, holder)).await;
-        }
-        // Discard the holder's open stream if it does not reach the wanted pieces, as after it failed at its only
-        // piece.
-        let in_progress = in_progress.filter(|pieces| pieces.end() > wanted.start);
-        let gathered = self.gather(writing, request, manifest, wanted, in_progress, holders);
-        gathered.await;
-    }
-
-    /// Writes the `wanted` pieces from several holders. The first holder is already sending those in `in_progress`.
-    async fn gather(
-        &self,
-        mut writing: BodyWriter,
-        request: &SiteRequest,
-        manifest: Manifest,
-        wanted: Range<u32>,
-        in_progress: Option<PieceStream>,
-        holders: Vec<Candidate>,
-    ) {
-        let has_strong_etag = strong_etag(&writing.entry().head.headers).is_some();
-        let mut fetch = self.fetch_pieces(
-            request,
-            manifest,
-            wanted,
-            in_progress,
-            holders,
-            has_strong_etag,
-        );
-        while let Some(piece) = fetch.next(self, request).await {
-            let written = match piece {
-                Ok(bytes) => writing.write(bytes).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = written {
-                return writing.fail(error);
-            }
-        }
-        // End the peer transfer before committing the body, so that the next request finds the measured peer rates and
-        // a free slot.
-        drop(fetch);
-        self.verify_and_commit(request, writing).await;
-    }
-
-    /// Checks whether the only holder should distribute this object among the nodes that request it (a swarm). The
-    /// object must be large, be wanted in full, and have a strong validator so that a transfer can resume with the same
-    /// version. The holder then acts as a shield, and shields are not used for objects that need two witnesses.
-    fn should_swarm(&self, head: &Head, manifest: &Manifest, wanted: &Range<u32>) -> bool {
-        !self.services.upstream.two_witnesses
-            && strong_etag(&head.headers).is_some()
-            && *wanted == pieces::all(manifest.length)
-            && wanted.len() as u64 >= pieces::SWARM_PIECES_MIN
     }
 }
 
@@ -397,9 +359,4 @@ async fn verify_first_piece(
             proof.unwrap_or(Ok(()))
         }
     }
-}
-
-/// Returns the stream that a holder is already sending, if it starts with the first of the `wanted` pieces.
-fn stream_in_progress(sent: PieceStream, wanted: &Range<u32>) -> Option<PieceStream> {
-    (sent.position() == wanted.start && sent.end() > wanted.start).then_some(sent)
 }

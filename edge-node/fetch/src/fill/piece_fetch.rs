@@ -12,7 +12,7 @@ use cluster::object::{
     manifest::{Manifest, PIECE_BYTES},
     source_error::SourceError,
 };
-use http::{Method, StatusCode, header};
+use http::{StatusCode, header};
 use http_body_util::BodyExt as _;
 use tokio::time::sleep;
 use tracing::info;
@@ -23,16 +23,19 @@ use upstream::{
 };
 
 use super::{
-    Fetcher,
     next_source::{NextSource, RemainingSources},
     piece_verifier::PieceVerifier,
-    pieces,
     version::{begins_at, strong_etag},
 };
-use crate::request::SiteRequest;
+use crate::{
+    fetcher::Fetcher,
+    request::{SiteRequest, pieces},
+};
 
 /// An ordered stream of verified pieces. Dropping it cancels the requests for them.
 pub(crate) struct PieceFetch {
+    fetcher: Arc<Fetcher>,
+    request: Arc<SiteRequest>,
     manifest: Arc<Manifest>,
     /// The pieces that are still to come.
     missing: Range<u32>,
@@ -57,42 +60,33 @@ struct OriginPieces {
     pieces: PieceVerifier,
 }
 
-impl Fetcher {
-    /// Starts fetching these `pieces` of an object. `in_progress` has the pieces that the first of the `holders` is
-    /// already sending. `has_strong_etag` says whether a strong ETag allows range requests to the origin for this
-    /// version.
-    pub(crate) fn fetch_pieces(
-        &self,
-        request: &SiteRequest,
+impl PieceFetch {
+    /// Creates the fetch of these `pieces` of the object of `request`.
+    pub(crate) fn new(
+        fetcher: Arc<Fetcher>,
+        request: Arc<SiteRequest>,
         manifest: Manifest,
         pieces: Range<u32>,
-        in_progress: Option<PieceStream>,
-        holders: Vec<Candidate>,
-        has_strong_etag: bool,
-    ) -> PieceFetch {
-        let mut fetch = PieceFetch {
+    ) -> Self {
+        // Only a strong ETag allows range requests to the origin for this version.
+        let has_strong_etag = strong_etag(&entry::headers_of(&manifest)).is_some();
+        Self {
+            fetcher,
+            request,
             manifest: Arc::new(manifest),
             missing: pieces,
             source: None,
             remaining: RemainingSources::new(&[], has_strong_etag),
             reason: SourceError::other("no source has the pieces"),
-        };
-        fetch.request_from_holders(self, request, in_progress, holders);
-        fetch
+        }
     }
-}
 
-impl PieceFetch {
     /// Returns the next piece, or `None` after the last.
     ///
     /// # Errors
     ///
     /// Fails if no source is left. Earlier pieces are valid, and no more follow.
-    pub(crate) async fn next(
-        &mut self,
-        fetcher: &Fetcher,
-        request: &SiteRequest,
-    ) -> Option<Result<Bytes, BodyError>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<Bytes, BodyError>> {
         while !self.missing.is_empty() {
             let piece = match &mut self.source {
                 Some(source) => source.piece().await,
@@ -103,7 +97,7 @@ impl PieceFetch {
                         }
                         // Boxed because the future that opens a fallback source is large, and most transfers never need
                         // it.
-                        match Box::pin(self.open_source(next, fetcher, request)).await {
+                        match Box::pin(self.open_source(next)).await {
                             Ok(()) => continue,
                             Err(error) => Err(SourceError::Other(error)),
                         }
@@ -121,7 +115,7 @@ impl PieceFetch {
                 }
                 Err(error) => {
                     let piece = self.missing.start;
-                    info!(uri = %request.head.uri, piece, error = error.to_string(), "source failed mid-body");
+                    info!(uri = %self.request.head.uri, piece, error = error.to_string(), "source failed mid-body");
                     self.source = None;
                     // Once the object has changed, keep that as the reported reason, whatever fails later.
                     if self.reason != SourceError::Changed {
@@ -139,35 +133,30 @@ impl PieceFetch {
         self.remaining.next(received_bytes, has_changed)
     }
 
-    async fn open_source(
-        &mut self,
-        next: NextSource<'_>,
-        fetcher: &Fetcher,
-        request: &SiteRequest,
-    ) -> Result<(), String> {
+    async fn open_source(&mut self, next: NextSource<'_>) -> Result<(), String> {
         match next {
             NextSource::Origin => {
-                let origin = self.request_from_origin(fetcher, request).await?;
+                let origin = self.request_from_origin().await?;
                 self.source = Some(PieceSource::Origin(Box::new(origin)));
             }
             NextSource::Shield(_) | NextSource::Holders => {
-                let holders = fetcher.services.upstream.peers.holders(request.object.key);
-                self.request_from_holders(fetcher, request, None, holders);
+                let peers = &self.fetcher.services.upstream.peers;
+                let holders = peers.holders(self.request.object.key);
+                self.request_from_holders(None, holders);
             }
         }
         Ok(())
     }
 
-    fn request_from_holders(
+    /// Requests the missing pieces from `holders`. The first is already sending those `in_progress`.
+    pub(crate) fn request_from_holders(
         &mut self,
-        fetcher: &Fetcher,
-        request: &SiteRequest,
         in_progress: Option<PieceStream>,
         holders: Vec<Candidate>,
     ) {
-        let gathering = fetcher.services.upstream.transfers.gather(
-            request.object.key,
-            &request.head.headers,
+        let gathering = self.fetcher.services.upstream.transfers.gather(
+            self.request.object.key,
+            &self.request.head.headers,
             self.manifest.clone(),
             self.missing.clone(),
             in_progress,
@@ -176,11 +165,9 @@ impl PieceFetch {
         self.source = Some(PieceSource::Holders(Box::new(gathering)));
     }
 
-    async fn request_from_origin(
-        &self,
-        fetcher: &Fetcher,
-        request: &SiteRequest,
-    ) -> Result<OriginPieces, String> {
+    async fn request_from_origin(&self) -> Result<OriginPieces, String> {
+        let fetcher = &self.fetcher;
+        let request = &self.request;
         let Range { start, end } = pieces::bytes_of(&self.missing, self.manifest.length);
         let mut headers = fetcher.whole_object_headers(request);
         let stored = entry::headers_of(&self.manifest);
@@ -190,8 +177,8 @@ impl PieceFetch {
             headers.insert(header::RANGE, range);
             headers.insert(header::IF_RANGE, tag.clone());
         }
-        let result = fetcher.request_origin(None, request, Method::GET, headers);
-        let (response, _) = result.await.map_err(|error| error.detail)?;
+        let result = fetcher.request_origin(request, headers).await;
+        let response = result.map_err(|error| error.detail)?.message;
         let offset = request.slice_offset() + start;
         let skip = match response.status() {
             StatusCode::PARTIAL_CONTENT if begins_at(response.headers(), offset) => 0,

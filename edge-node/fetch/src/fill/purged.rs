@@ -4,75 +4,71 @@
 
 use std::slice;
 
-use cache::{FillObserver, Outcome, entry};
+use cache::entry::{self, Entry};
 use cluster::purge::Verdict;
 use http::HeaderMap;
 use tracing::debug;
-use upstream::{
-    peers::{digest_accuracy::FalseClaim, selection::Candidate},
-    shield::protocol,
-};
+use upstream::{peers::digest_accuracy::FalseClaim, shield::protocol};
 
-use super::Fetcher;
-use crate::request::{SiteRequest, validity::Validators};
+use super::{Fill, peers::Holders};
+use crate::{
+    fetcher::Fetcher,
+    request::{SiteRequest, validity::Validators},
+};
 
 /// Maximum size of an object for which a peer is probed, because the peer has to send the whole object.
 const PROBE_BYTES_MAX: u64 = 64 << 10;
 
-impl SiteRequest {
-    /// Checks whether the request's object was purged recently, as far as that is known without the object's tags.
-    pub(crate) fn is_just_purged(&self) -> bool {
-        let purges = &self.validity.purges;
+impl Fill {
+    /// Checks whether the object was purged recently, as far as that is known without its tags.
+    pub(super) fn is_just_purged(&self) -> bool {
+        let request = &self.request;
         let no_tags = HeaderMap::new();
-        self.progress.purged.get().is_some() || purges.is_just_purged(self.url().named(), &no_tags)
+        self.miss.purged.is_some()
+            || (request.validity.purges).is_just_purged(request.url().named(), &no_tags)
     }
 }
 
-impl Fetcher {
-    /// Probes one of the `holders` for the version that was purged here. `observer` provides the new version.
-    pub(super) async fn probe_for_purged(
-        &self,
-        request: &SiteRequest,
-        holders: &[Candidate],
-        observer: &FillObserver,
-    ) {
-        let (Some(Some(old)), Some(Outcome::Shared(new))) =
-            (request.progress.purged.get(), observer.outcome())
-        else {
-            return;
-        };
-        let has_changed = Validators::of(&new.head.headers).is_some_and(|new| new != *old);
-        let is_small = new.length().is_some_and(|length| length <= PROBE_BYTES_MAX);
-        // Probe peers for one purged object at a time, because a site-wide purge would otherwise cause many probes.
-        let permit = self.purge_probe_slot.try_acquire();
-        if holders.is_empty() || !has_changed || !is_small || permit.is_err() {
-            return;
-        }
-        let holder = &holders[rand::random_range(0..holders.len())];
-        let Ok(header_map) =
-            protocol::request_headers(request.anonymous_request(&request.head.headers))
-        else {
-            return;
-        };
-        let peers = &self.services.upstream.peers;
-        let key = request.object.key;
-        let pending = peers.fetch_hedged(slice::from_ref(holder), key, &header_map, 0..1);
-        let Ok(mut object) = Box::pin(pending).await.result else {
-            return;
-        };
-        // Drain the body so that the connection can be reused.
-        while let Some(Ok(_)) = object.pieces.next().await {}
-        let headers = entry::headers_of(&object.manifest);
-        if Validators::of(&headers).as_ref() != Some(old) {
-            return;
-        }
-        let purges = &request.validity.purges;
-        let as_of = object.manifest.as_of;
-        let how = match purges.verdict(request.url().named(), &headers, as_of) {
-            Verdict::Valid => FalseClaim::Backdated,
-            Verdict::Stale | Verdict::Purged => FalseClaim::Purged,
-        };
-        debug!(peer = %holder.id, uri = %request.head.uri, ?how, "a peer has a purged version");
-        peers.record_false_claim(&holder.id, how);
+/// Probes one of the `holders` for the `old` version, which was purged here and has been replaced by `new`.
+pub(super) async fn probe(
+    fetcher: &Fetcher,
+    request: &SiteRequest,
+    holders: &Holders,
+    old: &Validators,
+    new: &Entry,
+) {
+    let current = Validators::of(&new.head.headers);
+    let has_changed = !old.is_empty() && !current.is_empty() && current != *old;
+    let is_small = new.length().is_some_and(|length| length <= PROBE_BYTES_MAX);
+    // Probe peers for one purged object at a time, because a site-wide purge would otherwise cause many probes.
+    let permit = fetcher.purge_probe_slot.try_acquire();
+    if holders.slice.is_some() || !has_changed || !is_small || permit.is_err() {
+        return;
     }
+    let holder = &holders.nodes[rand::random_range(0..holders.nodes.len())];
+    let Ok(header_map) =
+        protocol::request_headers(request.anonymous_request(&request.head.headers))
+    else {
+        return;
+    };
+    let peers = &fetcher.services.upstream.peers;
+    let key = request.object.key;
+    let pending = peers.fetch_hedged(slice::from_ref(holder), key, &header_map, 0..1);
+    let Ok(mut object) = Box::pin(pending).await.result else {
+        return;
+    };
+    // Drain the body so that the connection can be reused.
+    while let Some(Ok(_)) = object.pieces.next().await {}
+    let headers = entry::headers_of(&object.manifest);
+    if Validators::of(&headers) != *old {
+        return;
+    }
+    let purges = &request.validity.purges;
+    let as_of = object.manifest.as_of;
+    let how = match purges.verdict(request.url().named(), &headers, as_of) {
+        Verdict::Valid => FalseClaim::Backdated,
+        Verdict::Stale | Verdict::Purged => FalseClaim::Purged,
+    };
+    debug!(peer = %holder.id, uri = %request.head.uri, ?how, "a peer has a purged version");
+    peers.record_false_claim(&holder.id, how);
 }

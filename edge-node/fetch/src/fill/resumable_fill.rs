@@ -29,41 +29,16 @@ use upstream::{
 };
 
 use super::{
-    Fetcher,
     next_source::{NextSource, RemainingSources},
     piece_verifier::PieceVerifier,
     version::strong_etag,
 };
-use crate::request::SiteRequest;
+use crate::{fetcher::Fetcher, request::SiteRequest};
 
 pub(crate) use self::source::{BodySource, StopReason};
 /// The shield level at which the only holder of an object is asked to forward it. At this level, the holder fetches any
 /// pieces that it has lost from the origin, never from a shield.
 pub(crate) const RESUME_LEVEL: Level = Level::ClusterNext;
-
-impl Fetcher {
-    /// Resumes, at a piece boundary, a body that only `holder` has. The holder is asked to forward the rest, so that it
-    /// can distribute it among all nodes that currently want it. Each piece must match the `manifest`.
-    pub(crate) async fn resume_from_holder(
-        &self,
-        writing: BodyWriter,
-        request: &SiteRequest,
-        manifest: Manifest,
-        holder: &Candidate,
-    ) {
-        let shield = ShieldTarget {
-            id: holder.id.clone(),
-            addr: holder.addr.clone(),
-            level: RESUME_LEVEL,
-        };
-        let rest = Err(StopReason::failed(
-            "switching to the only holder as a shield",
-        ));
-        let mut body = ResumableFill::new(self, request, writing);
-        body.verifier = Some(Box::new(PieceVerifier::new(Arc::new(manifest))));
-        Box::pin(body.end(rest, std::slice::from_ref(&shield))).await;
-    }
-}
 
 /// A body that is written to the cache as it arrives from a shield or the origin, and resumed if its source fails.
 pub(crate) struct ResumableFill<'a> {
@@ -98,19 +73,26 @@ impl<'a> ResumableFill<'a> {
     }
 
     /// Sets the shield's `metadata` for a body that is still empty. The signature arrives after the body.
-    pub(crate) fn with_metadata(self, metadata: Option<Manifest>) -> Self {
-        if metadata.is_some() {
-            self.writing.withhold_end();
-        }
-        let metadata = metadata.map(Box::new);
-        Self {
-            manifest: metadata,
-            ..self
-        }
+    pub(crate) fn set_metadata(&mut self, metadata: Manifest) {
+        self.writing.withhold_end();
+        self.manifest = Some(Box::new(metadata));
     }
-}
 
-impl ResumableFill<'_> {
+    /// Resumes, at a piece boundary, a body that only `holder` has. The holder is asked to forward the rest, so that it
+    /// can distribute it among all nodes that currently want it. Each piece must match the `manifest`.
+    pub(crate) async fn resume_from_holder(mut self, manifest: Manifest, holder: &Candidate) {
+        let shield = ShieldTarget {
+            id: holder.id.clone(),
+            addr: holder.addr.clone(),
+            level: RESUME_LEVEL,
+        };
+        let rest = Err(StopReason::failed(
+            "switching to the only holder as a shield",
+        ));
+        self.verifier = Some(Box::new(PieceVerifier::new(Arc::new(manifest))));
+        self.end(rest, std::slice::from_ref(&shield)).await;
+    }
+
     /// Commits the complete body, if it matches its digest headers and its author's signature.
     async fn commit(mut self) {
         if let Err(error) = self

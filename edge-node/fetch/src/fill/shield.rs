@@ -1,22 +1,16 @@
-//! Fills through a key's shields. The shields are tried in order, then the origin, all within one deadline. A forwarded
-//! body is passed on block by block as it arrives. If the shield fails midway, the next source must prove that it sends
-//! the same version before its bytes are used.
+//! The shield step of a fill: sends the leader's request to the key's shields in order, and turns the response into the
+//! next step. A forwarded body is passed on block by block as it arrives.
 
-use std::{ops::ControlFlow, sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cache::{
-    Filler,
     entry::{self, Entry, Head, Provenance},
-    key,
     policy::{CacheControl, checked},
     sharing::{self, Admitted},
 };
 use cluster::{
-    object::{
-        integrity::Check,
-        manifest::{Manifest, piece_hashes},
-    },
+    object::manifest::{Manifest, piece_hashes},
     purge::Position,
     site::rules::Shield,
 };
@@ -24,10 +18,7 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use state::Moment;
-use tokio::{
-    sync::oneshot,
-    time::{sleep, timeout_at},
-};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 use upstream::{
     origin::OriginBody,
@@ -37,25 +28,22 @@ use upstream::{
             BLOCK_BYTES, BodyPart, OriginFailure, OriginFault, PrivateResponse, Refusal,
             ShieldBody, ShieldHead, ShieldRequest, ShieldResponse,
         },
-        route::{self, Level, ShieldRoute, ShieldTarget},
+        route::{Level, ShieldTarget},
     },
 };
 
 use super::{
-    Fetcher,
-    from_nodes::headers_with_age,
-    origin_request::origin_error,
-    pieces::is_swarm_sized,
-    resumable_fill::{BodySource, ResumableFill},
+    End, Fill, Step,
+    running_fill::Own,
+    store::{Object, ObjectBody},
 };
-use crate::request::{SiteRequest, progress::LeaderSender};
+use crate::{
+    fetcher::{from_nodes::headers_with_age, origin_request::origin_error},
+    request::pieces::is_swarm_sized,
+};
 
 /// How long a request to a shield outlives its clients, who may only be reloading.
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(500);
-
-/// The next step after a shield's response. `Continue` tries the next shield. `Break` with a filler means that this
-/// node must fetch from the origin; without one, the fill has its outcome.
-type ShieldStep = ControlFlow<Option<(Filler, LeaderSender)>, (Filler, LeaderSender)>;
 
 /// The shield that has responded to a fill, and the state of the fill's route.
 #[derive(Clone, Copy)]
@@ -69,104 +57,49 @@ struct Responder<'a> {
     purge_position: Position,
 }
 
-impl Fetcher {
-    /// Returns the shields for this request. There are none if its response is unlikely to serve other edges, if it may
-    /// not be forwarded as it is, or if a shield would compute another key.
-    pub(crate) fn route(&self, request: &SiteRequest) -> ShieldRoute {
-        let wants_part = !request.fills_whole() && request.head.headers.contains_key(header::RANGE);
-        // With the other settings, shields see no `Authorization`.
-        let shares_tokens = request.site().shield() == Shield::Auto || request.rules.share_bodies;
-        let stays_here = request.is_authorized()
-            && (!shares_tokens
-                || request.may_be_signed()
-                || request.site.access.has_identity(&request.head.headers));
-        if wants_part || stays_here {
-            return ShieldRoute::new();
-        }
-        let shields = &self.services.upstream.shields;
-        let level = request.requester.level;
-        let mut route = shields.route(request.site(), request.object.url_key, level);
-        let distrust = self.services.cache.distrusted();
-        let now_ms = self.services.now();
-        route.retain(|shield| !distrust.has(&shield.id, now_ms));
-        let may_forward = || {
-            let site = &request.site().name;
-            let rules = &request.site.key;
-            let target = request.target();
-            let headers = self.fill_headers(request);
-            let key = key::key(site, request.host_in_key(), target, &headers, rules);
-            shields.may_forward(target, &headers) && key == request.object.url_key
-        };
-        if route.is_empty() || may_forward() {
-            route
-        } else {
-            ShieldRoute::new()
-        }
-    }
-
-    /// Tries the shields on `route`. Returns the filler if this node must fetch from the origin itself. `stored` is the
-    /// stale entry, if any.
-    pub(crate) async fn fill_from_shields(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
+impl Fill {
+    /// Tries the shields on `route` until one gives the fill its next step. That is the origin if none does.
+    ///
+    /// # Errors
+    ///
+    /// The `deadline` has passed, or a shield reports a failure that the origin must not be burdened with again.
+    pub(super) async fn request_from_shields(
+        &mut self,
         route: &[ShieldTarget],
-        stored: Option<&Entry>,
-        mut leader: LeaderSender,
-    ) -> Option<(Filler, LeaderSender)> {
-        let deadline = request.deadline();
-        let headers = self.shield_headers(request);
+        deadline: Instant,
+    ) -> Result<Step, ServeError> {
+        let fetcher = self.fetcher.clone();
+        let request = self.request.clone();
+        let stale = self.stale.clone();
+        let headers = fetcher.shield_headers(&request);
         let on_interim = request.on_interim();
         let wanted = ShieldRequest {
-            etag: stored.and_then(|entry| entry.head.headers.get(header::ETAG)),
+            etag: (stale.as_ref()).and_then(|entry| entry.head.headers.get(header::ETAG)),
             allows_swarm: true,
             // A URL that is cacheable for guests may be private for a visitor with credentials.
-            may_hedge: self.is_known_cacheable(request) && !request.has_credentials(),
+            may_hedge: fetcher.is_known_cacheable(&request) && !request.has_credentials(),
             ..request.forwarded_request(&headers, on_interim.as_ref())
         };
-        let purge_position = self.services.purges.as_of();
-        let mut shields = self.services.upstream.shields.request(route, wanted);
+        let purge_position = fetcher.services.purges.as_of();
+        let mut shields = fetcher.services.upstream.shields.request(route, wanted);
         let mut busy = None;
         // The shield takes a withdrawn request out of the origin's queue. If it has sent it, it still stores the response.
-        let may_withdraw = stored.is_none()
+        let may_withdraw = stale.is_none()
             && request.site().has_overload_protection()
-            && filler.no_waiters().now_or_never().is_none();
-        let error = loop {
-            let unwanted = filler
-                .no_waiters()
-                .then(|()| sleep(WITHDRAWAL_DELAY))
-                .then(|()| filler.no_waiters());
+            && self.filler.no_waiters().now_or_never().is_none();
+        loop {
             let next = tokio::select! {
                 biased;
-                next = timeout_at(deadline, shields.next()) => Some(next),
-                () = unwanted, if may_withdraw => None,
+                next = timeout_at(deadline, shields.next()) => next,
+                () = self.until_unwanted(), if may_withdraw => return Ok(Step::End(End::Retry)),
             };
-            let Some(next) = next else {
-                filler.retry_lookups();
-                return None;
+            let timed_out =
+                |_| ServeError::new(Kind::Timeout, "shield timed out waiting for the origin");
+            let Some((index, result)) = next.map_err(timed_out)? else {
+                break;
             };
-            let (shield, reply) = match next {
-                // One edge may be the last hop for the whole cluster, and must not limit its capacity.
-                Ok(None) => match busy.filter(|_| request.site().shield() != Shield::Auto) {
-                    Some(shield) => break self.admission.shed_by_shield(shield, Kind::Overloaded),
-                    None => return Some((filler, leader)),
-                },
-                Ok(Some((index, Ok(reply)))) => (&route[index], reply),
-                Ok(Some((index, Err(error)))) => {
-                    if error == PeerError::Busy {
-                        busy = Some(&route[index].id);
-                    }
-                    debug!(home = %route[index].id, %error, "shield request failed");
-                    continue;
-                }
-                Err(_) => {
-                    break ServeError::new(
-                        Kind::Timeout,
-                        "shield timed out waiting for the origin",
-                    );
-                }
-            };
-            if matches!(reply, ShieldResponse::Refused(Refusal::Busy)) {
+            let shield = &route[index];
+            if let Err(PeerError::Busy) | Ok(ShieldResponse::Refused(Refusal::Busy)) = result {
                 busy = Some(&shield.id);
             }
             let from = Responder {
@@ -175,154 +108,182 @@ impl Fetcher {
                 reach: shields.reach(),
                 purge_position,
             };
-            let filled = self.fill_from_shield(filler, request, stored, reply, from, leader);
-            match filled.await {
-                ControlFlow::Continue(back) => (filler, leader) = back,
-                ControlFlow::Break(end) => return end,
+            match result {
+                Ok(response) => {
+                    if let Some(step) = self.step_after(response, from).await? {
+                        return Ok(step);
+                    }
+                }
+                Err(error) => debug!(home = %shield.id, %error, "shield request failed"),
             }
-        };
-        filler.fail(error);
-        None
+        }
+        // One edge may be the last hop for the whole cluster, and must not limit its capacity.
+        match busy.filter(|_| request.site().shield() != Shield::Auto) {
+            Some(shield) => Err(fetcher.admission.shed_by_shield(shield, Kind::Overloaded)),
+            None => Ok(Step::Origin),
+        }
+    }
+
+    /// Returns once the fill has had no waiters for [`WITHDRAWAL_DELAY`].
+    async fn until_unwanted(&self) {
+        self.filler.no_waiters().await;
+        sleep(WITHDRAWAL_DELAY).await;
+        self.filler.no_waiters().await;
     }
 
     /// Stores a file that `shield` has sent with a page, with the checks for any object from a shield. If it cannot be
     /// used, its waiters fetch it themselves.
     pub(crate) async fn store_page_file(
-        &self,
-        filler: Filler,
-        request: &SiteRequest,
-        reply: ShieldResponse,
+        mut self: Box<Self>,
+        response: ShieldResponse,
         shield: &ShieldTarget,
         purge_position: Position,
     ) {
-        // An older release also sends responses that are not shareable.
-        if !matches!(&reply, ShieldResponse::Object(file) if file.head.own_headers.is_none()) {
-            return filler.retry_lookups();
-        }
         let from = Responder {
             shield,
             others: &[],
             reach: Level::Origin,
             purge_position,
         };
-        let (leader, _) = oneshot::channel();
-        let step = self.fill_from_shield(filler, request, None, reply, from, leader);
-        if let ControlFlow::Continue((filler, _)) | ControlFlow::Break(Some((filler, _))) =
-            step.await
-        {
-            filler.retry_lookups();
-        }
+        let step = match response {
+            // An older release also sends responses that are not shareable.
+            ShieldResponse::Object(file) if file.head.own_headers.is_none() => {
+                self.object_from_shield(file, from).await
+            }
+            _ => None,
+        };
+        let step = step.filter(|step| matches!(step, Step::End(_)));
+        self.start(step.unwrap_or(Step::End(End::Retry)))
+            .finish()
+            .await;
     }
 
-    /// Handles a shield's response.
-    async fn fill_from_shield(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        stored: Option<&Entry>,
-        reply: ShieldResponse,
+    /// Returns the step that follows a shield's `response`; `None` if the next shield is to be tried.
+    async fn step_after(
+        &mut self,
+        response: ShieldResponse,
         from: Responder<'_>,
-        leader: LeaderSender,
-    ) -> ShieldStep {
-        let shield = from.shield;
-        let purge_position = from.purge_position;
-        match reply {
-            ShieldResponse::Refused(refusal) => {
-                let handling = self.handle_refusal(filler, request, stored, refusal, from, leader);
-                return handling.await;
+    ) -> Result<Option<Step>, ServeError> {
+        Ok(match response {
+            ShieldResponse::Object(incoming) => self.object_from_shield(incoming, from).await,
+            // The shield's copy was purged; the next source may have a newer one.
+            ShieldResponse::NotModified(head) if !self.is_newer_at_shield(&head) => None,
+            ShieldResponse::NotModified(head) => {
+                let end = self.renewal_from_shield(*head, from);
+                Some(end.map_or(Step::Origin, Step::End))
             }
             ShieldResponse::Private(response) => {
-                let response = response.into_response().await;
-                let passed =
-                    self.pass_from_shield(filler, request, response, shield, stored, leader);
-                Box::pin(passed).await;
-                return ControlFlow::Break(None);
+                let message = response.into_response().await;
+                Some(self.unstored_from_shield(message, from.shield).await)
             }
-            // The shield's copy was purged; the next source may have a newer one.
-            ShieldResponse::NotModified(reply) if !self.is_newer_at_shield(request, &reply) => {}
-            ShieldResponse::NotModified(reply) => {
-                let refreshing = self.refresh_from_shield(filler, request, stored, reply, from);
-                return ControlFlow::Break(refreshing.await.err().map(|filler| (filler, leader)));
-            }
-            ShieldResponse::Object(incoming)
-                if !self.is_newer_at_shield(request, &incoming.head) => {}
-            ShieldResponse::Object(mut incoming) => {
-                let head = self.head_from_shield(request, &incoming.head, purge_position);
-                let own_headers = incoming.head.own_headers.take();
-                let Some(head) = head else {
-                    debug!(home = %shield.id, "shield's object cannot be stored for this request");
-                    let is_streamed = !incoming.head.length.is_some_and(is_swarm_sized);
-                    // A response that is not stored is passed on whole.
-                    let is_usable = is_streamed
-                        && !request.head.headers.contains_key(header::RANGE)
-                        && !may_be_anothers_file(&incoming.head.about);
-                    let Some(own_headers) = own_headers.filter(|_| is_usable) else {
-                        return ControlFlow::Break(Some((filler, leader)));
-                    };
-                    // The shield has already sent this request to the origin, so pass its response on rather than
-                    // repeat the request.
-                    let response = unstored_response(*incoming, own_headers).await;
-                    let passed =
-                        self.pass_from_shield(filler, request, response, shield, None, leader);
-                    Box::pin(passed).await;
-                    return ControlFlow::Break(None);
-                };
-                if let Some(headers) = own_headers {
-                    self.record_response(request, head.status);
-                    request.progress.set_own_headers(headers);
-                }
-                let storing =
-                    self.store_from_shield(filler, request, head, *incoming, shield, from.others);
-                match Box::pin(storing).await {
-                    Ok(()) => return ControlFlow::Break(None),
-                    Err(back) => filler = back,
-                }
-            }
-        }
-        ControlFlow::Continue((filler, leader))
+            ShieldResponse::Refused(refusal) => self.step_after_refusal(refusal, from).await?,
+        })
     }
 
-    /// Refreshes the `stored` entry, which a shield has revalidated. Returns the filler as the error if the shield's
-    /// headers cannot be used.
-    async fn refresh_from_shield(
-        &self,
-        filler: Filler,
-        request: &SiteRequest,
-        stored: Option<&Entry>,
-        reply: Box<ShieldHead>,
+    /// Checks the object that a shield forwards. Returns `None` if it is purged or damaged.
+    async fn object_from_shield(
+        &mut self,
+        mut incoming: Box<ShieldBody>,
         from: Responder<'_>,
-    ) -> Result<(), Filler> {
-        let Some(entry) = stored else {
-            return Err(filler);
-        };
-        let shield = from.shield;
-        let own_headers = reply.own_headers.clone();
-        let head = self.revalidated_head(request, entry, *reply, shield, from.purge_position);
-        let Some(head) = head else {
-            return Err(filler);
-        };
-        let to_audit = self.audits.sample(request, &head, &shield.id, None);
-        if let Some(headers) = own_headers {
-            self.record_response(request, head.status);
-            request.progress.set_own_headers(headers);
+    ) -> Option<Step> {
+        if !self.is_newer_at_shield(&incoming.head) {
+            return None;
         }
-        let from = Provenance::Shield(shield.id.clone(), None);
-        filler.refresh(entry, head, from).await;
-        self.audits.add(to_audit);
-        Ok(())
+        let shield = from.shield;
+        let head = self.head_from_shield(&incoming.head, from.purge_position);
+        let own_headers = incoming.head.own_headers.take();
+        let Some(mut head) = head else {
+            return Some(
+                self.step_after_unstorable(incoming, own_headers, shield)
+                    .await,
+            );
+        };
+        let moment = Moment {
+            ms: head.fetched_at,
+            as_of: head.as_of,
+        };
+        self.withdraw(head.status, moment, Some(&shield.id)).await;
+        let failure = incoming.head.failure.as_ref().map(kind_of_failure);
+        let provenance = Provenance::Shield(shield.id.clone(), failure);
+        let to_audit = (self.fetcher.audits).sample(&self.request, &head, &shield.id, None);
+        // A small body arrives in one exchange, and is verified before any client gets it.
+        let body = if let Some(length) = head.length.filter(|length| *length <= BLOCK_BYTES as u64)
+        {
+            let bytes = small_body(&mut incoming, length).await?;
+            if !self.matches_digest(&head, &provenance, &bytes).await {
+                return None;
+            }
+            head = self.with_verified_author(head, &mut incoming, shield, &bytes)?;
+            ObjectBody::Whole(bytes)
+        } else {
+            ObjectBody::Shield {
+                body: incoming,
+                shield: shield.clone(),
+                others: from.others.to_vec(),
+            }
+        };
+        self.keep_own_headers(own_headers, head.status);
+        let mut object = Object::new(head, provenance, body);
+        object.to_audit = to_audit;
+        Some(Step::End(End::Store(object)))
+    }
+
+    /// Returns the step that follows an object that cannot be stored for the leader's request. With `own_headers`, the
+    /// shield has already sent that request to the origin, so its response is passed on rather than requested again.
+    async fn step_after_unstorable(
+        &mut self,
+        incoming: Box<ShieldBody>,
+        own_headers: Option<HeaderMap>,
+        shield: &ShieldTarget,
+    ) -> Step {
+        debug!(home = %shield.id, "shield's object cannot be stored for this request");
+        // A response that is not stored is passed on whole.
+        let is_usable = !incoming.head.length.is_some_and(is_swarm_sized)
+            && !self.request.head.headers.contains_key(header::RANGE)
+            && !may_be_anothers_file(&incoming.head.about);
+        let Some(own_headers) = own_headers.filter(|_| is_usable) else {
+            return Step::Origin;
+        };
+        let message = unstored_response(*incoming, own_headers).await;
+        self.unstored_from_shield(message, shield).await
+    }
+
+    /// Keeps the `headers` that a shield has sent for the leader only. The origin has then responded with `status`.
+    fn keep_own_headers(&mut self, headers: Option<HeaderMap>, status: StatusCode) {
+        if let Some(headers) = headers {
+            self.fetcher.record_response(&self.request, status);
+            self.own = Own::Headers(Box::new(headers));
+        }
+    }
+
+    /// Returns the end that renews the stale entry, which a shield has revalidated; `None` if its headers are unusable.
+    fn renewal_from_shield(&mut self, reply: ShieldHead, from: Responder<'_>) -> Option<End> {
+        let entry = self.stale.clone()?;
+        let shield = &from.shield.id;
+        let own_headers = reply.own_headers.clone();
+        let head = self.revalidated_head(&entry, reply, from.shield, from.purge_position)?;
+        let to_audit = self
+            .fetcher
+            .audits
+            .sample(&self.request, &head, shield, None);
+        self.keep_own_headers(own_headers, head.status);
+        let provenance = Provenance::Shield(shield.clone(), None);
+        let mut object = Object::new(head, provenance, ObjectBody::Stored(entry));
+        object.to_audit = to_audit;
+        Some(End::Store(object))
     }
 
     /// Returns the new `Head` for `entry`, which `shield` has revalidated. Returns `None` if the headers are
     /// unusable, or contain changes that no known node has signed together with the body stored here.
     fn revalidated_head(
         &self,
-        request: &SiteRequest,
         entry: &Entry,
         reply: ShieldHead,
         shield: &ShieldTarget,
         purge_position: Position,
     ) -> Option<Admitted<Head>> {
-        let head = self.head_from_shield(request, &reply, purge_position)?;
+        let request = &self.request;
+        let head = self.head_from_shield(&reply, purge_position)?;
         let tags = [&*head, &entry.head].map(|head| head.headers.get(header::ETAG));
         if head.selected_by != entry.head.selected_by || tags[0] != tags[1] {
             return None;
@@ -331,7 +292,7 @@ impl Fetcher {
             length: entry.length(),
             ..head
         });
-        let peers = &self.services.upstream.peers;
+        let peers = &self.fetcher.services.upstream.peers;
         let key = request.object.key;
         let stored = entry.manifest()?;
         let manifest = Manifest {
@@ -346,7 +307,7 @@ impl Fetcher {
                 .verify_author(&shield.id, key, &manifest, Some(author))
                 .ok()?
         };
-        let me = &self.services.me;
+        let me = &self.fetcher.services.me;
         if let author @ Some(_) = reply.author.and_then(verify) {
             return Some(head.map(|head| head.with_author(&shield.id, me, &manifest, author)));
         }
@@ -362,110 +323,100 @@ impl Fetcher {
         (!peers.requires_signatures(&shield.id)).then_some(head)
     }
 
-    /// Handles a shield's refusal.
-    async fn handle_refusal(
-        &self,
-        filler: Filler,
-        request: &SiteRequest,
-        stored: Option<&Entry>,
+    /// Returns the step that follows a shield's `refusal`; `None` if the next shield is to be tried.
+    async fn step_after_refusal(
+        &mut self,
         refusal: Refusal,
-        Responder { shield, reach, .. }: Responder<'_>,
-        leader: LeaderSender,
-    ) -> ShieldStep {
+        from: Responder<'_>,
+    ) -> Result<Option<Step>, ServeError> {
+        let shield = from.shield;
+        let request = &self.request;
         debug!(home = %shield.id, uri = %request.head.uri, refusal = refusal.label(), "shield refused the request");
-        let error = match refusal {
+        let shed = |kind| self.fetcher.admission.shed_by_shield(&shield.id, kind);
+        let step = match refusal {
             Refusal::Crossed | Refusal::Unknown | Refusal::Behind => {
-                filler.set_reach(reach as u8);
-                return ControlFlow::Continue((filler, leader));
+                self.filler.set_reach(from.reach as u8);
+                return Ok(None);
             }
-            Refusal::Busy => return ControlFlow::Continue((filler, leader)),
-            Refusal::OriginBusy => {
-                let admission = &self.admission;
-                admission.shed_by_shield(&shield.id, Kind::OriginBusy)
-            }
-            Refusal::OriginOverloaded => {
-                (self.admission).shed_by_shield(&shield.id, Kind::OriginOverloaded)
+            Refusal::Busy => return Ok(None),
+            Refusal::OriginBusy => return Err(shed(Kind::OriginBusy)),
+            Refusal::OriginOverloaded => return Err(shed(Kind::OriginOverloaded)),
+            Refusal::TakenDown => {
+                let detail = format!("taken down according to shield {}", shield.id);
+                return Err(ServeError::new(Kind::Blocked, detail));
             }
             // The shield cannot share the slice. Do not fetch it from the origin either: each waiting request fetches
             // its own range.
             Refusal::Pass if request.object.slice.is_some() => {
-                filler.not_shared(false);
-                return ControlFlow::Break(None);
+                Step::End(End::Pass { remember: false })
             }
+            // The shield has not contacted the origin, which therefore gets its full timeout.
             Refusal::Pass => {
-                request
-                    .progress
-                    .is_unshareable
-                    .store(true, Ordering::Relaxed);
-                return ControlFlow::Break(Some((filler, leader)));
-            }
-            Refusal::TakenDown => {
-                let detail = format!("taken down according to shield {}", shield.id);
-                ServeError::new(Kind::Blocked, detail)
+                self.deadline = None;
+                Step::Origin
             }
             // The request has not reached the origin, and the path from here may work.
             Refusal::OriginFailed(failure)
                 if request.site().shield() == Shield::Auto
                     && failure.cause().is_some_and(|cause| cause.kind.is_connect()) =>
             {
-                return ControlFlow::Break(Some((filler, leader)));
+                Step::Origin
             }
             Refusal::OriginFailed(failure) => {
-                self.origin_failed_at_shield(request, shield, &failure)
+                return Err(self.origin_failed_at_shield(shield, &failure));
             }
             Refusal::OriginError {
                 status,
                 fields: headers,
                 body,
-            } => {
-                let Some(response) = error_response(status, &headers, body) else {
-                    return ControlFlow::Break(Some((filler, leader)));
-                };
-                let passed =
-                    self.pass_from_shield(filler, request, response, shield, stored, leader);
-                Box::pin(passed).await;
-                return ControlFlow::Break(None);
-            }
+            } => match error_response(status, &headers, body) {
+                Some(message) => self.unstored_from_shield(message, shield).await,
+                None => Step::Origin,
+            },
         };
-        filler.fail(error);
-        ControlFlow::Break(None)
+        Ok(Some(step))
     }
 
     /// Records an origin failure that a shield reported, and returns the error.
     fn origin_failed_at_shield(
         &self,
-        request: &SiteRequest,
         shield: &ShieldTarget,
         failure: &OriginFailure,
     ) -> ServeError {
+        let request = &self.request;
         let site = request.site();
         let mut error = reported_error(failure);
         error.detail = format!("shield {}: {}", shield.id, error.detail);
         if let Some(cause) = error.cause() {
-            let origins = &self.services.upstream.origins;
+            let origins = &self.fetcher.services.upstream.origins;
             origins.record_remote_failure(site, &error.detail, cause);
         }
-        self.outages.failed(&site.name, request.origins(), &error);
+        self.fetcher
+            .outages
+            .failed(&site.name, request.origins(), &error);
         error
     }
 
     /// Checks whether a shield's object was fetched for this very request, or is newer than all purges known here.
-    fn is_newer_at_shield(&self, request: &SiteRequest, reply: &ShieldHead) -> bool {
+    fn is_newer_at_shield(&self, reply: &ShieldHead) -> bool {
+        let request = &self.request;
         let as_of = reply.about.as_of;
         reply.own_headers.is_some()
             || (request.validity.purges).is_untouched(&request.site().name, as_of)
-            || self.is_newer(request, &entry::headers_of(&reply.about), as_of, "home")
+            || self
+                .fetcher
+                .is_newer(request, &entry::headers_of(&reply.about), as_of, "home")
     }
 
     /// Returns the `Head` that a shield sent, if the object can be stored here and serve this request.
     fn head_from_shield(
         &self,
-        request: &SiteRequest,
         reply: &ShieldHead,
         purge_position: Position,
     ) -> Option<Admitted<Head>> {
+        let request = &self.request;
         let rules = &*request.rules;
-        let now_ms = self.services.now();
+        let now_ms = self.fetcher.services.now();
         let age = Duration::from_millis(reply.age_ms);
         let (mut headers, then_ms) = headers_with_age(&reply.about, age, now_ms);
         let status = entry::status_of(&reply.about);
@@ -491,100 +442,35 @@ impl Fetcher {
         let is_fresh = reply.asked_for_you || request.decide_fetched(&head).fresh().is_some();
         // A response that the origin sent for this very request cannot predate a known change to the object. Later
         // changes cancel the fill.
-        let is_new = reply.own_headers.is_some() || self.is_unchanged(request, &head);
-        (is_fresh && is_new && self.is_usable_here(request, &head)).then_some(head)
-    }
-
-    /// Stores the object that a shield forwards. Returns the filler as the error if the shield failed before any waiter
-    /// saw a response.
-    async fn store_from_shield(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        mut head: Admitted<Head>,
-        mut incoming: ShieldBody,
-        shield: &ShieldTarget,
-        others: &[ShieldTarget],
-    ) -> Result<(), Filler> {
-        let moment = Moment {
-            ms: head.fetched_at,
-            as_of: head.as_of,
-        };
-        let invalidation = &self.invalidation;
-        let status = head.status;
-        (invalidation.withdraw(request, status, moment, Some(&mut filler), Some(&shield.id))).await;
-        let failure = incoming.head.failure.as_ref().map(kind_of_failure);
-        let from = Provenance::Shield(shield.id.clone(), failure);
-        let audits = &self.audits;
-        let to_audit = audits.sample(request, &head, &shield.id, None);
-        let mut first = Bytes::new();
-        let small = head.length.filter(|length| *length <= BLOCK_BYTES as u64);
-        // A small body arrives in one exchange and is stored in one step.
-        if let Some(length) = small {
-            let Some(bytes) = small_body(&mut incoming, length).await else {
-                return Err(filler);
-            };
-            // No client has seen the body yet, so if it is wrong, the next source can still send the right one.
-            if let Some(check) = Check::of(&head.headers) {
-                let compared = self.matches_digest(request, &head, &from, check, &bytes);
-                if !compared.await {
-                    filler.supersede(self.services.now()).await;
-                    return Err(filler);
-                }
-            }
-            let Some(signed) =
-                self.with_verified_author(request, head, &mut incoming, shield, &bytes)
-            else {
-                return Err(filler);
-            };
-            let shared = filler.share_whole(signed, from.clone(), bytes.clone());
-            match shared.await {
-                Ok(()) => {
-                    audits.add(to_audit);
-                    return Ok(());
-                }
-                Err(back) => (filler, head) = *back,
-            }
-            first = bytes;
-        }
-        filler.set_body_reach(route::reach(others).max(shield.level) as u8);
-        let metadata = small.is_none().then(|| incoming.head.about.clone());
-        let rest = BodySource::Shield(Box::new(incoming), shield);
-        let is_duplicate =
-            self.duplicates
-                .skips(&self.services, request, &filler, &head, &shield.id);
-        let mut writing = filler.share(head, from);
-        if is_duplicate {
-            writing.stop_storing();
-        }
-        writing.store_at_most(request.stored_bytes_max());
-        writing.start_digest_check();
-        let mut body = ResumableFill::new(self, request, writing).with_metadata(metadata);
-        let written = body.write_rest(first, rest).await;
-        Box::pin(body.end(written, others)).await;
-        audits.add(to_audit);
-        Ok(())
+        let is_new = reply.own_headers.is_some() || self.fetcher.is_unchanged(request, &head);
+        (is_fresh && is_new && self.fetcher.is_usable_here(request, &head)).then_some(head)
     }
 
     /// Adds the author of a small forwarded `body` to its `head`. Returns `None` if the signature is wrong, or is
     /// required and missing.
     fn with_verified_author(
         &self,
-        request: &SiteRequest,
         head: Admitted<Head>,
         incoming: &mut ShieldBody,
         shield: &ShieldTarget,
         body: &Bytes,
     ) -> Option<Admitted<Head>> {
+        let request = &self.request;
         let manifest = Manifest {
             length: body.len() as u64,
             pieces: piece_hashes(body),
             ..incoming.head.about.clone()
         };
         let author = incoming.author.take();
-        let author = self.verify_author_from_shield(request, &shield.id, &manifest, author);
+        let author = self
+            .fetcher
+            .verify_author_from_shield(request, &shield.id, &manifest, author);
         let author = author.ok()?;
-        Some(head.map(|head| head.with_author(&shield.id, &self.services.me, &manifest, author)))
+        Some(
+            head.map(|head| {
+                head.with_author(&shield.id, &self.fetcher.services.me, &manifest, author)
+            }),
+        )
     }
 }
 
@@ -631,7 +517,7 @@ fn kind_of_failure(failure: &Refusal) -> Kind {
 }
 
 /// Converts a shield's report to the error that the shield itself has met.
-pub(crate) fn reported_error(failure: &OriginFailure) -> ServeError {
+fn reported_error(failure: &OriginFailure) -> ServeError {
     let kind = match failure.fault {
         OriginFault::Unreachable => Kind::Unreachable,
         OriginFault::BadAnswer => Kind::BadResponse,
@@ -643,7 +529,7 @@ pub(crate) fn reported_error(failure: &OriginFailure) -> ServeError {
     error
 }
 
-pub(crate) fn error_response(
+fn error_response(
     status: u16,
     headers: &[(String, Vec<u8>)],
     body: Vec<u8>,

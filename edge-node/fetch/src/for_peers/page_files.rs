@@ -1,13 +1,13 @@
 //! Sends the [files of a page](upstream::shield::page_files) to the edge whose visitor waits for that page.
 //!
 //! Known files come from the cache only. If the page is unknown and shareable, and the requester allows it, the files
-//! that it [links to](super::links) are fetched too. A player's files are those that [follow](crate::media::next_files)
+//! that it [links to](crate::page::links) are fetched too. A player's files are those that [follow](crate::media::next_files)
 //! its playlist. They may be large, so they are sent as they arrive.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use cache::{FillRole, Outcome, entry::Entry};
+use cache::{FillRole, Lookup, Outcome, entry::Entry};
 use cluster::{
     membership::node::NodeId,
     purge::{Position, Verdict},
@@ -29,14 +29,15 @@ use upstream::{
 };
 
 use super::{
+    fill_request::NodeRequest,
     frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
-    links,
     shield::{FillRequest, PeerService, SendOptions},
-    shield_result::ShieldResult,
 };
 use crate::{
-    lookup::{DeliveryInfo, LookupResult},
+    lookup::{Found, Search, delivery::DeliveryInfo},
     media::next_files::Stage,
+    page::links,
+    prefetch,
     request::SiteRequest,
 };
 
@@ -142,8 +143,8 @@ impl PeerService {
         let Some(page) = page.filter(|_| is_current && services.announcer.spend(0)) else {
             return Ok(());
         };
+        let page = &Arc::new(page);
         let url = page.url().named();
-        let page = &page;
         let jobs = FuturesUnordered::new();
         let mut transfer = PageTransfer {
             service: self,
@@ -188,23 +189,22 @@ impl PeerService {
     }
 
     /// Waits for `page`, without fetching it, and returns the files that it links to. `stage` is set for a player.
-    async fn read_page(&self, page: &SiteRequest, stage: Option<Stage<'_>>) -> Prepared {
+    async fn read_page(&self, page: &Arc<SiteRequest>, stage: Option<Stage<'_>>) -> Prepared {
         for _ in 0..PAGE_WAIT_MAX.get().as_millis() / LOOKUP_PAUSE.as_millis() {
-            let entry = match self.fetcher.look_up(page, || false).await {
-                LookupResult::Fresh(entry, _) => entry,
-                LookupResult::Missing { role, .. }
-                | LookupResult::Stale(crate::lookup::StaleEntry { role, .. }) => {
-                    let FillRole::Follow(waiter) = role else {
+            let entry = match Search::new(&self.fetcher, page).look_up().await {
+                Lookup::Fresh(entry, _) => entry,
+                lookup => match lookup.into_fill() {
+                    Some((FillRole::Follow(waiter), _)) => match waiter.outcome().await {
+                        Outcome::Shared(entry) | Outcome::Refreshed(entry) => entry,
+                        _ => break,
+                    },
+                    Some((role, _)) => {
                         role.leave();
                         sleep(LOOKUP_PAUSE).await;
                         continue;
-                    };
-                    match waiter.outcome().await {
-                        Outcome::Shared(entry) | Outcome::Refreshed(entry) => entry,
-                        _ => break,
                     }
-                }
-                _ => break,
+                    None => break,
+                },
             };
             let links = self.read_links(page, &entry, 1, stage).await;
             return Prepared { file: None, links };
@@ -249,31 +249,38 @@ impl PeerService {
     async fn prepare(
         &self,
         number: u8,
-        request: SiteRequest,
+        mut request: SiteRequest,
         kind: FileKind,
         depth: Option<usize>,
     ) -> Prepared {
+        request.check_purge_state().await;
         let request = Arc::new(request);
-        let found = self.find_admitted(&request).await;
+        let node_request = NodeRequest {
+            fetcher: &self.fetcher,
+            request: &request,
+        };
+        let found = node_request.find_admitted().await.ok();
         let depth = depth.map(|depth| depth + 1);
         let stage = Stage::of(kind);
         let has_links = stage.is_some()
             || matches!(kind, FileKind::Style | FileKind::Script) && depth.is_some();
         let links = match &found {
-            ShieldResult::Entry(entry, _) if has_links => {
+            Some(Found::Entry(entry, _)) if has_links => {
                 self.read_links(&request, entry, depth.unwrap_or(DEPTH_MAX), stage)
                     .await
             }
             _ => None,
         };
-        let shared = self.fetcher.keep_prefetched(&request, found);
+        let shared = found.filter(|found| prefetch::judge(&self.fetcher, &request, found));
         let bytes_max = if kind.is_media() {
             SEGMENT_BYTES_MAX
         } else {
             FILE_BYTES_MAX
         };
         let file = match shared {
-            Some((entry, delivery)) if entry.length().is_none_or(|length| length <= bytes_max) => {
+            Some(Found::Entry(entry, delivery))
+                if entry.length().is_none_or(|length| length <= bytes_max) =>
+            {
                 let length = entry.length();
                 let frames = self.encode(request, entry, delivery);
                 if kind.is_media() {

@@ -25,7 +25,7 @@ use upstream::{
 };
 
 use super::frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone};
-use crate::{fill::last_hop, server_timing};
+use crate::{fetcher::last_hop, server_timing};
 
 /// The body of the response to the requesting node.
 type ResponseStream = BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>>;

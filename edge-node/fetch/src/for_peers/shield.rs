@@ -44,15 +44,18 @@ use upstream::{
 };
 
 use super::{
+    fill_request::{NodeRequest, refusal_of},
     frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone},
     pass, private,
-    shield_result::{ShieldResult, refusal_of},
     swarm::{Member, Swarms},
 };
 use crate::{
-    fill::{Fetcher, pieces, version::strong_etag},
-    lookup::DeliveryInfo,
-    request::{Caller, PreviousHop, RequestHead, Requester, SiteRequest, takedown::TakedownCheck},
+    fetcher::Fetcher,
+    fill::version::strong_etag,
+    lookup::{Found, delivery::DeliveryInfo},
+    request::{
+        Caller, PreviousHop, RequestHead, Requester, SiteRequest, pieces, takedown::TakedownCheck,
+    },
     server_timing,
 };
 
@@ -290,32 +293,37 @@ impl PeerService {
     ) -> Result<(), RequesterGone> {
         let options = SendOptions::of(&fill_request);
         let catching_up = self.catch_up(protocol::parse_purge_position(&fill_request.fields));
-        let Some(request) = self
-            .site_request_from_node(fill_request, &out)
-            .map(Arc::new)
-        else {
+        let Some(mut request) = self.site_request_from_node(fill_request, &out) else {
             return out.send(&[Frame::Refused(Refusal::Unknown)]).await;
         };
-        let found = if !out.wait(catching_up).await? {
+        if !out.wait(catching_up).await? {
             // This shield has missed purges, so its copy may be invalid.
-            ShieldResult::Refused(Refusal::Behind)
-        } else {
-            let resume_etag = options.etag.as_ref().filter(|_| options.first_piece > 0);
-            self.find_in_time(&mut out, &request, resume_etag).await?
-        };
-        let (entry, delivery) = match found {
-            ShieldResult::Private(mut response) => {
-                self.add_timing(&request, response.headers_mut());
-                return private::send(&mut out, *response, &self.services().cache.budget().stalled)
-                    .await;
+            return out.send(&[Frame::Refused(Refusal::Behind)]).await;
+        }
+        out.wait(request.check_purge_state()).await?;
+        let request = Arc::new(request);
+        let resume_etag = options.etag.as_ref().filter(|_| options.first_piece > 0);
+        let (entry, delivery) = match self.find_in_time(&mut out, &request, resume_etag).await? {
+            Ok(Found::Entry(entry, delivery)) => (entry, delivery),
+            Ok(Found::Private(response)) => {
+                let mut message = response.into_message(&self.fetcher, &request);
+                self.add_timing(&request, message.headers_mut());
+                let stalled = &self.services().cache.budget().stalled;
+                return private::send(&mut out, message, stalled).await;
             }
-            ShieldResult::StaleOnError(entry, _, refusal) if options.has(&entry) => {
-                return out.send(&[Frame::Refused(refusal)]).await;
-            }
-            ShieldResult::Entry(entry, delivery)
-            | ShieldResult::StaleOnError(entry, delivery, _) => (entry, delivery),
-            ShieldResult::Refused(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
+            Ok(_) => return out.send(&[Frame::Refused(Refusal::Pass)]).await,
+            Err(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
         };
+        // A requester with the same stale object serves its own.
+        if let Some(error) = delivery
+            .origin_error
+            .as_ref()
+            .filter(|_| options.has(&entry))
+        {
+            return out
+                .send(&[Frame::Refused(refusal_of(&request, error))])
+                .await;
+        }
         request.record_page_file(self.services(), &entry);
         let sending = self.send_entry(&mut out, &request, entry, delivery, options);
         sending.await
@@ -525,17 +533,19 @@ impl PeerService {
         out: &mut FrameSender,
         request: &Arc<SiteRequest>,
         resume_etag: Option<&HeaderValue>,
-    ) -> Result<ShieldResult, RequesterGone> {
+    ) -> Result<Result<Found, Refusal>, RequesterGone> {
         if let Some(tag) = resume_etag
             && let Some(entry) = out.wait(self.find_version(request, tag)).await?
             // The requester is already delivering this version.
             && let Some(permit) = request.confirmed(&entry)
         {
             let delivery = DeliveryInfo::hit(permit, metrics::Outcome::Hit);
-            return Ok(ShieldResult::Entry(entry, delivery));
+            return Ok(Ok(Found::Entry(entry, delivery)));
         }
         let cache = &self.services().cache;
-        let mut found = pin!(self.find_admitted(request));
+        let fetcher = &self.fetcher;
+        let node_request = NodeRequest { fetcher, request };
+        let mut found = pin!(node_request.find_admitted());
         if let Ok(found) = out
             .wait(timeout(cache.read_timeout(), found.as_mut()))
             .await?
@@ -546,7 +556,7 @@ impl PeerService {
         if out.wait(cache.is_readable(request.object.key)).await? {
             out.wait(found).await
         } else {
-            Ok(ShieldResult::Refused(Refusal::Unknown))
+            Ok(Err(Refusal::Unknown))
         }
     }
 
@@ -562,28 +572,6 @@ impl PeerService {
             && takedowns.check_node_request(request).is_ok()
             && takedowns.check_body(request, &stored).await.is_ok();
         is_admitted.then_some(stored)
-    }
-
-    /// Finds the response to a node's request, or refuses it if the object is taken down. The requester usually knows
-    /// of the takedown too.
-    pub(super) async fn find_admitted(&self, request: &Arc<SiteRequest>) -> ShieldResult {
-        let takedowns = &self.fetcher.takedowns;
-        if takedowns.check_node_request(request).is_err() {
-            return ShieldResult::Refused(Refusal::TakenDown);
-        }
-        let mut found = self.fetcher.find_as_shield(request).await;
-        if matches!(found, ShieldResult::Refused(Refusal::Pass)) {
-            found = match Box::pin(self.fetcher.range_for_node(request)).await {
-                Some(response) => ShieldResult::Private(Box::new(response)),
-                None => Box::pin(self.fetcher.pass_as_relay(request)).await,
-            };
-        }
-        if let ShieldResult::Entry(entry, _) | ShieldResult::StaleOnError(entry, ..) = &found
-            && takedowns.check_body(request, entry).await.is_err()
-        {
-            return ShieldResult::Refused(Refusal::TakenDown);
-        }
-        found
     }
 }
 

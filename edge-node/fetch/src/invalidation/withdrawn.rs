@@ -11,7 +11,7 @@ use http::{Method, StatusCode, header};
 use state::Moment;
 
 use super::Invalidation;
-use crate::request::SiteRequest;
+use crate::request::{SiteRequest, miss::Miss};
 
 impl Invalidation {
     /// Removes the stored response that `filler` would have replaced, had the new one not been unstorable for `reason`. If
@@ -19,6 +19,7 @@ impl Invalidation {
     pub(crate) async fn drop_outdated(
         &self,
         request: &SiteRequest,
+        miss: &Miss,
         status: StatusCode,
         reason: UnstorableReason,
         filler: &mut Filler,
@@ -38,6 +39,7 @@ impl Invalidation {
             let informed_node = request.requester.node.as_ref();
             Box::pin(self.remove_copies(
                 request,
+                miss,
                 Withdrawal::Forbidden,
                 moment,
                 Some(filler),
@@ -54,19 +56,23 @@ impl Invalidation {
     pub(crate) async fn withdraw(
         &self,
         request: &SiteRequest,
+        miss: &Miss,
         status: StatusCode,
         moment: Moment,
         filler: Option<&mut Filler>,
         informed_node: Option<&NodeId>,
     ) {
         if let Some(withdrawn) = withdrawal(status) {
-            Box::pin(self.remove_copies(request, withdrawn, moment, filler, informed_node)).await;
+            let removing =
+                self.remove_copies(request, miss, withdrawn, moment, filler, informed_node);
+            Box::pin(removing).await;
         }
     }
 
     async fn remove_copies(
         &self,
         request: &SiteRequest,
+        miss: &Miss,
         withdrawn: Withdrawal,
         moment: Moment,
         filler: Option<&mut Filler>,
@@ -88,7 +94,7 @@ impl Invalidation {
             }
             return;
         }
-        if withdrawn == Withdrawal::Forbidden && request.may_be_personalized() {
+        if withdrawn == Withdrawal::Forbidden && miss.may_be_personalized(request) {
             return;
         }
         // Most missing pages never existed, so other nodes need not be notified.

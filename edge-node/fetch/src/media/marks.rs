@@ -22,7 +22,7 @@ use super::{
     playlist::{LIFETIME_MAX, LONG_PLAYLIST_BYTES_MAX, PLAYLIST_BYTES_MAX},
     reader::{PlaylistReader, READ_TIMEOUT},
 };
-use crate::{body_start::BodyCoding, request::SiteRequest};
+use crate::{media::body_start::BodyCoding, request::SiteRequest};
 
 /// How long a playlist that keeps arriving is read. Only its end shows that it is finished.
 const PEEK_TIMEOUT: Duration = Duration::from_secs(5);

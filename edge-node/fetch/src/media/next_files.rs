@@ -17,7 +17,7 @@ use super::{
     reader::{PlaylistReader, READ_TIMEOUT},
 };
 use crate::{
-    body_start,
+    media::body_start,
     request::{RANGE_AHEAD_MAX, SiteRequest},
 };
 

@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::playlist::{LONG_PLAYLIST_BYTES_MAX, Location, PLAYLIST_BYTES_MAX, Playlist};
 use crate::{
-    body_start::{self, BodyCoding},
+    media::body_start::{self, BodyCoding},
     request::SiteRequest,
 };
 

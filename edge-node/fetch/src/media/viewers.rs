@@ -9,7 +9,9 @@ use cluster::object::key::Key;
 use http::Uri;
 use quick_cache::unsync::Cache;
 use runtime::sync::locked;
-use upstream::shield::page_files::Needs;
+use upstream::shield::page_files::{FileKind, Needs, PageFile};
+
+use crate::request::SiteRequest;
 
 /// Maximum number of entries in each table, and of triggers.
 const STREAMS_MAX: usize = 1_024;
@@ -74,6 +76,14 @@ impl Default for Viewers {
 }
 
 impl Viewers {
+    /// Records that `file` is on its way here, before a player has sent this `request` for it.
+    pub(crate) fn record_fetched_ahead(&self, request: &SiteRequest, file: &PageFile, now_ms: u64) {
+        if matches!(file.kind, FileKind::Playlist | FileKind::Segment) {
+            self.set_trigger(request.object.key, now_ms);
+        }
+        self.record_fetched(request.folder_key(&file.target), file.fingerprint());
+    }
+
     /// Checks whether the segments of `playlist` can be found.
     pub(crate) fn knows(&self, playlist: Key) -> bool {
         let tables = locked(&self.0);

@@ -8,11 +8,11 @@ use http::{Response, StatusCode, header};
 use tokio::{runtime::Handle, sync::OwnedSemaphorePermit};
 use upstream::shield::page_files::{FILES_MAX, FileKind};
 
-use crate::{
-    fill::Fetcher,
-    for_peers::links::{self, Format, TEXT_BYTES_MAX},
-    request::SiteRequest,
+use super::{
+    Page,
+    links::{self, Format, TEXT_BYTES_MAX},
 };
+use crate::{fetcher::Fetcher, request::SiteRequest};
 
 /// A copy of the start of a page. Dropping it records the page's links.
 pub struct PageReader {
@@ -26,11 +26,11 @@ pub struct PageReader {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Fetcher {
+impl Page {
     /// Returns a reader for the body of `response`, if it is a page whose links are due to be read. Any other response to
     /// a guest's navigation shows that guests no longer get the known links.
-    pub fn page_reader<B>(
-        self: &Arc<Self>,
+    pub fn reader<B>(
+        fetcher: &Arc<Fetcher>,
         request: &Arc<SiteRequest>,
         response: &Response<B>,
     ) -> Option<Box<PageReader>> {
@@ -50,20 +50,20 @@ impl Fetcher {
             && !selecting.any(|name| request.head.headers.contains_key(name))
             && !key.has_unkeyed_cookie(&request.head.headers)
             && request.spelled_url().is_normal();
-        let pages = &self.services.pages;
+        let pages = &fetcher.services.pages;
         let page = request.url().named();
-        let permit = pages.start_reading(page, is_guest, self.services.now())?;
+        let permit = pages.start_reading(page, is_guest, fetcher.services.now())?;
         let varies = |name: &str| response.headers().lists(&header::VARY, name.as_bytes());
         let is_for_all = response.status() == StatusCode::OK
             && !["referer", "accept-language", "*"].into_iter().any(varies);
         let Some(format) = Format::of(response.headers()).filter(|_| is_for_all) else {
             if is_guest {
-                pages.record_links(page, &[], false, self.services.now());
+                pages.record_links(page, &[], false, fetcher.services.now());
             }
             return None;
         };
         Some(Box::new(PageReader {
-            fetcher: self.clone(),
+            fetcher: fetcher.clone(),
             request: request.clone(),
             format,
             is_guest,
@@ -73,9 +73,10 @@ impl Fetcher {
         }))
     }
 
-    /// Reads the imports of the cached modules of `page` in the background, so that they can be hinted.
-    pub(super) fn read_modules(self: &Arc<Self>, page: &SiteRequest) {
-        let services = &self.services;
+    /// Reads the imports of the cached modules of the page in the background, so that they can be hinted.
+    pub(super) fn read_modules(&self) {
+        let page = &self.request;
+        let services = &self.fetcher.services;
         for file in services
             .pages
             .unread_modules(page.url().named(), services.now())
@@ -91,12 +92,8 @@ impl Fetcher {
         }
     }
 
-    async fn read_module(
-        self: Arc<Self>,
-        module: SiteRequest,
-        _permit: OwnedSemaphorePermit,
-    ) -> Option<()> {
-        let services = &self.services;
+    async fn read_module(self, module: SiteRequest, _permit: OwnedSemaphorePermit) -> Option<()> {
+        let services = &self.fetcher.services;
         let cache = &services.cache;
         let stored = cache.stored(module.object.key, &module.head.headers);
         let entry = cache.read_with_timeout(stored).await??;

@@ -13,7 +13,7 @@ use cache::{
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use upstream::origin::OriginBody;
 
-use crate::{fill::Fetcher, request::SiteRequest};
+use crate::{fetcher::Fetcher, request::SiteRequest};
 
 /// If the origin ignores the range, a body of up to this size is on its way before the response could be cancelled.
 const SENT_BYTES_MAX: u64 = 256 << 10;
@@ -28,51 +28,33 @@ pub enum Confirmation {
     Unusable,
 }
 
-impl Fetcher {
-    /// Checks whether the cache serves `request` only after a confirmation. Without `share_bodies`, that is so for guests' ranges
-    /// of an uncached file which HTTP allows to share after a revalidation.
-    pub(crate) fn needs_confirmation(&self, request: &SiteRequest) -> bool {
-        let cache = &self.services.cache;
-        let is_marked_range = || {
-            request.head.headers.contains_key(header::RANGE)
-                && cache.is_cacheable(request.confirmed_ranges_marker())
-                && !self.is_known_cacheable(request)
-                && cache.is_absent(request.object.key)
-                && !request.may_expire()
-        };
-        request.rules.confirmed.is_none() && (request.rules.share_bodies || is_marked_range())
-    }
-
+impl Confirmation {
     /// Returns the headers of the request for a confirmation; `None` if the visitor's must go to the origin unchanged.
-    pub fn confirmation_headers(&self, request: &SiteRequest) -> Option<HeaderMap> {
+    pub fn request_headers(fetcher: &Fetcher, request: &SiteRequest) -> Option<HeaderMap> {
         if request.head.method != Method::GET
             || request.may_be_signed()
             || request.cache_control.no_store
-            || self
+            || fetcher
                 .services
                 .cache
                 .is_hit_for_pass(request.confirmed_ranges_marker())
         {
             return None;
         }
-        let mut headers = self.fill_headers(request);
+        let mut headers = fetcher.fill_headers(request);
         headers.insert(
             header::RANGE,
             one_byte_of(request.head.headers.get(header::RANGE))?,
         );
-        self.add_hop(request, &mut headers);
+        fetcher.add_hop(request, &mut headers);
         Some(headers)
     }
 
-    /// Interprets the origin's `response` to the request with these [headers](Self::confirmation_headers).
-    pub fn confirmation(
-        &self,
-        request: &SiteRequest,
-        response: &Response<OriginBody>,
-    ) -> Confirmation {
+    /// Interprets the origin's `response` to the request with these [headers](Self::request_headers).
+    pub fn of(fetcher: &Fetcher, request: &SiteRequest, response: &Response<OriginBody>) -> Self {
         let headers = response.headers();
         let rules = &request.rules;
-        let now_ms = self.services.now();
+        let now_ms = fetcher.services.now();
         let is_range = match response.status() {
             StatusCode::PARTIAL_CONTENT => true,
             StatusCode::OK
@@ -83,27 +65,28 @@ impl Fetcher {
             // These may concern only the range.
             StatusCode::RANGE_NOT_SATISFIABLE
             | StatusCode::BAD_REQUEST
-            | StatusCode::NOT_IMPLEMENTED => return Confirmation::Unusable,
-            _ => return Confirmation::Final,
+            | StatusCode::NOT_IMPLEMENTED => return Self::Unusable,
+            _ => return Self::Final,
         };
         let may_share = rules.share_bodies || request.admit(StatusCode::OK, headers).is_ok();
         let Some(version) = Version::strong(headers).filter(|_| may_share) else {
             if !is_range {
-                return Confirmation::Final;
+                return Self::Final;
             }
-            self.pause_confirmations(request);
-            return Confirmation::Unusable;
+            Self::pause(fetcher, request);
+            return Self::Unusable;
         };
         let mut body = request.for_version(version, now_ms);
         if let Some(range) = request.head.headers.get(header::RANGE).filter(|_| is_range) {
             body.head.headers.insert(header::RANGE, range.clone());
         }
-        Confirmation::Granted(Arc::new(body))
+        Self::Granted(Arc::new(body))
     }
 
     /// Makes the requests for a URL go to the origin unchanged for a while, because its bodies cannot be shared.
-    pub fn pause_confirmations(&self, request: &SiteRequest) {
-        self.services
+    pub fn pause(fetcher: &Fetcher, request: &SiteRequest) {
+        fetcher
+            .services
             .cache
             .start_hit_for_pass(request.confirmed_ranges_marker());
     }

@@ -13,8 +13,8 @@ use cache::{
     tiers::body_reader::BodyStream,
 };
 use cluster::object::manifest::PIECE_BYTES;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::{HeaderMap, Method, Response, StatusCode, header};
+use futures_util::{StreamExt as _, stream};
+use http::{HeaderMap, Response, StatusCode, header};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;
 use state::Moment;
@@ -23,11 +23,15 @@ use upstream::{
     origin::{OriginBody, OriginError},
 };
 
-use super::{CONTENT_DIGEST, SliceStream, SlicedRange, SlicedResult, object_of};
+use super::{CONTENT_DIGEST, SliceStream, SlicedRange, Slices, object_of};
 use crate::{
-    fill::{Fetcher, origin::StorableRange, pieces, slice::bytes_of},
-    pass::confirmation::Confirmation,
-    request::SiteRequest,
+    fetcher::{
+        Fetcher,
+        origin_request::{StorableRange, UpstreamResponse},
+    },
+    fill::Fill,
+    lookup::Search,
+    request::{SiteRequest, miss::Miss, pieces, slice::bytes_of},
 };
 
 /// A response changes to slices once other requests have fetched this many of its next pieces. A single one is a seek.
@@ -53,110 +57,22 @@ struct SliceCollector {
     _memory: Reservation,
 }
 
-impl Fetcher {
-    /// Makes `response` store its pieces while it is read, if it is a [`StorableRange`].
-    pub(crate) fn collect_slices(
-        self: &Arc<Self>,
+impl UpstreamResponse {
+    /// Returns the message for `request`. If its pieces may be stored as slices, that happens while it is read.
+    pub fn into_message(
+        self,
+        fetcher: &Arc<Fetcher>,
         request: &SiteRequest,
-        response: Response<OriginBody>,
     ) -> Response<OriginBody> {
-        let Some(collector) = self.collector(request, &response) else {
-            return response;
+        let Some(collector) = SliceCollector::new(fetcher, request, &self) else {
+            return self.message;
         };
-        response.map(|body| {
+        self.message.map(|body| {
             let length = body.size_hint().exact();
             let body = CollectedBody::Origin(Box::new(body), collector);
             let frames = stream::unfold(body, CollectedBody::next);
             OriginBody::from_frames(frames, length)
         })
-    }
-
-    fn collector(
-        self: &Arc<Self>,
-        request: &SiteRequest,
-        response: &Response<OriginBody>,
-    ) -> Option<Box<SliceCollector>> {
-        let storable = response.extensions().get::<StorableRange>()?;
-        let mut headers = response.headers().clone();
-        // The digest of the range is verified only at its end.
-        let of = whole_length(&headers).filter(|_| !headers.contains_key(CONTENT_DIGEST))?;
-        let rest = Part::of(&headers).unwrap_or(Part { range: 0..of, of });
-        let mut request = request.for_whole(self.services.now());
-        if let Some(version) = storable.confirmed {
-            request.select_version(version);
-            confirmed::reduce(response.status(), &mut headers, &request.rules);
-        }
-        Some(Box::new(SliceCollector {
-            fetcher: self.clone(),
-            request: Arc::new(request),
-            headers,
-            moment: storable.moment,
-            rest,
-            piece: Vec::new(),
-            _memory: self
-                .services
-                .cache
-                .budget()
-                .slices
-                .reserve(PIECE_BYTES as u64)?,
-        }))
-    }
-
-    /// Serves a request from slices for a node that does not know yet that the file is cached in slices.
-    pub(crate) async fn range_for_node(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
-    ) -> Option<Response<OriginBody>> {
-        request.requester.forwarder.as_ref()?;
-        if !self.needs_confirmation(request) {
-            return self.response_from_slices(request).await;
-        }
-        let headers = self.confirmation_headers(request)?;
-        let (own, _) = self
-            .request_origin(None, request, Method::GET, headers)
-            .await
-            .ok()?;
-        let for_body = match self.confirmation(request, &own) {
-            Confirmation::Granted(for_body) => for_body,
-            Confirmation::Final => return Some(own),
-            Confirmation::Unusable => return None,
-        };
-        let own = own.into_parts().0.headers;
-        let mut response = self.response_from_slices(&for_body).await?;
-        *response.headers_mut() = confirmed::with_framing(own, response.headers());
-        Some(response)
-    }
-
-    async fn response_from_slices(
-        self: &Arc<Self>,
-        request: &Arc<SiteRequest>,
-    ) -> Option<Response<OriginBody>> {
-        if !self.prefers_slices(request) {
-            return None;
-        }
-        let fetching = self.fetch_slices(request, request.first_slice(None)?, None, Fwd::UriMiss);
-        let SlicedResult::Response(sliced) = fetching.await.ok()? else {
-            return None;
-        };
-        let opening = self.open_slices(
-            request,
-            &sliced.first,
-            sliced.body?,
-            Arc::default(),
-            Arc::default(),
-        );
-        let frames = opening
-            .await?
-            .into_stream()
-            .map_ok(Frame::data)
-            .map_err(|error| error.to_string());
-        let mut response = Response::new(OriginBody::streamed(frames, sliced.length));
-        *response.status_mut() = sliced.status;
-        *response.headers_mut() = sliced.headers;
-        response
-            .headers_mut()
-            .extend(*sliced.delivery.own_headers.unwrap_or_default());
-        Some(response)
     }
 }
 
@@ -191,6 +107,33 @@ impl CollectedBody {
 }
 
 impl SliceCollector {
+    fn new(
+        fetcher: &Arc<Fetcher>,
+        request: &SiteRequest,
+        response: &UpstreamResponse,
+    ) -> Option<Box<Self>> {
+        let storable = response.storable_range?;
+        let mut headers = response.headers().clone();
+        // The digest of the range is verified only at its end.
+        let of = whole_length(&headers).filter(|_| !headers.contains_key(CONTENT_DIGEST))?;
+        let rest = Part::of(&headers).unwrap_or(Part { range: 0..of, of });
+        let mut request = request.for_whole(fetcher.services.now());
+        if let StorableRange::Confirmed(version) = storable {
+            request.select_version(version);
+            confirmed::reduce(response.status(), &mut headers, &request.rules);
+        }
+        let budget = fetcher.services.cache.budget();
+        Some(Box::new(Self {
+            fetcher: fetcher.clone(),
+            request: Arc::new(request),
+            headers,
+            moment: response.moment,
+            rest,
+            piece: Vec::new(),
+            _memory: budget.slices.reserve(PIECE_BYTES as u64)?,
+        }))
+    }
+
     /// Returns the pieces that are still to come.
     fn next_pieces(&self) -> Range<u32> {
         pieces::touched(&self.rest.range)
@@ -215,8 +158,7 @@ impl SliceCollector {
             object = Some(is_overtaking.then(|| object_of(&slice, whole, self.rest.of))?);
         }
         let wanted = SlicedRange {
-            fetcher: self.fetcher.clone(),
-            request: self.request.clone(),
+            slices: Slices::new(&self.fetcher, &self.request, &Miss::new(Fwd::UriMiss)),
             object: Arc::new(object?),
             first: pieces.start,
             range: self.rest.range.clone(),
@@ -251,7 +193,8 @@ impl SliceCollector {
         let fetcher = &self.fetcher;
         let request = Arc::new(self.request.for_slice(index, &fetcher.services));
         let slot = fetcher.admission.try_fill_slot()?;
-        let filler = fetcher.claim(&request).await?;
+        let search = Search::new(fetcher, &request);
+        let filler = search.claim().await?;
         let mut headers = self.headers.clone();
         headers.insert(header::CONTENT_LENGTH, body.len().into());
         headers.insert(
@@ -262,8 +205,8 @@ impl SliceCollector {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         *response.headers_mut() = headers;
         let observer = filler.observe();
-        fetcher
-            .begin_storing(filler, &request, response, self.moment, slot)
+        let fill = Fill::new(fetcher, filler, &request, &search.miss, slot);
+        fill.adopt(UpstreamResponse::new(response, self.moment))
             .finish()
             .await;
         if let Some(Outcome::Shared(slice)) = observer.outcome() {

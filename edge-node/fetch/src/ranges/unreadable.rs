@@ -17,8 +17,10 @@ use serve::visitor::Visitor;
 use tracing::info;
 
 use crate::{
-    fill::{Fetcher, from_nodes::trusted, pieces, version::strong_etag},
+    fetcher::{Fetcher, from_nodes::trusted},
+    fill::piece_fetch::PieceFetch,
     prefetch::Prefetcher,
+    request::pieces,
 };
 
 /// The object that a visitor has requested.
@@ -47,11 +49,11 @@ struct StoredRange {
     is_from_upstream: bool,
 }
 
-impl Fetcher {
+impl RequestedObject<'_> {
     /// Makes `body`, which is `range` of `entry`, continue from upstream if a piece cannot be read.
     pub fn with_fallback(
-        self: &Arc<Self>,
-        object: RequestedObject<'_>,
+        self,
+        fetcher: &Arc<Fetcher>,
         entry: &Arc<Entry>,
         range: Range<u64>,
         body: BodyReader,
@@ -60,12 +62,12 @@ impl Fetcher {
             (BodyReader::Stream(source), Body::Pieces { .. }) => source,
             (body, _) => return body,
         };
-        let Visitor { scheme, host, .. } = object.visitor;
+        let Visitor { scheme, host, .. } = self.visitor;
         let stored = StoredRange {
-            fetcher: self.clone(),
-            site: object.site.to_owned(),
-            url: format!("{}://{host}{}", scheme.as_str(), object.target),
-            key: object.key,
+            fetcher: fetcher.clone(),
+            site: self.site.to_owned(),
+            url: format!("{}://{host}{}", scheme.as_str(), self.target),
+            key: self.key,
             entry: entry.clone(),
             rest: range,
             source,
@@ -108,13 +110,9 @@ impl StoredRange {
         let offset = pieces::bytes_of(&wanted, manifest.length).start;
         let holders = services.upstream.peers.holders(self.key);
         let holders = trusted(&holders, services.cache.distrusted(), services.now()).into_owned();
-        let has_strong_etag = strong_etag(&head.headers).is_some();
-        let fetch =
-            fetcher.fetch_pieces(&request, manifest, wanted, None, holders, has_strong_etag);
-        let pieces = stream::unfold((fetch, fetcher, request), async |mut state| {
-            let (fetch, fetcher, request) = &mut state;
-            Some((fetch.next(fetcher, request).await?, state))
-        });
+        let mut fetch = PieceFetch::new(fetcher, Arc::new(request), manifest, wanted);
+        fetch.request_from_holders(None, holders);
+        let pieces = stream::unfold(fetch, async |mut fetch| Some((fetch.next().await?, fetch)));
         let range = self.rest.start - offset..self.rest.end - offset;
         Some(body_reader::trim(Box::pin(pieces), range))
     }

@@ -4,26 +4,21 @@
 //! A response that is not stored for one of these reasons says nothing about other requests. So each group
 //! has its own hit-for-pass marker, and all other requests are still coalesced.
 
-use std::{
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-    sync::{Arc, atomic::Ordering},
-};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use cache::{
     Cache, Outcome,
-    entry::Entry,
     key::spelling::SpelledUrl,
     policy::{
         UnstorableReason, credentials,
         media::{Mark, MediaFile},
     },
-    sharing::PassReason,
 };
 use cluster::{object::key::Key, wire::CredentialName};
 use http::{Response, header};
 use upstream::origin::OriginBody;
 
-use super::{SiteRequest, player::is_blocking_reload};
+use super::{SiteRequest, miss::Miss, player::is_blocking_reload};
 
 /// Maximum number of a request's credentials that are named to the owner, and the maximum length of a name.
 const NAMED_MAX: usize = 8;
@@ -51,14 +46,6 @@ impl SiteRequest {
             host: &self.client.visitor.host,
             target: self.target(),
             rules: &self.site.key,
-        }
-    }
-
-    /// Records that the lookup has found a `stored` response that is not for this request.
-    pub(crate) fn record_unsuitable(&self, stored: Arc<Entry>, reason: PassReason) {
-        (self.progress.is_other_audience).store(true, Ordering::Relaxed);
-        if reason == PassReason::Credentials && stored.head.status.is_success() {
-            self.progress.guest_copy.get_or_init(|| stored);
         }
     }
 
@@ -107,12 +94,6 @@ impl SiteRequest {
         hasher.finish()
     }
 
-    /// Checks whether the request has credentials, and guests may get another response from the cache.
-    pub(crate) fn may_be_personalized(&self) -> bool {
-        let has_guest_copy = self.progress.is_other_audience.load(Ordering::Relaxed);
-        (has_guest_copy || self.rules.has_site_ttl()) && self.has_credentials()
-    }
-
     /// Checks whether the origin gets nothing by which it could recognise a member, not even in the cache key.
     pub(crate) fn is_anonymous(&self) -> bool {
         let key = self.site.whole_key.as_ref().unwrap_or(&self.site.key);
@@ -136,8 +117,7 @@ impl SiteRequest {
 
     pub(super) fn credential_names(&self) -> impl Iterator<Item = &str> {
         let find = || self.site.credentials(&self.rules, &self.head.headers);
-        self.progress
-            .credentials
+        self.credential_names
             .get_or_init(find)
             .iter()
             .map(String::as_str)
@@ -145,9 +125,10 @@ impl SiteRequest {
 
     /// Starts hit-for-pass for the request's group, if the `reason` for not storing a response concerns only that
     /// group. Returns whether it did.
-    pub fn start_group_pass(
+    pub(crate) fn start_group_pass(
         &self,
         cache: &Cache,
+        miss: &Miss,
         reason: UnstorableReason,
         response: &Response<OriginBody>,
     ) -> bool {
@@ -163,7 +144,7 @@ impl SiteRequest {
             }
             UnstorableReason::Credentials => Group::Credentials,
             _ if !reason.is_persistent() => return false,
-            _ if self.may_be_personalized() => Group::Credentials,
+            _ if miss.may_be_personalized(self) => Group::Credentials,
             // One visitor's invalid credentials must not end the coalescing of the others.
             _ if self.has_credentials() && !response.status().is_client_error() => {
                 Group::Credentials

@@ -1,6 +1,6 @@
 //! Requests for [`confirmed`] bodies.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use cache::policy::{CacheControl, confirmed, version::Version};
 
@@ -11,15 +11,6 @@ impl SiteRequest {
     pub(crate) fn for_version(&self, version: Version, now_ms: u64) -> Self {
         let mut request = self.for_whole(now_ms);
         request.select_version(version);
-        // The visitor's own request has been through these steps.
-        let progress = &request.progress;
-        for step in [
-            &progress.is_checked_miss,
-            &progress.is_counted_miss,
-            &progress.has_prepared_page,
-        ] {
-            step.store(true, Ordering::Relaxed);
-        }
         request
     }
 

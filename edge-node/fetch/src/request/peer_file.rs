@@ -10,7 +10,8 @@ use cache::{entry::Head, memory::budget::Reservation, sharing::Admitted};
 use cluster::{membership::node::NodeId, object::manifest::Manifest};
 use tokio::sync::oneshot;
 
-use super::SiteRequest;
+/// The place for a [`PeerFile`], which the fills of one response share. The first that gets a manifest sets it.
+pub(crate) type SharedPeerFile = Arc<OnceLock<PeerFile>>;
 
 /// A file whose manifest a peer has sent. Its pieces can then be requested by their hashes.
 pub(crate) struct PeerFile {
@@ -20,11 +21,4 @@ pub(crate) struct PeerFile {
     pub(crate) sender: NodeId,
     /// The pieces that follow the manifest in its response, each with its memory.
     pub(crate) arriving: Mutex<BTreeMap<u32, (oneshot::Receiver<Bytes>, Reservation)>>,
-}
-
-impl SiteRequest {
-    /// Returns the place for the file, which this request shares with those for its slices.
-    pub(crate) fn peer_file(&self) -> &Arc<OnceLock<PeerFile>> {
-        self.progress.peer_file.get_or_init(Arc::default)
-    }
 }

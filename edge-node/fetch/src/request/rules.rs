@@ -1,5 +1,7 @@
 //! Builds a request from its [plan](sites::plan), and gives later steps what the rules need.
 
+use std::sync::OnceLock;
+
 use cache::{key, policy};
 use cluster::site::redirects::RequestUrl;
 use http::HeaderMap;
@@ -11,10 +13,7 @@ use sites::{
 };
 use state::Services;
 
-use super::{
-    Caller, Client, ObjectName, RequestHead, Requester, SiteRequest, ValidityFacts,
-    progress::RequestProgress,
-};
+use super::{Caller, Client, ObjectName, RequestHead, Requester, SiteRequest, ValidityFacts};
 
 impl SiteRequest {
     /// Builds the request from `head`, applying the rules of the `selected` site.
@@ -68,7 +67,8 @@ impl SiteRequest {
                 claim: None,
                 claim_cookie: None,
             },
-            progress: RequestProgress::with_identity(caller.identity),
+            identity: caller.identity.map(OnceLock::from).unwrap_or_default(),
+            credential_names: OnceLock::new(),
             metrics: caller.metrics,
             requester: Requester::CLIENT,
             site,
@@ -90,7 +90,7 @@ impl SiteRequest {
             .iter()
             .any(|name| identity.contains_key(name));
         self.head.headers.extend(identity);
-        self.progress.credentials.take();
+        self.credential_names.take();
         if is_in_key {
             self.object.key = key::key(
                 &site.name,

@@ -1,7 +1,5 @@
 //! The inputs that a request gives to [`sharing::decide`] on each occasion, and to [`sharing::admit`].
 
-use std::sync::Arc;
-
 use cache::{
     PurgeCheck as _, Validity,
     entry::{Entry, Head},
@@ -9,6 +7,7 @@ use cache::{
     sharing::{self, Admitted, Decision, Occasion, Permit, Recipient, Renewal},
 };
 use http::{HeaderMap, StatusCode};
+use state::Services;
 
 use super::SiteRequest;
 
@@ -57,6 +56,14 @@ impl SiteRequest {
         .is_some()
     }
 
+    /// Checks whether a fresh response for this request is stored, as far as that can be seen without blocking.
+    pub(crate) fn has_fresh(&self, services: &Services) -> bool {
+        let now_ms = services.now();
+        let headers = |_: &[_]| self.head.headers.clone();
+        let entry = (services.cache).find_nonblocking(self.object.key, headers, now_ms);
+        entry.is_some_and(|entry| self.is_hit(&entry, now_ms))
+    }
+
     /// Returns the permit for `entry`, which the origin has sent or confirmed for this request.
     pub fn confirmed(&self, entry: &Entry) -> Option<Permit> {
         let now_ms = self.validity.now_ms;
@@ -80,13 +87,6 @@ impl SiteRequest {
             now_ms,
         )
         .permit()
-    }
-
-    /// Returns the response that guests get from the cache, if it may replace an error of the origin.
-    pub fn guest_copy_on_error(&self, now_ms: u64) -> Option<(&Arc<Entry>, Permit)> {
-        let entry = self.progress.guest_copy.get()?;
-        let permit = self.fallback(entry, now_ms)?;
-        self.is_satisfied_by(entry).then_some((entry, permit))
     }
 
     /// Decides about a response that this request's own fill has got from another node. The fill has applied the purges

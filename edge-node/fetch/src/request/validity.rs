@@ -1,8 +1,6 @@
 //! Purge checks on the request path: whether a cached response is still valid, and whether this node may serve from
 //! its cache at all.
 
-use std::sync::atomic::Ordering;
-
 use cache::{
     Cache, PurgeCheck, Validity,
     entry::Entry,
@@ -69,15 +67,11 @@ impl SiteRequest {
     }
 
     /// Determines whether this node's purge state is recent enough to serve the request from the cache. May wait
-    /// briefly for an update.
-    pub(crate) async fn check_purge_state(&self) {
+    /// briefly for an update. This is the last step of planning a lookup.
+    pub async fn check_purge_state(&mut self) {
         let limit = self.site().purge_limit.map(|limit| limit.0);
-        let is_up_to_date = (self.validity.purges)
-            .is_sure(limit, timeouts::PURGE_CHECK.get())
-            .await;
-        self.validity
-            .is_up_to_date
-            .store(is_up_to_date, Ordering::Relaxed);
+        let checking = (self.validity.purges).is_sure(limit, timeouts::PURGE_CHECK.get());
+        self.validity.is_up_to_date = checking.await;
     }
 
     /// Returns `Good` if no known purge matches `entry`, and otherwise `Gone`.
@@ -128,22 +122,14 @@ impl PurgeCheck for SiteRequest {
         if self.predates_change(entry.head.fetched_at) {
             return Validity::Gone;
         }
-        let purges = &self.validity.purges;
         let check = ValidityCheck {
             url: self.url(),
-            purges,
+            purges: &self.validity.purges,
             doubts: self.validity.doubts,
-            is_up_to_date: self.validity.is_up_to_date.load(Ordering::Relaxed),
+            is_up_to_date: self.validity.is_up_to_date,
             is_slice: self.object.slice.is_some(),
         };
-        match check.validity(entry) {
-            Validity::Gone if purges.is_just_purged(self.url().named(), &entry.head.headers) => {
-                let purged = || Validators::of(&entry.head.headers);
-                self.progress.purged.get_or_init(purged);
-                Validity::Gone
-            }
-            validity => validity,
-        }
+        check.validity(entry)
     }
 }
 
@@ -155,10 +141,16 @@ pub(crate) struct Validators {
 }
 
 impl Validators {
-    /// Returns the validators in `headers`, or `None` if there are none.
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
-        let [tag, modified] =
-            [header::ETAG, header::LAST_MODIFIED].map(|name| headers.get(name).cloned());
-        (tag.is_some() || modified.is_some()).then_some(Self { tag, modified })
+    /// Returns the validators in `headers`.
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        Self {
+            tag: headers.get(header::ETAG).cloned(),
+            modified: headers.get(header::LAST_MODIFIED).cloned(),
+        }
+    }
+
+    /// Checks whether the response had no validator.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tag.is_none() && self.modified.is_none()
     }
 }

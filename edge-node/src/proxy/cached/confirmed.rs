@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cache::{deliver::cache_status::Fwd, policy::confirmed};
-use fetch::{Confirmation, SiteRequest};
+use fetch::{Confirmation, Miss, SiteRequest, VisitorSearch};
 use futures_util::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
@@ -11,7 +11,7 @@ use runtime::request_error::{Kind, ServeError};
 use state::metrics::Outcome;
 use upstream::origin::OriginBody;
 
-use crate::proxy::{Proxy, respond::body::Payload};
+use crate::proxy::{Proxy, receive::gate::Gate, respond::body::Payload};
 
 const FWD: Fwd = Fwd::Request;
 
@@ -19,31 +19,35 @@ impl Proxy {
     /// Serves a request that needs the origin's confirmation. The future is boxed, because it starts another lookup.
     pub(super) fn serve_confirmed<'a>(
         &'a self,
-        request: &'a Arc<SiteRequest>,
+        gate: &'a mut Gate,
     ) -> BoxFuture<'a, Result<Response<Payload>, ServeError>> {
         Box::pin(async move {
-            if let Some(headers) = self.fetcher().confirmation_headers(request) {
-                let own = self.send(request, None, headers, FWD).await?.response;
-                match self.fetcher().confirmation(request, &own) {
-                    Confirmation::Final => return Ok(self.pass_response(request, own, FWD)),
-                    Confirmation::Granted(for_body) => {
-                        if let Some(response) =
-                            self.with_cached_body(request, own, &for_body).await?
-                        {
-                            return Ok(response);
-                        }
-                    }
-                    Confirmation::Unusable => {}
+            let miss = Miss::new(FWD);
+            let Some(headers) = Confirmation::request_headers(self.fetcher(), &gate.request) else {
+                return self.pass(gate, None, &miss).await;
+            };
+            let own = self.send(gate, None, headers, &miss).await?.response;
+            let response = match Confirmation::of(self.fetcher(), &gate.request, &own.message) {
+                Confirmation::Final => Some(self.pass_response(&gate.request, own, &miss)),
+                Confirmation::Granted(for_body) => {
+                    self.with_cached_body(gate, own.message, &for_body).await?
                 }
+                Confirmation::Unusable => {
+                    drop(own);
+                    None
+                }
+            };
+            match response {
+                Some(response) => Ok(response),
+                None => self.pass(gate, None, &miss).await,
             }
-            self.pass(request, None, FWD).await
         })
     }
 
     /// Replaces the body of the visitor's `own` response. Returns `None` if the confirmed version is not available.
     async fn with_cached_body(
         &self,
-        request: &SiteRequest,
+        gate: &Gate,
         own: Response<OriginBody>,
         for_body: &Arc<SiteRequest>,
     ) -> Result<Option<Response<Payload>>, ServeError> {
@@ -53,14 +57,17 @@ impl Proxy {
             body.frame().await;
         }
         drop(body);
-        let mut response = match self.look_up_and_serve(for_body).await {
+        let request = &gate.request;
+        let mut search = VisitorSearch::new(self.fetcher(), for_body);
+        let mut body_gate = gate.continued_by(for_body.clone());
+        let mut response = match self.serve_found(&mut body_gate, &mut search).await {
             Ok(response)
                 if confirmed::is_body(response.status(), response.headers(), &for_body.rules) =>
             {
                 response
             }
             Ok(response) if response.status().is_success() => {
-                self.fetcher().pause_confirmations(request);
+                Confirmation::pause(self.fetcher(), request);
                 return Ok(None);
             }
             Err(error) if error.kind == Kind::Blocked => return Err(error),

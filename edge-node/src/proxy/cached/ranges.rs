@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use cache::{deliver::cache_status::Fwd, entry::Entry, key};
-use fetch::{SiteRequest, SlicedResponse, SlicedResult};
+use fetch::{Miss, MissRules as _, SiteRequest, SlicedResponse, SlicedResult, Slices};
 use http::Response;
 use runtime::request_error::ServeError;
 
 use crate::proxy::{
     Proxy,
+    receive::gate::Gate,
     respond::{
         body::{Payload, Trace},
         build_response,
@@ -25,22 +26,29 @@ impl Proxy {
     /// Fails if the fetch fails.
     pub(super) async fn serve_from_slices(
         &self,
-        request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         stored: Option<&Entry>,
-        fwd: Fwd,
+        miss: &Miss,
     ) -> Result<Option<Response<Payload>>, ServeError> {
-        let Some(at) = request.first_slice(stored) else {
+        let mut slices = Slices::new(self.fetcher(), &gate.request, miss);
+        let Some(at) = slices.first_piece(stored) else {
             return Ok(None);
         };
-        if !(self.services().cache).has_page(key::slice_key(request.object.key, at)) {
-            self.admit_miss(request, &mut None).await?;
+        if !(self.services().cache).has_page(key::slice_key(gate.request.object.key, at)) {
+            gate.admit().await?;
         }
         // Any later slice may come from the origin.
-        self.check_miss(request, &mut None).await?;
-        let fetching = self.fetcher().fetch_slices(request, at, stored, fwd);
-        Ok(match fetching.await? {
-            SlicedResult::Response(sliced) => self.respond_from_slices(request, sliced).await,
-            SlicedResult::Failed(error) => Some(self.pass_fill_response(request, *error, fwd)),
+        gate.check().await?;
+        let fwd = stored.map_or(Fwd::UriMiss, |_| Fwd::Partial);
+        gate.forwarded.get_or_insert(fwd);
+        let request = &gate.request;
+        Ok(match slices.fetch(at, stored, fwd).await? {
+            SlicedResult::Response(sliced) => {
+                self.respond_from_slices(request, slices, sliced).await
+            }
+            SlicedResult::Failed(error) => {
+                Some(self.pass_fill_response(request, *error, &Miss::new(fwd)))
+            }
             SlicedResult::Unavailable => None,
         })
     }
@@ -49,6 +57,7 @@ impl Proxy {
     async fn respond_from_slices(
         &self,
         request: &Arc<SiteRequest>,
+        slices: Slices,
         sliced: SlicedResponse,
     ) -> Option<Response<Payload>> {
         let status = sliced.status;
@@ -61,8 +70,7 @@ impl Proxy {
             Some(body) => {
                 let from_disk = trace.from_disk.clone();
                 let fetched = trace.fetched.insert(Arc::default()).clone();
-                let opening =
-                    (self.fetcher()).open_slices(request, &first, body, from_disk, fetched);
+                let opening = slices.open(&first, body, from_disk, fetched);
                 Payload::sliced(opening.await?, sliced.length, trace)
             }
         };

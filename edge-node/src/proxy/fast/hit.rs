@@ -19,7 +19,7 @@ use cache::{
     tiers::body_reader::BodyReader,
 };
 use cluster::object::key::Key;
-use fetch::{RequestedObject, SiteUrl, ValidityCheck};
+use fetch::{Player, RequestedObject, SiteUrl, ValidityCheck};
 use futures_util::TryStreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use runtime::forwarded::HeaderSource;
@@ -172,7 +172,7 @@ impl FastProxy {
             || url.is_outdated(&services.cache, &entry)
             // Only the full path removes a forged identity, which may have selected this variant.
             || site.access.has_identity(all_headers)
-            || self.proxy.fetcher().follows_player(request.key, target)
+            || Player::is_followed(self.proxy.fetcher(), request.key, target)
             || settings.error_page(entry.head.status).is_some()
             || site.protects_substitutes && entry.head.headers.contains_key(FALLBACK)
         {
@@ -317,7 +317,7 @@ impl FastProxy {
             key,
         };
         let fetcher = self.proxy.fetcher();
-        let body = fetcher.with_fallback(object, &hit.entry, range, opened.ok()?);
+        let body = object.with_fallback(fetcher, &hit.entry, range, opened.ok()?);
         Some(match body {
             BodyReader::Whole(bytes) => fast_path::Body::Bytes(bytes),
             BodyReader::Stream(stream) => {

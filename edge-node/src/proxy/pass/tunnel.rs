@@ -1,7 +1,6 @@
 //! Protocol upgrades (RFC 9110 §7.8). A handshake is forwarded to the origin; if it accepts, bytes are copied
 //! in both directions until either side closes.
 
-use std::sync::Arc;
 use std::{
     future::pending,
     io,
@@ -11,7 +10,7 @@ use std::{
 };
 
 use cache::{Source, deliver::cache_status::Fwd, policy};
-use fetch::{SiteRequest, origin_error};
+use fetch::{Miss, MissRules as _, origin_error};
 use http::{HeaderName, Response, StatusCode, Uri, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -27,6 +26,7 @@ use upstream::{http_client, shield::pass::tunnel::Tunnel};
 
 use crate::proxy::{
     Proxy,
+    receive::gate::Gate,
     respond::{
         body::{Payload, Trace},
         build_response,
@@ -40,29 +40,24 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 impl Proxy {
     pub(in crate::proxy) async fn tunnel(
         &self,
-        site_request: &Arc<SiteRequest>,
+        gate: &mut Gate,
         client: OnUpgrade,
     ) -> Result<Response<Payload>, ServeError> {
-        let mut headers = site_request.head.headers.clone();
-        self.fetcher().add_hop(site_request, &mut headers);
-        let slot = self.fetcher().origin_slot(site_request).await?;
-        let moment = self.services().moment();
-        let body = http_client::empty();
-        let sending = self
-            .fetcher()
-            .pass(site_request, headers, body, slot, Fwd::Bypass);
-        let result = sending.await;
-        let mut origin_response = result.map_err(origin_error)?;
-        let status = origin_response.status();
+        let slot = self.fetcher().origin_slot(&gate.request).await?;
+        let miss = Miss::new(Fwd::Bypass);
+        gate.record_forward(miss.fwd);
+        let site_request = &gate.request;
+        let pass = self.pass_of(site_request, &miss);
+        let sending = pass.send(pass.headers(false), http_client::empty(), slot);
+        let response = sending.await.map_err(origin_error)?;
+        let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
             if !site_request.head.method.is_safe() {
-                let headers = origin_response.headers();
-                self.fetcher()
-                    .invalidate(site_request, status, headers, moment)
-                    .await;
+                pass.invalidate(&response).await;
             }
-            return Ok(self.pass_response(site_request, origin_response, Fwd::Bypass));
+            return Ok(self.pass_response(site_request, response, &miss));
         }
+        let mut origin_response = response.message;
         let origin = origin_stream(&mut origin_response);
         let (tunnel, started) = oneshot::channel();
         let uri = site_request.head.uri.clone();

@@ -5,8 +5,8 @@ use std::{sync::atomic::Ordering, time::Duration};
 use bytes::Bytes;
 use cluster::site::origin::Origin;
 use fetch::SiteRequest;
-use http::{HeaderMap, Method, Response, Version, header};
-use runtime::{request_error::Kind, sync::locked};
+use http::{HeaderMap, HeaderValue, Method, Response, Version, header};
+use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
 use sites::{
     forward,
@@ -22,7 +22,9 @@ use upstream::{
 use crate::proxy::{
     Proxy,
     access::{
-        CheckedRequest, decoding, permissions,
+        CheckedRequest, decoding,
+        denial::Denial,
+        permissions,
         service::{Decision, Subject, suggests_wrong_url},
     },
 };
@@ -36,6 +38,8 @@ struct Check<'a> {
     rule: &'a AccessRule,
     service: &'a Origin,
     request: &'a SiteRequest,
+    /// Receives the `Set-Cookie` headers of the service.
+    cookies: &'a mut Vec<HeaderValue>,
 }
 
 /// A host, method and target that the cache or the origin may take a request for.
@@ -46,14 +50,16 @@ struct Reading {
 }
 
 impl Proxy {
-    /// Applies a `check` rule to a request that had these `headers`. Returns the headers for the origin.
+    /// Applies a `check` rule to a request that had these `headers`. Returns the headers for the origin, and adds the
+    /// service's to `cookies`.
     pub(super) async fn check_with_service(
         &self,
         rule: &AccessRule,
         request: &SiteRequest,
         headers: &HeaderMap,
         body: &mut Option<RequestBody>,
-    ) -> Result<HeaderMap, Refusal> {
+        cookies: &mut Vec<HeaderValue>,
+    ) -> Result<HeaderMap, Denial> {
         let bytes_max = rule.written.inspected_bytes();
         let start = match body
             .as_mut()
@@ -66,7 +72,8 @@ impl Proxy {
             }
             None => Bytes::new(),
         };
-        self.check_with_body(rule, request, headers, start).await
+        self.check_with_body(rule, request, headers, start, cookies)
+            .await
     }
 
     /// Applies a `check` rule to a request with these `headers`, and with this part of its `body`.
@@ -76,14 +83,16 @@ impl Proxy {
         request: &SiteRequest,
         headers: &HeaderMap,
         body: Bytes,
-    ) -> Result<HeaderMap, Refusal> {
+        cookies: &mut Vec<HeaderValue>,
+    ) -> Result<HeaderMap, Denial> {
         let service = rule.written.service.as_ref();
         let service = service.ok_or(Refusal::Other(Kind::Internal))?;
-        let check = Check {
+        let mut check = Check {
             proxy: self,
             rule,
             service,
             request,
+            cookies,
         };
         let subject = Subject {
             visitor: &request.client.visitor,
@@ -190,7 +199,7 @@ impl Check<'_> {
 
     /// Returns a permission if the service gives one for `subject` and for all other `readings`, or else its refusal.
     async fn decide_all(
-        &self,
+        &mut self,
         subject: Subject<'_>,
         readings: &[Reading],
         body: Bytes,
@@ -234,7 +243,11 @@ impl Check<'_> {
     }
 
     /// Requests the decision of the service, and records whether it works.
-    async fn decide(&self, subject: Subject<'_>, body: Bytes) -> Result<Decision, ServiceError> {
+    async fn decide(
+        &mut self,
+        subject: Subject<'_>,
+        body: Bytes,
+    ) -> Result<Decision, ServiceError> {
         let rule = self.rule;
         let started = Instant::now();
         let failure = match self
@@ -247,7 +260,7 @@ impl Check<'_> {
                 let cookies = Vec::from_iter(cookies.into_iter().cloned());
                 match subject.decision(&rule.written, response) {
                     Ok(decision) => {
-                        locked(&self.request.progress.service_cookies).extend(cookies);
+                        self.cookies.extend(cookies);
                         let is_allowed = matches!(decision, Decision::Allow(_));
                         let has_allowed = rule.has_allowed.fetch_or(is_allowed, Ordering::Relaxed);
                         let doubt = || {
@@ -341,18 +354,20 @@ impl Check<'_> {
     }
 
     /// Returns the headers for the origin if the request passes with this `decision`.
-    fn enforce(&self, decision: Result<Decision, ServiceError>) -> Result<HeaderMap, Refusal> {
+    fn enforce(&self, decision: Result<Decision, ServiceError>) -> Result<HeaderMap, Denial> {
         let kind = match decision {
             Ok(Decision::Allow(identity)) => return Ok(identity),
             Ok(Decision::Challenge) => {
                 let access = &self.proxy.state.access;
                 let solved = access.check_challenge(self.rule, CheckedRequest::of(self.request));
-                return solved.map(|()| HeaderMap::new());
+                return solved.map(|()| HeaderMap::new()).map_err(Denial::from);
             }
             Ok(Decision::Ban) => Kind::Denied,
             Ok(Decision::Respond(response)) => {
-                *locked(&self.request.progress.service_response) = Some(response);
-                Kind::ServiceRefusal
+                return Err(Denial {
+                    refusal: Refusal::Other(Kind::ServiceRefusal),
+                    response: Some(response),
+                });
             }
             Err(ServiceError::Failed) if self.rule.written.fails_open() => {
                 return Ok(HeaderMap::new());
@@ -361,6 +376,6 @@ impl Check<'_> {
             Err(ServiceError::Undecided) => Kind::Undecided,
             Err(ServiceError::Busy) => Kind::Overloaded,
         };
-        Err(Refusal::Other(kind))
+        Err(Refusal::Other(kind).into())
     }
 }

@@ -1,7 +1,10 @@
 //! The messages of a gRPC call on their way through firewalls. A client may wait for a response before it sends more, so
 //! the start of its body cannot be awaited as a whole. Each message is held until it is complete and has been inspected.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use fetch::SiteRequest;
@@ -13,14 +16,18 @@ use serve::body::{BodyError, RequestBody};
 use tokio::time::{Instant, timeout, timeout_at};
 use upstream::http_client::grpc;
 
-use super::{check::is_streamed_call, rules::refuse};
+use super::check::is_streamed_call;
 use crate::proxy::{Proxy, access::CheckedRequest};
 
 /// How long the origin is not contacted while the first message may still come. Most calls have it right behind their
 /// headers, and nothing of such a call reaches the origin if it is refused.
 const FIRST_MESSAGE_WAIT: Duration = Duration::from_millis(100);
 
+/// The place for the error with which a firewall ends a call after its start.
+pub(crate) type CallRefusal = Arc<OnceLock<ServeError>>;
+
 struct InspectedCall {
+    refusal: CallRefusal,
     proxy: Proxy,
     request: Arc<SiteRequest>,
     body: RequestBody,
@@ -36,7 +43,8 @@ struct InspectedCall {
 }
 
 impl Proxy {
-    /// Returns the `body` for the origin. That of a gRPC call ends with an error when a firewall refuses a message.
+    /// Returns the `body` for the origin. That of a gRPC call ends with an error when a firewall refuses a message,
+    /// which `refusal` then has too.
     ///
     /// # Errors
     ///
@@ -45,6 +53,7 @@ impl Proxy {
         &self,
         request: &Arc<SiteRequest>,
         body: RequestBody,
+        refusal: CallRefusal,
     ) -> Result<RequestBody, ServeError> {
         let limits = request
             .firewalls()
@@ -54,6 +63,7 @@ impl Proxy {
             return Ok(body);
         }
         let mut call = InspectedCall {
+            refusal,
             proxy: self.clone(),
             request: request.clone(),
             body,
@@ -139,8 +149,13 @@ impl InspectedCall {
             let part = bytes.slice(..length.min(left));
             if !part.is_empty() {
                 let headers = CheckedRequest::of(request).headers;
-                let checking = Box::pin(self.proxy.check_with_body(rule, request, headers, part));
-                (checking.await).map_err(|refusal| refuse(request, index, refusal))?;
+                let mut cookies = Vec::new();
+                let checking =
+                    (self.proxy).check_with_body(rule, request, headers, part, &mut cookies);
+                if let Err(denial) = Box::pin(checking).await {
+                    let error = self.refusal.get_or_init(|| denial.of_rule(request, index));
+                    return Err(error.clone());
+                }
             }
         }
         self.passed = self.passed.saturating_add(length);

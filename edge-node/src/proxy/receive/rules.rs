@@ -1,27 +1,20 @@
 //! The steps of a plan that come before the cache: access checks, and this node's own responses.
 
-use std::{
-    borrow::Cow,
-    sync::{Arc, atomic::Ordering},
-};
+use std::borrow::Cow;
 
 use cache::{
     Source,
     deliver::cache_status::{CacheStatus, Handling},
 };
-use cluster::site::{
-    access::{Action, Count},
-    normal_host,
-    redirects::Redirect,
-};
+use cluster::site::{access::Action, normal_host, redirects::Redirect};
 use fetch::SiteRequest;
-use http::{HeaderMap, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
 use sites::{
     plan::RuleDecisions,
     rules::{
-        access::{Checks, Refusal, Verdict},
+        access::{Checks, Verdict},
         by_path::CompiledResponse,
         origin_plan::redirect_headers,
     },
@@ -31,7 +24,7 @@ use state::metrics::Outcome;
 use super::plain_http::https_redirect;
 use crate::proxy::{
     Proxy,
-    access::CheckedRequest,
+    access::{CheckedRequest, denial::Denial},
     respond::{
         body::{Payload, Trace},
         build_response,
@@ -39,15 +32,17 @@ use crate::proxy::{
 };
 
 impl Proxy {
-    /// Applies the access rules that the plan has selected, and adds the identity that access services supply.
+    /// Applies the access rules that the plan has selected, and adds the identity that access services supply. Their
+    /// `Set-Cookie` headers are added to `cookies`.
     ///
     /// # Errors
     ///
     /// A rule refuses the request.
     pub(in crate::proxy) async fn authorize(
         &self,
-        request: &mut Arc<SiteRequest>,
+        request: &mut SiteRequest,
         body: &mut Option<RequestBody>,
+        cookies: &mut Vec<HeaderValue>,
     ) -> Result<(), ServeError> {
         let RuleDecisions {
             verdict, checks, ..
@@ -55,12 +50,9 @@ impl Proxy {
         if checks.is_empty() {
             return self.fetcher().check_verdict(request, verdict);
         }
-        let identity = Box::pin(self.check_access(request, verdict, checks, body)).await?;
+        let identity = Box::pin(self.check_access(request, verdict, checks, body, cookies)).await?;
         if !identity.is_empty() {
-            let shared = || ServeError::new(Kind::Internal, "the request is already in use");
-            Arc::get_mut(request)
-                .ok_or_else(shared)?
-                .set_identity(identity);
+            request.set_identity(identity);
         }
         Ok(())
     }
@@ -115,13 +107,13 @@ impl Proxy {
     /// # Errors
     ///
     /// A rule refuses the request.
-    pub(in crate::proxy) async fn check_access(
+    async fn check_access(
         &self,
         request: &SiteRequest,
         verdict: Verdict,
         checks: Checks,
-
         body: &mut Option<RequestBody>,
+        cookies: &mut Vec<HeaderValue>,
     ) -> Result<HeaderMap, ServeError> {
         let credentials = &request.credentials;
         let path = request.head.uri.path();
@@ -130,9 +122,10 @@ impl Proxy {
         let mut headers = Cow::Borrowed(checked.headers);
         let mut identity = HeaderMap::new();
         for (index, rule) in request.site.access.selected(checks) {
-            let refused = |refusal| refuse(request, index, refusal);
+            let refused = |denial: Denial| denial.of_rule(request, index);
             if rule.written.action == Action::Check && !rule.written.is_for_misses() {
-                let checking = Box::pin(self.check_with_service(rule, request, &headers, body));
+                let checking =
+                    Box::pin(self.check_with_service(rule, request, &headers, body, cookies));
                 let supplied = checking.await.map_err(refused)?;
                 // A later limit can then count per user.
                 headers.to_mut().extend(supplied.clone());
@@ -143,54 +136,11 @@ impl Proxy {
                     ..checked
                 };
                 let applying = (self.state.access).apply(rule, checked, credentials, path, country);
-                applying.await.map_err(refused)?;
+                applying.await.map_err(Denial::from).map_err(refused)?;
             }
         }
         self.fetcher().check_verdict(request, verdict)?;
         Ok(identity)
-    }
-
-    /// Applies the limits and the checks for misses to a request that the cache cannot serve, once.
-    ///
-    /// # Errors
-    ///
-    /// The request is over a limit, or a service refuses it.
-    pub(in crate::proxy) async fn admit_miss(
-        &self,
-        request: &SiteRequest,
-        body: &mut Option<RequestBody>,
-    ) -> Result<(), ServeError> {
-        if !(request.progress.is_counted_miss).swap(true, Ordering::Relaxed) {
-            for (index, rule) in request.site.access.selected(request.decisions.checks) {
-                let counted =
-                    (self.state.access).count(rule, CheckedRequest::of(request), Count::Misses);
-                counted.map_err(|refusal| refuse(request, index, refusal))?;
-            }
-            self.record_miss(request);
-        }
-        self.check_miss(request, body).await
-    }
-
-    /// Applies the checks for misses to a request whose headers may reach the origin, unless it has passed them.
-    ///
-    /// # Errors
-    ///
-    /// A service refuses the request.
-    pub(in crate::proxy) async fn check_miss(
-        &self,
-        request: &SiteRequest,
-        body: &mut Option<RequestBody>,
-    ) -> Result<(), ServeError> {
-        for (index, rule) in request.pending_checks() {
-            let headers = CheckedRequest::of(request).headers;
-            let checking = Box::pin(self.check_with_service(rule, request, headers, body));
-            (checking.await).map_err(|refusal| refuse(request, index, refusal))?;
-        }
-        request
-            .progress
-            .is_checked_miss
-            .store(true, Ordering::Relaxed);
-        Ok(())
     }
 
     /// Applies the rules that only a fallback has selected. Its services for misses decide about hits too, because the
@@ -200,8 +150,9 @@ impl Proxy {
         request: &SiteRequest,
         verdict: Verdict,
         checks: Checks,
+        cookies: &mut Vec<HeaderValue>,
     ) -> Result<(), ServeError> {
-        self.check_access(request, verdict, checks, &mut None)
+        self.check_access(request, verdict, checks, &mut None, cookies)
             .await?;
         for (index, rule) in request.site.access.selected(checks) {
             if rule.written.service.is_some()
@@ -210,9 +161,9 @@ impl Proxy {
             {
                 let headers = CheckedRequest::of(request).headers;
                 let checked = self
-                    .check_with_service(rule, request, headers, &mut None)
+                    .check_with_service(rule, request, headers, &mut None, cookies)
                     .await;
-                checked.map_err(|refusal| refuse(request, index, refusal))?;
+                checked.map_err(|denial| denial.of_rule(request, index))?;
             }
         }
         Ok(())
@@ -237,10 +188,4 @@ impl Proxy {
         let trace = Trace::of(request, Outcome::Pass, Source::Memory, status);
         build_response(status, headers, Payload::empty(trace))
     }
-}
-
-/// Notes that the access rule with this index refuses the request, and returns the error.
-pub(super) fn refuse(request: &SiteRequest, index: usize, refusal: Refusal) -> ServeError {
-    let _ = request.progress.refusal.set(refusal);
-    ServeError::of_rule(refusal.kind(), &request.site().name, index)
 }

@@ -10,6 +10,7 @@ use crate::proxy::{
     Proxy,
     access::{
         CheckedRequest,
+        denial::Denial,
         evidence::{Content, is_browser_page, is_login, new_sessions, new_site_cookie},
         visitors::Visit,
     },
@@ -79,8 +80,8 @@ impl Proxy {
         let cookie = request.client.claim_cookie;
         match &result {
             Err(error) if error.kind == Kind::OriginOverloaded && claim.may_be_challenged() => {
-                let _ = request.progress.refusal.set(Refusal::OverloadChallenge);
-                return Err(ServeError::new(Kind::Challenge, &error.detail));
+                let denial = Denial::from(Refusal::OverloadChallenge);
+                return Err(ServeError::new(Kind::Challenge, &error.detail).with_cause(denial));
             }
             // A person who tries again then ranks above the addresses that come only once.
             Err(error) if error.kind.is_shed() => {

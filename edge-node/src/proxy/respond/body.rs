@@ -5,7 +5,7 @@ mod trace;
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
 };
 
@@ -19,7 +19,7 @@ use cache::{
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
-use fetch::{PageReader, SiteRequest};
+use fetch::PageReader;
 use futures_util::TryStreamExt as _;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyDataStream;
@@ -52,8 +52,8 @@ pub(crate) struct Payload {
     response_guard: Option<ResponseGuard>,
     /// The reader that gets a copy of the body's start.
     reader: Option<Box<PageReader>>,
-    /// The gRPC call whose messages a firewall inspects. Its refusal replaces the origin's trailers.
-    inspected_call: Option<Arc<SiteRequest>>,
+    /// The refusal of a gRPC call whose messages a firewall inspects. It replaces the origin's trailers.
+    call_refusal: Option<Arc<OnceLock<ServeError>>>,
     /// Bytes of body sent so far.
     sent: u64,
     /// The source's error, which the next poll returns.
@@ -157,14 +157,13 @@ impl Payload {
         self.reader = reader;
     }
 
-    /// Makes the body end with the status of the access rule that refuses a later message of `call`, if one does.
-    pub(crate) fn report_refusal_of(&mut self, call: &Arc<SiteRequest>) {
-        self.inspected_call = Some(call.clone());
+    /// Makes the body end with the status of `refusal`, if an access rule refuses a later message of the call.
+    pub(crate) fn report_refusal(&mut self, refusal: Arc<OnceLock<ServeError>>) {
+        self.call_refusal = Some(refusal);
     }
 
     fn refusal_trailers(&self) -> Option<Frame<Bytes>> {
-        let refusal = self.inspected_call.as_ref()?.progress.refusal.get()?;
-        let error = ServeError::new(refusal.kind(), "");
+        let error = self.call_refusal.as_ref()?.get()?;
         Some(Frame::trailers(grpc::error_trailers(
             error.status(),
             error.sentence(),
@@ -298,7 +297,7 @@ impl Payload {
             trace: trace.map(Box::new),
             response_guard: None,
             reader: None,
-            inspected_call: None,
+            call_refusal: None,
             sent: 0,
             error: None,
         }

@@ -5,10 +5,7 @@ use cache::policy::headers::FALLBACK;
 use cluster::site::signed::SignedLink;
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Response, header};
-use runtime::{
-    request_error::{Kind, ServeError},
-    sync::locked,
-};
+use runtime::request_error::{Kind, ServeError};
 use sites::{
     plan::Action,
     rules::{
@@ -17,7 +14,10 @@ use sites::{
 };
 
 use super::body::Payload;
-use crate::proxy::{Proxy, access::CheckedRequest};
+use crate::proxy::{
+    Proxy,
+    access::{CheckedRequest, denial::Denial},
+};
 
 /// `Retry-After` during maintenance, in seconds.
 const MAINTENANCE_RETRY_S: u64 = 300;
@@ -27,21 +27,21 @@ const CHALLENGE_POLICY: HeaderValue = HeaderValue::from_static(
 );
 
 impl Proxy {
-    /// Applies the site's settings to a final response. `error` is the reason if this node has made it.
+    /// Applies the site's settings to a final response. `error` is the reason if this node has made it, and
+    /// `cookies` are those of access services.
     pub(in crate::proxy) fn edit_response(
         &self,
         request: &SiteRequest,
         response: &mut Response<Payload>,
         error: Option<&ServeError>,
+        cookies: Vec<HeaderValue>,
     ) {
-        let refusal = request
-            .progress
-            .refusal
-            .get()
-            .copied()
-            .filter(|_| error.is_some());
-        self.use_error_page(request, response, error, refusal);
-        let cookies = std::mem::take(&mut *locked(&request.progress.service_cookies));
+        let denial = error.and_then(ServeError::cause::<Denial>);
+        let refusal = denial.map(|denial| denial.refusal);
+        match denial.and_then(|denial| denial.response.clone()) {
+            Some(of_service) => replace_error(request, response, *of_service),
+            None => self.use_error_page(request, response, error, refusal),
+        }
         let status = response.status();
         let rules = &request.settings.headers;
         let headers = response.headers_mut();
@@ -91,7 +91,7 @@ impl Proxy {
         headers.insert(name, value);
     }
 
-    /// Replaces an error by an access service's response, or its body by an HTML page if the client accepts one.
+    /// Replaces the body of an error by an HTML page if the client accepts one.
     fn use_error_page(
         &self,
         request: &SiteRequest,
@@ -99,11 +99,6 @@ impl Proxy {
         error: Option<&ServeError>,
         refusal: Option<Refusal>,
     ) {
-        if error.is_some_and(|error| error.kind == Kind::ServiceRefusal)
-            && let Some(of_service) = locked(&request.progress.service_response).take()
-        {
-            return replace_error(request, response, *of_service);
-        }
         let has_fixed_body = error.is_none()
             && matches!(&request.action, Action::Respond(fixed) if !fixed.body.is_empty());
         let own = request.settings.error_page(response.status());

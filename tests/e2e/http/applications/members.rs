@@ -204,6 +204,26 @@ async fn a_members_slow_page_holds_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_members_request_for_an_unknown_url_starts_no_fill_but_may_be_stored() {
+    let (origin, cluster) = edge_with_rules("").await;
+    let edge = &cluster.edges[0];
+    let (release, held) = watch::channel(false);
+    let shared = MockResponse::bytes("shared").max_age(600);
+    origin.route("/api/news", shared.held(held));
+    let fills = async {
+        reached(&origin, "/api/news", 1).await;
+        let fills = edge.metric("edge_cache_fills", &[]).await.unwrap();
+        release.send_replace(true);
+        fills
+    };
+    let (response, fills) = tokio::join!(edge.get_with("/api/news", &[ANN]), fills);
+    assert_eq!(response.unwrap().text(), "shared");
+    assert!(fills < 0.5, "{fills}");
+    assert_eq!(hit(edge, "/api/news", &[BOB]).await.text(), "shared");
+    assert_eq!(origin.received("/api/news").len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nobody_gets_the_error_of_a_members_request() {
     let (origin, cluster) = edge_with_rules("").await;
     let edge = &cluster.edges[0];

@@ -1,6 +1,6 @@
 //! How nodes learn about each other: by gossip, from digests, and by measuring.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use cluster::{
     membership::view::ClusterView,

@@ -8,7 +8,7 @@ use cluster::object::{
     manifest::{Manifest, PIECE_BYTES},
     source_error::SourceError,
 };
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use sites::forward;
 use tokio::time::{Instant, timeout_at};
 use upstream::{
@@ -21,10 +21,10 @@ use upstream::{
 };
 
 use super::{BodySource, ResumableFill};
-use crate::fill::{
-    from_nodes::trusted,
-    pieces,
-    version::{begins_at, describes_resent_body, strong_etag},
+use crate::{
+    fetcher::from_nodes::trusted,
+    fill::version::{begins_at, describes_resent_body, strong_etag},
+    request::pieces,
 };
 
 impl ResumableFill<'_> {
@@ -161,10 +161,8 @@ impl ResumableFill<'_> {
             headers.insert(header::RANGE, request.range_from(written));
             headers.insert(header::IF_RANGE, tag.clone());
         }
-        let pending = self
-            .fetcher
-            .request_origin(None, request, Method::GET, headers);
-        let (response, _) = pending.await.map_err(|error| {
+        let pending = self.fetcher.request_origin(request, headers);
+        let response = pending.await.map_err(|error| {
             let cause = error.cause::<OriginError>().cloned();
             cause.map_or(SourceError::Other(error.detail), SourceError::from)
         })?;
@@ -185,14 +183,16 @@ impl ResumableFill<'_> {
             }
         };
         let status = StatusCode::OK;
-        let (resent, _) = self
-            .fetcher
-            .split_headers(request, response.status(), header_map);
+        let now_ms = self.fetcher.services.now();
+        let (resent, _) = request.split_headers(response.status(), header_map, now_ms);
         let may_be_shared = self.has_known_bytes() || request.admit(status, header_map).is_ok();
         if !may_be_shared || !self.is_continued_by(status.as_u16(), &resent) {
             return Err(SourceError::Changed);
         }
-        Ok((BodySource::Origin(Box::new(response.into_body())), from))
+        Ok((
+            BodySource::Origin(Box::new(response.message.into_body())),
+            from,
+        ))
     }
 
     /// Checks whether the body of a response with this status and these headers may continue this body.

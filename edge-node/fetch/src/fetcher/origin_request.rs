@@ -1,11 +1,10 @@
 //! Builds and sends the origin request for a client's request. Hop-by-hop headers are not forwarded, the request waits
 //! for an origin slot, and interim responses are passed back to the client.
 
-use std::{convert::Infallible, future::pending, pin::pin, sync::atomic::Ordering};
+use std::sync::atomic::Ordering;
 
-use cache::{Filler, entry::Entry, policy};
-use cluster::wire::VisitorTag;
-use futures_util::FutureExt as _;
+use cache::{entry::Entry, policy};
+use cluster::{membership::node::NodeId, wire::VisitorTag};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use runtime::request_error::{Kind, ServeError};
 use sites::{
@@ -13,18 +12,70 @@ use sites::{
     rules::{own_names::VisitedUrl, selection::Selection, webdav},
 };
 use state::Moment;
-use tokio::{sync::watch, time::timeout_at};
 use upstream::{
     http_client::{self, Fault, OnInterim},
     origin::{OriginBody, OriginError, overload::Applicant, queue::OriginSlot},
-    shield::pass::{PassOutcome, SiteObject},
+    shield::pass::{PassOutcome, Relay, SiteObject},
 };
 
-use super::{Fetcher, last_hop, origin::FetchingShield};
+use super::{Fetcher, last_hop};
 use crate::{
     media::marks,
     request::{SiteRequest, player::is_blocking_reload},
 };
+
+/// The origin's response to a request of this node.
+pub struct UpstreamResponse {
+    /// The status, headers and body.
+    pub message: Response<OriginBody>,
+    /// The shield or relay that has sent the request to the origin, if this node has not. Such a response is never
+    /// stored, because this node would sign it.
+    pub via: Option<NodeId>,
+    /// When the request was sent, which may be long after the visitor's arrived. The response's age counts from then.
+    pub(crate) moment: Moment,
+    /// Set for a range or a download whose pieces may be stored as slices while its visitor reads it.
+    pub(crate) storable_range: Option<StorableRange>,
+}
+
+/// The kind of slices that the pieces of a response become.
+#[derive(Clone, Copy)]
+pub(crate) enum StorableRange {
+    /// Slices of the object.
+    Shared,
+    /// Slices of the confirmed body with this version.
+    Confirmed(policy::version::Version),
+}
+
+impl UpstreamResponse {
+    /// Wraps a `message` that this node has received from the origin, or built.
+    pub(crate) fn new(message: Response<OriginBody>, moment: Moment) -> Self {
+        Self {
+            message,
+            via: None,
+            moment,
+            storable_range: None,
+        }
+    }
+
+    /// Returns the status.
+    pub fn status(&self) -> StatusCode {
+        self.message.status()
+    }
+
+    /// Returns the headers.
+    pub fn headers(&self) -> &HeaderMap {
+        self.message.headers()
+    }
+}
+
+/// The path of a request to the origin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Path {
+    /// From this node, so that the response can be stored.
+    Direct,
+    /// Through a relay if that is faster.
+    Fastest,
+}
 
 impl SiteRequest {
     /// Builds an origin request on behalf of this request. Interim responses go to the client until the final one is
@@ -116,7 +167,7 @@ impl SiteRequest {
 
 impl Fetcher {
     /// Adds this node's forwarding headers and the request's IDs to the headers of an origin request.
-    pub fn add_hop(&self, request: &SiteRequest, headers: &mut HeaderMap) {
+    pub(crate) fn add_hop(&self, request: &SiteRequest, headers: &mut HeaderMap) {
         let hop = Hop {
             me: &self.services.me,
             client: forward::hop_client(request.client.visitor.address, &request.site().privacy),
@@ -160,14 +211,14 @@ impl Fetcher {
     }
 
     /// Returns the origin request headers for fetching the whole object, or a whole slice.
-    pub fn whole_object_headers(&self, request: &SiteRequest) -> HeaderMap {
+    pub(crate) fn whole_object_headers(&self, request: &SiteRequest) -> HeaderMap {
         let mut headers = self.fill_headers(request);
         forward::make_whole(&mut headers);
         self.origin_headers(request, headers)
     }
 
     /// Completes the headers of a fill: adds this hop, and the range of a slice.
-    pub(super) fn origin_headers(
+    pub(crate) fn origin_headers(
         &self,
         request: &SiteRequest,
         mut headers: HeaderMap,
@@ -180,7 +231,7 @@ impl Fetcher {
     }
 
     /// Returns the origin request headers of a fill, without the visitor's conditions.
-    pub(super) fn unconditional_headers(&self, request: &SiteRequest) -> HeaderMap {
+    pub(crate) fn unconditional_headers(&self, request: &SiteRequest) -> HeaderMap {
         let mut headers = self.fill_headers(request);
         forward::remove_conditions(&mut headers);
         self.origin_headers(request, headers)
@@ -230,124 +281,105 @@ impl Fetcher {
         )
     }
 
-    /// Sends a request whose response will not be stored: over a link if that is faster, or else directly. A response
-    /// that came over a link has a [`FetchingShield`] extension. It must not be stored, because this node would sign it.
-    pub(crate) async fn send_by_fastest_route(
-        &self,
-        site_request: &SiteRequest,
-        mut request: Request<http_client::Body>,
-        mut slot: OriginSlot,
-    ) -> Result<Response<OriginBody>, OriginError> {
-        let shields = &self.services.upstream.shields;
-        let site = site_request.site();
-        let host = site_request.host_for_origin();
-        let distrust = self.services.cache.distrusted();
-        if let Some(relay) = shields.relay(site, &request)
-            && !distrust.has(&relay.id, self.services.now())
-            // The relay selects the origin by the headers that it gets.
-            && Selection::of(site, request.method(), request.headers()) == site_request.decisions.selection
-        {
-            let site = site_request.origin_site();
-            let key = site_request.object.url_key;
-            let host = &*host;
-            let object = SiteObject { site, key, host };
-            match Box::pin(shields.pass(relay, object, request, slot)).await {
-                PassOutcome::Direct(unsent, unused) => (request, slot) = (unsent, unused),
-                PassOutcome::Relayed(response, relay) => {
-                    let mut response = response?;
-                    response.extensions_mut().insert(FetchingShield(relay));
-                    return Ok(response);
-                }
-            }
-        }
-        self.send_to_origin(site_request, &host, request, slot)
-            .await
-    }
-
-    /// Sends a request to the origin once a slot is free. With a `filler`, it queues only while the fill has waiters.
-    /// Also returns when the request was sent: the response's age counts from then, however long the request queued.
+    /// Sends a GET to the origin once a slot is free, and records whether the origin responds.
     pub(crate) async fn request_origin(
         &self,
-        filler: Option<&Filler>,
         request: &SiteRequest,
-        method: Method,
         headers: HeaderMap,
-    ) -> Result<(Response<OriginBody>, Moment), ServeError> {
-        // Pinned, because each move would copy several kilobytes.
-        let result = pin!(self.queue_and_send(filler, request, method, headers));
-        let has_deadline =
-            filler.is_some() && !request.progress.is_unshareable.load(Ordering::Relaxed);
-        match request.progress.deadline.get().filter(|_| has_deadline) {
-            // Waiting for shields has used up part of the fill's timeout, so the origin gets only the rest.
-            Some(deadline) => match timeout_at(*deadline, result).await {
-                Ok(result) => result,
-                Err(_) => Err(ServeError::new(
-                    Kind::Timeout,
-                    "fill timed out after waiting for shields",
-                )),
-            },
-            None => result.await,
-        }
+    ) -> Result<UpstreamResponse, ServeError> {
+        let slot = self.admission.origin_slot(request).await?;
+        let message = request.to_origin(Method::GET, headers, http_client::empty());
+        let result = self.send(request, message, slot, Path::Direct).await;
+        result.map_err(|error| self.record_failure(request, error))
     }
 
-    async fn queue_and_send(
+    /// Records that a request to the origin has failed, which may start an outage. Returns the error for the client.
+    pub(crate) fn record_failure(&self, request: &SiteRequest, error: OriginError) -> ServeError {
+        let error = origin_error(error);
+        (self.outages).failed(&request.site().name, request.origins(), &error);
+        error
+    }
+
+    /// Records that the origin has responded with `status`, which may end an outage.
+    pub(crate) fn record_response(&self, request: &SiteRequest, status: StatusCode) {
+        let is_error = policy::is_error(status);
+        self.outages.responded(&request.site().name, is_error);
+    }
+
+    /// Sends `message` to the origin on behalf of `request`.
+    pub(crate) async fn send(
         &self,
-        filler: Option<&Filler>,
-        site_request: &SiteRequest,
-        method: Method,
-        headers: HeaderMap,
-    ) -> Result<(Response<OriginBody>, Moment), ServeError> {
-        let slot = match filler {
-            Some(filler) => {
-                self.admission
-                    .fill_origin_slot(site_request, filler)
-                    .await?
-            }
-            None => self.admission.origin_slot(site_request).await?,
+        request: &SiteRequest,
+        message: Request<http_client::Body>,
+        slot: OriginSlot,
+        path: Path,
+    ) -> Result<UpstreamResponse, OriginError> {
+        let moment = self.services.moment();
+        let host = request.host_for_origin();
+        let relay = (path == Path::Fastest).then(|| self.relay(request, &message));
+        let result = if let Some(relay) = relay.flatten() {
+            Box::pin(self.send_through(relay, request, &host, message, slot, moment)).await
+        } else {
+            let sending = self.send_to_origin(request, &host, message, slot);
+            (sending.await).map(|message| UpstreamResponse::new(message, moment))
         };
-        let mut moment = self.services.moment();
-        let mut request = site_request.to_origin(method, headers, http_client::empty());
-        let watching = watch_waiters(filler, &mut request);
-        let is_likely_private = &site_request.progress.is_likely_private;
-        let sending = pin!(async {
-            if is_likely_private.swap(false, Ordering::Relaxed) {
-                Box::pin(self.send_by_fastest_route(site_request, request, slot)).await
-            } else {
-                let host = site_request.host_for_origin();
-                self.send_to_origin(site_request, &host, request, slot)
-                    .await
-            }
-        });
-        let result = tokio::select! {
-            result = sending => result,
-            never = watching => match never {},
-        };
-        let result = result
-            .inspect_err(|error| self.admission.record_refusal(site_request, error))
-            .map_err(origin_error);
-        // Record whether the origin responds.
-        let outages = &self.outages;
-        let site = &site_request.site().name;
-        match &result {
-            Ok(response) => outages.responded(site, policy::is_error(response.status())),
-            Err(error) => outages.failed(site, site_request.origins(), error),
-        }
-        let mut response = result?;
-        if self.mark(site_request, &mut response).await && is_blocking_reload(site_request.target())
-        {
+        let mut response =
+            result.inspect_err(|error| self.admission.record_refusal(request, error))?;
+        self.record_response(request, response.status());
+        if self.mark(request, &mut response.message).await && is_blocking_reload(request.target()) {
             // The origin has held the request until this version existed.
-            moment.ms = self.services.now();
+            response.moment.ms = self.services.now();
         }
-        Ok((response, moment))
+        Ok(response)
+    }
+
+    /// Returns the relay for `message`, if one is faster than the direct route.
+    fn relay(
+        &self,
+        request: &SiteRequest,
+        message: &Request<http_client::Body>,
+    ) -> Option<Box<Relay>> {
+        let site = request.site();
+        let relay = self.services.upstream.shields.relay(site, message)?;
+        let distrust = self.services.cache.distrusted();
+        // The relay selects the origin by the headers that it gets.
+        let selection = Selection::of(site, message.method(), message.headers());
+        (!distrust.has(&relay.id, self.services.now()) && selection == request.decisions.selection)
+            .then(|| Box::new(relay))
+    }
+
+    /// Sends `message` through `relay`, or directly if the relay has not sent it.
+    async fn send_through(
+        &self,
+        relay: Box<Relay>,
+        request: &SiteRequest,
+        host: &str,
+        message: Request<http_client::Body>,
+        slot: OriginSlot,
+        moment: Moment,
+    ) -> Result<UpstreamResponse, OriginError> {
+        let object = SiteObject {
+            site: request.origin_site(),
+            key: request.object.url_key,
+            host,
+        };
+        let shields = &self.services.upstream.shields;
+        let (result, via) = match shields.pass(*relay, object, message, slot).await {
+            PassOutcome::Relayed(result, relay) => (result, Some(relay)),
+            PassOutcome::Direct(message, slot) => (
+                self.send_to_origin(request, host, message, slot).await,
+                None,
+            ),
+        };
+        Ok(UpstreamResponse {
+            via,
+            ..UpstreamResponse::new(result?, moment)
+        })
     }
 
     /// Adds the [mark](marks) of a playlist or segment to the origin's `response`. Returns whether it is one. The response for a
     /// confirmed body is [reduced](policy::confirmed::reduce) instead.
-    pub(crate) async fn mark(
-        &self,
-        request: &SiteRequest,
-        response: &mut Response<OriginBody>,
-    ) -> bool {
+    async fn mark(&self, request: &SiteRequest, response: &mut Response<OriginBody>) -> bool {
         if request.rules.confirmed.is_some() {
             policy::confirmed::reduce(response.status(), response.headers_mut(), &request.rules);
             return false;
@@ -357,28 +389,6 @@ impl Fetcher {
         };
         Box::pin(marks::mark(&self.playlists, request, kind, response)).await;
         true
-    }
-}
-
-/// Returns a future that takes `request` out of its origin's queue once the waiters of `filler` have left. A background
-/// revalidation, which never has waiters, stays.
-fn watch_waiters<'a>(
-    filler: Option<&'a Filler>,
-    request: &mut Request<http_client::Body>,
-) -> impl Future<Output = Infallible> + use<'a> {
-    let awaited = filler.filter(|filler| filler.no_waiters().now_or_never().is_none());
-    let applicant = request.extensions_mut().get_mut::<Applicant>();
-    let watched = awaited.zip(applicant).map(|(filler, applicant)| {
-        let (sender, wanted) = watch::channel(());
-        applicant.wanted = Some(wanted);
-        (filler, sender)
-    });
-    async move {
-        if let Some((filler, sender)) = watched {
-            filler.no_waiters().await;
-            drop(sender);
-        }
-        pending().await
     }
 }
 

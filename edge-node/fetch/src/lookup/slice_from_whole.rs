@@ -13,25 +13,17 @@ use http::StatusCode;
 use state::metrics::Outcome;
 use tokio::time::{Duration, timeout};
 
-use crate::{
-    fill::{
-        Fetcher,
-        slice::{AHEAD_MAX, bytes_of, head_of},
-    },
-    lookup::DeliveryInfo,
-    request::SiteRequest,
-};
+use super::{Search, delivery::DeliveryInfo};
+use crate::request::slice::{AHEAD_MAX, bytes_of, head_of};
 
 /// How long a slice waits for the fill of the whole object, before it is fetched by itself.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-impl Fetcher {
-    /// Returns the slice that `request` is for, if the whole object has its bytes or is about to get them.
-    pub(crate) async fn slice_from_whole(
-        &self,
-        request: &SiteRequest,
-    ) -> Option<(Arc<Entry>, DeliveryInfo)> {
-        let cache = &self.services.cache;
+impl Search<'_> {
+    /// Returns the requested slice, if the whole object has its bytes or is about to get them.
+    pub(super) async fn slice_from_whole(&self) -> Option<(Arc<Entry>, DeliveryInfo)> {
+        let request = self.request;
+        let cache = &self.fetcher.services.cache;
         let slice = request
             .object
             .slice
@@ -47,7 +39,7 @@ impl Fetcher {
         let bytes = bytes_of(slice.piece, length);
         // Another node needs a signature, which only the node that has fetched the object can give.
         let is_usable = (request.requester.node.is_none()
-            || whole.head.fetched_by == self.services.me)
+            || whole.head.fetched_by == self.fetcher.services.me)
             && whole.head.status == StatusCode::OK
             && whole.head.part.is_none()
             && validator::range_condition(&whole.head.headers).is_some()
@@ -55,7 +47,7 @@ impl Fetcher {
             && !request.url().is_outdated(cache, &whole)
             && !bytes.is_empty()
             && bytes.start.saturating_sub(arrived) <= (AHEAD_MAX * PIECE_BYTES) as u64;
-        let now_ms = self.services.now();
+        let now_ms = self.fetcher.services.now();
         if !is_usable || !request.is_hit(&whole, now_ms) {
             return None;
         }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use cache::{
-    Filler, deliver,
+    deliver,
     entry::Entry,
     policy::{
         self, UnstorableReason,
@@ -15,7 +15,7 @@ use cache::{
 };
 use cluster::object::manifest::PIECE_BYTES;
 use futures_util::TryStreamExt as _;
-use http::{HeaderMap, Method, Response, StatusCode, header};
+use http::{HeaderMap, Response, StatusCode, header};
 use http_body::Frame;
 use state::Moment;
 use upstream::{
@@ -23,10 +23,10 @@ use upstream::{
     shield::route::ShieldTarget,
 };
 
-use super::{FetchingShield, StorableRange, fail_with, response::StoreDecision};
+use super::{End, Fill, Step, response::StoreDecision, running_fill::Own};
 use crate::{
-    fill::Fetcher,
-    request::{SiteRequest, progress::LeaderSender},
+    fetcher::origin_request::{StorableRange, UpstreamResponse},
+    request::SiteRequest,
 };
 
 /// The conclusion about a URL that can be drawn from a response that is not stored.
@@ -42,51 +42,43 @@ enum Finding {
     Unknown,
 }
 
-impl Fetcher {
-    /// Handles the response that `shield` got from the origin for this request, and that is not stored here. `stale` is
-    /// the stored copy.
-    pub(crate) async fn pass_from_shield(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        mut response: Response<OriginBody>,
+impl Fill {
+    /// Handles the `message` that `shield` got from the origin for the leader's request, and that is not stored here.
+    pub(super) async fn unstored_from_shield(
+        &mut self,
+        message: Response<OriginBody>,
         shield: &ShieldTarget,
-        stale: Option<&Entry>,
-        leader: LeaderSender,
-    ) {
-        let status = response.status();
-        let now_ms = self.services.now();
-        let has_fallback = stale.is_some_and(|entry| request.fallback(entry, now_ms).is_some());
-        (response.extensions_mut()).insert(FetchingShield(shield.id.clone()));
-        if policy::is_error(status) && (has_fallback || filler.has_rescue()) {
-            return fail_with(filler, request, response, leader);
+    ) -> Step {
+        let moment = Moment::unknown(self.fetcher.services.now());
+        let response = Box::new(UpstreamResponse {
+            via: Some(shield.id.clone()),
+            ..UpstreamResponse::new(message, moment)
+        });
+        if self.may_replace(&response) {
+            return self.replace(response);
         }
+        let status = response.status();
         let is_replaced =
             |entry: &Entry| Version::of(&entry.head.headers) != Version::of(response.headers());
-        if status == StatusCode::PARTIAL_CONTENT && stale.is_some_and(is_replaced) {
-            filler.forget_stored().await;
+        if status == StatusCode::PARTIAL_CONTENT && self.stale.as_deref().is_some_and(is_replaced) {
+            self.filler.forget_stored().await;
         }
-        let invalidation = &self.invalidation;
-        let moment = Moment::unknown(now_ms);
-        (invalidation.withdraw(request, status, moment, Some(&mut filler), Some(&shield.id))).await;
-        let decision = self.store_decision(request, &response, moment);
-        let passing =
-            self.leave_unstored(filler, request, response, decision, leader, Some(shield));
-        passing.await;
+        self.withdraw(status, moment, Some(&shield.id)).await;
+        let decision = self.store_decision(&response);
+        Step::End(self.leave_unstored(response, decision, Some(shield)).await)
     }
 
-    /// Gives `response`, which came from the origin or through `shield`, to the request that led the fill, and ends or
-    /// continues the fill for the others.
+    /// Gives `response`, which came from the origin or through `shield`, to the leader. Returns how the fill ends for the
+    /// others.
     pub(super) async fn leave_unstored(
-        &self,
-        mut filler: Filler,
-        request: &SiteRequest,
-        mut response: Response<OriginBody>,
+        &mut self,
+        mut response: Box<UpstreamResponse>,
         decision: StoreDecision,
-        leader: LeaderSender,
         shield: Option<&ShieldTarget>,
-    ) {
-        let cache = &self.services.cache;
+    ) -> End {
+        let fetcher = &self.fetcher;
+        let request = &self.request;
+        let cache = &fetcher.services.cache;
         let key = request.object.key;
         let status = response.status();
         let finding = if request.is_authorized() {
@@ -99,30 +91,41 @@ impl Fetcher {
             cache.mark_cacheable(key);
         }
         let is_sliced = (status == StatusCode::PARTIAL_CONTENT || decision.exceeds_only_disk())
-            && Box::pin(self.start_slicing(request, &mut response, &decision)).await;
+            && Box::pin(self.start_slicing(&mut response, &decision)).await;
         if finding == Finding::Cacheable && status == StatusCode::PARTIAL_CONTENT {
-            let is_growing =
-                |part: Part| self.viewers.is_growing(key, part.of, self.services.now());
-            if request.fills_whole()
+            let is_growing = |part: Part| {
+                fetcher
+                    .viewers
+                    .is_growing(key, part.of, fetcher.services.now())
+            };
+            if request.fills_whole(self.miss.range_mode)
                 && !is_sliced
                 && !Part::of(response.headers()).is_some_and(is_growing)
             {
                 // A takedown by hash can be checked only on the whole body, so if the site has any, the client waits
                 // for the whole object instead of getting this 206.
-                if request.site.takedowns.has_hashes() {
-                    drop((leader, response));
-                } else {
-                    let _ = leader.send(response);
+                if !request.site.takedowns.has_hashes() {
+                    self.own = Own::Response(response);
                 }
-                return self.fetch_whole(filler, request, shield).await;
+                return End::FetchWhole(shield.cloned().map(Box::new));
             }
             if decision.is_for_slices {
-                return filler.retry_lookups();
+                return End::Retry;
             }
         }
-        if let Some(refusal) = self.refusal(request, &response, &decision) {
-            self.refusals.record(key, refusal);
+        if let Some(refusal) = self.refusal(&response, &decision) {
+            fetcher.refusals.record(key, refusal);
         }
+        if let Some(slice) = request.object.slice
+            && finding == Finding::Uncacheable
+            && status.is_success()
+        {
+            fetcher.disable_slicing(slice.whole);
+        }
+        let is_for_group = finding != Finding::FailedSelection
+            && (decision.storable).is_err_and(|reason| {
+                request.start_group_pass(cache, &self.miss, reason, &response.message)
+            });
         // A page that has moved must not be served stale, whichever spelling of its URL was requested.
         let is_outdated = match decision.storable {
             Err(UnstorableReason::Spelling) => status.is_success() || status.is_redirection(),
@@ -130,46 +133,41 @@ impl Fetcher {
             Ok(_) => false,
         };
         if is_outdated && let Err(reason) = decision.storable {
-            (self.invalidation)
-                .drop_outdated(request, decision.status, reason, &mut filler)
-                .await;
+            self.drop_outdated(decision.status, reason).await;
         }
-        if let Some(slice) = request.object.slice
-            && finding == Finding::Uncacheable
-            && status.is_success()
-        {
-            self.disable_slicing(slice.whole);
-        }
-        let is_for_group = finding != Finding::FailedSelection
-            && (decision.storable)
-                .is_err_and(|reason| request.start_group_pass(cache, reason, &response));
-        // Send the response before publishing the fill's outcome, so that the leading request finds it. Its client may
-        // be gone.
-        let _ = leader.send(response);
+        self.own = Own::Response(response);
         if is_newly_cacheable || is_sliced || finding == Finding::FailedSelection {
             // One of the waiting requests starts a new fill for a response that can be stored.
-            filler.retry_lookups()
-        } else {
-            filler.not_shared(finding == Finding::Uncacheable && !is_for_group)
+            return End::Retry;
         }
+        End::Pass {
+            remember: finding == Finding::Uncacheable && !is_for_group,
+        }
+    }
+
+    /// Removes the stored response, because the origin's new one is unstorable for `reason`.
+    pub(super) async fn drop_outdated(&mut self, status: StatusCode, reason: UnstorableReason) {
+        let invalidation = &self.fetcher.invalidation;
+        let filler = &mut self.filler;
+        (invalidation.drop_outdated(&self.request, &self.miss, status, reason, filler)).await;
     }
 
     /// Decides whether a file is cached in slices, and records that for the next requests. `response` is the 206 for a
     /// visitor's own range, or a whole file that does not fit on the disk.
     async fn start_slicing(
         &self,
-        request: &SiteRequest,
-        response: &mut Response<OriginBody>,
+        response: &mut UpstreamResponse,
         decision: &StoreDecision,
     ) -> bool {
-        let cache = &self.services.cache;
+        let request = &self.request;
+        let cache = &self.fetcher.services.cache;
         let key = request.object.key;
         let headers = response.headers();
         let Ok(freshness) = decision.storable else {
             return false;
         };
         let length = if decision.exceeds_only_disk() {
-            if !freshness.is_shareable() || !request.can_continue_in_slices(response) {
+            if !freshness.is_shareable() || !request.can_continue_in_slices(&response.message) {
                 return false;
             }
             cache.mark_cacheable(key);
@@ -184,61 +182,58 @@ impl Fetcher {
             return length.is_some_and(|length| request.is_sliced(length, cache));
         };
         // A takedown by hash can be checked only on the whole body.
-        if request.site.takedowns.has_hashes() && request.fills_whole() && length <= decision.limit
+        if request.site.takedowns.has_hashes()
+            && request.fills_whole(self.miss.range_mode)
+            && length <= decision.limit
         {
             return false;
         }
-        let mut storable = StorableRange {
-            moment: decision.moment,
-            confirmed: None,
-        };
-        if !freshness.is_shareable() || request.slice_inputs().is_authorized {
-            storable.confirmed = Version::strong(headers);
-            if storable.confirmed.is_none() || length <= PIECE_BYTES as u64 || request.may_expire()
-            {
+        let moment = response.moment;
+        let is_authorized = request.slice_inputs(self.miss.range_mode).is_authorized;
+        let storable = if !freshness.is_shareable() || is_authorized {
+            let may_confirm = length > PIECE_BYTES as u64 && !request.may_expire();
+            let Some(version) = Version::strong(headers).filter(|_| may_confirm) else {
                 return false;
-            }
+            };
             cache.mark_cacheable(request.confirmed_ranges_marker());
+            StorableRange::Confirmed(version)
         } else if request.is_sliced(length, cache) {
-            let (stored, _) =
-                policy::split_headers(headers, &request.rules.targets, decision.moment.ms);
-            let mut head = self.head(request, StatusCode::OK, stored, *freshness, decision.moment);
-            if response.extensions().get::<FetchingShield>().is_some() {
+            let (stored, _) = policy::split_headers(headers, &request.rules.targets, moment.ms);
+            let mut head = self.head(StatusCode::OK, stored, *freshness, moment);
+            if response.via.is_some() {
                 // The shield may have had the range in its cache.
                 head.fetched_at = head
                     .fetched_at
                     .saturating_sub(1000 * freshness.age_s(head.fetched_at));
             }
             cache.adopt_version(key, &head).await;
+            StorableRange::Shared
         } else {
             return false;
-        }
+        };
         // This node signs what it stores.
-        if response.extensions().get::<FetchingShield>().is_none() {
-            response.extensions_mut().insert(storable);
-        }
+        response.storable_range = response.via.is_none().then_some(storable);
         true
     }
 
-    /// Builds the response to `request` from `entry`, which the origin revalidated with `headers` that forbid storing
-    /// it.
+    /// Builds the leader's response from `entry`, which the origin revalidated with `headers` that forbid storing it.
     /// Adds the `withheld` headers. Returns `None` if the body has been evicted.
     pub(super) fn last_response(
         &self,
-        request: &SiteRequest,
         entry: &Entry,
         headers: HeaderMap,
         withheld: HeaderMap,
     ) -> Option<Response<OriginBody>> {
+        let request = &self.request;
         let mut renewed = entry.with_body(entry.body.clone());
         renewed.head.headers = headers.into();
         let method = &request.head.method;
-        let now_ms = self.services.now();
+        let now_ms = self.fetcher.services.now();
         let permit = request.confirmed(entry)?;
         let plan = deliver::plan(method, &request.head.headers, &renewed, permit, now_ms);
         let body = match plan
             .content
-            .open(|range| entry.open(range, &self.services.cache))
+            .open(|range| entry.open(range, &self.fetcher.services.cache))
         {
             Ok(Some(reading)) => {
                 let frames = reading.into_stream().map_ok(Frame::data);
@@ -255,28 +250,11 @@ impl Fetcher {
         Some(response)
     }
 
-    /// Continues a fill with a request for the whole object, through the `shield` that the range came through.
-    async fn fetch_whole(
-        &self,
-        filler: Filler,
-        request: &SiteRequest,
-        shield: Option<&ShieldTarget>,
-    ) {
-        let whole = Box::new(request.for_whole(self.services.now()));
-        let route = shield.into_iter().cloned().collect();
-        let (leader, _) = tokio::sync::oneshot::channel();
-        Box::pin(self.fill_from_upstream(filler, &whole, None, Method::GET, route, leader)).await;
-    }
-
     /// Returns why `response` is not stored, for `/explain`; `None` if it has no body to store.
-    fn refusal(
-        &self,
-        request: &SiteRequest,
-        response: &Response<OriginBody>,
-        decision: &StoreDecision,
-    ) -> Option<Refusal> {
+    fn refusal(&self, response: &UpstreamResponse, decision: &StoreDecision) -> Option<Refusal> {
+        let request = &self.request;
         let headers = response.headers();
-        let now_ms = self.services.now();
+        let now_ms = self.fetcher.services.now();
         Some(match (decision.storable, decision.excess_length()) {
             (Err(UnstorableReason::Credentials), _) => {
                 Refusal::unlocked(&request.named_credentials(), &request.rules, now_ms)

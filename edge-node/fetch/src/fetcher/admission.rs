@@ -124,7 +124,7 @@ impl Admission {
 
     /// Acquires an origin slot for a fill. A fill without waiters does not queue: for example a background
     /// revalidation, or a fill whose clients have disconnected.
-    pub(super) async fn fill_origin_slot(
+    pub(crate) async fn fill_origin_slot(
         &self,
         request: &SiteRequest,
         filler: &Filler,
@@ -144,7 +144,7 @@ impl Admission {
 
     /// Returns the error for an overloaded shield. This node does not fetch the object itself instead, because n nodes
     /// would then send the origin n times as many requests as the shield is allowed to.
-    pub(super) fn shed_by_shield(&self, shield: &NodeId, kind: Kind) -> ServeError {
+    pub(crate) fn shed_by_shield(&self, shield: &NodeId, kind: Kind) -> ServeError {
         let detail = format!("shield {shield} is overloaded");
         self.shed_for(kind, Shed::Shield, detail)
     }

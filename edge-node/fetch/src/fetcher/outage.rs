@@ -58,7 +58,7 @@ struct ConnectFailure {
 }
 
 /// A guard that counts one running fetch from an unreachable origin.
-pub(super) struct AttemptGuard {
+pub(crate) struct AttemptGuard {
     outages: Outages,
     site: String,
 }
@@ -143,7 +143,7 @@ impl Outages {
     }
 
     /// Counts a fetch from an unreachable origin until the returned guard is dropped.
-    pub(super) fn begin_attempt(&self, site: &str, origins: &[Origin]) -> Option<AttemptGuard> {
+    pub(crate) fn begin_attempt(&self, site: &str, origins: &[Origin]) -> Option<AttemptGuard> {
         self.unreachable(site, origins)?;
         self.change(site, |outage| outage.attempts += 1);
         Some(AttemptGuard {

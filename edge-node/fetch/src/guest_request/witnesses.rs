@@ -21,7 +21,7 @@ const SITE_REFUSALS_MAX: u8 = 4;
 
 /// The folder of a file.
 #[derive(Clone, Copy, Hash)]
-pub(crate) struct Folder<'a> {
+pub(super) struct Folder<'a> {
     /// The site, and whether the file is code. Refusals of protected photos say nothing about style sheets.
     pub site: (&'a str, bool),
     pub host: &'a str,
@@ -30,7 +30,7 @@ pub(crate) struct Folder<'a> {
 
 /// The result of a request as a guest.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GuestResult {
+pub(super) enum GuestResult {
     /// The guest got the file.
     Public,
     /// The guest got something else.
@@ -40,7 +40,7 @@ pub(crate) enum GuestResult {
 }
 
 /// The state of all sites.
-pub(crate) struct Witnesses {
+pub(super) struct Witnesses {
     hasher: RandomState,
     /// By file and version, the first visitor.
     visitors: Cache<u64, u64>,
@@ -69,7 +69,7 @@ impl Default for Witnesses {
 impl Witnesses {
     /// Records that `visitor` has received this `version` of a file. Returns whether another one had, and starts again
     /// if so.
-    pub(crate) fn is_second(&mut self, version: impl Hash, visitor: u64) -> bool {
+    pub(super) fn is_second(&mut self, version: impl Hash, visitor: u64) -> bool {
         let file = self.hasher.hash_one(version);
         let is_second = self
             .visitors
@@ -84,7 +84,7 @@ impl Witnesses {
     }
 
     /// Checks whether the files in `folder` may be requested as a guest.
-    pub(crate) fn may_try(&self, folder: Folder<'_>, now_ms: u64) -> bool {
+    pub(super) fn may_try(&self, folder: Folder<'_>, now_ms: u64) -> bool {
         let own = self.results(folder, now_ms);
         own.refusals == 0
             && own.paused_until_ms <= now_ms
@@ -93,13 +93,13 @@ impl Witnesses {
     }
 
     /// Checks whether `folder` has turned out to be public.
-    pub(crate) fn is_public(&self, folder: Folder<'_>, now_ms: u64) -> bool {
+    pub(super) fn is_public(&self, folder: Folder<'_>, now_ms: u64) -> bool {
         let own = self.results(folder, now_ms);
         own.public_files >= PUBLIC_FILES_MIN && own.refused_ms == 0
     }
 
     /// Records the `result` for a file in `folder`.
-    pub(crate) fn record(&mut self, folder: Folder<'_>, result: GuestResult, now_ms: u64) {
+    pub(super) fn record(&mut self, folder: Folder<'_>, result: GuestResult, now_ms: u64) {
         self.add_result(folder, result, now_ms);
         self.add_result(folder.site, result, now_ms);
     }

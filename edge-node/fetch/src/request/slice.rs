@@ -1,7 +1,6 @@
 //! Requests for slices. A slice is one piece of a large object under its own key; see [`ranges`](crate::ranges).
 
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 
 use cache::{
     Cache,
@@ -12,8 +11,6 @@ use cache::{
         CacheControl,
         media::MediaFile,
         part::{Extent, Part},
-        validator,
-        version::whole_length,
     },
 };
 use cluster::object::{integrity::CONTENT_DIGEST, key::Key};
@@ -21,12 +18,24 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use state::Services;
 use upstream::shield::protocol::Slice;
 
-use super::{Fetcher, pieces};
-use crate::request::SiteRequest;
+use super::{SiteRequest, pieces};
 
 /// Maximum number of slices fetched ahead of the client, equal to the pieces in a peer's first response. A
 /// long-distance transfer thus moves 4 MiB per round trip, and a client that disconnects wastes no more than that.
 pub(crate) const AHEAD_MAX: usize = 4;
+
+/// The way in which a miss of a range is fetched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RangeMode {
+    /// As the site's `range_miss` says.
+    ByRule,
+    /// In slices, because a playlist lists the range as a segment.
+    Listed,
+    /// In slices, because the file is too large to be fetched whole. This applies to downloads too.
+    Large,
+    /// As the site's `range_miss` says, after slices have failed to serve the request.
+    Unsliced,
+}
 
 /// The parts of a request that determine its slices.
 #[derive(Clone, Copy)]
@@ -121,15 +130,20 @@ impl SiteRequest {
         range::header_value(&(self.slice_offset() + from..end), u64::MAX)
     }
 
-    pub(crate) fn slice_inputs(&self) -> SliceInputs<'_> {
+    /// Checks whether a miss of a range fetches the whole object.
+    pub(crate) fn fills_whole(&self, mode: RangeMode) -> bool {
+        self.rules.fills_whole() && matches!(mode, RangeMode::ByRule | RangeMode::Unsliced)
+    }
+
+    pub(crate) fn slice_inputs(&self, mode: RangeMode) -> SliceInputs<'_> {
         SliceInputs {
             method: &self.head.method,
             headers: &self.head.headers,
             cache_control: &self.cache_control,
             is_authorized: self.is_authorized() && self.rules.confirmed.is_none(),
             target: self.target(),
-            fills_whole: self.fills_whole(),
-            is_large: self.progress.is_large.load(Ordering::Relaxed),
+            fills_whole: self.fills_whole(mode),
+            is_large: mode == RangeMode::Large,
         }
     }
 
@@ -139,15 +153,15 @@ impl SiteRequest {
     }
 
     /// Checks whether this request is to be served from slices that come from the origin.
-    pub(crate) fn wants_slices(&self, services: &Services) -> bool {
-        wanted_slices(self.slice_inputs(), None).is_some()
+    pub(crate) fn wants_slices(&self, mode: RangeMode, services: &Services) -> bool {
+        wanted_slices(self.slice_inputs(mode), None).is_some()
             && services.upstream.peers.holders(self.object.key).is_empty()
     }
 
     /// Returns the index of the first slice that the request wants, or `None` if it cannot use slices. `stored` is the
     /// cached entry that lacks the range, if any.
-    pub fn first_slice(&self, stored: Option<&Entry>) -> Option<u32> {
-        let pieces = slices_of(self.slice_inputs(), stored.and_then(Entry::length))?;
+    pub(crate) fn first_slice(&self, mode: RangeMode, stored: Option<&Entry>) -> Option<u32> {
+        let pieces = slices_of(self.slice_inputs(mode), stored.and_then(Entry::length))?;
         Some(pieces.start)
     }
 
@@ -155,97 +169,14 @@ impl SiteRequest {
     pub(crate) fn for_slice(&self, piece: u32, services: &Services) -> Self {
         let mut request = self.for_whole(services.now());
         request.select_slice(piece, &services.cache);
-        request.progress.peer_file = self.peer_file().clone().into();
         request
     }
 }
 
 /// Returns the key of the marker that disables slicing for an object: the key of slice `u32::MAX`, which no real body
 /// has.
-pub(super) fn no_slicing_key(whole: Key) -> Key {
+pub(crate) fn no_slicing_key(whole: Key) -> Key {
     key::slice_key(whole, u32::MAX)
-}
-
-impl Fetcher {
-    /// Checks whether a miss of this request is served from slices. That needs a URL that is known to be cacheable, or
-    /// a slice that is stored here or at a peer.
-    pub(crate) fn prefers_slices(&self, request: &SiteRequest) -> bool {
-        if !request.head.headers.contains_key(header::RANGE) {
-            return self.downloads_in_slices(request);
-        }
-        let services = &*self.services;
-        let whole = request.object.key;
-        let mut inputs = request.slice_inputs();
-        inputs.fills_whole = false;
-        let Some(pieces) = slices_of(inputs, None) else {
-            return false;
-        };
-        if !services.upstream.peers.holders(whole).is_empty() {
-            // The first request fetches the manifest, which shows whether the file is large.
-            let length = services.cache.recorded_length(whole);
-            let is_part = |length| {
-                pieces::sliced(&request.head.headers, Some(length), false)
-                    .is_none_or(|wanted| !pieces::is_most(&wanted, length))
-            };
-            let is_whole = request.single_range() == Some(0..u64::MAX);
-            return request.peer_file().get().is_some() || !is_whole && length.is_some_and(is_part);
-        }
-        let first = key::slice_key(whole, pieces.start);
-        if !request.fills_whole() && !request.progress.is_large.load(Ordering::Relaxed) {
-            return self.is_known_cacheable(request) || self.is_in_cluster(first);
-        }
-        let is_large = match services.cache.version_record(whole) {
-            Some(record) => {
-                self.is_recorded_as_large(request, &record, first)
-                    || pieces.len() <= AHEAD_MAX && services.cache.has_page(first)
-            }
-            None => request.rules.whole_bytes_max < u64::MAX && self.is_in_cluster(first),
-        };
-        request.progress.is_large.store(is_large, Ordering::Relaxed);
-        is_large
-    }
-
-    /// Checks whether a request without a range is served from slices, because the file does not fit on the disk.
-    fn downloads_in_slices(&self, request: &SiteRequest) -> bool {
-        let whole = request.object.key;
-        let Some(record) = self.services.cache.version_record(whole) else {
-            return false;
-        };
-        let is_large = self.is_recorded_as_large(request, &record, key::slice_key(whole, 0))
-            && validator::range_condition(&record.head.headers).is_some()
-            && !request.may_expire();
-        request.progress.is_large.store(is_large, Ordering::Relaxed);
-        request.first_slice(None).is_some()
-    }
-
-    /// Checks whether the file with this version `record` is too large to be fetched whole for `request`, and its slice
-    /// `first` may be requested.
-    fn is_recorded_as_large(&self, request: &SiteRequest, record: &Entry, first: Key) -> bool {
-        if request.is_hit(record, self.services.now()) {
-            self.record_cacheable(request, record);
-        }
-        whole_length(&record.head.headers)
-            .is_some_and(|length| request.is_sliced(length, &self.services.cache))
-            && (self.is_known_cacheable(request) || self.is_in_cluster(first))
-    }
-
-    /// Checks whether this edge or a peer has the slice with this key.
-    fn is_in_cluster(&self, slice: Key) -> bool {
-        self.services.cache.has_page(slice) || self.services.upstream.peers.is_listed(slice)
-    }
-
-    /// Checks whether the request is for a slice of an object for which slicing is currently disabled.
-    pub(crate) fn is_slicing_disabled(&self, request: &SiteRequest) -> bool {
-        let cache = &self.services.cache;
-        let slice = request.object.slice;
-        slice.is_some_and(|slice| cache.is_hit_for_pass(no_slicing_key(slice.whole)))
-    }
-
-    /// Disables slicing of `whole` for a while, because the origin does not send shareable slices of it.
-    pub(crate) fn disable_slicing(&self, whole: Key) {
-        let cache = &self.services.cache;
-        cache.start_hit_for_pass(no_slicing_key(whole));
-    }
 }
 
 #[cfg(test)]

@@ -91,6 +91,13 @@ impl AuditQueue {
         self.item_added.notify_one();
     }
 
+    /// Queues all `items`.
+    pub(crate) fn add_all(&self, items: Vec<AuditItem>) {
+        for item in items {
+            self.add(Some(Box::new(item)));
+        }
+    }
+
     /// Waits for the next queued object.
     pub(crate) async fn next(&self) -> Box<AuditItem> {
         loop {

@@ -11,8 +11,8 @@ use state::pages::is_plain;
 use upstream::shield::page_files::{FILES_MAX, FileKind, PageFile};
 
 use crate::{
-    body_start::{self, BodyCoding},
     invalidation::targets::resolve,
+    media::body_start::{self, BodyCoding},
     request::page_file::is_plain_file,
 };
 

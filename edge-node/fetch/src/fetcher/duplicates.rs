@@ -13,8 +13,7 @@ use sites::forward;
 use state::Services;
 use upstream::Upstream;
 
-use super::pieces::is_swarm_sized;
-use crate::request::SiteRequest;
+use crate::request::{SiteRequest, pieces::is_swarm_sized};
 
 /// Maximum round trip to a neighbour.
 const NEIGHBOUR_MS_MAX: f64 = 5.0;
@@ -28,7 +27,7 @@ pub(crate) struct Duplicates(Mutex<VecDeque<Key>>);
 
 impl Duplicates {
     /// Decides whether the object that `source` is sending goes only to the visitor of `request`.
-    pub(super) fn skips(
+    pub(crate) fn skips(
         &self,
         services: &Services,
         request: &SiteRequest,

@@ -6,6 +6,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use cache::{
     BodyWriter, PurgeCheck as _, Validity,
     deliver::range,
@@ -14,15 +15,16 @@ use cache::{
     policy::{part::Part, version::Version},
 };
 use futures_util::{StreamExt as _, stream::BoxStream};
-use http::{Method, StatusCode, header};
+use http::{StatusCode, header};
+use http_body::Frame;
 use http_body_util::BodyStream;
 use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout};
+use upstream::origin::OriginError;
 
-use super::response::FrameResult;
 use crate::{
-    fill::{Fetcher, pieces, slice::bytes_of},
-    request::SiteRequest,
+    fetcher::Fetcher,
+    request::{SiteRequest, pieces, slice::bytes_of},
 };
 
 /// Fewer slices are not skipped, because about as much of the origin's response is already in transit.
@@ -34,6 +36,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// How long a fill waits for the headers of a slice, or of the rest of the file.
 const HEADERS_TIMEOUT: TimeLimit = TimeLimit::from_secs(2);
 
+pub(super) type FrameResult = Result<Frame<Bytes>, OriginError>;
 type Frames = BoxStream<'static, FrameResult>;
 
 /// An origin response, and the offset in the file of its next byte.
@@ -63,11 +66,16 @@ impl OriginStream {
     }
 }
 
-impl Fetcher {
+/// The writer of a whole file from the origin, for `request`.
+pub(super) struct SliceSkipper<'a> {
+    pub(super) fetcher: &'a Fetcher,
+    pub(super) request: &'a SiteRequest,
+}
+
+impl SliceSkipper<'_> {
     /// Copies the origin's body, which has a strong ETag and a length, into `writing`.
-    pub(super) async fn pump_around_slices(
+    pub(super) async fn pump(
         &self,
-        request: &SiteRequest,
         writing: &mut BodyWriter,
         frames: Frames,
     ) -> Result<(), BodyError> {
@@ -78,13 +86,13 @@ impl Fetcher {
         };
         while writing.length() < length {
             let missing = pieces::touched(&(writing.length()..length));
-            if self.has_slice(request, missing.start)
+            if self.has_slice(missing.start)
                 && self
-                    .slices_among(request, missing.clone())
+                    .slices_among(missing.clone())
                     .nth(SKIPPED_MIN - 1)
                     .is_some()
             {
-                match self.skip_slices(request, writing).await {
+                match self.skip_slices(writing).await {
                     Some(rest) => origin = rest,
                     None => break,
                 }
@@ -104,62 +112,56 @@ impl Fetcher {
 
     /// Writes the next slices, and fetches the gaps between them. Returns the response with the rest of the file; `None` at
     /// its end, and after a failure.
-    async fn skip_slices(
-        &self,
-        request: &SiteRequest,
-        writing: &mut BodyWriter,
-    ) -> Option<OriginStream> {
+    async fn skip_slices(&self, writing: &mut BodyWriter) -> Option<OriginStream> {
         let whole = writing.entry().clone();
         let length = whole.length()?;
         let deadline = Instant::now() + PAUSE_MAX;
         while writing.length() < length {
             let rest = writing.length()..length;
             let missing = pieces::touched(&rest);
-            let next = self.slices_among(request, missing.clone()).next();
+            let next = self.slices_among(missing.clone()).next();
             match next.filter(|_| Instant::now() < deadline) {
-                Some(piece) if piece == missing.start => {
-                    self.copy_slice(request, writing, piece).await?
-                }
+                Some(piece) if piece == missing.start => self.copy_slice(writing, piece).await?,
                 Some(piece) => {
                     let end = bytes_of(piece, length).start;
-                    let mut gap = self.request_range(request, &whole, rest.start..end).await?;
+                    let mut gap = self.request_range(&whole, rest.start..end).await?;
                     while writing.length() < end && Instant::now() < deadline {
                         gap.write_until(writing, writing.length() + 1).await.ok()?;
                     }
                 }
-                None => return self.request_range(request, &whole, rest).await,
+                None => return self.request_range(&whole, rest).await,
             }
         }
         None
     }
 
     /// Checks whether a slice is stored or being fetched.
-    fn has_slice(&self, request: &SiteRequest, piece: u32) -> bool {
+    fn has_slice(&self, piece: u32) -> bool {
         !self
+            .fetcher
             .services
             .cache
-            .is_absent(key::slice_key(request.object.key, piece))
+            .is_absent(key::slice_key(self.request.object.key, piece))
     }
 
-    fn slices_among(&self, request: &SiteRequest, pieces: Range<u32>) -> impl Iterator<Item = u32> {
+    fn slices_among(&self, pieces: Range<u32>) -> impl Iterator<Item = u32> {
         pieces
             .take(HORIZON_PIECES)
-            .filter(|piece| self.has_slice(request, *piece))
+            .filter(|piece| self.has_slice(*piece))
     }
 
     /// Requests a `range` of the version of `whole`.
-    async fn request_range(
-        &self,
-        request: &SiteRequest,
-        whole: &Entry,
-        range: Range<u64>,
-    ) -> Option<OriginStream> {
+    async fn request_range(&self, whole: &Entry, range: Range<u64>) -> Option<OriginStream> {
         let stored = &whole.head.headers;
-        let mut headers = self.whole_object_headers(request);
+        let mut headers = self.fetcher.whole_object_headers(self.request);
         headers.insert(header::RANGE, range::header_value(&range, whole.length()?));
         headers.insert(header::IF_RANGE, stored.get(header::ETAG)?.clone());
-        let sending = self.request_origin(None, request, Method::GET, headers);
-        let (response, _) = timeout(HEADERS_TIMEOUT.get(), sending).await.ok()?.ok()?;
+        let sending = self.fetcher.request_origin(self.request, headers);
+        let response = timeout(HEADERS_TIMEOUT.get(), sending)
+            .await
+            .ok()?
+            .ok()?
+            .message;
         let is_wanted = response.status() == StatusCode::PARTIAL_CONTENT
             && Part::of(response.headers())?.range == range
             && Version::strong(response.headers())? == Version::strong(stored)?;
@@ -170,19 +172,15 @@ impl Fetcher {
     }
 
     /// Returns a slice of the version of `whole`. This node signs the whole body, so it must have fetched the slice too.
-    async fn own_slice(
-        &self,
-        request: &SiteRequest,
-        whole: &Entry,
-        piece: u32,
-    ) -> Option<Arc<Entry>> {
-        let request = request.for_slice(piece, &self.services);
+    async fn own_slice(&self, whole: &Entry, piece: u32) -> Option<Arc<Entry>> {
+        let request = self.request.for_slice(piece, &self.fetcher.services);
         let finding = self
+            .fetcher
             .services
             .cache
             .arriving_or_stored(request.object.key, &request.head.headers);
         let slice = timeout(HEADERS_TIMEOUT.get(), finding).await.ok()??;
-        let is_usable = slice.head.fetched_by == self.services.me
+        let is_usable = slice.head.fetched_by == self.fetcher.services.me
             && slice.head.selected_by == whole.head.selected_by
             && Version::strong(&slice.head.headers)? == Version::strong(&whole.head.headers)?
             && request.validity(&slice) == Validity::Good;
@@ -190,17 +188,15 @@ impl Fetcher {
     }
 
     /// Writes the rest of `piece` from its slice.
-    async fn copy_slice(
-        &self,
-        request: &SiteRequest,
-        writing: &mut BodyWriter,
-        piece: u32,
-    ) -> Option<()> {
+    async fn copy_slice(&self, writing: &mut BodyWriter, piece: u32) -> Option<()> {
         let whole = writing.entry().clone();
-        let slice = self.own_slice(request, &whole, piece).await?;
+        let slice = self.own_slice(&whole, piece).await?;
         let bytes = bytes_of(piece, whole.length()?);
         let rest = writing.length() - bytes.start..bytes.end - bytes.start;
-        let mut chunks = slice.open(rest, &self.services.cache).ok()?.into_stream();
+        let mut chunks = slice
+            .open(rest, &self.fetcher.services.cache)
+            .ok()?
+            .into_stream();
         while let Some(chunk) = chunks.next().await {
             writing.write(chunk.ok()?).await.ok()?;
         }

@@ -4,26 +4,30 @@ use std::{borrow::Cow, time::Duration};
 
 use cache::{
     entry::{self, Head},
+    key,
     tiers::distrust::Distrust,
     vary,
 };
 use cluster::{
     object::manifest::Manifest,
     purge::{Position, Verdict},
+    site::rules::Shield,
 };
 use http::{HeaderMap, HeaderValue, header};
 use runtime::timer::TimeLimit;
 use sites::forward;
-use tokio::time::Instant;
 use tracing::debug;
 use upstream::{
     http_client::OnInterim,
     peers::selection::Candidate,
-    shield::protocol::{Forwarded, ShieldRequest},
+    shield::{
+        protocol::{Forwarded, ShieldRequest},
+        route::ShieldRoute,
+    },
 };
 
 use super::Fetcher;
-use crate::request::SiteRequest;
+use crate::request::{SiteRequest, slice::RangeMode};
 
 /// The time that a fill through shields may take beyond the timeouts of its origin.
 const SHIELD_ALLOWANCE: Duration = Duration::from_secs(2);
@@ -67,12 +71,6 @@ impl SiteRequest {
         }
     }
 
-    /// Returns the deadline for a fill through shields. The timer starts with the first request to a shield.
-    pub(crate) fn deadline(&self) -> Instant {
-        let deadline = &self.progress.deadline;
-        *deadline.get_or_init(|| Instant::now() + self.shield_timeout())
-    }
-
     /// Returns the timeout for a fill through shields: the origin's timeouts plus an allowance for reaching the shield.
     /// A shield gives up slightly earlier and reports the reason.
     pub(crate) fn shield_timeout(&self) -> Duration {
@@ -88,6 +86,41 @@ impl SiteRequest {
 }
 
 impl Fetcher {
+    /// Returns the shields for this request. There are none if its response is unlikely to serve other edges, if it may
+    /// not be forwarded as it is, or if a shield would compute another key.
+    pub(crate) fn route(&self, request: &SiteRequest, mode: RangeMode) -> ShieldRoute {
+        let wants_part =
+            !request.fills_whole(mode) && request.head.headers.contains_key(header::RANGE);
+        // With the other settings, shields see no `Authorization`.
+        let shares_tokens = request.site().shield() == Shield::Auto || request.rules.share_bodies;
+        let stays_here = request.is_authorized()
+            && (!shares_tokens
+                || request.may_be_signed()
+                || request.site.access.has_identity(&request.head.headers));
+        if wants_part || stays_here {
+            return ShieldRoute::new();
+        }
+        let shields = &self.services.upstream.shields;
+        let level = request.requester.level;
+        let mut route = shields.route(request.site(), request.object.url_key, level);
+        let distrust = self.services.cache.distrusted();
+        let now_ms = self.services.now();
+        route.retain(|shield| !distrust.has(&shield.id, now_ms));
+        let may_forward = || {
+            let site = &request.site().name;
+            let rules = &request.site.key;
+            let target = request.target();
+            let headers = self.fill_headers(request);
+            let key = key::key(site, request.host_in_key(), target, &headers, rules);
+            shields.may_forward(target, &headers) && key == request.object.url_key
+        };
+        if route.is_empty() || may_forward() {
+            route
+        } else {
+            ShieldRoute::new()
+        }
+    }
+
     /// Returns the headers that a shield gets for `request`.
     pub(crate) fn shield_headers(&self, request: &SiteRequest) -> HeaderMap {
         let mut headers = self.fill_headers(request);
