@@ -2,7 +2,7 @@
 //!
 //! - `hold` and digests are served from storage only, without a request to another node. A request for a piece that is
 //!   still arriving waits briefly for it.
-//! - `fill` goes to the shield of a key. The shield may contact shields of a lower level, the origin
+//! - `fill` goes to the shield of a key. The shield may contact holders, shields of a lower level, the origin
 //!   ([`PeerService::serve`]), and the nodes among which it distributes the pieces of a large object, but no other node. So
 //!   requests between nodes cannot loop.
 //! - `page-files` is served from storage, or like a `fill` for each file.

@@ -1,14 +1,14 @@
 //! The visitor's path. This file has the phases of a request, in order:
 //!
-//! 1. [`Proxy::handle`] starts its accounting.
+//! 1. [`Proxy::respond`] starts its accounting.
 //! 2. [`Proxy::dispatch`] validates it, and gets its site and its [plan](sites::plan).
-//! 3. [`Proxy::complete`] applies the access checks. Those for misses follow in its [`Gate`], if it needs the origin.
+//! 3. [`Proxy::apply_access_rules`] applies the access checks. Those for misses follow in its [`Gate`], if it needs the origin.
 //! 4. [`Proxy::serve`] carries out the plan's action: this node's own response, a pass, or a lookup, for which a
 //!    [`VisitorSearch`](fetch::VisitorSearch) finds or fetches the object.
 //! 5. [`Proxy::finish`] turns an error into a response, and applies the site's response headers.
 //!
-//! A client always reads from an entry, complete or growing, so the same code delivers a hit, a miss and a coalesced
-//! request.
+//! A cacheable response is always read from an entry, complete or growing, so the same code delivers a hit, a miss and
+//! a coalesced request.
 //!
 //! The modules form layers. Each uses only those that come later in this list:
 //!
@@ -220,7 +220,7 @@ impl Proxy {
             || request.version() < Version::HTTP_2 && !request.body().is_end_stream();
         let (mut site_request, upgrade, body) =
             match self.receive(request, connection, flaw, in_flight.identity()) {
-                Ok(received) => received,
+                Ok((request, upgrade, body)) => (Arc::new(request), upgrade, body),
                 Err(error) => {
                     return self.error_response(None, format!("{method} {uri}"), &error, closes);
                 }
@@ -229,11 +229,10 @@ impl Proxy {
         let has_body = !body.is_end_stream();
         let mut body = Some(body);
         let mut cookies = Vec::new();
-        let completed = self
-            .complete(&mut site_request, &mut body, &mut cookies)
-            .await;
+        let unshared = Arc::get_mut(&mut site_request).expect("the request is new");
+        let admitted = (self.apply_access_rules(unshared, &mut body, &mut cookies)).await;
         let mut gate = Gate::new(self, site_request, cookies);
-        let result = match completed {
+        let result = match admitted {
             Ok(()) => self.serve(&mut gate, upgrade, body, has_body).await,
             Err(error) => Err(error),
         };
@@ -249,7 +248,7 @@ impl Proxy {
 
     /// Applies the access rules, which may add an identity, and checks the purge state. The request does not change after
     /// that.
-    async fn complete(
+    async fn apply_access_rules(
         &self,
         request: &mut SiteRequest,
         body: &mut Option<RequestBody>,

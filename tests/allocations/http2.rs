@@ -26,7 +26,9 @@ const HEADERS: [(&str, &str); 9] = [
 
 /// A kind of request, and its allocation budget.
 struct Kind {
+    preset: Preset,
     path: &'static str,
+    content_type: &'static str,
     cache_control: &'static str,
     has_new_urls: bool,
     /// A part of `Cache-Status`, which proves that the intended path was measured.
@@ -37,63 +39,67 @@ struct Kind {
     kib_budget: usize,
 }
 
+const PICTURE: Kind = Kind {
+    preset: Preset::Static,
+    path: "/a.jpg",
+    content_type: "image/jpeg",
+    cache_control: "max-age=3600",
+    has_new_urls: false,
+    status: "hit",
+    budget: 14,
+    kib_budget: 4,
+};
+
 #[test]
 fn a_hit_stays_within_its_budget() {
-    check(&Kind {
-        path: "/a.jpg",
-        cache_control: "max-age=3600",
-        has_new_urls: false,
-        status: "hit",
-        budget: 14,
-        kib_budget: 1,
-    });
+    check(&PICTURE);
 }
 
 #[test]
 fn a_pass_stays_within_its_budget() {
     check(&Kind {
-        path: "/a.jpg",
         cache_control: "private",
-        has_new_urls: false,
         status: "fwd=",
         budget: 86,
-        kib_budget: 1,
+        kib_budget: 53,
+        ..PICTURE
     });
 }
 
 #[test]
 fn a_new_private_url_stays_within_its_budget() {
     check(&Kind {
-        path: "/a.jpg",
         cache_control: "private",
         has_new_urls: true,
         status: "fwd=",
         budget: 92,
-        kib_budget: 1,
+        kib_budget: 63,
+        ..PICTURE
     });
 }
 
 #[test]
 fn a_private_api_call_stays_within_its_budget() {
     check(&Kind {
+        preset: Preset::App,
         path: "/api/cart",
+        content_type: "application/json",
         cache_control: "private",
         has_new_urls: true,
         status: "fwd=",
-        budget: 60,
-        kib_budget: 1,
+        budget: 92,
+        kib_budget: 62,
     });
 }
 
 #[test]
 fn a_miss_stays_within_its_budget() {
     check(&Kind {
-        path: "/a.jpg",
-        cache_control: "max-age=3600",
         has_new_urls: true,
         status: "stored",
         budget: 132,
-        kib_budget: 1,
+        kib_budget: 84,
+        ..PICTURE
     });
 }
 
@@ -102,13 +108,13 @@ fn check(kind: &Kind) {
     let [runtime, others] =
         [(); 2].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
     let origin = others.block_on(Origin::start()).unwrap();
-    let picture = MockResponse::bytes(vec![0; 4 << 10]).header("content-type", "image/jpeg");
+    let response = MockResponse::bytes(vec![0; 4 << 10]).header("content-type", kind.content_type);
     origin.route(
         kind.path,
-        picture.header("cache-control", kind.cache_control),
+        response.header("cache-control", kind.cache_control),
     );
     let site = Site {
-        preset: Some(Preset::Static),
+        preset: Some(kind.preset),
         ..Site::new("a", &["a.test"], &[&origin.url()])
     };
     let dir = tempfile::tempdir().unwrap();

@@ -290,7 +290,13 @@ impl Filler {
 impl Drop for Filler {
     fn drop(&mut self) {
         if !self.concluded {
-            self.conclude(abandoned());
+            // Before the fill begins, the filler belongs to a request, whose client may have disconnected.
+            let has_begun = self.fill.has_begun();
+            self.conclude(if has_begun {
+                abandoned()
+            } else {
+                Outcome::Retry
+            });
         }
         self.release();
     }

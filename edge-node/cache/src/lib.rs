@@ -320,7 +320,7 @@ impl Cache {
         Some(Filler::new(self, key, None, fill))
     }
 
-    /// Checks whether [`Cache::claim_absent`] would succeed, without starting a fill.
+    /// Checks whether `key` is neither stored, being fetched nor hit-for-pass.
     pub fn is_absent(&self, key: Key) -> bool {
         !self.is_hit_for_pass(key) && self.is_absent_among(&self.fills(), key)
     }

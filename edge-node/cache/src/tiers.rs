@@ -270,7 +270,8 @@ impl Cache {
         self.hit_for_pass().stop(key);
     }
 
-    /// Remembers that responses for `key` may be shared, although no fresh one is stored whole.
+    /// Remembers that responses for `key` may be shared, although no fresh one is stored whole. Storing an object
+    /// does not mark it.
     pub fn mark_cacheable(&self, key: Key) {
         self.shared.cacheable.insert(key);
     }

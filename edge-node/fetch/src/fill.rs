@@ -229,7 +229,10 @@ impl Fill {
                 Step::End(end)
             }
             Ok(None) => otherwise.map_or_else(|| self.upstream(), |end| Step::End(*end)),
-            Err(taken_down) => Step::End(End::Fail(taken_down)),
+            Err(taken_down) => {
+                self.own = Own::Nothing;
+                Step::End(End::Fail(taken_down))
+            }
         }
     }
 

@@ -28,7 +28,7 @@ use crate::{
     request::{SiteRequest, miss::Miss, validity::Validators},
 };
 
-/// Maximum number of cache lookups per request. A request starts over if the entry or fill it found does not suit it.
+/// Maximum number of rounds of each lookup loop. A request starts over if the entry or fill it found does not suit it.
 pub(crate) const ROUNDS_MAX: usize = 4;
 
 /// The way to serve a request.

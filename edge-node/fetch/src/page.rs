@@ -86,6 +86,15 @@ impl Page {
         }
     }
 
+    /// Checks whether `request` is for a page whose files would follow it from a distant edge.
+    pub(crate) fn is_distant(fetcher: &Arc<Fetcher>, request: &Arc<SiteRequest>) -> bool {
+        let page = || Self {
+            fetcher: fetcher.clone(),
+            request: request.clone(),
+        };
+        request.is_for_page() && page().source(request).is_some()
+    }
+
     /// Receives the files that this edge lacks, if the page comes from a distant edge.
     async fn request_files(self, _slot: FillSlot) -> Option<()> {
         let page = &self.request;

@@ -10,6 +10,7 @@ use cache::{
     policy::{self, UnstorableReason, refusals::Refusal},
 };
 use http::{HeaderMap, Method, Response, StatusCode, header};
+use runtime::request_error::ServeError;
 use sites::{forward, rules::selection::Selection};
 use upstream::{
     http_client,
@@ -44,10 +45,16 @@ impl Pass<'_> {
     pub fn may_be_cacheable(self) -> bool {
         let request = self.request;
         let headers = &request.head.headers;
-        // A fill would remove the conditions for a URL that is known to be cacheable.
+        // A fill would remove the conditions for a URL that is known to be cacheable. A 304 does not show why a URL is
+        // hit-for-pass, so it must not end that.
         let is_sent_unchanged = || {
             !headers.contains_key(header::RANGE)
                 && !request.may_be_signed()
+                && !self
+                    .fetcher
+                    .services
+                    .cache
+                    .is_hit_for_pass(request.object.key)
                 && !self.fetcher.is_known_cacheable(request)
         };
         request.head.method == Method::GET
@@ -173,8 +180,12 @@ impl Pass<'_> {
     }
 
     /// Starts a fill that stores `response`. Returns its entry, or the response itself if it is not stored after all;
-    /// `None` if the fill has failed.
-    pub async fn adopt(self, response: UpstreamResponse) -> Option<Found> {
+    /// `None` if it is lost.
+    ///
+    /// # Errors
+    ///
+    /// The fill fails.
+    pub async fn adopt(self, response: UpstreamResponse) -> Result<Option<Found>, ServeError> {
         let fetcher = self.fetcher;
         let request = self.request;
         let slot = fetcher
@@ -187,21 +198,30 @@ impl Pass<'_> {
             None => None,
         };
         let Some((filler, slot)) = claim else {
-            return Some(Found::Private(Box::new(response)));
+            return Ok(Some(Found::Private(Box::new(response))));
         };
+        // An invalidation cancels only running fills. That of a POST itself precedes its response.
+        let cache = &fetcher.services.cache;
+        if request.head.method == Method::GET
+            && cache.predates_invalidation(request.object.key, response.moment.ms)
+        {
+            filler.retry_lookups();
+            return Ok(Some(Found::Private(Box::new(response))));
+        }
         let waiter = filler.follow();
         let fill = Fill::new(fetcher, filler, request, self.miss, slot).adopt(response);
         match fill.outcome(waiter).await {
-            (_, Own::Response(response)) => Some(Found::Private(response)),
+            (_, Own::Response(response)) => Ok(Some(Found::Private(response))),
             (Outcome::Shared(entry), Own::Headers(headers)) => {
-                let permit = request.confirmed(&entry)?;
-                let delivery = DeliveryInfo {
+                let delivery = |permit| DeliveryInfo {
                     own_headers: Some(headers),
                     ..DeliveryInfo::filled(permit, true, self.miss.fwd, entry.head.status)
                 };
-                Some(Found::Entry(entry, delivery))
+                let delivery = request.confirmed(&entry).map(delivery);
+                Ok(delivery.map(|delivery| Found::Entry(entry, delivery)))
             }
-            _ => None,
+            (Outcome::Failed(error), _) => Err(error),
+            _ => Ok(None),
         }
     }
 }

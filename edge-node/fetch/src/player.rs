@@ -348,7 +348,11 @@ impl Player {
         (fetcher.viewers).record_fetched_ahead(&request, &file, services.now());
         request.check_purge_state().await;
         let request = Arc::new(request);
-        let found = Search::new(fetcher, &request).find_shared().await.ok()?;
+        let mut search = Search::new(fetcher, &request);
+        if search.needs_slices() {
+            return None;
+        }
+        let found = search.find_shared().await.ok()?;
         prefetch::judge(fetcher, &request, &found);
         let Found::Entry(entry, _) = found else {
             return None;

@@ -439,6 +439,10 @@ impl Slices {
             Ok(Found::Private(response)) if response.status().is_server_error() => {
                 Ok(Found::Private(response))
             }
+            // A player cannot solve a challenge.
+            Err(error) if error.kind == Kind::OriginOverloaded => {
+                Err(ServeError::new(Kind::OriginBusy, ""))
+            }
             Err(error) if error.kind != Kind::Internal && !fetcher.admission.is_shutting_down() => {
                 Err(error)
             }

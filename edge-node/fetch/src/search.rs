@@ -14,6 +14,7 @@ use state::metrics::Outcome;
 use crate::{
     fetcher::Fetcher,
     lookup::{Found, ROUNDS_MAX, Search, delivery::DeliveryInfo},
+    page::Page,
     player::PlayerRequest,
     request::{SiteRequest, miss::Miss, slice::RangeMode},
 };
@@ -118,7 +119,7 @@ impl<'a> VisitorSearch<'a> {
                 None => (role, Some(entry)),
             },
             // Another request may have found meanwhile that the object is cacheable.
-            Lookup::Absent(filler) if self.prefers_slices() => {
+            Lookup::Absent(filler) if self.miss().fwd != Fwd::Stale && self.prefers_slices() => {
                 filler.retry_lookups();
                 return Ok(Some(self.try_slices()));
             }
@@ -155,7 +156,8 @@ impl<'a> VisitorSearch<'a> {
     }
 
     /// Checks whether the request has credentials, and nothing suggests that its response may be shared. It then starts no
-    /// fill, so that nobody waits for it. If the response is cacheable after all, it is [adopted](crate::Pass::adopt).
+    /// fill, so that nobody waits for it. If the response is cacheable after all, [`Pass`](crate::Pass) adopts it or
+    /// marks its URL.
     fn is_likely_personal(&self) -> bool {
         let services = &self.search.fetcher.services;
         let request = self.search.request;
@@ -172,6 +174,8 @@ impl<'a> VisitorSearch<'a> {
             && !services.cache.is_cacheable(key)
             && !services.upstream.peers.is_listed(key)
             && !is_for_file()
+            // A relay would send neither a page that may be stored nor its files.
+            && !Page::is_distant(self.search.fetcher, request)
     }
 
     /// Returns the result for a `stale` object, if the request does not wait for its revalidation. With a `permit`, the
@@ -264,7 +268,9 @@ fn revalidate_in_background(
 ) {
     // The visitor does not wait for the revalidation, so it need not carry the visitor's range.
     let request = if request.head.headers.contains_key(header::RANGE) {
-        &Arc::new(request.for_whole(fetcher.services.now()))
+        let mut whole = request.for_whole(fetcher.services.now());
+        whole.head.method = request.head.method.clone();
+        &Arc::new(whole)
     } else {
         request
     };

@@ -138,7 +138,8 @@ impl Proxy {
         let body = match body.filter(|body| !body.is_end_stream()) {
             // The server may speak first, so do not wait for the client's first message.
             Some(body) if let Some(refusal) = call_refusal.clone() => {
-                Some(Box::pin(self.inspect_call(site_request, body, refusal)).await?)
+                let inspecting = self.inspect_call(site_request, body, refusal, &mut gate.cookies);
+                Some(Box::pin(inspecting).await?)
             }
             None if is_call => None,
             body => upload::content(body, &site_request.head, &mut headers).await,
@@ -213,7 +214,7 @@ impl Proxy {
         headers: &HeaderMap,
     ) -> Result<Response<Payload>, ServeError> {
         let request = pass.request;
-        let response = match pass.adopt(response).await {
+        let response = match pass.adopt(response).await? {
             Some(Found::Entry(entry, delivery)) => {
                 self.deliver(request, headers, &entry, delivery).await?
             }

@@ -88,7 +88,7 @@ pub use self::{
     pieces::PieceStream,
     report::AvoidedPeer,
 };
-use crate::{control_plane::ControlPlanes, events::Events, locked};
+use crate::{control_plane::ControlPlanes, events::Events};
 
 /// The other edges of the cluster. Clones share everything.
 #[derive(Clone)]

@@ -24,11 +24,12 @@ use tokio::{
 };
 
 use crate::{
-    SECOND, heard_of,
-    peers::shield::{one_region, path_at, settled},
+    SECOND, alone, heard_of,
+    peers::shield::{file_at, one_region, path_at, settled},
 };
 
 const PATH: &str = "/film";
+const MEMBER: (&str, &str) = ("cookie", "ann=1");
 
 /// Spawns a visitor that downloads all of `url`.
 fn visit(url: String) -> JoinHandle<HashedResponse> {
@@ -188,6 +189,60 @@ async fn a_body_truncated_by_the_origin_arrives_complete() {
         assert_eq!(ranges.len(), 2 + failures as usize, "{ranges:?}");
         assert!(ranges[1..].iter().all(Option::is_some), "{ranges:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_members_private_range_does_not_continue_a_shared_body() {
+    let (origin, cluster) = alone().await;
+    let edge = &cluster.edges[0];
+    let [shared, private] = [86, 87].map(|seed| Pattern::new(seed, 900 << 10));
+    let file = |body| MockResponse::pattern(body).header("etag", "\"1\"");
+    let for_all = file(&shared).max_age(600);
+    let own = file(&private).header("cache-control", "private");
+    origin.route_by("/a.pdf", move |seen| {
+        match (seen.header("cookie"), seen.header("range")) {
+            (None, _) => for_all.clone().into(),
+            (Some(_), None) => for_all.clone().cut_after(300_000).into(),
+            (Some(_), Some(_)) => own.clone().into(),
+        }
+    });
+    assert!(edge.get_with("/a.pdf", &[MEMBER]).await.is_err());
+    assert_eq!(visit(edge.url("/a.pdf")).await.unwrap().hash, shared.hash());
+}
+
+/// The file has a guessed lifetime, so the member gets the copy that the shield is fetching for a guest.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guests_copy_is_resumed_without_the_members_credentials() {
+    let origin = Origin::start().await.unwrap();
+    let mut cluster = settled(one_region(2, &origin.url(), Shield::Region)).await;
+    let path = file_at(&cluster.edges[0], "a").await;
+    let [shared, private] = [86, 87].map(|seed| Pattern::new(seed, 900 << 10));
+    let [for_guests, own] = [&shared, &private].map(|body| {
+        MockResponse::pattern(body)
+            .header("content-type", "application/pdf")
+            .header("last-modified", "Mon, 01 Jun 2020 00:00:00 GMT")
+            .header("etag", "\"1\"")
+    });
+    origin.route_by(&path, move |seen| {
+        match (seen.header("cookie"), seen.header("range")) {
+            (None, None) => for_guests.clone().slowly(128 << 10, SECOND * 10).into(),
+            (None, Some(_)) => for_guests.clone().into(),
+            (Some(_), _) => own.clone().into(),
+        }
+    });
+    let mut streams = Vec::new();
+    for (edge, lines) in cluster.edges.iter().zip(["", "cookie: ann=1\r\n"]) {
+        let mut stream = TcpStream::connect(edge.http).await.unwrap();
+        let request =
+            format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\n{lines}connection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_exact(&mut [0; 4096]).await.unwrap();
+        streams.push(stream);
+    }
+    cluster.edges[0].kill9().await.unwrap();
+    let mut received = Vec::new();
+    streams[1].read_to_end(&mut received).await.unwrap();
+    assert!(received.ends_with(&shared.bytes()[4096..]));
 }
 
 /// The shield dies mid-body, and the origin's second response starts like its first. Neither has an ETag.

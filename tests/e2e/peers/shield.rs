@@ -68,8 +68,17 @@ async fn shield_of(edge: &Node, path: &str) -> String {
 
 /// Returns a path for which `edge` is the region's shield.
 pub(crate) async fn path_at(edge: &Node, name: &str) -> String {
+    first_at(edge, |n| format!("/{name}-{n}")).await
+}
+
+/// Like [`path_at`], with the extension of a static file. Even a member's first request for it goes through the shield.
+pub(crate) async fn file_at(edge: &Node, name: &str) -> String {
+    first_at(edge, |n| format!("/{name}-{n}.pdf")).await
+}
+
+async fn first_at(edge: &Node, numbered: impl Fn(u32) -> String) -> String {
     for n in 0..200 {
-        let path = format!("/{name}-{n}");
+        let path = numbered(n);
         if shield_of(edge, &path).await == edge.id {
             return path;
         }

@@ -369,7 +369,7 @@ impl GrowingBody {
         locked(&self.state).unstored = true;
     }
 
-    /// Returns how many bytes have arrived beyond the position of the first reader.
+    /// Returns how many bytes have arrived beyond the position of the furthest reader.
     pub(crate) fn lead(&self) -> u64 {
         let first = locked(&self.state).followers.values().max().copied();
         self.length().saturating_sub(first.unwrap_or(0))
@@ -411,8 +411,10 @@ impl GrowingBody {
                 return has_readers;
             }
             let length = self.length();
-            let followers = &mut locked(&self.state).followers;
-            if followers.values().any(|position| *position >= length) {
+            let mut state = locked(&self.state);
+            let readable = length.min(state.withheld.unwrap_or(length));
+            let followers = &mut state.followers;
+            if followers.values().any(|position| *position >= readable) {
                 followers.retain(|_, position| {
                     piece_index(*position) + WINDOW_PIECES > piece_index(length)
                 });

@@ -79,10 +79,21 @@ async fn a_body_over_the_limit_reaches_its_waiters_and_is_not_kept() {
 }
 
 #[tokio::test]
+async fn waiters_try_again_if_the_leader_leaves_before_the_fill_begins() {
+    let dir = tempfile::tempdir().unwrap();
+    let cache = open(dir.path(), 1 << 30);
+    let filler = filler(&cache).await;
+    let waiter = filler.follow();
+    drop(filler);
+    assert!(matches!(waiter.outcome().await, Outcome::Retry));
+}
+
+#[tokio::test]
 async fn dropped_fill_fails_its_waiters() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 1 << 30);
     let filler = filler(&cache).await;
+    filler.set_reach(0);
     let waiter = filler.follow();
     drop(filler);
     let Outcome::Failed(error) = waiter.outcome().await else {

@@ -127,6 +127,10 @@ impl Fill {
         }
     }
 
+    pub(crate) fn has_begun(&self) -> bool {
+        !matches!(*locked(&self.state), State::Running { reach: None, .. })
+    }
+
     pub(crate) fn set_reach(&self, level: u8) {
         if let State::Running { reach, waiters } = &mut *locked(&self.state) {
             // A fill's level only decreases, so a request that was allowed to wait for this fill never has to stop

@@ -65,10 +65,17 @@ async fn fetch_by_rules(
         host: &normal_host(host),
         path: uri.path(),
     };
-    let plan = (site.origin_plan(url, uri.query(), selection))
+    // The plan and the future for substitutes are boxed, because they are large, and most requests need neither.
+    let (of_path, substitutes) = (site.origin_plan(url, uri.query(), selection))
+        .map(|plan| {
+            (
+                plan.site.clone(),
+                plan.has_substitutes().then(|| Box::new(plan)),
+            )
+        })
         .ok_or_else(|| invalid("the path is ambiguous under the site's rules"))?;
     let object = SiteObject {
-        site: &*plan.site.clone(),
+        site: &*of_path,
         key,
         host,
     };
@@ -76,12 +83,9 @@ async fn fetch_by_rules(
         site.reverse_locations(url, selection, response.headers_mut());
         response
     };
-    if plan.has_substitutes() {
-        // Boxed, because this future is large, and most requests do not need it.
-        return Box::pin(fetch_with_substitutes(
-            origins, object, plan, request, slot, reverse,
-        ))
-        .await;
+    if let Some(plan) = substitutes {
+        let fetching = fetch_with_substitutes(origins, object, *plan, request, slot, reverse);
+        return Box::pin(fetching).await;
     }
     origins
         .fetch(object.site, key, host, request, slot)

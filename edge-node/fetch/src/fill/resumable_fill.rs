@@ -80,7 +80,7 @@ impl<'a> ResumableFill<'a> {
 
     /// Resumes, at a piece boundary, a body that only `holder` has. The holder is asked to forward the rest, so that it
     /// can distribute it among all nodes that currently want it. Each piece must match the `manifest`.
-    pub(crate) async fn resume_from_holder(mut self, manifest: Manifest, holder: &Candidate) {
+    pub(crate) async fn continue_in_swarm(mut self, manifest: Manifest, holder: &Candidate) {
         let shield = ShieldTarget {
             id: holder.id.clone(),
             addr: holder.addr.clone(),
@@ -90,7 +90,8 @@ impl<'a> ResumableFill<'a> {
             "switching to the only holder as a shield",
         ));
         self.verifier = Some(Box::new(PieceVerifier::new(Arc::new(manifest))));
-        self.end(rest, std::slice::from_ref(&shield)).await;
+        self.finish_or_resume(rest, std::slice::from_ref(&shield))
+            .await;
     }
 
     /// Commits the complete body, if it matches its digest headers and its author's signature.
@@ -164,7 +165,7 @@ impl<'a> ResumableFill<'a> {
     }
 
     /// Completes the body, or resumes it from other sources if it stopped early.
-    pub(crate) async fn end(
+    pub(crate) async fn finish_or_resume(
         mut self,
         mut stopped: Result<(), StopReason>,
         others: &[ShieldTarget],

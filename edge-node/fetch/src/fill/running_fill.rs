@@ -56,6 +56,7 @@ impl RunningFill {
                 outcome => outcome,
             }
         });
+        // Dropping `rest` moves it to its own task.
         (outcome.await, own)
     }
 

@@ -119,7 +119,7 @@ impl ObjectWriter<'_> {
                 resumable.set_metadata(body.head.about.clone());
                 let source = BodySource::Shield(body, &shield);
                 let written = Box::pin(resumable.write_rest(Bytes::new(), source)).await;
-                Box::pin(resumable.end(written, &others)).await;
+                Box::pin(resumable.finish_or_resume(written, &others)).await;
             }
             ObjectBody::Holders(copy) => {
                 if self.should_swarm(&copy) {
@@ -133,7 +133,7 @@ impl ObjectWriter<'_> {
         self.fetcher.audits.add(object.to_audit);
     }
 
-    /// Shares an object whose body the node `source` is sending.
+    /// Shares an object whose body the node `source` is sending. It may not be stored if that is a neighbour.
     fn share_copy(
         &self,
         filler: Filler,
@@ -191,7 +191,7 @@ impl ObjectWriter<'_> {
             Ok(()) => Box::pin(writing.commit()).await,
             Err(BodyError::Source(error)) if can_resume(&writing.entry().head) => {
                 let body = ResumableFill::new(fetcher, request, writing);
-                Box::pin(body.end(Err(StopReason::SourceFailed(error)), &[])).await;
+                Box::pin(body.finish_or_resume(Err(StopReason::SourceFailed(error)), &[])).await;
             }
             Err(error) => {
                 debug!(uri = %request.head.uri, %error, "fill ended early");
@@ -227,7 +227,7 @@ impl ObjectWriter<'_> {
             }
             drop(in_progress);
             let body = ResumableFill::new(self.fetcher, self.request, writing);
-            return Box::pin(body.resume_from_holder(manifest, &holders[0])).await;
+            return Box::pin(body.continue_in_swarm(manifest, &holders[0])).await;
         }
         // Discard the holder's open stream if it does not reach the wanted pieces, as after it failed at its only
         // piece.

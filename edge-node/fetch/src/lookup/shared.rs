@@ -1,7 +1,7 @@
 //! The search for an object that all may share: for another node that uses this one as its shield, for a slice, or for a
 //! file that a player will need. Unlike a visitor, such a request gets no stale object while the origin works.
 
-use cache::{FillRole, Lookup, entry::Entry};
+use cache::{FillRole, Lookup, deliver::cache_status::Fwd, entry::Entry};
 use runtime::request_error::ServeError;
 use sites::forward;
 use state::metrics::Outcome;
@@ -76,11 +76,16 @@ impl Search<'_> {
 
     /// Checks whether another node has forwarded a visitor's request for a file that is cached in slices.
     fn is_served_in_slices(&self) -> bool {
+        self.request.requester.forwarder.is_some()
+            && self.miss.fwd != Fwd::Stale
+            && self.needs_slices()
+    }
+
+    /// Checks whether visitors get the object from slices, so that a fill of all of it would serve nobody.
+    pub(crate) fn needs_slices(&self) -> bool {
         let fetcher = self.fetcher;
-        let request = self.request;
-        request.requester.forwarder.is_some()
-            && (fetcher.slicing_mode(request, &self.miss).is_some()
-                || fetcher.needs_confirmation(request))
+        fetcher.slicing_mode(self.request, &self.miss).is_some()
+            || fetcher.needs_confirmation(self.request)
     }
 
     /// Checks whether the request may wait for this body without a deadlock: the body is complete, or none of its

@@ -8,6 +8,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use cache::{
     Cache, Outcome,
+    headers::cookie,
     key::spelling::SpelledUrl,
     policy::{
         UnstorableReason, credentials,
@@ -15,7 +16,7 @@ use cache::{
     },
 };
 use cluster::{object::key::Key, wire::CredentialName};
-use http::{Response, header};
+use http::{HeaderMap, Response, header};
 use upstream::origin::OriginBody;
 
 use super::{SiteRequest, miss::Miss, player::is_blocking_reload};
@@ -113,6 +114,17 @@ impl SiteRequest {
 
     pub(crate) fn has_credentials(&self) -> bool {
         self.credential_names().next().is_some()
+    }
+
+    /// Makes `headers`, which derive from this request's, those of a guest.
+    pub(crate) fn remove_credentials(&self, headers: &mut HeaderMap) {
+        for name in self.credential_names() {
+            if name == header::COOKIE {
+                cookie::retain(headers, |name| self.site.key.has_cookie(name));
+            } else {
+                headers.remove(name);
+            }
+        }
     }
 
     pub(super) fn credential_names(&self) -> impl Iterator<Item = &str> {

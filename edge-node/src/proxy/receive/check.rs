@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cluster::site::origin::Origin;
 use fetch::SiteRequest;
 use http::{HeaderMap, HeaderValue, Method, Response, Version, header};
-use runtime::request_error::{Kind, ServeError};
+use runtime::request_error::Kind;
 use serve::body::RequestBody;
 use sites::{
     forward,

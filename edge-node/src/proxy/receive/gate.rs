@@ -23,6 +23,7 @@ pub(in crate::proxy) struct Gate {
     pub(in crate::proxy) cookies: Vec<HeaderValue>,
     is_counted: bool,
     is_checked: bool,
+    has_prepared_page: bool,
     /// The reason why the request has gone upstream, for the `Cache-Status` of an error.
     pub(in crate::proxy) forwarded: Option<Fwd>,
 }
@@ -31,16 +32,17 @@ impl Gate {
     /// Creates the gate for `request`, to which access services have given these `cookies`.
     pub(in crate::proxy) fn new(
         proxy: &Proxy,
-        request: SiteRequest,
+        request: Arc<SiteRequest>,
         cookies: Vec<HeaderValue>,
     ) -> Self {
         let is_checked = request.miss_checks().next().is_none();
         Self {
             proxy: proxy.clone(),
             is_checked,
-            request: Arc::new(request),
+            request,
             cookies,
             is_counted: false,
+            has_prepared_page: false,
             forwarded: None,
         }
     }
@@ -109,11 +111,8 @@ impl MissRules for Gate {
     }
 
     fn record_forward(&mut self, fwd: Fwd) {
-        if self.forwarded.is_some() {
-            return;
-        }
-        self.forwarded = Some(fwd);
-        if self.is_checked {
+        self.forwarded.get_or_insert(fwd);
+        if self.is_checked && !std::mem::replace(&mut self.has_prepared_page, true) {
             Page::prepare(self.proxy.fetcher(), &self.request);
         }
     }

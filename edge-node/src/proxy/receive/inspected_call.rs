@@ -9,6 +9,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use fetch::SiteRequest;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderValue;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use runtime::request_error::{Kind, ServeError};
@@ -44,7 +45,7 @@ struct InspectedCall {
 
 impl Proxy {
     /// Returns the `body` for the origin. That of a gRPC call ends with an error when a firewall refuses a message,
-    /// which `refusal` then has too.
+    /// which `refusal` then has too. The firewalls' cookies for the first message are added to `cookies`.
     ///
     /// # Errors
     ///
@@ -54,6 +55,7 @@ impl Proxy {
         request: &Arc<SiteRequest>,
         body: RequestBody,
         refusal: CallRefusal,
+        cookies: &mut Vec<HeaderValue>,
     ) -> Result<RequestBody, ServeError> {
         let limits = request
             .firewalls()
@@ -75,12 +77,13 @@ impl Proxy {
             inspected_max,
         };
         let first = match timeout(FIRST_MESSAGE_WAIT, call.read()).await {
-            Ok(length) => call.release(length?).await?,
+            Ok(length) => call.release(length?, cookies).await?,
             Err(_) => None,
         };
         let rest = stream::try_unfold(call, |mut call| async move {
             let length = call.read().await?;
-            Ok(call.release(length).await?.map(|bytes| (bytes, call)))
+            let bytes = call.release(length, &mut Vec::new()).await?;
+            Ok(bytes.map(|bytes| (bytes, call)))
         });
         let frames = stream::iter(first.map(Ok)).chain(rest);
         let frames = frames
@@ -141,7 +144,11 @@ impl InspectedCall {
     }
 
     /// Returns the next `length` bytes, once the firewalls have allowed them; `None` if there are none.
-    async fn release(&mut self, length: usize) -> Result<Option<Bytes>, ServeError> {
+    async fn release(
+        &mut self,
+        length: usize,
+        cookies: &mut Vec<HeaderValue>,
+    ) -> Result<Option<Bytes>, ServeError> {
         let bytes = self.held.split_to(length).freeze();
         let request = &*self.request;
         for (index, rule) in request.firewalls() {
@@ -149,9 +156,7 @@ impl InspectedCall {
             let part = bytes.slice(..length.min(left));
             if !part.is_empty() {
                 let headers = CheckedRequest::of(request).headers;
-                let mut cookies = Vec::new();
-                let checking =
-                    (self.proxy).check_with_body(rule, request, headers, part, &mut cookies);
+                let checking = (self.proxy).check_with_body(rule, request, headers, part, cookies);
                 if let Err(denial) = Box::pin(checking).await {
                     let error = self.refusal.get_or_init(|| denial.of_rule(request, index));
                     return Err(error.clone());

@@ -19,7 +19,12 @@ fn table(etag: &str, cache_control: &str) -> MockResponse {
         .header("cache-control", cache_control)
 }
 
-async fn send(edge: &Node, method: Method, path: &str, headers: &[(&str, &str)]) -> Response {
+pub(super) async fn send(
+    edge: &Node,
+    method: Method,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Response {
     let client = Client::new();
     let url = edge.url(path);
     let headers = [&[("host", HOST), GZIP], headers].concat();

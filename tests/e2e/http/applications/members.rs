@@ -7,9 +7,10 @@ use harness::{
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
     nodes::cluster::{Cluster, Plan},
 };
+use http::Method;
 use tokio::sync::watch;
 
-use super::credentials::file;
+use super::{compression::send, credentials::file};
 use crate::{
     expire, hit,
     http::head_requests::head,
@@ -224,6 +225,27 @@ async fn a_members_request_for_an_unknown_url_starts_no_fill_but_may_be_stored()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_members_response_from_before_a_write_is_not_stored() {
+    let (origin, cluster) = edge_with_rules("").await;
+    let edge = &cluster.edges[0];
+    let (release, held) = watch::channel(false);
+    origin.route(
+        "/api/news",
+        MockResponse::bytes("old").max_age(600).held(held),
+    );
+    let write = async {
+        reached(&origin, "/api/news", 1).await;
+        origin.route("/api/news", MockResponse::bytes("new").max_age(600));
+        let written = send(edge, Method::PUT, "/api/news", &[ANN]).await;
+        assert_eq!(written.status, 200);
+        release.send_replace(true);
+    };
+    let (response, ()) = tokio::join!(edge.get_with("/api/news", &[ANN]), write);
+    assert_eq!(response.unwrap().text(), "old");
+    assert_eq!(edge.get("/api/news").await.unwrap().text(), "new");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nobody_gets_the_error_of_a_members_request() {
     let (origin, cluster) = edge_with_rules("").await;
     let edge = &cluster.edges[0];
@@ -235,7 +257,7 @@ async fn nobody_gets_the_error_of_a_members_request() {
                 let invalid = page.header("content-length", "many");
                 invalid.held(held.clone()).into()
             } else {
-                page.into()
+                page.held(held.clone()).into()
             }
         });
         let others = async {

@@ -15,7 +15,7 @@ use harness::{
 use tokio::sync::watch;
 
 use crate::{
-    peers::shield::{one_region, path_at, settled},
+    peers::shield::{file_at, one_region, path_at, settled},
     reached, stored,
 };
 
@@ -63,8 +63,8 @@ async fn a_private_response_is_fetched_once_with_the_visitors_headers() {
         MockResponse::bytes("sorry").with_status(500),
     ];
     for (n, response) in responses.into_iter().enumerate() {
-        let forwarded = path_at(shield, &format!("forwarded-{n}")).await;
-        let direct = path_at(edge, &format!("direct-{n}")).await;
+        let forwarded = file_at(shield, &format!("forwarded-{n}")).await;
+        let direct = file_at(edge, &format!("direct-{n}")).await;
         let mut got = Vec::new();
         for path in [&forwarded, &direct] {
             let response = response.clone().header("set-cookie", "a=1");
@@ -90,7 +90,7 @@ async fn visitors_who_wait_at_a_shield_each_get_their_own_page() {
     let origin = Origin::start().await.unwrap();
     let cluster = three_edges(&origin).await;
     for (name, header) in [("private", "cache-control"), ("tagged", "etag")] {
-        let path = path_at(&cluster.edges[0], name).await;
+        let path = file_at(&cluster.edges[0], name).await;
         let (open, gate) = watch::channel(false);
         origin.route_by(&path, move |seen| {
             let user = seen.header("cookie").unwrap_or("guest");
@@ -223,7 +223,7 @@ async fn without_shared_headers_a_browsers_request_skips_the_shield() {
     let shield = &cluster.edges[0];
     let edge = &cluster.edges[1];
     for (n, header) in BROWSER.into_iter().enumerate() {
-        let path = path_at(shield, &format!("personal-{n}")).await;
+        let path = file_at(shield, &format!("personal-{n}")).await;
         origin.route(&path, MockResponse::bytes("page").max_age(600));
         assert_eq!(
             edge.get_with(&path, &[header]).await.unwrap().text(),
@@ -253,7 +253,7 @@ async fn a_shield_of_the_previous_release_is_skipped_and_uses_new_shields() {
     let old = &cluster.edges[0];
     let new = &cluster.edges[1];
     for (n, headers) in [&BROWSER[..], &[]].into_iter().enumerate() {
-        let path = path_at(old, &format!("link-{n}")).await;
+        let path = file_at(old, &format!("link-{n}")).await;
         origin.route(
             &path,
             MockResponse::bytes("once").header("cache-control", "no-store"),

@@ -3,7 +3,7 @@
 
 use std::{iter, net::Ipv4Addr, sync::Arc};
 
-use cache::entry;
+use cache::{entry, policy::part::Part};
 use cluster::object::{
     manifest::{Manifest, PIECE_BYTES},
     source_error::SourceError,
@@ -155,8 +155,19 @@ impl ResumableFill<'_> {
         written: u64,
     ) -> Result<(BodySource<'static>, u64), SourceError> {
         let request = self.request;
-        let stored = &self.writing.entry().head.headers;
+        let head = &self.writing.entry().head;
+        let stored = &head.headers;
         let mut headers = self.fetcher.whole_object_headers(request);
+        let status = StatusCode::OK;
+        // Personal responses often have the same ETag, so a member's must be as shareable as the rest of the body. If
+        // even that would not be, it is a guest's copy, and continues as one.
+        let mut may_be_personal = request.has_credentials()
+            && request.rules.confirmed.is_none()
+            && self.verifier.is_none();
+        if may_be_personal && request.admit(status, stored).is_err() {
+            request.remove_credentials(&mut headers);
+            may_be_personal = false;
+        }
         if let Some(tag) = strong_etag(stored) {
             headers.insert(header::RANGE, request.range_from(written));
             headers.insert(header::IF_RANGE, tag.clone());
@@ -168,8 +179,16 @@ impl ResumableFill<'_> {
         })?;
         let offset = request.slice_offset();
         let header_map = response.headers();
+        // Without a length, a part that ends early would pass for the end of the body.
+        let ends_early = head.length.is_none()
+            && request.object.slice.is_none()
+            && Part::of(header_map).is_some_and(|part| part.range.end < part.of);
         let from = match response.status() {
-            StatusCode::PARTIAL_CONTENT if begins_at(header_map, offset + written) => written,
+            StatusCode::PARTIAL_CONTENT
+                if !ends_early && begins_at(header_map, offset + written) =>
+            {
+                written
+            }
             StatusCode::PARTIAL_CONTENT
                 if request.object.slice.is_some() && begins_at(header_map, offset) =>
             {
@@ -182,10 +201,10 @@ impl ResumableFill<'_> {
                 )));
             }
         };
-        let status = StatusCode::OK;
         let now_ms = self.fetcher.services.now();
         let (resent, _) = request.split_headers(response.status(), header_map, now_ms);
-        let may_be_shared = self.has_known_bytes() || request.admit(status, header_map).is_ok();
+        let may_be_shared =
+            self.has_known_bytes() && !may_be_personal || request.admit(status, header_map).is_ok();
         if !may_be_shared || !self.is_continued_by(status.as_u16(), &resent) {
             return Err(SourceError::Changed);
         }

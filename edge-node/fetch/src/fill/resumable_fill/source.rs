@@ -51,7 +51,7 @@ pub(crate) enum BodySource<'a> {
 }
 
 impl BodySource<'_> {
-    /// Returns the node that the body comes from, or `None` for the origin.
+    /// Returns the node to credit for the body, or `None` for the origin.
     pub(super) fn node(&self) -> Option<NodeId> {
         match self {
             Self::Shield(_, shield) => Some(shield.id.clone()),

@@ -39,7 +39,7 @@ impl ResumableFill<'_> {
         let cache = &self.fetcher.services.cache;
         let own = self.writing.entry().open(written, cache);
         let mut own = ReadBack {
-            stream: own.map_err(StopReason::Fatal)?.into_stream(),
+            stream: own.map_err(cannot_compare)?.into_stream(),
             bytes: Bytes::new(),
         };
         while let Some(bytes) = rest.next().await {
@@ -176,6 +176,11 @@ impl ResumableFill<'_> {
     }
 }
 
+/// Gives up a source whose resent bytes are no longer here. Another source may send only the rest.
+fn cannot_compare(error: BodyError) -> StopReason {
+    StopReason::failed(format!("cannot compare the resent bytes: {error}"))
+}
+
 /// A reader for the part of a body that is already written, in chunks of any length.
 struct ReadBack {
     stream: BodyStream,
@@ -189,7 +194,7 @@ impl ReadBack {
             let next = self.stream.next().await;
             self.bytes = next
                 .unwrap_or(Err(BodyError::Gone))
-                .map_err(StopReason::Fatal)?;
+                .map_err(cannot_compare)?;
         }
         Ok(self.bytes.split_to(bytes_max.min(self.bytes.len())))
     }

@@ -34,8 +34,10 @@ async fn concurrent_requests_each_get_their_own_variant(setup: Setup) {
     let (origin, cluster) = setup.start().await;
     let edge = &cluster.edges[0];
     origin.route_by("/page", |seen| {
-        let value = seen.header("x-a").unwrap_or_default().to_owned();
-        let response = MockResponse::bytes(value).max_age(60).header("vary", "X-A");
+        let value = seen.header("viewport-width").unwrap_or_default().to_owned();
+        let response = MockResponse::bytes(value)
+            .max_age(60)
+            .header("vary", "Viewport-Width");
         response.head_after(SECOND / 2).into()
     });
     const VARIANTS: usize = 20;
@@ -44,7 +46,7 @@ async fn concurrent_requests_each_get_their_own_variant(setup: Setup) {
             let url = edge.url("/page");
             tokio::spawn(async move {
                 let value = (n % VARIANTS).to_string();
-                let headers = [("host", HOST), ("x-a", value.as_str())];
+                let headers = [("host", HOST), ("viewport-width", value.as_str())];
                 let response = Client::new().get_with(&url, &headers).await.unwrap();
                 assert_eq!(response.text(), value);
             })
@@ -55,7 +57,7 @@ async fn concurrent_requests_each_get_their_own_variant(setup: Setup) {
         // Each variant was fetched once, however many waited for it.
         assert_eq!(origin.received("/page").len(), VARIANTS);
         for value in 0..VARIANTS {
-            hit(edge, "/page", &[("x-a", &value.to_string())]).await;
+            hit(edge, "/page", &[("viewport-width", &value.to_string())]).await;
         }
     }
 }
