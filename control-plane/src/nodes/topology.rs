@@ -21,7 +21,7 @@ use cluster::{
     },
     wire::{LinkKind, NodeStatus, Place},
 };
-use runtime::net::Net;
+use runtime::{net::Net, timer::TimeLimit};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -37,7 +37,7 @@ const NAME_TTL: Duration = Duration::from_secs(60);
 /// Maximum interval between snapshots, so that departed nodes are forgotten and names are resolved again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for resolving one name.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 /// Maximum number of concurrent DNS lookups: a cluster of thousands of nodes must not flood its resolver.
 const LOOKUPS_MAX: usize = 32;
 
@@ -362,7 +362,7 @@ impl NameCache {
 
 async fn look_up(net: Arc<dyn Net>, host: String) -> (String, Option<IpAddr>) {
     // The resolver needs a port, but it does not matter which.
-    let address = match timeout(RESOLVE_TIMEOUT, net.resolve(&format!("{host}:0"))).await {
+    let address = match timeout(RESOLVE_TIMEOUT.get(), net.resolve(&format!("{host}:0"))).await {
         Ok(Ok(addresses)) => addresses.first().map(|a| a.ip().to_canonical()),
         Ok(Err(error)) => {
             debug!(host, %error, "name does not resolve");

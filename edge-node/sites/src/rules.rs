@@ -177,11 +177,6 @@ impl CompiledSite {
         self.by_path.settings(path, selection)
     }
 
-    /// Returns the settings for paths without a rule of their own.
-    pub fn default_settings(&self) -> &Arc<PathSettings> {
-        &self.by_path.general
-    }
-
     /// Returns the cache rules for paths without a rule of their own.
     pub fn default_rules(&self) -> &Arc<Rules> {
         &self.by_path.general.rules

@@ -86,7 +86,9 @@ def start_ca(net):
             -addext subjectAltName=IP:{REGISTRY} -addext basicConstraints=CA:FALSE""")
     settings = {"listenAddress": ":14000", "managementListenAddress": ":15000", "certificate": "ca.pem", "privateKey": "ca.key", "httpPort": 80}
     Path("pebble.json").write_text(json.dumps({"pebble": settings}))
-    spawn("pebble", "pebble", "-config", "pebble.json", "-dnsserver", f"{RESOLVER}:53", env={**os.environ, "PEBBLE_VA_NOSLEEP": "1"})
+    # One thread, for the reason in tests/src/external/pebble.rs.
+    variables = {"PEBBLE_VA_NOSLEEP": "1", "GOMAXPROCS": "1", "GODEBUG": "asyncpreemptoff=1"}
+    spawn("pebble", "pebble", "-config", "pebble.json", "-dnsserver", f"{RESOLVER}:53", env={**os.environ, **variables})
     net.control.config["acme"] = {"directories": [{"url": f"https://{REGISTRY}:14000/dir", "ca_file": "root.pem"}]}
     eventually(lambda: expect(net.get(REGISTRY, port=15000), 400))
     with urllib.request.urlopen(f"https://{REGISTRY}:15000/roots/0", context=ssl.create_default_context(cafile="root.pem")) as root:

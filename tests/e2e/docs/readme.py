@@ -161,7 +161,7 @@ def start_host(site_address):
 
     Path("pebble.json").write_text(f'''{{"pebble": {{"listenAddress": "{HOST}:14000", "managementListenAddress": "{HOST}:15000",
         "certificate": "host.pem", "privateKey": "host.key", "httpPort": 80, "tlsPort": 443}}}}''')
-    subprocess.Popen("PEBBLE_VA_NOSLEEP=1 exec pebble -config pebble.json >pebble.log 2>&1", shell=True)
+    subprocess.Popen("PEBBLE_VA_NOSLEEP=1 GOMAXPROCS=1 GODEBUG=asyncpreemptoff=1 exec pebble -config pebble.json >pebble.log 2>&1", shell=True)
     eventually(run, f"curl -fsS --cacert host.pem -o root.pem https://{HOST}:15000/roots/0")
 
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

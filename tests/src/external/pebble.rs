@@ -141,7 +141,13 @@ impl Pebble {
         let config = self.config.to_string_lossy().into_owned();
         let args = ["-config", &config, "-dnsserver", &self.resolver];
         // Reject a fifth of all nonces, as busy CAs sometimes do.
-        let env = [("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "20")];
+        let env = [
+            ("PEBBLE_VA_NOSLEEP", "1"),
+            ("PEBBLE_WFE_NONCEREJECT", "20"),
+            // Pebble 2.4 can deadlock if it completes an order while another thread shows it (letsencrypt/pebble#554).
+            ("GOMAXPROCS", "1"),
+            ("GODEBUG", "asyncpreemptoff=1"),
+        ];
         self.process = Some(Process::start("pebble", &self.binary, &args, &env)?);
         eventually("pebble", async || self.root().await).await?;
         Ok(())

@@ -1,11 +1,9 @@
 //! ACME challenges (RFC 8555 §8): how they are published and served, and the self-check that precedes an order.
 
-use std::time::Duration;
-
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::{Request, header};
-use runtime::net::Net;
+use runtime::{net::Net, timer::TimeLimit};
 use tokio::time::timeout;
 
 use crate::{
@@ -20,7 +18,7 @@ const TOKEN_BYTES_MAX: usize = 256;
 /// The token that [`self_check`] requests. Nodes always respond to it.
 const SELF_CHECK_TOKEN: &str = "geo-cdn-self-check";
 /// Timeout for [`self_check`], including the DNS lookup.
-const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const SELF_CHECK_TIMEOUT: TimeLimit = TimeLimit::from_secs(5);
 
 /// A way to prove control of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +80,10 @@ pub async fn self_check(net: &dyn Net, name: &str, thumbprint: &str) -> bool {
         let response = connection.send(request.ok()?).await.ok()?;
         read_body(response.into_body(), expected.len()).await.ok()
     };
-    let body = timeout(SELF_CHECK_TIMEOUT, fetch).await.ok().flatten();
+    let body = timeout(SELF_CHECK_TIMEOUT.get(), fetch)
+        .await
+        .ok()
+        .flatten();
     body.is_some_and(|body| body == expected)
 }
 

@@ -69,12 +69,6 @@ fn is_connection_specific(name: &HeaderName, named: &[HeaderName]) -> bool {
     HOP_BY_HOP.contains(&name.as_str()) || named.contains(name)
 }
 
-/// Checks whether `name` is a standard hop-by-hop header, ignoring case.
-pub fn is_hop_by_hop(name: &str) -> bool {
-    let mut headers = HOP_BY_HOP.iter();
-    headers.any(|field| name.eq_ignore_ascii_case(field))
-}
-
 /// Removes the headers that match `unwanted`. The others keep their order, in which they are forwarded;
 /// [`HeaderMap::remove`] would move the last one into the gap.
 pub fn remove(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool) {

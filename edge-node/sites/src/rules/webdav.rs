@@ -9,12 +9,6 @@ use super::urls::{Syntax, host_and_port, urls};
 
 const HEADERS: [(&str, Syntax); 2] = [("destination", Syntax::Single), ("if", Syntax::Bracketed)];
 
-/// Checks whether a request header of this name, in any case, holds WebDAV URLs.
-pub fn has_urls(name: &str) -> bool {
-    let mut headers = HEADERS.iter();
-    headers.any(|(header, _)| name.eq_ignore_ascii_case(header))
-}
-
 /// Returns the `headers` that have a URL on the host that `visitor` requests, if there are any.
 pub fn own_urls(headers: &HeaderMap, visitor: &Visitor<'_>) -> Option<OwnUrls> {
     let split = |(name, syntax)| {
