@@ -10,8 +10,6 @@ const ROUND_TRIPS: f64 = 4.0;
 /// Longest pause of a healthy node; cheap virtual machines stop for a few hundred milliseconds. No node is given up
 /// sooner, because the next source may send a second request to the origin.
 pub const PAUSE: TimeLimit = TimeLimit::from_millis(400);
-/// Minimum delay before a second holder gets a request. Shorter delays are noise of the machine, not of the peer.
-pub const HEDGE_MIN: TimeLimit = TimeLimit::from_millis(2);
 /// Margin beyond its usual time after which a response or a piece is late.
 pub const LATE_MARGIN: TimeLimit = TimeLimit::from_millis(50);
 /// The same for a piece in a swarm, which takes more messages to arrange.

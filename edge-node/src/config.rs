@@ -249,8 +249,7 @@ pub struct PeerSection {
     /// Total upload rate in bytes per second; 0 for no limit. While running uploads have a backlog of more than a
     /// second, further requests get "busy".
     pub upload_bytes_per_s: Bytes,
-    /// Whether to send a hedged request to a second peer when the first is slower than usual, for at most one fetch in
-    /// twenty.
+    /// Has no effect.
     pub hedge: bool,
     /// Share of the objects from other nodes that is compared with the origin, in the background.
     pub audits: Share,

@@ -22,10 +22,9 @@ async fn a_miss_is_served_by_a_peer_until_the_object_is_purged() -> Result<()> {
     let old = Pattern::new(1, 100_000);
     let new = Pattern::new(2, 100_000);
     origin.route("/file", MockResponse::pattern(&old).max_age(600));
-    // Hedged requests and audits would add to the origin's request count.
+    // Audits would add to the origin's request count.
     let cluster = Plan::new(2, &origin.url())
         .site(|site| site.shield = Some(Shield::None))
-        .edge_setting("peer", "hedge", false)
         .edge_setting("peer", "audits", false)
         .start()
         .await?;

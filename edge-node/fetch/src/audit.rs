@@ -312,16 +312,12 @@ impl Auditor {
         let headers =
             protocol::request_headers(request.anonymous_request(&request.head.headers)).ok()?;
         for _ in 0..SIGNATURE_TRIES {
-            let mut holders = peers.holders(target.key);
-            holders.retain(|holder| holder.id == *from);
-            if holders.is_empty() {
+            let holders = peers.holders(target.key);
+            let Some(holder) = holders.iter().find(|holder| holder.id == *from) else {
                 sleep(SIGNATURE_PAUSE).await;
                 continue;
-            }
-            let result = peers
-                .fetch_hedged(&holders, target.key, &headers, 0..1)
-                .await;
-            let object = result.result.ok()?;
+            };
+            let object = peers.fetch(holder, target.key, &headers, 0..1).await.ok()?;
             let is_same = object.manifest.pieces == manifest.pieces;
             return is_same.then(|| SignedManifest::of(&object));
         }

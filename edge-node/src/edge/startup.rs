@@ -304,7 +304,6 @@ pub(super) fn connect(
         certificates: Arc::new(move |name| certificates.named(name)),
         link_window: config.cache.link_window(),
         window_budget: config.cache.window_budget(),
-        hedge: config.peer.hedge,
         two_witnesses: config.peer.witnesses == 2,
         shares_headers: config.peer.share_headers,
         events: metrics.clone(),

@@ -208,8 +208,8 @@ metrics! {
             "Requests on the peer listener that failed authentication with the cluster secret"),
         corrupt_pieces: IntCounter("edge_peer_corrupt_pieces_total",
             "Pieces from peers that did not match their hash and were discarded"),
-        hedges: IntCounterVec("edge_hedges_total",
-            "Hedged requests, sent to a second peer because the first was slow, by result", ["result"]),
+        _hedges: IntCounter("edge_hedges_total",
+            "Always 0: requests are not hedged"),
         fill_orders: IntCounterVec("edge_fill_orders_total",
             "Fetches of objects that peers hold, by the source that was tried first", ["site", "first"]),
         digests: IntGaugeVec("edge_digest_objects",
@@ -648,10 +648,6 @@ impl Events for Metrics {
 
     fn digest_false_hit(&self, _: &NodeId) {
         self.peers.digest_false_hits.inc();
-    }
-
-    fn hedged(&self, result: &'static str) {
-        count(&self.peers.hedges, &[result]);
     }
 
     fn digest_pulled(&self, peer: &NodeId, result: &'static str) {

@@ -14,9 +14,6 @@ pub trait Events: Send + Sync + 'static {
     fn peer_result(&self, peer: &NodeId, result: &'static str);
     /// Counts a miss at a peer whose digest lists the object.
     fn digest_false_hit(&self, peer: &NodeId);
-    /// Counts a hedged request to a second peer: `won`, `lost`, `failed`, or `denied` if the first peer was late but
-    /// the budget allowed no second request.
-    fn hedged(&self, result: &'static str);
     /// Counts the result of pulling a peer's digest: `delta`, `snapshot` or `failed`.
     fn digest_pulled(&self, peer: &NodeId, result: &'static str);
     /// Counts a body that does not match its digest header (RFC 9530), by source: `origin`, `peer` or `home` (a

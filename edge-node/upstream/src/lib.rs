@@ -88,8 +88,6 @@ pub struct UpstreamConfig {
     pub reach: HashMap<NodeId, String>,
     /// A lookup for the client certificates that this node presents to origins.
     pub certificates: Certificates,
-    /// Whether a hedged request goes to a second holder when the first is late.
-    pub hedge: bool,
     /// Whether objects are taken from peers only if two nodes have fetched them from the origin.
     pub two_witnesses: bool,
     /// Whether other nodes may get visitors' headers.
@@ -139,7 +137,6 @@ impl Upstream {
             certificates,
             link_window,
             window_budget,
-            hedge,
             two_witnesses,
             shares_headers,
             events,
@@ -166,7 +163,7 @@ impl Upstream {
         });
         let tunnels = tunnel::Tunnels::new(&me, windows.clone());
         let me = peers::Identity { me, key: own };
-        let peers = Peers::new(me, view, reach, client, data_dir, hedge, events.clone());
+        let peers = Peers::new(me, view, reach, client, data_dir, events.clone());
         Self {
             origins: Arc::new(Origins::new(
                 net,

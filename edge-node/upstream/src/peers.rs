@@ -9,7 +9,7 @@
 //! - [`request`] records the result of each request, and [`hang_detection`] ends the wait for a hung peer;
 //! - [`client`] signs and sends requests;
 //! - [`health`] is the state of each peer, and [`digest_accuracy`] decides whether its digest is trusted;
-//! - [`hedging`] decides when a second peer gets a request;
+//! - [`lateness`] decides when a response is late;
 //! - [`headers`] and [`error`].
 
 mod allowance;
@@ -22,8 +22,8 @@ mod fetch;
 mod hang_detection;
 mod headers;
 pub mod health;
-mod hedging;
 mod hold;
+mod lateness;
 pub mod order;
 mod origin_probes;
 mod pieces;
@@ -64,7 +64,6 @@ use self::{
     authors::Authors,
     digests::{DigestPuller, Digests},
     health::Health,
-    hedging::HedgeBudget,
     order::OriginTimes,
     ranking::PeerDistance,
 };
@@ -72,13 +71,13 @@ pub(crate) use self::{
     client::PeerClient,
     hang_detection::CHECK_INTERVAL,
     headers::{is_impersonal, may_reach_peers},
-    hedging::{probe_after, unresponsive_after},
+    lateness::{probe_after, unresponsive_after},
     pieces::{BodyReader, PieceRun},
     request::PeerRequest,
 };
 pub use self::{
     error::PeerError,
-    fetch::{FIRST_PIECES, NO_PIECES, PeerFetch},
+    fetch::{FIRST_PIECES, NO_PIECES},
     headers::{
         AUTHORS_HEADER, HOST_HEADER, PORT_HEADER, RESULT_HEADER, SCHEME_HEADER, SITE_HEADER,
         TARGET_HEADER, WantedPieces, encode_manifest_prefix, parse_header, set_age, url_headers,
@@ -110,8 +109,6 @@ struct Inner {
     watched: Mutex<HashMap<NodeId, watch::Sender<Duration>>>,
     ranking: Arc<ArcSwapOption<PeersResponse>>,
     data_dir: PathBuf,
-    /// The budget for hedged requests; `None` if hedging is off.
-    hedges: Option<Mutex<HedgeBudget>>,
     /// Average size in bytes of objects fetched from peers, counting only the pieces that a first request can return.
     average_bytes: Mutex<f64>,
     origin_times: OriginTimes,
@@ -133,7 +130,6 @@ impl Peers {
         address_overrides: HashMap<NodeId, String>,
         client: Option<PeerClient>,
         data_dir: PathBuf,
-        hedge: bool,
         events: Arc<dyn Events>,
     ) -> Self {
         let health = client.as_ref().map(|client| client.health.clone());
@@ -149,7 +145,6 @@ impl Peers {
             watched: Mutex::default(),
             ranking: Arc::default(),
             data_dir,
-            hedges: hedge.then(Mutex::default),
             average_bytes: Mutex::default(),
             origin_times: OriginTimes::default(),
             events,

@@ -65,7 +65,6 @@ pub(super) fn config(
         certificates: Arc::new(|_| None),
         link_window: u32::MAX,
         window_budget: 64 << 20,
-        hedge: true,
         two_witnesses: false,
         shares_headers: true,
         events,
@@ -94,7 +93,7 @@ pub(super) fn shield_request(headers: &HeaderMap) -> ShieldRequest<'_> {
         confirmed: None,
         headers,
         forwarded: None,
-        may_hedge: true,
+        is_repeatable: true,
         visitor: [192, 0, 2, 1].into(),
         etag: None,
         first_piece: 0,
@@ -256,10 +255,6 @@ impl Events for RecordedEvents {
 
     fn digest_false_hit(&self, peer: &NodeId) {
         self.count(format!("{peer} false hit"));
-    }
-
-    fn hedged(&self, result: &'static str) {
-        self.count(format!("hedge {result}"));
     }
 
     fn digest_pulled(&self, peer: &NodeId, result: &'static str) {

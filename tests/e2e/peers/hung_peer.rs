@@ -110,7 +110,7 @@ fn visit(edge: &Node, paths: &[String]) -> JoinHandle<Visit> {
 async fn misses_bypass_a_hung_edge() {
     const HELD: usize = 50;
     const NEW: usize = 100;
-    /// Misses per visitor that may wait: the first, the next if a hedge ended the wait before the hang was
+    /// Misses per visitor that may wait: the first, the next if a timeout ended the wait before the hang was
     /// detected, and one for noise.
     const WAITED_MAX: usize = 3;
     let origin = Origin::start().await.unwrap();

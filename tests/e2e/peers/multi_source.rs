@@ -1,5 +1,4 @@
-//! Downloads from several holders at once, over links that are slow, delayed, cut or corrupting; and hedged
-//! requests to a second holder when the first is late.
+//! Downloads from several holders at once, over links that are slow, delayed, cut or corrupting.
 
 use std::time::Duration;
 
@@ -254,7 +253,7 @@ async fn a_miss_that_no_peer_holds_waits_for_no_peer() {
     }
     for (path, requests_max) in [("/new", 0.0), ("/late", 2.0)] {
         assert_eq!(requester.get(path).await.unwrap().text(), path);
-        // The request may be hedged to a second holder.
+        // The request may go to a second holder.
         let requests = requests().await.unwrap() - before;
         assert!(requests <= requests_max, "{path}: {requests}");
     }

@@ -148,15 +148,9 @@ async fn a_range_that_many_clients_request_is_fetched_once() {
         let requested = origin.requests();
         let sent = origin.body_bytes();
         println!("{miss:?} from {first} on: {requested} requests at the origin, {sent} bytes");
-        // If machine load delays a shield, the request is hedged to another node.
+        // If machine load delays a shield, the request goes to another node.
         let mut most = 1;
         for edge in &cluster.edges {
-            for result in ["result=\"won\"", "result=\"lost\""] {
-                let hedges = edge.metric("edge_hedges_total", &[result]).await;
-                if hedges.unwrap() > 0.5 {
-                    most = 2;
-                }
-            }
             let peers = edge.get_admin("/peers").await.unwrap().json().unwrap();
             let mut peers = peers["peers"].as_array().unwrap().iter();
             if peers.any(|peer| peer["last_failure"] == "silent") {

@@ -46,7 +46,7 @@ impl SiteRequest {
             confirmed: self.rules.confirmed.map(|version| version.0),
             headers,
             forwarded: None,
-            may_hedge: true,
+            is_repeatable: true,
             visitor: forward::hop_client(self.client.visitor.address, &self.site().privacy),
             etag: None,
             first_piece: 0,

@@ -175,18 +175,15 @@ impl Fill {
         let trusted = trusted(candidates, distrust, self.fetcher.services.now());
         let candidates = &*trusted;
         let upstream = &self.fetcher.services.upstream;
-        let queries_max = candidates.len().min(self.queries_max(request));
         let range = (request.requester.level == Level::Client
             && request.head.method == Method::GET)
             .then(|| pieces::initial_pieces(&request.head.headers))
             .flatten();
         let first = range.clone().unwrap_or(0..FIRST_PIECES);
         let purge_position = self.fetcher.services.purges.as_of();
-        let mut tried = 0;
         let mut copies = Vec::new();
         let mut copy = None;
-        while tried < queries_max && copy.is_none() {
-            let remaining = &candidates[tried..queries_max];
+        for responder in candidates.iter().take(self.queries_max(request)) {
             // Request body pieces only until one holder is sending them; further holders send just their manifest.
             let wanted = if copies.is_empty() {
                 first.clone()
@@ -194,14 +191,8 @@ impl Fill {
                 NO_PIECES
             };
             // Boxed to keep the future small for the majority of fills, which query no peer.
-            let pending =
-                upstream
-                    .peers
-                    .fetch_hedged(remaining, request.object.key, &headers, wanted);
-            let result = Box::pin(pending).await;
-            let responder = &remaining[result.candidate_index];
-            tried += result.tried;
-            let object = match result.result {
+            let pending = (upstream.peers).fetch(responder, request.object.key, &headers, wanted);
+            let object = match Box::pin(pending).await {
                 Ok(object) => object,
                 Err(PeerError::TakenDown) => {
                     let detail = format!("taken down according to peer {}", responder.id);
@@ -219,6 +210,9 @@ impl Fill {
             copy = Box::pin(checking).await?;
             if upstream.two_witnesses {
                 copy = copy.and_then(|copy| self.add_witness(&mut copies, copy));
+            }
+            if copy.is_some() {
+                break;
             }
         }
         self.reject_copies(request, &copies);

@@ -2,8 +2,6 @@
 //! old version and claim otherwise. So the key's shield or the origin is tried first, and peers only if that fails.
 //! Afterwards one peer is probed in the background; if it has the old version, its digest soon loses trust.
 
-use std::slice;
-
 use cache::entry::{self, Entry};
 use cluster::purge::Verdict;
 use http::HeaderMap;
@@ -53,8 +51,8 @@ pub(super) async fn probe(
     };
     let peers = &fetcher.services.upstream.peers;
     let key = request.object.key;
-    let pending = peers.fetch_hedged(slice::from_ref(holder), key, &header_map, 0..1);
-    let Ok(mut object) = Box::pin(pending).await.result else {
+    let pending = peers.fetch(holder, key, &header_map, 0..1);
+    let Ok(mut object) = Box::pin(pending).await else {
         return;
     };
     // Drain the body so that the connection can be reused.

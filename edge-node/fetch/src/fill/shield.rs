@@ -77,7 +77,7 @@ impl Fill {
             etag: (stale.as_ref()).and_then(|entry| entry.head.headers.get(header::ETAG)),
             allows_swarm: true,
             // A URL that is cacheable for guests may be private for a visitor with credentials.
-            may_hedge: fetcher.is_known_cacheable(&request) && !request.has_credentials(),
+            is_repeatable: fetcher.is_known_cacheable(&request) && !request.has_credentials(),
             ..request.forwarded_request(&headers, on_interim.as_ref())
         };
         let purge_position = fetcher.services.purges.as_of();

@@ -263,12 +263,9 @@ impl Compressor {
             return None;
         }
         let headers = HeaderMap::new();
-        let pending = upstream
-            .peers
-            .fetch_hedged(&holders, key, &headers, 0..FIRST_PIECES);
-        let result = Box::pin(pending).await;
-        let from = holders.get(result.candidate_index)?.id.clone();
-        let mut object = result.result.ok()?;
+        let pending = (upstream.peers).fetch(nearest, key, &headers, 0..FIRST_PIECES);
+        let mut object = Box::pin(pending).await.ok()?;
+        let from = nearest.id.clone();
         let pieces = u32::try_from(object.manifest.pieces.len()).ok()?;
         let is_usable = pieces <= FIRST_PIECES
             && object.manifest.length < length

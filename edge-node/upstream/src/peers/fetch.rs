@@ -1,18 +1,17 @@
 //! Requests to the holders of an object: which peers to try, and for which pieces.
 
-use std::{ops::Range, pin::pin, sync::atomic::Ordering, time::Duration};
+use std::{ops::Range, sync::atomic::Ordering};
 
 use cluster::{
     membership::node::NodeId,
     object::{key::Key, manifest::PIECE_BYTES},
 };
 use http::HeaderMap;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{
     PeerError, PeerObject, Peers, PieceRun, PieceStream,
     digest_accuracy::FalseClaim,
-    hang_detection::CHECK_INTERVAL,
     health::{PeerHealth, PeerState, Suspicion},
     ranking::PeerDistance,
     selection::{self, Candidate, Claim},
@@ -26,17 +25,6 @@ pub const FIRST_PIECES: u32 = 4;
 pub const NO_PIECES: Range<u32> = u32::MAX - 1..u32::MAX;
 /// Weight of the newest object in the average length.
 const AVERAGE_BYTES_ALPHA: f64 = 0.05;
-
-/// The result of requesting an object from peers.
-#[derive(Debug)]
-pub struct PeerFetch {
-    /// The object, or why there is none.
-    pub result: Result<PeerObject, PeerError>,
-    /// The index of the candidate that produced this result.
-    pub candidate_index: usize,
-    /// The number of candidates tried.
-    pub tried: usize,
-}
 
 impl Peers {
     /// Returns the peers whose digests list `key`, best first. This is a local lookup; it sends no request.
@@ -76,98 +64,23 @@ impl Peers {
         }
     }
 
-    /// Requests `key` from the first of `candidates`. If the response is late, also requests it from the second
-    /// (hedging), and takes the object that arrives first. `headers` are the client's headers; those that identify the
-    /// client are not sent. The object comes with the pieces in `wanted`, about [`FIRST_PIECES`]; a transfer gets the
-    /// rest.
+    /// Requests `key` from `holder`. `headers` are the client's headers; those that identify the client are not sent. The
+    /// object comes with the pieces in `wanted`, about [`FIRST_PIECES`]; a transfer gets the rest.
     ///
-    /// With hedging, a hung candidate is abandoned.
+    /// # Errors
     ///
-    /// # Panics
-    ///
-    /// `candidates` is empty.
-    pub async fn fetch_hedged(
+    /// The holder lacks the object, fails or hangs.
+    pub async fn fetch(
         &self,
-        candidates: &[Candidate],
+        holder: &Candidate,
         key: Key,
         headers: &HeaderMap,
         wanted: Range<u32>,
-    ) -> PeerFetch {
-        let outcome = |candidate_index, started, response| PeerFetch {
-            result: response,
-            candidate_index,
-            tried: started,
-        };
-        let first = &candidates[0];
-        let second = candidates.get(1);
-        let started = Instant::now();
-        let mut response = pin!(self.fetch_from(first, key, headers, &wanted));
-        let late_after = self.hedge_after(&first.id);
-        if self.0.hedges.is_none() {
-            return outcome(0, 1, response.await);
-        }
-        let mut hedged = None;
-        if let Some((second, delay)) = second.zip(late_after) {
-            if let Ok(response) = timeout(delay, response.as_mut()).await {
-                return outcome(0, 1, response);
-            }
-            hedged = Some(second).filter(|_| self.may_hedge());
-        }
-        let mut response = pin!(self.await_unless_hung(&first.id, late_after, response));
-        let Some(second) = hedged else {
-            return outcome(0, 1, response.await);
-        };
-        let hedge = pin!(self.fetch_from(second, key, headers, &wanted));
-        let late_after = self.0.health.late_after(&second.id);
-        let mut hedge = pin!(self.await_unless_hung(&second.id, late_after, hedge));
-        let result = tokio::select! {
-            biased;
-            first = response.as_mut() => match first {
-                Ok(object) => outcome(0, 2, Ok(object)),
-                Err(_) => outcome(1, 2, hedge.await),
-            },
-            second = hedge.as_mut() => match second {
-                Ok(object) => {
-                    // Record only how long the first peer has taken so far, not a failure.
-                    let took = started.elapsed();
-                    self.0.health.record_response_time(&first.id, took);
-                    self.start_probe(&first.id, CHECK_INTERVAL);
-                    outcome(1, 2, Ok(object))
-                }
-                Err(_) => outcome(0, 2, response.await),
-            },
-        };
-        self.count_hedge(match (&result.result, result.candidate_index) {
-            (Ok(_), 0) => "lost",
-            (Ok(_), _) => "won",
-            (Err(_), _) => "failed",
-        });
-        result
-    }
-
-    /// Counts a request to `peer`, which adds to the hedge budget. Returns the delay after which the response is late;
-    /// `None` if that is unknown or hedging is off.
-    pub(crate) fn hedge_after(&self, peer: &NodeId) -> Option<Duration> {
-        let hedges = self.0.hedges.as_ref()?;
-        locked(hedges).earn();
-        self.0.health.late_after(peer)
-    }
-
-    /// Takes one hedged request from the budget, and returns whether that was possible.
-    pub(crate) fn may_hedge(&self) -> bool {
-        let Some(hedges) = &self.0.hedges else {
-            return false;
-        };
-        let is_allowed = locked(hedges).spend();
-        if !is_allowed {
-            self.count_hedge("denied");
-        }
-        is_allowed
-    }
-
-    /// Counts the `result` of a hedge.
-    pub(crate) fn count_hedge(&self, result: &'static str) {
-        self.0.events.hedged(result);
+    ) -> Result<PeerObject, PeerError> {
+        let response = self.fetch_from(holder, key, headers, &wanted);
+        let late_after = self.0.health.late_after(&holder.id);
+        self.await_unless_hung(&holder.id, late_after, response)
+            .await
     }
 
     pub(crate) async fn fetch_from(

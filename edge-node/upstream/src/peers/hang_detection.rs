@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use super::{
     PeerClient, PeerError, Peers,
     health::{PeerHealth, PeerState, Severity, Suspicion},
-    hedging,
+    lateness,
 };
 use crate::locked;
 
@@ -100,8 +100,8 @@ impl Peers {
         }
     }
 
-    /// Waits for the `response` of `peer`, or for its start. Gives up if the peer hangs. `late_after` is the hedge
-    /// delay, if known.
+    /// Waits for the `response` of `peer`, or for its start. Gives up if the peer hangs. `late_after` is the time
+    /// after which it is late, if known.
     ///
     /// # Errors
     ///
@@ -115,11 +115,11 @@ impl Peers {
         let health = &self.0.health;
         let round_trip_ms = health.round_trip_ms(peer);
         let mut response = pin!(response);
-        let probe_after = hedging::probe_after(round_trip_ms, late_after);
+        let probe_after = lateness::probe_after(round_trip_ms, late_after);
         if let Ok(response) = timeout(probe_after, response.as_mut()).await {
             return response;
         }
-        let silence = hedging::unresponsive_after(round_trip_ms, late_after);
+        let silence = lateness::unresponsive_after(round_trip_ms, late_after);
         for _ in 0..silence.as_millis() / CHECK_INTERVAL.as_millis() {
             if health.is_suspected(peer) {
                 return Err(PeerError::Timeout);
@@ -233,7 +233,7 @@ async fn probe_until_responsive(peers: Peers, client: PeerClient, peer: NodeId, 
         };
         let round_trip_ms = health.round_trip_ms(&peer);
         let usual = timeouts::probe(round_trip_ms);
-        let longest = hedging::unresponsive_after(round_trip_ms, None);
+        let longest = lateness::unresponsive_after(round_trip_ms, None);
         let begun = Instant::now();
         let mut response = pin!(client.send(&peer, &addr, wire::PING, &headers));
         let mut result = adaptive_timeout(usual, longest, response.as_mut()).await;
@@ -284,7 +284,6 @@ async fn probe_until_responsive(peers: Peers, client: PeerClient, peer: NodeId, 
 mod tests {
     use std::{
         future::{pending, poll_fn},
-        slice,
         sync::Arc,
     };
 
@@ -350,12 +349,9 @@ mod tests {
 
         /// Requests an object, and returns the error.
         async fn fetch(&self) -> PeerError {
-            let candidates = slice::from_ref(&self.peer);
             let headers = HeaderMap::new();
-            let pending = self
-                .peers
-                .fetch_hedged(candidates, Key(7), &headers, 0..FIRST_PIECES);
-            pending.await.result.unwrap_err()
+            let pending = (self.peers).fetch(&self.peer, Key(7), &headers, 0..FIRST_PIECES);
+            pending.await.unwrap_err()
         }
     }
 
@@ -455,13 +451,12 @@ mod tests {
         let fixture = Fixture::new().await;
         let id = &fixture.peer.id;
         for _ in 0..40 {
-            // Establish a hedge delay, and fill the hedge budget.
+            // Establish the usual response time.
             fixture
                 .peers
                 .0
                 .health
                 .record_response_time(id, Duration::from_millis(100));
-            let _ = fixture.peers.hedge_after(id);
         }
         let (_, mut request) = fixture.peers.begin_request(id).unwrap();
         fixture.hangs.send_replace(true);

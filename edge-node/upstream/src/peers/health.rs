@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     digest_accuracy::DigestAccuracy,
-    hedging::{self, RecentSamples},
+    lateness::{self, RecentSamples},
 };
 use crate::{distances::Distances, locked};
 
@@ -425,7 +425,7 @@ impl Health {
     /// Returns the time after which a response of `peer` is late; `None` while there are too few samples.
     pub(crate) fn late_after(&self, peer: &NodeId) -> Option<Duration> {
         let own = locked(&self.peers).get(peer)?.response_times.clone();
-        hedging::delay(&own, &locked(&self.response_times))
+        lateness::delay(&own, &locked(&self.response_times))
     }
 
     /// Returns the average round-trip time of `peer` in milliseconds, once measured.

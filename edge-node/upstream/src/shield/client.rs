@@ -1,7 +1,6 @@
-//! Requests to the shields of one key. When a shield refuses or fails, the next one gets the request. When it is later
-//! than a pause of its machine would explain, the next one gets it in parallel if the request may be hedged and the
-//! budget allows it, and in any case when the late one does not respond to a probe. The first result counts. A shield
-//! that has begun to respond is waited for, however long its origin takes, because it keeps sending heartbeats.
+//! Requests to the shields of one key. When a shield refuses or fails, the next one gets the request. When one is
+//! late and does not respond to a probe, the next one gets it in parallel. The first result counts. A shield that has
+//! begun to respond is waited for, however long its origin takes, because it keeps sending heartbeats.
 
 use std::{pin::Pin, time::Duration};
 
@@ -37,8 +36,6 @@ struct PendingShield {
     wait: Wait,
     /// When the shield is probed.
     late_at: Instant,
-    /// When the request is hedged, if the budget allows it; `None` once that has been decided.
-    hedge_at: Option<Instant>,
     /// The deadline for the shield, even if it responds to probes.
     deadline: Instant,
 }
@@ -48,9 +45,9 @@ struct PendingShield {
 enum Wait {
     /// No: the shield is not late.
     Usual,
-    /// Not yet: the shield is late, but the request has not been hedged.
+    /// Not yet: the shield is late, and is being probed.
     Late,
-    /// The next shield may be tried: this one is unresponsive, or is late and the budget allowed a hedge.
+    /// The next shield may be tried: this one is unresponsive.
     Over,
 }
 
@@ -64,8 +61,6 @@ pub struct ShieldRequests<'a> {
     pending: Vec<PendingShield>,
     /// The number of shields that have begun to respond and have no result yet.
     responding: usize,
-    /// Whether the last request was a hedge for a late shield.
-    is_hedged: bool,
     running: FuturesUnordered<Pin<Box<dyn Future<Output = Progress> + Send + 'a>>>,
 }
 
@@ -83,7 +78,6 @@ impl Shields {
             tried: 0,
             pending: Vec::new(),
             responding: 0,
-            is_hedged: false,
             running: FuturesUnordered::new(),
         }
     }
@@ -148,10 +142,6 @@ impl ShieldRequests<'_> {
                         if self.pending.len() == before {
                             self.responding -= 1;
                         }
-                        if response.is_ok() && std::mem::take(&mut self.is_hedged) {
-                            let is_last = index + 1 == self.tried;
-                            self.peers.count_hedge(if is_last { "won" } else { "lost" });
-                        }
                         return Some((index, response));
                     }
                 },
@@ -160,7 +150,6 @@ impl ShieldRequests<'_> {
                     let stalled_for = wake.elapsed();
                     for pending in &mut self.pending {
                         pending.late_at += stalled_for;
-                        pending.hedge_at = pending.hedge_at.map(|at| at + stalled_for);
                         pending.deadline += stalled_for;
                     }
                 }
@@ -201,13 +190,10 @@ impl ShieldRequests<'_> {
             }
             self.peers.start_probe(peer, CHECK_INTERVAL);
             pending.wait = Wait::Late;
-            let is_hedge_due = pending.hedge_at.take_if(|at| *at <= now).is_some();
-            let hangs = self.peers.is_hung(peer);
-            if !hangs && is_hedge_due && self.peers.may_hedge() {
-                self.is_hedged = true;
-            } else if !hangs && now < pending.deadline {
-                continue;
-            } else if !hangs {
+            if !self.peers.is_hung(peer) {
+                if now < pending.deadline {
+                    continue;
+                }
                 self.peers.eject_unresponsive(peer);
             }
             pending.wait = Wait::Over;
@@ -220,12 +206,12 @@ impl ShieldRequests<'_> {
     fn send_next(&mut self, now: Instant) {
         let number = self.tried;
         let home = &self.route[number];
-        let late_after = self.peers.hedge_after(&home.id);
+        let late_after = self.peers.health().late_after(&home.id);
         let round_trip_ms = self.peers.health().round_trip_ms(&home.id);
-        let silent_after = if self.request.may_hedge {
+        let silent_after = if self.request.is_repeatable {
             unresponsive_after(round_trip_ms, late_after)
         } else {
-            // The request must not be hedged, because the shield may have sent it to the origin already. Only a failed
+            // The request must not be repeated, because the shield may have sent it to the origin already. Only a failed
             // probe or the request's own timeout ends the wait.
             timeouts::CONNECT_MAX.get() + timeouts::HEAD.get()
         };
@@ -235,7 +221,6 @@ impl ShieldRequests<'_> {
             sent_at: now,
             wait: Wait::Usual,
             late_at: now + probe_after(round_trip_ms, late_after),
-            hedge_at: self.request.may_hedge.then(|| now + timeouts::PAUSE.get()),
             deadline: now + silent_after,
         });
         let peers = self.peers.clone();

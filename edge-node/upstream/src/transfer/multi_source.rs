@@ -427,10 +427,9 @@ mod tests {
             let response = self
                 .transfers
                 .peers
-                .fetch_hedged(&holders, key, &headers, FIRST)
+                .fetch(&holders[0], key, &headers, FIRST)
                 .await;
-            let object = response.result.unwrap();
-            assert_eq!((response.candidate_index, response.tried), (0, 1));
+            let object = response.unwrap();
             assert_eq!(object.pieces.end(), FIRST_PIECES);
             let manifest = Arc::new(object.manifest);
             let mut fetch =
@@ -543,8 +542,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn late_response_is_hedged_within_the_budget() {
-        let fixture = Fixture::new(&[Behaviour::Late(1_500), Behaviour::Honest]).await;
+    async fn a_holder_that_stays_silent_is_ejected() {
+        let fixture = Fixture::new(&[Behaviour::Late(1_500)]).await;
         let holders = fixture.candidates();
         let headers = HeaderMap::new();
         let peers = &fixture.transfers.peers;
@@ -552,23 +551,10 @@ mod tests {
             peers
                 .health()
                 .record_response_time(&holders[0].id, Duration::from_millis(5));
-            peers.hedge_after(&holders[0].id);
         }
         let begun = Instant::now();
-        let first = peers.fetch_hedged(&holders, Key(7), &headers, FIRST).await;
-        assert!(first.result.is_ok() && begun.elapsed() < Duration::from_millis(1_400));
-        assert_eq!((first.candidate_index, first.tried), (1, 2));
-        assert_eq!(fixture.events.of("hedge won"), 1);
-        assert_eq!(
-            fixture.state(0, begun),
-            PeerState::Good,
-            "a late response is not a failure"
-        );
-        // The hedge budget is spent: the next request waits until the peer is considered hung.
-        let next = peers.fetch_hedged(&holders, Key(7), &headers, FIRST).await;
-        assert_eq!(next.result.unwrap_err(), PeerError::Timeout);
-        assert_eq!((next.candidate_index, next.tried), (0, 1));
-        assert_eq!(fixture.events.of("hedge denied"), 1);
+        let result = peers.fetch(&holders[0], Key(7), &headers, FIRST).await;
+        assert_eq!(result.unwrap_err(), PeerError::Timeout);
         assert_eq!(fixture.state(0, begun), PeerState::Ejected);
     }
 }

@@ -174,7 +174,7 @@ impl Oracle<'_> {
         let received = visit.response.as_ref().ok().and_then(Response::exchange_id);
         let mut same_visit = earlier.iter().filter(|e| e.visit_id() == Some(visit.id));
         let repeated = same_visit.find(|earlier| {
-            // A hedge comes from another node, and a background request has no visitor waiting for it.
+            // After a silent shield, the request comes from another node, and a background request has no visitor waiting for it.
             let is_same_node =
                 earlier.request.headers.get("via") == exchange.request.headers.get("via");
             let is_discarded =

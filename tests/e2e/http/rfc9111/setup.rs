@@ -33,10 +33,8 @@ impl Setup {
         };
         plan.site.shield = Some(shield);
         plan.regions = [0, 0, 1].map(|region| REGIONS[region]).to_vec();
-        // Audits and hedges reach the origin at unpredictable times, and the rows count its requests.
-        let plan = plan
-            .edge_setting("peer", "audits", 0)
-            .edge_setting("peer", "hedge", false);
+        // Audits reach the origin at unpredictable times, and the rows count its requests.
+        let plan = plan.edge_setting("peer", "audits", 0);
         let mut cluster = plan.prepare().await.unwrap();
         // Shields are chosen by disk size, so the first edge is the shield of only one key in a million.
         cluster.edges[0].configure("cache", "disk", "1GiB").unwrap();

@@ -1,7 +1,7 @@
 //! Requests that resume a body from its next source. Each checks, as far as headers allow, that the source has the same
 //! version.
 
-use std::{iter, net::Ipv4Addr, sync::Arc};
+use std::{net::Ipv4Addr, sync::Arc};
 
 use cache::{entry, policy::part::Part};
 use cluster::object::{
@@ -75,7 +75,7 @@ impl ResumableFill<'_> {
         }
     }
 
-    /// Requests the pieces after `written` from the holders, if the first one to respond has the same version. Also
+    /// Requests the pieces after `written` from the holders, if the best one has the same version. Also
     /// returns the offset at which these pieces start.
     pub(super) async fn resume_from_holders(
         &self,
@@ -95,17 +95,14 @@ impl ResumableFill<'_> {
         let now_ms = services.now();
         let holders = upstream.peers.holders(key);
         let holders = trusted(&holders, distrust, now_ms);
-        let (Some(tag), false) = (strong_etag(&head.headers), holders.is_empty()) else {
+        let Some((tag, responder)) = strong_etag(&head.headers).zip(holders.first()) else {
             return Err("no other node is known to hold this version".to_owned());
         };
         let complete_pieces = u32::try_from(written / PIECE_BYTES as u64).unwrap_or(u32::MAX);
         let headers = protocol::request_headers(request.anonymous_request(&request.head.headers));
         let headers = headers.map_err(|error| error.to_string())?;
         let first = complete_pieces..complete_pieces.saturating_add(FIRST_PIECES);
-        let pending = upstream.peers.fetch_hedged(&holders, key, &headers, first);
-        let result = Box::pin(pending).await;
-        let responder = &holders[result.candidate_index];
-        let object = result.result;
+        let object = Box::pin(upstream.peers.fetch(responder, key, &headers, first)).await;
         let object = object.map_err(|error| format!("peer {} {error}", responder.id))?;
         let manifest = object.manifest;
         if !self.is_same_version(&manifest, tag) || written >= manifest.length {
@@ -122,7 +119,6 @@ impl ResumableFill<'_> {
         admitted.map_err(|error| error.detail)?;
         let wanted = complete_pieces..pieces::all(manifest.length).end;
         let started = Some(object.pieces).filter(|pieces| pieces.end() > complete_pieces);
-        let others = holders.iter().filter(|other| other.id != responder.id);
         let author = object.author.as_ref();
         let from = &responder.id;
         let fetched_by = entry::credited_fetcher(&manifest.fetched_by, author, from, &services.me);
@@ -132,7 +128,7 @@ impl ResumableFill<'_> {
             Arc::new(manifest),
             wanted,
             started,
-            iter::once(responder).chain(others).cloned().collect(),
+            holders.to_vec(),
         );
         let from = u64::from(complete_pieces) * PIECE_BYTES as u64;
         Ok((BodySource::Holders(Box::new(gathering), fetched_by), from))

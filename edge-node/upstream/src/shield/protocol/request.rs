@@ -83,8 +83,9 @@ pub struct ShieldRequest<'a> {
     /// Set if the shield gets all of the visitor's headers. Otherwise it gets only those that do not identify the
     /// visitor.
     pub forwarded: Option<Forwarded<'a>>,
-    /// Whether a second shield may get the request while the first is late, so that the origin may get it twice.
-    pub may_hedge: bool,
+    /// Whether a second shield may get the request if the first stays silent but responds to probes, so that
+    /// the origin may get it twice.
+    pub is_repeatable: bool,
     /// The visitor's address as the origin may know it; unspecified for none.
     pub visitor: IpAddr,
     /// The entity tag of this node's copy.

@@ -1,4 +1,4 @@
-//! Hedging: how late a response must be before a second peer gets the request, and how often that may happen. No I/O.
+//! When a peer's response is late, and how long the peer may then stay silent. No I/O.
 //!
 //! A peer is late after the 95th percentile of its own response times. Another limit applies if it is lower: the peer's
 //! median times the usual ratio of the 95th percentile to the median, over all peers. Without it, a peer that stalls
@@ -14,15 +14,11 @@ use cluster::timeouts;
 const SAMPLES_MAX: usize = 64;
 /// Minimum number of samples for a percentile.
 const SAMPLES_MIN: usize = 8;
-/// Minimum hedge delay as a multiple of the median. An earlier hedge gains too little.
+/// No response is late before this multiple of the median.
 const MEDIANS_MIN: f64 = 1.5;
-/// The hedge budget: the maximum fraction of requests that may be hedged.
-pub(super) const SHARE_MAX: f64 = 0.05;
-/// Maximum number of hedges that the budget can save up for a burst.
-const SAVED_MAX: f64 = 10.0;
 /// Round trips until a response arrives on a new connection: for TCP, for TLS and for the request.
 const NEW_CONNECTION_ROUND_TRIPS: u32 = 3;
-/// Timeout for a peer with variable response times, as a multiple of its hedge delay.
+/// Timeout for a peer with variable response times, as a multiple of the time after which it is late.
 const LATE_FACTOR: u32 = 2;
 
 /// The last values of a series, and their percentiles.
@@ -59,18 +55,17 @@ impl RecentSamples {
     }
 }
 
-/// Returns how long to wait for a peer before hedging. `own` has its response times in milliseconds. `all` has the
-/// response times of all peers, each divided by the median of its peer. `None`: too few samples, do not hedge.
+/// Returns the time after which a peer is late. `own` has its response times in milliseconds. `all` has the
+/// response times of all peers, each divided by the median of its peer. `None`: too few samples.
 pub(super) fn delay(own: &RecentSamples, all: &RecentSamples) -> Option<Duration> {
     let late = own.percentile(0.95)?;
     let median = own.percentile(0.5)?;
     let usual = all.percentile(0.95).map_or(late, |times| median * times);
     let delay = late.min(usual).max(median * MEDIANS_MIN);
-    let delay = Duration::from_secs_f64(delay.max(0.0) / 1e3);
-    Some(delay.max(timeouts::HEDGE_MIN.get()))
+    Some(Duration::from_secs_f64(delay.max(0.0) / 1e3))
 }
 
-/// Returns how long a request may be unanswered before its peer is probed. `late_after` is the hedge delay,
+/// Returns how long a request may be unanswered before its peer is probed. `late_after` is its [`delay`],
 /// which is measured on open connections. Without it, the connect timeout applies.
 pub(crate) fn probe_after(round_trip_ms: Option<f64>, late_after: Option<Duration>) -> Duration {
     let Some(late) = late_after else {
@@ -96,32 +91,8 @@ pub(crate) fn unresponsive_after(
     )
 }
 
-/// The budget of hedged requests.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct HedgeBudget {
-    saved: f64,
-}
-
-impl HedgeBudget {
-    /// Counts a request, which earns a share of a hedge.
-    pub(super) fn earn(&mut self) {
-        self.saved = (self.saved + SHARE_MAX).min(SAVED_MAX);
-    }
-
-    /// Takes one hedge from the budget, if there is one.
-    pub(super) fn spend(&mut self) -> bool {
-        let is_allowed = self.saved >= 1.0;
-        if is_allowed {
-            self.saved -= 1.0;
-        }
-        is_allowed
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     fn recent(values: impl IntoIterator<Item = f64>) -> RecentSamples {
@@ -141,13 +112,13 @@ mod tests {
     }
 
     #[test]
-    fn frequent_stalls_do_not_raise_the_hedge_delay() {
+    fn frequent_stalls_do_not_raise_the_delay() {
         let steady = recent((0..64).map(|i| 10.0 + f64::from(i % 4) * 4.0));
         let stalling = recent((0..64).map(|i| if i % 10 == 0 { 1_000.0 } else { 10.0 }));
         let usual = recent((0..64).map(|i| if i % 40 == 0 { 80.0 } else { 1.7 }));
         assert_eq!(delay(&steady, &usual), Some(Duration::from_millis(22)));
-        let hedge_delay = delay(&stalling, &usual).unwrap();
-        assert!(hedge_delay.abs_diff(Duration::from_millis(17)) < Duration::from_millis(1));
+        let late = delay(&stalling, &usual).unwrap();
+        assert!(late.abs_diff(Duration::from_millis(17)) < Duration::from_millis(1));
         // A peer with constant response times is not late right after its median.
         let even = recent([10.0; 64]);
         assert_eq!(delay(&even, &usual), Some(Duration::from_millis(15)));
@@ -155,10 +126,6 @@ mod tests {
         let alone = delay(&stalling, &RecentSamples::default());
         assert_eq!(alone, Some(Duration::from_secs(1)));
         assert_eq!(delay(&RecentSamples::default(), &usual), None);
-        assert_eq!(
-            delay(&recent([0.1; 20]), &usual),
-            Some(timeouts::HEDGE_MIN.get())
-        );
     }
 
     #[test]
@@ -196,20 +163,6 @@ mod tests {
             let late = Duration::from_secs_f64(round_trip_ms * 1.5 / 1e3);
             let probe_delay = probe_after(Some(round_trip_ms), Some(late));
             assert_eq!(probe_delay.as_millis(), expected_ms, "{round_trip_ms}");
-        }
-    }
-
-    proptest! {
-        /// Hedges never exceed their share of the requests.
-        #[test]
-        fn hedged_requests_stay_within_the_budget(wanted in prop::collection::vec(any::<bool>(), 0..2_000)) {
-            let mut budget = HedgeBudget::default();
-            let mut spent = 0;
-            for wants in &wanted {
-                budget.earn();
-                spent += u32::from(*wants && budget.spend());
-            }
-            prop_assert!(f64::from(spent) <= SHARE_MAX * wanted.len() as f64 + 1e-6);
         }
     }
 }
