@@ -192,22 +192,25 @@ async fn a_body_truncated_by_the_origin_arrives_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_members_private_range_does_not_continue_a_shared_body() {
+async fn a_shared_body_is_resumed_as_a_guest_if_the_member_gets_a_private_range_or_an_error() {
     let (origin, cluster) = alone().await;
     let edge = &cluster.edges[0];
     let [shared, private] = [86, 87].map(|seed| Pattern::new(seed, 900 << 10));
     let file = |body| MockResponse::pattern(body).header("etag", "\"1\"");
     let for_all = file(&shared).max_age(600);
     let own = file(&private).header("cache-control", "private");
-    origin.route_by("/a.pdf", move |seen| {
-        match (seen.header("cookie"), seen.header("range")) {
-            (None, _) => for_all.clone().into(),
-            (Some(_), None) => for_all.clone().cut_after(300_000).into(),
-            (Some(_), Some(_)) => own.clone().into(),
-        }
-    });
-    assert!(edge.get_with("/a.pdf", &[MEMBER]).await.is_err());
-    assert_eq!(visit(edge.url("/a.pdf")).await.unwrap().hash, shared.hash());
+    for (path, own) in [("/a.pdf", own), ("/b.pdf", MockResponse::status(401))] {
+        let for_all = for_all.clone();
+        origin.route_by(path, move |seen| {
+            match (seen.header("cookie"), seen.header("range")) {
+                (None, _) => for_all.clone().into(),
+                (Some(_), None) => for_all.clone().cut_after(300_000).into(),
+                (Some(_), Some(_)) => own.clone().into(),
+            }
+        });
+        let response = edge.get_with(path, &[MEMBER]).await.unwrap();
+        assert!(response.body == shared.bytes(), "{path}: wrong bytes");
+    }
 }
 
 /// The file has a guessed lifetime, so the member gets the copy that the shield is fetching for a guest.

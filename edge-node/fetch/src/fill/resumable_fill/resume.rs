@@ -151,20 +151,34 @@ impl ResumableFill<'_> {
         written: u64,
     ) -> Result<(BodySource<'static>, u64), SourceError> {
         let request = self.request;
-        let head = &self.writing.entry().head;
-        let stored = &head.headers;
         let mut headers = self.fetcher.whole_object_headers(request);
-        let status = StatusCode::OK;
-        // Personal responses often have the same ETag, so a member's must be as shareable as the rest of the body. If
-        // even that would not be, it is a guest's copy, and continues as one.
-        let mut may_be_personal = request.has_credentials()
+        let may_be_personal = request.has_credentials()
             && request.rules.confirmed.is_none()
             && self.verifier.is_none();
-        if may_be_personal && request.admit(status, stored).is_err() {
-            request.remove_credentials(&mut headers);
-            may_be_personal = false;
+        let own = (self.request_rest(written, headers.clone(), may_be_personal)).await;
+        let Err(error) = own else {
+            return own;
+        };
+        // Others may be reading the body, and a member's failure must not be theirs.
+        if !may_be_personal || !self.has_known_bytes() {
+            return Err(error);
         }
-        if let Some(tag) = strong_etag(stored) {
+        request.remove_credentials(&mut headers);
+        let as_guest = self.request_rest(written, headers, false).await;
+        as_guest.map_err(|_| error)
+    }
+
+    /// Sends one such request with these `headers`. A response that `may_be_personal` must be cacheable, because personal
+    /// responses often have the same ETag.
+    async fn request_rest(
+        &self,
+        written: u64,
+        mut headers: HeaderMap,
+        may_be_personal: bool,
+    ) -> Result<(BodySource<'static>, u64), SourceError> {
+        let request = self.request;
+        let head = &self.writing.entry().head;
+        if let Some(tag) = strong_etag(&head.headers) {
             headers.insert(header::RANGE, request.range_from(written));
             headers.insert(header::IF_RANGE, tag.clone());
         }
@@ -197,6 +211,7 @@ impl ResumableFill<'_> {
                 )));
             }
         };
+        let status = StatusCode::OK;
         let now_ms = self.fetcher.services.now();
         let (resent, _) = request.split_headers(response.status(), header_map, now_ms);
         let may_be_shared =
