@@ -72,9 +72,9 @@ pub(crate) struct Fill {
     filler: Filler,
     /// The request that leads the fill. Every source gets its headers.
     request: Arc<SiteRequest>,
-    /// What the leader's lookup has found.
+    /// The details of the leader's cache miss.
     miss: Miss,
-    /// What only the leader gets.
+    /// The response or headers for the leader alone.
     own: Own,
     /// The stored response that the fill revalidates.
     stale: Option<Arc<Entry>>,

@@ -59,7 +59,7 @@ pub enum Found {
 pub(crate) struct Search<'a> {
     pub(crate) fetcher: &'a Arc<Fetcher>,
     pub(crate) request: &'a Arc<SiteRequest>,
-    /// What the lookups have found so far instead of a usable response.
+    /// The details of the cache miss, from the lookups so far.
     pub(crate) miss: Miss,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Fetched {
     pub(super) rest: DetachOnDrop<()>,
 }
 
-/// What only the leading request gets from its fill.
+/// The part of a fill's result that is for its leader alone.
 #[derive(Default)]
 pub(crate) enum Own {
     /// The object comes from another cache, or the fill has failed.

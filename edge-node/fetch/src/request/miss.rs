@@ -1,4 +1,4 @@
-//! What a lookup has learned about a request that the cache cannot serve. The fill or the pass that follows gets it.
+//! The details of a cache miss, which the lookup gives to the fill or the pass that follows.
 
 use std::sync::Arc;
 
