@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    SECOND, alone, alone_with_clock, expire,
+    SECOND, alone, alone_with_clock, expire, in_flight,
     peers::{
         routes::{SINGAPORE, VIRGINIA, world},
         shield::{one_region, path_at, settled},
@@ -135,6 +135,29 @@ async fn a_site_may_forbid_stale_responses() {
     expire(&cluster).await;
     origin.stop().await.unwrap();
     assert_eq!(edge.get("/page").await.unwrap().status, 502);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_that_cannot_use_the_stale_copy_gets_the_origins_error_page() {
+    let (origin, cluster) = alone_with_clock().await;
+    let edge = &cluster.edges[0];
+    origin.route("/page", page("old", "max-age=120, stale-if-error=0"));
+    stored(edge, "/page").await;
+    expire(&cluster).await;
+    let (release, released) = watch::channel(false);
+    origin.route("/page", MockResponse::status(429).held(released));
+    let leader = edge.get_with("/page", &[("cache-control", "stale-if-error=3600")]);
+    let waiter = async {
+        reached(&origin, "/page", 2).await;
+        let respond = async {
+            in_flight(edge, 2.0).await;
+            release.send_replace(true);
+        };
+        tokio::join!(edge.get("/page"), respond).0
+    };
+    let (leader, waiter) = tokio::join!(leader, waiter);
+    assert_eq!(leader.unwrap().text(), "old");
+    assert_eq!(waiter.unwrap().status, 429);
 }
 
 #[tokio::test(flavor = "multi_thread")]

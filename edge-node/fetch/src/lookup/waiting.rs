@@ -13,6 +13,7 @@ use cluster::{object::manifest::PIECE_BYTES, timeouts};
 use http::{HeaderMap, StatusCode};
 use runtime::request_error::{Kind, ServeError};
 use tokio::time::{timeout, timeout_at};
+use upstream::origin::OriginError;
 
 use super::{Found, Search, delivery::DeliveryInfo};
 use crate::{
@@ -249,6 +250,10 @@ impl Search<'_> {
         {
             let delivery = DeliveryInfo::stale_on_error(permit, &error, self.miss.fwd);
             return Ok(Some(Found::Entry(entry, delivery)));
+        }
+        // The fill has dropped the origin's error page for a stale copy that this request cannot use.
+        if error.kind == Kind::BadResponse && error.cause::<OriginError>().is_none() {
+            return Ok(Some(Found::Pass));
         }
         // The error may be the leader's own.
         if part.follows_credentials {
