@@ -52,7 +52,7 @@ use cluster::{
 use runtime::{clock::Clock, process::directory::LockedDir, sync::locked};
 use tokio::{
     sync::{Notify, Semaphore, mpsc, oneshot, watch as channel},
-    time::timeout,
+    time::{Instant, timeout, timeout_at},
 };
 use tracing::info;
 
@@ -98,6 +98,9 @@ struct Shared {
     /// Until this time (Unix milliseconds), the node may serve cache hits without a new check for missed purges.
     sure_until_ms: AtomicU64,
     watch: Mutex<SyncState>,
+    /// Whether the first check has succeeded, and the time until which requests wait for it.
+    first_check: channel::Sender<bool>,
+    first_check_by: Instant,
     /// The log position up to which every record is in the table.
     in_effect: channel::Sender<Position>,
     /// The log position up to which every record is on disk.
@@ -204,6 +207,8 @@ impl Purges {
             generation: AtomicU64::new(1),
             sure_until_ms: AtomicU64::new(watch.sure_until_ms()),
             watch: Mutex::new(watch),
+            first_check: channel::Sender::new(watch.has_caught_up()),
+            first_check_by: Instant::now() + watch::CUT_OFF,
             recent: Mutex::default(),
             declared: RwLock::default(),
             distrust: OnceLock::new(),
@@ -311,10 +316,16 @@ impl Purges {
     /// Checks whether this node may serve from its cache, for a site with this `purge_limit`. If the last check for
     /// missed purges is too old, waits up to `wait_max` for a new one; see [`watch`].
     pub async fn is_sure(&self, limit: Option<Duration>, wait_max: Duration) -> bool {
-        let now_ms = self.shared.clock.unix_ms();
-        if now_ms < self.shared.sure_until_ms.load(Ordering::Relaxed) {
+        if self.now_ms() < self.shared.sure_until_ms.load(Ordering::Relaxed) {
             return true;
         }
+        if !self.has_caught_up() && Instant::now() < self.shared.first_check_by {
+            // If the origin fails, the request could otherwise get a copy that was purged while this node was down.
+            let mut first_check = self.shared.first_check.subscribe();
+            let succeeded = first_check.wait_for(|has_succeeded| *has_succeeded);
+            let _ = timeout_at(self.shared.first_check_by, succeeded).await;
+        }
+        let now_ms = self.now_ms();
         let watch = *self.shared.watch();
         if !watch.is_worth_a_check(now_ms, limit) {
             return watch.is_sure(now_ms, limit);
@@ -383,6 +394,7 @@ impl Purges {
             // Purges received during startup may be old, so they do not count as recent.
             *self.shared.just_purged() = JustPurged::new(self.as_of());
             info!(applied = ?self.applied(), "purges caught up");
+            self.shared.first_check.send_replace(true);
         }
         let until_ms = watch.sure_until_ms();
         self.shared.sure_until_ms.store(until_ms, Ordering::Relaxed);
@@ -598,6 +610,29 @@ mod tests {
         timeout(wait_max, written).await.unwrap();
         let (_, read) = Journal::open(dir.path(), 1_000).unwrap();
         assert_eq!(read.applied(), at(last));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_briefly_for_the_first_check() {
+        for (check_after, is_sure) in [(watch::CUT_OFF / 2, true), (2 * watch::CUT_OFF, false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let source = PurgeSource::ControlPlane;
+            let opened = Purges::open(
+                dir.path(),
+                None,
+                100,
+                source,
+                Arc::default(),
+                Clock::system(),
+            );
+            let (purges, _) = opened.unwrap();
+            let check = async {
+                tokio::time::sleep(check_after).await;
+                purges.record_check(purges.now_ms(), 0);
+            };
+            let (found, ()) = tokio::join!(purges.is_sure(None, Duration::ZERO), check);
+            assert_eq!(found, is_sure);
+        }
     }
 
     #[tokio::test]
