@@ -9,6 +9,8 @@ use super::{
     world::{Kind, Object},
 };
 
+/// The reason for a missing response that was neither refused nor cut off.
+pub const SILENCE: &str = "silence";
 /// A fault still excuses errors for this long after it ends, because affected requests and connections linger.
 const GRACE: Duration = Duration::from_secs(3);
 /// How long an edge drains transfers on shutdown: the default of `limits.drain`.
@@ -274,6 +276,10 @@ impl Judge {
             Fault::OriginFails(trouble) => match exchange.outcome {
                 ExchangeOutcome::Error(500.., _) => {
                     trouble == OriginFault::Cuts || !self.has_copy(exchange)
+                }
+                // The fault lasts until `doctor` fails, which can take longer than a visitor waits.
+                ExchangeOutcome::NoResponse(ref why) if why == SILENCE => {
+                    trouble == OriginFault::Hangs && !self.has_copy(exchange)
                 }
                 _ => is_cut,
             },

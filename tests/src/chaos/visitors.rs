@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    judge::{Exchange, ExchangeOutcome, ExpectedCounts, ServedFrom},
+    judge::{Exchange, ExchangeOutcome, ExpectedCounts, SILENCE, ServedFrom},
     scene::Scene,
     verifier::{BodyVerifier, ObjectRequest, RequestKind},
     world::{DOWNLOADS, Kind, LANGUAGES, Object, PAGES, World},
@@ -27,7 +27,7 @@ use crate::{
     planet::demand::Demand,
 };
 
-/// Read timeout for headers and body. It is longer than any fault.
+/// Read timeout for headers and body. It is longer than any planned fault.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of a range request for a download.
 const PART_BYTES: u64 = 64 << 10;
@@ -205,7 +205,7 @@ impl Visitor {
         let (head, body) = match timeout(READ_TIMEOUT, sending).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return ResponseResult::no_response(format!("{error:#}"), 1, unread),
-            Err(_) => return ResponseResult::no_response("silence", 1, unread),
+            Err(_) => return ResponseResult::no_response(SILENCE, 1, unread),
         };
         let first_byte = Some(sent.elapsed());
         let status = head.status.as_u16();
