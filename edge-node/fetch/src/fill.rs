@@ -280,7 +280,7 @@ impl Fill {
         let decision = self.store_decision(&response);
         let end = match decision.storable {
             // This node signs what it stores, so the next request fetches the object without the relay.
-            Ok(_) if response.via.is_some() => {
+            Ok(_) if response.via.is_some() && decision.fits => {
                 let cache = &self.fetcher.services.cache;
                 cache.mark_cacheable(self.request.object_key());
                 self.own = Own::Response(response);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use cache::{
     Outcome,
     deliver::cache_status::Fwd,
+    entry,
     policy::{self, UnstorableReason, refusals::Refusal},
 };
 use http::{HeaderMap, Method, Response, StatusCode, header};
@@ -145,7 +146,9 @@ impl Pass<'_> {
             cache.stop_hit_for_pass(key);
         }
         let is_adoptable = !is_relayed && response.status() != StatusCode::NOT_MODIFIED;
-        if !is_adoptable && freshness.is_shareable() {
+        let is_too_large = entry::content_length(headers)
+            .is_some_and(|length| length > request.rules.object_bytes_max);
+        if !is_adoptable && !is_too_large && freshness.is_shareable() {
             // The next request then starts a fill.
             cache.mark_cacheable(key);
         }

@@ -204,6 +204,27 @@ async fn conditions_apply_to_a_relayed_private_response_of_a_url_that_guests_sha
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_relayed_response_that_is_too_large_does_not_make_its_url_cacheable() {
+    let (origin, cluster) =
+        world_with(|plan| plan.site(|site| site.object_max = "1KiB".parse().ok())).await;
+    let edge = &cluster.edges[SINGAPORE];
+    let report = MockResponse::bytes(vec![b'x'; 2_000]).header("etag", "\"1\"");
+    origin.route("/report", report.max_age(600));
+    let relayed = edge
+        .get_with("/report", &[("x-api-key", "1")])
+        .await
+        .unwrap();
+    assert_eq!(relayed.status, 200);
+    edge.get_with("/report", &[("if-none-match", "\"1\"")])
+        .await
+        .unwrap();
+    assert_eq!(
+        origin.received("/report")[1].header("if-none-match"),
+        Some("\"1\"")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn interim_responses_trailers_header_case_and_tunnels_cross_the_link() {
     let (origin, cluster) = world().await;
     let raw = "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 200 Fine\r\nX-MiXed: 1\r\nTrailer: x-sum\r\n\
