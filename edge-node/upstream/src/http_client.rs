@@ -46,7 +46,7 @@ use self::{
     error::classify,
     idle::{IdlePool, Lease},
     login::Login,
-    opener::{Link, Opener, Tls},
+    opener::{Link, Opener, Tls, connect_timeout_error},
     shared::MultiplexedPool,
     upload::{Upload, track_upload},
 };
@@ -93,18 +93,13 @@ pub fn empty() -> Body {
 /// The timeouts of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestTimeouts {
-    /// Timeout for connecting, including any TLS handshake.
+    /// Timeout for connecting. It includes the handshakes with a node, but [not with an origin](Opener::timeout).
     pub connect: Duration,
     /// Timeout for the response headers. Time spent waiting for the sender of the request body does not count.
     pub head: Duration,
 }
 
 impl RequestTimeouts {
-    fn connect_timeout_error(self) -> SendError {
-        let detail = format!("no connection within {:?}", self.connect);
-        SendError::new(Fault::ConnectTimeout, detail)
-    }
-
     fn response_timeout_error(self) -> SendError {
         let detail = format!("no response within {:?}", self.head);
         SendError::new(Fault::HeadTimeout, detail)
@@ -234,7 +229,7 @@ impl Pool {
         let Some(to) = Destination::of_url(url) else {
             return false;
         };
-        let Ok(stream) = self.opener.open_for_http2(&to).await else {
+        let Ok(stream) = self.opener.open_for_http2(&to, Duration::MAX).await else {
             return false;
         };
         let opened = http2::Connection::open(stream, &self.opener, WINDOW_MIN).await;
@@ -321,7 +316,7 @@ impl Pool {
     pub(crate) fn expect_requests(&self, url: &str) {
         let to = Destination::of_url(url);
         if let Some(to) = to.filter(|to| to.is_tls && !self.uses_http2) {
-            self.idle.expect_requests(to);
+            self.idle.expect_requests(&to);
         }
     }
 
@@ -348,15 +343,17 @@ impl Pool {
         let mut existing = self
             .existing(&mut request, &to, login, timeouts, reuse)
             .await;
-        let deadline = Instant::now() + timeouts.connect;
+        let is_unused = existing.as_ref().is_none_or(Checkout::is_unused);
+        let mut unaccepted =
+            (is_unused && self.opener.links.is_none()).then(|| self.idle.await_accept(&to));
         loop {
             let checkout = if let Some(existing) = existing.take() {
                 existing
             } else {
                 let shares = login.is_none() && self.can_multiplex(&request, &to, reuse);
                 let is_new = login.is_some() || reuse == Reuse::Never;
-                let checkout = Box::pin(self.check_out(&to, shares, is_new, deadline)).await;
-                checkout.unwrap_or_else(|_| Err(timeouts.connect_timeout_error()))?
+                let checkout = Box::pin(self.check_out(&to, shares, is_new, timeouts)).await;
+                checkout.unwrap_or_else(|_| Err(self.opener.timeout_error(timeouts)))?
             };
             let mut connection = match checkout {
                 Checkout::Dedicated(link) => link,
@@ -367,6 +364,11 @@ impl Pool {
                     }
                 }
             };
+            if connection.has_responded() {
+                unaccepted = None;
+            } else if let Some(unaccepted) = unaccepted.take_if(|_| to.is_tls) {
+                unaccepted.accepted();
+            }
             let sent_at = Instant::now();
             let mut response = pin!(connection.sender.try_send_request(request));
             connection.driver.awaits_response = true;
@@ -386,6 +388,9 @@ impl Pool {
                 }
                 Ok(response) => {
                     let round_trip = Some(sent_at.elapsed());
+                    if let Some(unaccepted) = unaccepted {
+                        unaccepted.accepted();
+                    }
                     connection.driver.awaits_response = false;
                     if upload.is_unfinished() {
                         let stall = upload.stalls(connection.counter.clone(), timeouts.head);
@@ -543,7 +548,7 @@ async fn wait_for_turn(
     timeouts: RequestTimeouts,
 ) -> Result<tokio::sync::MutexGuard<'_, ()>, SendError> {
     let turn = timeout(timeouts.head, login.lock_sending()).await;
-    turn.map_err(|_| timeouts.connect_timeout_error())
+    turn.map_err(|_| connect_timeout_error(timeouts.head))
 }
 
 /// Builds a `GET` request for `url` with these headers and the URL's `Host`.

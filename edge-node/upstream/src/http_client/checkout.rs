@@ -7,7 +7,7 @@ use http_body::Body as _;
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::yield_now,
-    time::{Instant, error::Elapsed, timeout, timeout_at},
+    time::{error::Elapsed, timeout},
 };
 
 use super::{
@@ -27,6 +27,13 @@ pub(super) enum Checkout {
     Dedicated(Link),
     /// A stream on a shared connection.
     Shared(Stream),
+}
+
+impl Checkout {
+    /// Checks whether this is a dedicated connection that has had no response yet.
+    pub(super) fn is_unused(&self) -> bool {
+        matches!(self, Self::Dedicated(link) if !link.has_responded())
+    }
 }
 
 impl Pool {
@@ -107,14 +114,14 @@ impl Pool {
             && links.requires_tls(&to.address)
     }
 
-    /// Gets a connection before `deadline` when none was idle. A request that `can_multiplex` still gets a dedicated
+    /// Gets a connection when none was idle. A request that `can_multiplex` still gets a dedicated
     /// connection while there are few. With `is_new`, older connections are not used.
     pub(super) async fn check_out(
         &self,
         to: &Destination,
         can_multiplex: bool,
         is_new: bool,
-        deadline: Instant,
+        timeouts: RequestTimeouts,
     ) -> Result<Result<Checkout, SendError>, Elapsed> {
         if !is_new {
             // Let the other tasks run, in case one is about to free its connection.
@@ -127,12 +134,16 @@ impl Pool {
             .then(|| self.dedicated_slot(&to.key, is_new))
             .flatten();
         if can_multiplex && slot.is_none() {
-            return self.stream_or_freed(to, is_new, deadline).await;
+            return self.stream_or_freed(to, is_new, timeouts).await;
         }
         let opened = if is_new {
-            timeout_at(deadline, self.opener.open(to, slot)).await
+            timeout(
+                self.opener.timeout(timeouts),
+                self.opener.open(to, slot, timeouts.connect),
+            )
+            .await
         } else {
-            self.open_or_freed(to, slot, deadline).await
+            self.open_or_freed(to, slot, timeouts).await
         };
         Ok(opened?.map(Checkout::Dedicated))
     }
@@ -146,15 +157,15 @@ impl Pool {
         })
     }
 
-    /// Joins a shared connection before `deadline`, or takes one that becomes free earlier.
+    /// Joins a shared connection, or takes one that becomes free earlier.
     async fn stream_or_freed(
         &self,
         to: &Destination,
         is_new: bool,
-        deadline: Instant,
+        timeouts: RequestTimeouts,
     ) -> Result<Result<Checkout, SendError>, Elapsed> {
-        let stream = self.shared.stream(to, Tenant::Anyone, is_new, deadline);
-        let stream = timeout_at(deadline, stream);
+        let stream = self.shared.stream(to, Tenant::Anyone, is_new, timeouts);
+        let stream = timeout(self.opener.timeout(timeouts), stream);
         if is_new {
             return Ok(stream.await?.map(Checkout::Shared));
         }
@@ -165,18 +176,24 @@ impl Pool {
         }
     }
 
-    /// Opens a connection before `deadline`, or takes one that becomes free earlier; the new connection then
+    /// Opens a connection, or takes one that becomes free earlier; the new connection then
     /// waits for the next request.
     async fn open_or_freed(
         &self,
         to: &Destination,
         slot: Option<OwnedSemaphorePermit>,
-        deadline: Instant,
+        timeouts: RequestTimeouts,
     ) -> Result<Result<Link, SendError>, Elapsed> {
         let pool = self.clone();
         let destination = to.clone();
-        let opening =
-            async move { timeout_at(deadline, pool.opener.open(&destination, slot)).await };
+        let opening = async move {
+            let opener = &pool.opener;
+            timeout(
+                opener.timeout(timeouts),
+                opener.open(&destination, slot, timeouts.connect),
+            )
+            .await
+        };
         let mut opening = Box::pin(opening);
         tokio::select! {
             biased;

@@ -1,17 +1,23 @@
 //! The pool of idle HTTP/1.1 connections. It observes how long each server keeps them open, checks that names still
 //! resolve to their addresses, and opens spare connections to distant origins that are in use.
+//!
+//! Some servers have a worker for each connection, and accept a new one only when another closes. So no connection stays
+//! idle while a new one has been waiting for long.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     net::SocketAddr,
     pin::pin,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     task::Context,
     time::Duration,
 };
 
 use cluster::object::key::KeyHashes;
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, header};
 use runtime::timer::TimeLimit;
 use tokio::{
     runtime::Handle,
@@ -37,6 +43,10 @@ const SPARES: usize = 2;
 pub(super) const DISTANT_OPENING: TimeLimit = TimeLimit::from_millis(5);
 /// Minimum time between two rounds of opening spares or resolving the name, and the timeout for each.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which a new connection may be waiting for the worker of an idle one.
+const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The idle time from which a connection to Apache is closed. Its worker may be needed by another edge.
+const APACHE_IDLE_MAX: Duration = Duration::from_millis(250);
 
 /// A connection that has been idle for this long is checked before it is used, so that its timeout is observed.
 const REFRESH_AFTER: Duration = Duration::from_millis(50);
@@ -51,6 +61,8 @@ pub(super) struct IdlePool {
     /// Wakes requests that are opening a connection when another one becomes free.
     freed: Notify,
     sweeper: Sweeper,
+    /// The number of the next [`Unaccepted`].
+    new_connections: AtomicU64,
 }
 
 /// The idle connections to one destination, and what they have shown about it.
@@ -65,6 +77,9 @@ struct Server {
     /// When a connection last stayed open after a response.
     used_at: Option<Instant>,
     upkeep_at: Instant,
+    /// The start of each [`Unaccepted`], by its number.
+    unaccepted: BTreeMap<u64, Instant>,
+    is_apache: bool,
 }
 
 struct IdleLink {
@@ -93,7 +108,15 @@ impl Server {
             opening: Duration::MAX,
             used_at: None,
             upkeep_at: now,
+            unaccepted: BTreeMap::new(),
+            is_apache: false,
         }
+    }
+
+    /// Checks whether a new connection may be waiting until another one closes.
+    fn is_full(&self, now: Instant) -> bool {
+        let oldest = self.unaccepted.first_key_value();
+        oldest.is_some_and(|(_, since)| now - *since > ACCEPT_WAIT_MAX)
     }
 
     fn timeout(&mut self, has_responded: bool) -> &mut ObservedTimeout {
@@ -115,7 +138,11 @@ impl Server {
                 one.open_after = now - one.since;
             }
         }
-        self.idle.retain(|one| one.is_usable(now));
+        let is_full = self.is_full(now);
+        let holds_worker =
+            |one: &IdleLink| is_full || self.is_apache && now - one.since > APACHE_IDLE_MAX;
+        self.idle
+            .retain(|one| one.is_usable(now) && !holds_worker(one));
         limits.trim(&mut self.idle, |one| now - one.since);
     }
 
@@ -125,7 +152,8 @@ impl Server {
         let resolves =
             limits.lifetime(&self.to.address) < AGE_MAX && self.idle.iter().any(is_expiring);
         let is_distant = self.opening >= DISTANT_OPENING.get();
-        let spares = if limits.has_spares && is_distant && self.is_active(now) {
+        let has_room = !self.is_apache && !self.is_full(now);
+        let spares = if limits.has_spares && is_distant && has_room && self.is_active(now) {
             SPARES.saturating_sub(self.idle.len())
         } else {
             0
@@ -144,6 +172,7 @@ impl IdlePool {
             servers: Mutex::default(),
             freed: Notify::new(),
             sweeper: Sweeper::default(),
+            new_connections: AtomicU64::new(0),
         }
     }
 
@@ -183,12 +212,37 @@ impl IdlePool {
     }
 
     /// Counts the destination as in use, so that it gets spare connections without any request.
-    pub(super) fn expect_requests(self: &Arc<Self>, to: Arc<Destination>) {
+    pub(super) fn expect_requests(self: &Arc<Self>, to: &Arc<Destination>) {
+        self.with_server(to, |server, now| server.used_at = Some(now));
+    }
+
+    /// Records that a request needs a connection that the server has yet to accept.
+    pub(super) fn await_accept(self: &Arc<Self>, to: &Arc<Destination>) -> Unaccepted {
+        let number = self.new_connections.fetch_add(1, Ordering::Relaxed);
+        self.with_server(to, |server, now| _ = server.unaccepted.insert(number, now));
+        Unaccepted {
+            pool: self.clone(),
+            to: to.clone(),
+            number,
+        }
+    }
+
+    /// Applies `change` to the server at `to`, and keeps the sweeper running.
+    fn with_server(
+        self: &Arc<Self>,
+        to: &Arc<Destination>,
+        change: impl FnOnce(&mut Server, Instant),
+    ) {
         let now = Instant::now();
-        locked(&self.servers)
-            .entry(to.key.clone())
-            .or_insert_with(|| Server::new(to, now))
-            .used_at = Some(now);
+        let mut servers = locked(&self.servers);
+        let server = match servers.get_mut(&to.key) {
+            Some(server) => server,
+            None => servers
+                .entry(to.key.clone())
+                .or_insert_with(|| Server::new(to.clone(), now)),
+        };
+        change(server, now);
+        drop(servers);
         self.sweeper.start(self, Self::sweep);
     }
 
@@ -208,6 +262,12 @@ impl IdlePool {
         mut link: Link,
         headers: &HeaderMap,
     ) -> Option<Box<Lease>> {
+        let software = headers.get(header::SERVER);
+        if software.is_some_and(|name| {
+            name.as_bytes().split(|byte| *byte == b'/').next() == Some(b"Apache")
+        }) {
+            self.with_server(&to, |server, _| server.is_apache = true);
+        }
         let announced = headers.get(KEEP_ALIVE);
         let announced = announced.and_then(|value| announced_idle_timeout(value.as_bytes()));
         link.idle_max = announced.unwrap_or(link.idle_max);
@@ -215,7 +275,7 @@ impl IdlePool {
             return None;
         }
         if link.sender.is_ready() {
-            self.insert(to, link);
+            self.insert(&to, link);
             return None;
         }
         Some(Box::new(Lease(Some((self.clone(), to, link)))))
@@ -224,20 +284,12 @@ impl IdlePool {
     /// Adds a connection to the pool as soon as it can take a request.
     pub(super) async fn insert_when_ready(self: &Arc<Self>, to: Arc<Destination>, mut link: Link) {
         if link.ready().await {
-            self.insert(to, link);
+            self.insert(&to, link);
         }
     }
 
-    fn insert(self: &Arc<Self>, to: Arc<Destination>, link: Link) {
-        let now = Instant::now();
-        {
-            let mut servers = locked(&self.servers);
-            let server = match servers.get_mut(&to.key) {
-                Some(server) => server,
-                None => servers
-                    .entry(to.key.clone())
-                    .or_insert_with(|| Server::new(to, now)),
-            };
+    fn insert(self: &Arc<Self>, to: &Arc<Destination>, link: Link) {
+        self.with_server(to, |server, now| {
             server.opening = server.opening.min(link.opening);
             if link.has_responded() {
                 server.used_at = Some(now);
@@ -245,7 +297,7 @@ impl IdlePool {
             if let Some((idle, had_responded)) = link.idled {
                 server.timeout(had_responded).record_response(idle);
             }
-            if server.idle.len() < IDLE_PER_HOST_MAX && now < link.expires {
+            if server.idle.len() < IDLE_PER_HOST_MAX && now < link.expires && !server.is_full(now) {
                 // A connection that has carried responses is preferred, because its congestion window may be larger.
                 let at = if link.has_responded() {
                     server.idle.len()
@@ -262,9 +314,8 @@ impl IdlePool {
                     },
                 );
             }
-        }
+        });
         self.freed.notify_waiters();
-        self.sweeper.start(self, Self::sweep);
     }
 
     /// Maintains the connections to all destinations. Returns `false` if none is left; the sweeper then ends.
@@ -282,7 +333,7 @@ impl IdlePool {
                     tokio::spawn(self.clone().open_spare(server.to.clone()));
                 }
             }
-            !server.idle.is_empty() || server.is_active(now)
+            !server.idle.is_empty() || !server.unaccepted.is_empty() || server.is_active(now)
         });
         self.sweeper.set_running(!servers.is_empty())
     }
@@ -303,8 +354,37 @@ impl IdlePool {
 
     /// Opens a connection for a later request. A failure is left for that request to report.
     async fn open_spare(self: Arc<Self>, to: Arc<Destination>) {
-        if let Ok(Ok(link)) = timeout(UPKEEP_INTERVAL, self.opener.open(&to, None)).await {
+        if let Ok(Ok(link)) = timeout(
+            UPKEEP_INTERVAL,
+            self.opener.open(&to, None, UPKEEP_INTERVAL),
+        )
+        .await
+        {
             self.insert_when_ready(to, link).await;
+        }
+    }
+}
+
+/// A request on a connection that may still be in the server's backlog. Dropping it ends the wait.
+pub(super) struct Unaccepted {
+    pool: Arc<IdlePool>,
+    to: Arc<Destination>,
+    number: u64,
+}
+
+impl Unaccepted {
+    /// Records that the server has accepted the connection, and so all earlier ones.
+    pub(super) fn accepted(self) {
+        self.pool.with_server(&self.to, |server, _| {
+            server.unaccepted = server.unaccepted.split_off(&self.number);
+        });
+    }
+}
+
+impl Drop for Unaccepted {
+    fn drop(&mut self) {
+        if let Some(server) = locked(&self.pool.servers).get_mut(&self.to.key) {
+            server.unaccepted.remove(&self.number);
         }
     }
 }
@@ -335,7 +415,7 @@ impl Drop for Lease {
             link.refresh();
         }
         if link.sender.is_ready() {
-            pool.insert(to, link);
+            pool.insert(&to, link);
         } else if !link.sender.is_closed() {
             runtime.spawn(async move { pool.insert_when_ready(to, link).await });
         }

@@ -11,10 +11,14 @@ use runtime::{
     net::{BoxStream, CountingStream, Net, ReadCounter},
     receive_window::WindowBudget,
 };
-use tokio::{sync::OwnedSemaphorePermit, task::unconstrained, time::Instant};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    task::unconstrained,
+    time::{Instant, timeout},
+};
 
 use super::{
-    HEAD_READ_MAX, HEADER_COUNT_MAX,
+    HEAD_READ_MAX, HEADER_COUNT_MAX, RequestTimeouts,
     connect::Destination,
     driver::Driver,
     early_response::EarlyResponseStream,
@@ -112,6 +116,30 @@ impl Link {
 pub(super) type Connected = (BoxStream, Option<SocketAddr>);
 
 impl Opener {
+    /// Returns the time for opening a connection with its handshakes. A busy origin starts them only when it has a free
+    /// worker, so they may take as long as a response.
+    pub(super) fn timeout(&self, timeouts: RequestTimeouts) -> Duration {
+        match self.links {
+            Some(_) => timeouts.connect,
+            None => timeouts.connect + timeouts.head,
+        }
+    }
+
+    /// Returns the error for a connection that has taken longer than [`Self::timeout`].
+    pub(super) fn timeout_error(&self, timeouts: RequestTimeouts) -> SendError {
+        connect_timeout_error(self.timeout(timeouts))
+    }
+
+    /// Opens the transport stream within `limit`.
+    async fn connect_within(
+        &self,
+        to: &Destination,
+        limit: Duration,
+    ) -> Result<Connected, SendError> {
+        let connecting = timeout(limit, self.connect(to)).await;
+        connecting.map_err(|_| connect_timeout_error(limit))?
+    }
+
     /// Opens the transport stream, as a TLS link if the destination is a node that supports links. The caller sets the
     /// deadline.
     pub(super) async fn connect(&self, to: &Destination) -> Result<Connected, SendError> {
@@ -140,10 +168,14 @@ impl Opener {
         })
     }
 
-    /// Opens a stream for HTTP/2. The caller sets the deadline.
-    pub(super) async fn open_for_http2(&self, to: &Destination) -> Result<BoxStream, SendError> {
+    /// Opens a stream for HTTP/2, and connects within `limit`. The caller sets the deadline for the handshake.
+    pub(super) async fn open_for_http2(
+        &self,
+        to: &Destination,
+        limit: Duration,
+    ) -> Result<BoxStream, SendError> {
         let tls = self.tls_for(to).await?;
-        let (stream, _) = self.connect(to).await?;
+        let (stream, _) = self.connect_within(to, limit).await?;
         let Some(tls) = tls else {
             return Ok(stream);
         };
@@ -151,16 +183,18 @@ impl Opener {
         tls.connect_http2(stream, name).await.map_err(tls_error)
     }
 
-    /// Opens a connection for one request at a time. The caller sets the deadline.
+    /// Opens a connection for one request at a time, and connects within `limit`. The caller sets the deadline for the
+    /// handshake.
     pub(super) async fn open(
         &self,
         to: &Destination,
         slot: Option<OwnedSemaphorePermit>,
+        limit: Duration,
     ) -> Result<Link, SendError> {
         let tls = self.tls_for(to).await?;
         let opened = Instant::now();
         let link = self
-            .establish(to, self.connect(to).await?, tls, opened)
+            .establish(to, self.connect_within(to, limit).await?, tls, opened)
             .await?;
         Ok(Link { slot, ..link })
     }
@@ -199,6 +233,13 @@ impl Opener {
             slot: None,
         })
     }
+}
+
+pub(super) fn connect_timeout_error(limit: Duration) -> SendError {
+    SendError::new(
+        Fault::ConnectTimeout,
+        format!("no connection within {limit:?}"),
+    )
 }
 
 fn tls_error(error: std::io::Error) -> SendError {

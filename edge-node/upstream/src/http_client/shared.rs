@@ -16,7 +16,7 @@ use http::Request;
 use runtime::receive_window::WINDOW_MIN;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, watch},
-    time::{Instant, timeout_at},
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -109,10 +109,9 @@ impl MultiplexedPool {
             // A new connection of its own is the one that an origin is least likely to refuse.
             let is_last = attempts == ATTEMPTS_MAX;
             let tenant = if is_last { Tenant::Single } else { tenant };
-            let deadline = Instant::now() + timeouts.connect;
-            let stream = self.stream(to, tenant, is_last || reuse == Reuse::Never, deadline);
-            let stream = timeout_at(deadline, stream).await;
-            let stream = stream.map_err(|_| timeouts.connect_timeout_error())??;
+            let stream = self.stream(to, tenant, is_last || reuse == Reuse::Never, timeouts);
+            let stream = timeout(self.opener.timeout(timeouts), stream).await;
+            let stream = stream.map_err(|_| self.opener.timeout_error(timeouts))??;
             match stream.exchange(&mut request, timeouts).await {
                 Ok(response) => return Ok(response),
                 Err(Failure::Unprocessed(_)) if !is_last => {}
@@ -128,14 +127,13 @@ impl MultiplexedPool {
         }
     }
 
-    /// Returns a stream on a connection that suits `tenant`. A new connection must open before `deadline`. With `is_new`,
-    /// old connections are skipped.
+    /// Returns a stream on a connection that suits `tenant`. With `is_new`, old connections are skipped.
     pub(super) async fn stream(
         self: &Arc<Self>,
         to: &Destination,
         tenant: Tenant,
         is_new: bool,
-        deadline: Instant,
+        timeouts: RequestTimeouts,
     ) -> Result<Stream, SendError> {
         loop {
             let pending = self.with_server(&to.key, |server| {
@@ -143,7 +141,7 @@ impl MultiplexedPool {
                 server.drop_unusable(&self.opener, now);
                 server.join(tenant, is_new, now).unwrap_or_else(|| {
                     let window = self.initial_window(server.shared.len());
-                    let mut connection = PooledConnection::open(&self.opener, to, window, deadline);
+                    let mut connection = PooledConnection::open(&self.opener, to, window, timeouts);
                     let pending = connection.join(tenant, 1);
                     server.shared.push(connection);
                     pending.expect("a new connection has a free slot")
@@ -273,7 +271,12 @@ impl Server {
 
 impl PooledConnection {
     /// Starts to open a connection whose streams begin with this flow-control `window`.
-    pub(super) fn open(opener: &Opener, to: &Destination, window: u32, deadline: Instant) -> Self {
+    pub(super) fn open(
+        opener: &Opener,
+        to: &Destination,
+        window: u32,
+        timeouts: RequestTimeouts,
+    ) -> Self {
         let (opened, state) = watch::channel(State::Opening);
         let lifetime = opener.limits.lifetime(&to.address);
         let opener = opener.clone();
@@ -281,10 +284,10 @@ impl PooledConnection {
         // Open in a task: other requests wait for the connection even if the first one is cancelled.
         tokio::spawn(async move {
             let opening = async {
-                let stream = opener.open_for_http2(&to).await?;
+                let stream = opener.open_for_http2(&to, timeouts.connect).await?;
                 Connection::open(stream, &opener, window).await
             };
-            opened.send_replace(match timeout_at(deadline, opening).await {
+            opened.send_replace(match timeout(opener.timeout(timeouts), opening).await {
                 Ok(Ok(connection)) => State::Open(Arc::new(connection)),
                 Ok(Err(error)) => State::Failed(error.fault, error.detail),
                 Err(_) => State::Failed(Fault::ConnectTimeout, "timed out connecting".to_owned()),

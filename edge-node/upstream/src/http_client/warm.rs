@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use http::{Request, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
-use tokio::time::Instant;
 
 use super::{
     Body, Fault, Pool, RequestTimeouts, SendError, TimedResponse,
@@ -42,8 +41,7 @@ impl Pool {
             head: WARM_UP_TIMEOUT,
         };
         let window = self.opener.limits.stream_window();
-        let deadline = Instant::now() + WARM_UP_TIMEOUT;
-        let mut connection = PooledConnection::open(&self.opener, &to, window, deadline);
+        let mut connection = PooledConnection::open(&self.opener, &to, window, timeouts);
         let padding =
             padding.map(|request| (request, connection.join(Tenant::Anyone, STREAMS_MAX)));
         let exchanges = padding.map(|(request, pending)| async {

@@ -316,9 +316,15 @@ async fn every_phase_has_a_timeout() {
         Fault::BodyTimeout
     );
 
-    // First the TLS handshake times out, then the connection attempt.
+    // A busy server starts the TLS handshake late, so only `first_byte_timeout` ends it.
     let mut fixture = Fixture::new(&[&silent.url().replace("http:", "https:")]);
     fixture.site.connect_timeout = short;
+    assert!(
+        tokio::time::timeout(5 * short.0, fixture.whole(get("/")))
+            .await
+            .is_err()
+    );
+    fixture.site.first_byte_timeout = short;
     assert_eq!(
         fixture.whole(get("/")).await.unwrap_err().kind,
         Fault::ConnectTimeout

@@ -6,11 +6,13 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use http::Method;
 use http_body_util::BodyExt as _;
 use runtime::net::{BoxStream, Datagrams, Listener, Net};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
+    sync::Semaphore,
     time::sleep,
 };
 
@@ -189,4 +191,82 @@ async fn a_get_is_retried_if_a_408_crosses_it_on_a_used_connection() {
     assert!(send(&pool, Method::GET).await.ends_with("#0"));
     sleep(6 * SECOND).await;
     assert!(send(&pool, Method::GET).await.ends_with("#1"));
+}
+
+/// An origin that serves each connection with one of a few workers, for as long as it is open. A request takes a second.
+struct Prefork {
+    workers: Arc<Semaphore>,
+    software: &'static str,
+}
+
+impl Prefork {
+    fn pools(workers: usize, software: &'static str) -> [Pool; 2] {
+        let workers = Arc::new(Semaphore::new(workers));
+        let dialer = Arc::new(Dialer::new(Arc::new(Self { workers, software })));
+        [(); 2].map(|()| Pool::new(dialer.clone(), KeepAliveLimits::ORIGINS))
+    }
+}
+
+#[async_trait]
+impl Net for Prefork {
+    async fn listen(&self, _: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn connect(&self, _: &str) -> io::Result<BoxStream> {
+        sleep(SECOND / 20).await;
+        let (client, mut server) = tokio::io::duplex(4096);
+        let workers = self.workers.clone();
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nserver: {}\r\ncontent-length: 0\r\n\r\n",
+            self.software
+        );
+        runtime::spawn(async move {
+            let _worker = workers.acquire().await;
+            while server
+                .read(&mut [0; 1024])
+                .await
+                .is_ok_and(|length| length > 0)
+            {
+                sleep(SECOND).await;
+                let _ = server.write_all(response.as_bytes()).await;
+            }
+        });
+        Ok(Box::new(client))
+    }
+
+    async fn datagrams(&self, _: SocketAddr) -> io::Result<Arc<dyn Datagrams>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    async fn resolve(&self, _: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(vec![([192, 0, 2, 1], 80).into()])
+    }
+}
+
+/// Sends `count` requests at once, and returns the whole seconds until the last response.
+async fn rush(pool: &Pool, count: usize) -> u64 {
+    let timeouts = RequestTimeouts {
+        connect: SECOND,
+        head: 60 * SECOND,
+    };
+    let began = Instant::now();
+    let request = || get("http://origin.test/", HeaderMap::new()).unwrap();
+    let sending = (0..count).map(|_| pool.send(request(), timeouts, Reuse::Allowed));
+    assert!(join_all(sending).await.iter().all(Result::is_ok));
+    began.elapsed().as_secs()
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_do_not_hold_the_workers_that_other_requests_wait_for() {
+    let [pool, _] = Prefork::pools(4, "any");
+    assert!(rush(&pool, 20).await <= 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_workers_of_apache_are_left_to_other_edges() {
+    let [one, other] = Prefork::pools(2, "Apache/2.4.62 (Debian)");
+    rush(&one, 2).await;
+    sleep(10 * SECOND).await;
+    assert_eq!(rush(&other, 2).await, 1);
 }
