@@ -94,7 +94,9 @@ impl Origins {
     async fn probe_suspect(self: Arc<Self>, site: Site, origin: Origin) {
         let mut is_responding = false;
         let probing = async {
-            let response = self.request_path(&site, &origin, "/").await?;
+            let response = self
+                .request_path(&site, &origin, site_host(&site, &origin), "/")
+                .await?;
             if response.status().is_server_error() {
                 return Err(SendError::new(
                     Fault::ServerError,
@@ -132,19 +134,14 @@ impl Origins {
         &self,
         site: &Site,
         origin: &Origin,
+        host: String,
         path: &'static str,
     ) -> Result<Response<IncomingBody>, SendError> {
-        let host = site
-            .hosts
-            .iter()
-            .find(|host| !host.contains('*') && origin.s3.is_none());
-        let (own, _) = origin.address().unwrap_or_default();
-        let host = site.origin_host_header(origin, host.unwrap_or(&own));
         let (mut request, ()) = Request::new(()).into_parts();
         request.uri = Uri::from_static(path);
         request.headers.insert(header::USER_AGENT, USER_AGENT);
         let endpoint = Endpoint::new(site, origin);
-        let sending = self.send_to(site, &endpoint, host, &mut request, empty(), true);
+        let sending = self.send_to(site, &endpoint, &host, &mut request, empty(), true);
         Ok(sending.await?.0)
     }
 
@@ -192,4 +189,13 @@ impl Origins {
         let sent = pool.send(request, timeouts(site), Reuse::Never).await;
         sent.is_err_and(|error| error.fault.may_be_http2())
     }
+}
+
+/// Returns the `Host` that visitors' requests have at `origin`.
+pub(super) fn site_host(site: &Site, origin: &Origin) -> String {
+    let mut hosts = site.hosts.iter();
+    let host = hosts.find(|host| !host.contains('*') && origin.s3.is_none());
+    let (own, _) = origin.address().unwrap_or_default();
+    site.origin_host_header(origin, host.unwrap_or(&own))
+        .to_owned()
 }

@@ -1,7 +1,7 @@
-//! Origins that refuse this edge, with 403 or 429. Such an edge counts as unable to reach the origin, so that others take
-//! over as shields.
+//! Origins that refuse this edge, with 400, 403, 421 or 429. Such an edge counts as unable to reach the origin, so that
+//! others take over as shields. If all edges are refused, the origin may not know the site's host name.
 //!
-//! Visitors can cause both statuses, and must not be able to move shields. So their responses only raise a suspicion,
+//! Visitors can cause these statuses, and must not be able to move shields. So their responses only raise a suspicion,
 //! and requests of the edge's own decide: shields move only if the origin refuses these here, and accepts them from
 //! another edge.
 
@@ -26,13 +26,13 @@ use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::Origins;
+use super::{Origins, probe::site_host};
 use crate::locked;
 
 /// The suspicion from which an origin is probed: five refusals.
 const SUSPICION_MAX: u32 = 5 * REFUSAL_WEIGHT;
 /// A refusal raises the suspicion by this much. Another response lowers it by one after a 429, because rate limits let
-/// some requests pass, and ends it after a 403.
+/// some requests pass, and otherwise ends it.
 const REFUSAL_WEIGHT: u32 = 3;
 /// The paths of a probe. A file host refuses `/` to everybody, and a private site may refuse everything else.
 const PROBE_PATHS: [&str; 2] = ["/cdn-check", "/"];
@@ -73,11 +73,58 @@ struct Confirmation {
     until: Instant,
     /// Whether the origin has accepted another edge.
     is_specific: bool,
+    /// Another `Host` that the origin accepts.
+    other_host: Option<String>,
     /// The label of the site's latency in gossip.
     label: Option<String>,
 }
 
+/// The result of a probe.
+struct Probe {
+    status: StatusCode,
+    /// Whether the origin accepts another edge, or else which other `Host` it accepts.
+    accepts_peer: bool,
+    other_host: Option<String>,
+}
+
 impl Suspect {
+    fn is_rate_limited(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
+    /// Describes the refusals, if a probe has confirmed them.
+    fn problem(&self, site: &str) -> Option<OriginProblem> {
+        let confirmed = self.confirmed.as_ref()?;
+        let status = self.status.as_u16();
+        let is_general = !self.is_rate_limited() && !confirmed.is_specific;
+        // An origin may refuse everybody without a login.
+        let is_forbidden = is_general && status == 403 && confirmed.other_host.is_none();
+        let hint = if self.is_rate_limited() {
+            "exempt the edges from the origin's rate limit, or make it count by X-Forwarded-For"
+                .to_owned()
+        } else if confirmed.is_specific || is_forbidden {
+            "allow the edge's address at the origin, and check that the edge has the current `origin_header`".to_owned()
+        } else {
+            let setting = match &confirmed.other_host {
+                Some(host) => format!("`origin_host = \"{host}\"`, which it accepts"),
+                None => "`origin_host` to a name that it accepts".to_owned(),
+            };
+            format!(
+                "add the site's hosts to those that the application allows, as with Django's ALLOWED_HOSTS, or set {setting}"
+            )
+        };
+        (!is_general || self.has_guests).then(|| OriginProblem {
+            site: site.to_owned(),
+            origin: self.origin.clone(),
+            what: format!("refuses requests with {status}"),
+            detail: String::new(),
+            hint,
+            for_s: confirmed.since.elapsed().as_secs(),
+            is_forbidden,
+            may_be_personal: is_general,
+        })
+    }
+
     /// Returns the confirmation that the origin refuses this edge, but not all edges.
     fn specific(&self) -> Option<&Confirmation> {
         self.confirmed
@@ -87,10 +134,7 @@ impl Suspect {
 }
 
 fn is_refusal(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS
-    )
+    matches!(status.as_u16(), 400 | 403 | 421 | 429)
 }
 
 impl Refusals {
@@ -112,8 +156,10 @@ impl Refusals {
                 suspect.last_refusal = now;
                 suspect.has_guests |= is_guest;
             }
-            Some(suspect) if suspect.status == StatusCode::FORBIDDEN => drop(by_site.remove(site)),
-            Some(suspect) => suspect.suspicion = suspect.suspicion.saturating_sub(1),
+            Some(suspect) if suspect.is_rate_limited() => {
+                suspect.suspicion = suspect.suspicion.saturating_sub(1)
+            }
+            Some(_) => drop(by_site.remove(site)),
             None if is_refusal(status) && has_room => {
                 let suspect = Suspect {
                     origin: origin.to_owned(),
@@ -152,13 +198,14 @@ impl Refusals {
         due.collect()
     }
 
-    fn record_probe(&self, site: &Site, status: StatusCode, accepts_peer: bool, now: Instant) {
+    fn record_probe(&self, site: &Site, probe: Probe, now: Instant) {
+        let status = probe.status;
         let mut by_site = locked(&self.by_site);
         let Some(suspect) = by_site.get_mut(&site.name) else {
             return;
         };
         if !is_refusal(status) {
-            if suspect.status == StatusCode::FORBIDDEN {
+            if !suspect.is_rate_limited() {
                 by_site.remove(&site.name);
             }
             return;
@@ -168,10 +215,12 @@ impl Refusals {
             since: now,
             until: now,
             is_specific: false,
+            other_host: None,
             label: origin_label(site).map(Into::into),
         });
         confirmed.until = now + REFUSAL_TTL;
-        if accepts_peer && !confirmed.is_specific {
+        confirmed.other_host = probe.other_host;
+        if probe.accepts_peer && !confirmed.is_specific {
             confirmed.is_specific = true;
             warn!(site = site.name, origin = suspect.origin, %status, "origin refuses this edge; other edges take over");
         }
@@ -188,27 +237,11 @@ impl Refusals {
 
     /// Describes the origins that refuse this edge.
     pub(super) fn problems(&self) -> Vec<OriginProblem> {
-        let problem = |(site, suspect): (&String, &Suspect)| {
-            let since = suspect.confirmed.as_ref()?.since;
-            let hint = if suspect.status == StatusCode::FORBIDDEN {
-                "allow the edge's address at the origin, and check that the edge has the current `origin_header`"
-            } else {
-                "exempt the edges from the origin's rate limit, or make it count by X-Forwarded-For"
-            };
-            let is_forbidden =
-                suspect.status == StatusCode::FORBIDDEN && suspect.specific().is_none();
-            (!is_forbidden || suspect.has_guests).then(|| OriginProblem {
-                site: site.clone(),
-                origin: suspect.origin.clone(),
-                what: format!("refuses requests with {}", suspect.status.as_u16()),
-                detail: String::new(),
-                hint: hint.to_owned(),
-                for_s: since.elapsed().as_secs(),
-                is_forbidden,
-                may_be_personal: false,
-            })
-        };
-        locked(&self.by_site).iter().filter_map(problem).collect()
+        let by_site = locked(&self.by_site);
+        by_site
+            .iter()
+            .filter_map(|(site, suspect)| suspect.problem(site))
+            .collect()
     }
 }
 
@@ -254,9 +287,33 @@ impl Origins {
                 || peers
                     .is_any_accepted(site, index, 2 * PROBE_TIMEOUT.get())
                     .await);
-        self.refusals
-            .record_probe(site, status, accepts_peer, Instant::now());
+        let mut probe = Probe {
+            status,
+            accepts_peer,
+            other_host: None,
+        };
+        if is_refusal(status) && status != StatusCode::TOO_MANY_REQUESTS && !accepts_peer {
+            probe.other_host = self.accepted_host(site, &site.origins[index]).await;
+        }
+        self.refusals.record_probe(site, probe, Instant::now());
         Some(())
+    }
+
+    /// Returns one of the names that applications allow by default, if `origin` does not refuse it.
+    async fn accepted_host(&self, site: &Site, origin: &Origin) -> Option<String> {
+        let (own, port) = origin.address()?;
+        for host in [format!("{own}:{port}"), format!("localhost:{port}")] {
+            let requesting = self.request_path(site, origin, host.clone(), "/");
+            let status = timeout(PROBE_TIMEOUT.get(), requesting)
+                .await
+                .ok()?
+                .ok()?
+                .status();
+            if !is_refusal(status) && !status.is_server_error() {
+                return Some(host);
+            }
+        }
+        None
     }
 
     /// Checks whether an origin accepts this edge's own requests.
@@ -270,8 +327,11 @@ impl Origins {
         let mut status = None;
         for path in PROBE_PATHS {
             if status.is_none_or(is_refusal) {
-                let response =
-                    timeout(PROBE_TIMEOUT.get(), self.request_path(site, origin, path)).await;
+                let response = timeout(
+                    PROBE_TIMEOUT.get(),
+                    self.request_path(site, origin, site_host(site, origin), path),
+                )
+                .await;
                 status = Some(response.ok()?.ok()?.status());
             }
         }
@@ -318,9 +378,14 @@ mod tests {
             assert!(refusals.problems().is_empty(), "{statuses}");
             if is_probed {
                 let status = StatusCode::from_u16(probe).unwrap();
-                refusals.record_probe(&site, status, false, now);
+                let probe = |accepts_peer| Probe {
+                    status,
+                    accepts_peer,
+                    other_host: None,
+                };
+                refusals.record_probe(&site, probe(false), now);
                 assert!(refusals.labels().is_empty(), "all edges are refused");
-                refusals.record_probe(&site, status, true, now);
+                refusals.record_probe(&site, probe(true), now);
             }
             assert_eq!(
                 refusals.labels().len(),
