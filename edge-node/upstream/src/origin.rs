@@ -45,7 +45,7 @@ use cluster::{
     wire::{HEALTH_PROBLEMS_MAX, OriginProblem, Overload},
 };
 use http::{
-    HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri,
+    Extensions, HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri,
     header::{HOST, UPGRADE},
     request::Parts,
     uri::PathAndQuery,
@@ -68,7 +68,7 @@ use self::{
     pools::PoolKey,
     queue::{Limits, OriginQueue, OriginSlot, QueueError, Traffic},
     refusals::Refusals,
-    selection::{OriginReport, OriginStates},
+    selection::{OriginReport, OriginStates, Preferred},
 };
 pub use self::{
     endpoints::SiteOrigins,
@@ -325,7 +325,7 @@ impl Origins {
         }
     }
 
-    /// Sends `request` for the object `key` to the site's first origin for that key, and returns the response. Uses the
+    /// Sends `request` to the site's first origin for `key`, which stands for an object or a visitor. Uses the
     /// method, path, query, headers, extensions and body of `request`. The headers must already be prepared for the
     /// origin, and the method must not be `CONNECT`. `Host` is the one that the origin or the site sets, or else
     /// `host`.
@@ -362,7 +362,7 @@ impl Origins {
         // The URL of a call names a method, whose load all origins must share.
         let is_spread = parts.method == Method::POST && grpc::calls_method(&parts.headers);
         let random = is_spread.then(|| Key::of(&[&rand::random::<[u8; 8]>()]));
-        let order = self.order(site, random.unwrap_or(key), parts.extensions.get::<Login>());
+        let order = self.order(site, random.unwrap_or(key), &parts.extensions);
         let tried = order.len().min(ORIGINS_TRIED_MAX);
         for (n, endpoint) in order.into_iter().take(tried).enumerate() {
             let origin = &endpoint.origin;
@@ -466,16 +466,23 @@ impl Origins {
         })
     }
 
-    /// Returns the site's origins in the order to try for `key`, starting with the one that `login` is connected to.
+    /// Returns the site's origins in the order to try for `key`, starting with one that the request's `extensions` name.
     fn order<'a>(
         &self,
         site: &'a SiteOrigins,
         key: Key,
-        login: Option<&Login>,
+        extensions: &Extensions,
     ) -> Vec<&'a Arc<Endpoint>> {
-        let origins = self.states.order(site, key, Instant::now()).into_iter();
-        let mut order: Vec<_> = origins.map(|(index, _)| &site.endpoints()[index]).collect();
-        if let Some(existing) = login.and_then(Login::origin) {
+        let mut origins = self.states.order(site, key, Instant::now());
+        if let Some(Preferred(preferred)) = extensions.get() {
+            origins.sort_by_key(|(index, _)| index != preferred);
+        }
+        let mut order = Vec::from_iter(
+            origins
+                .into_iter()
+                .map(|(index, _)| &site.endpoints()[index]),
+        );
+        if let Some(existing) = extensions.get().and_then(Login::origin) {
             order.sort_by_key(|endpoint| !endpoint.has_key(&existing));
         }
         order

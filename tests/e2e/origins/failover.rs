@@ -1,5 +1,7 @@
 //! Sites with several origins: selection, failover and its reporting. Also covers what origins learn about clients.
 
+use std::collections::BTreeSet;
+
 use anyhow::ensure;
 use cluster::site::{
     health::HealthRule,
@@ -11,14 +13,15 @@ use harness::{
     clients::client::{Client, Response},
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
     nodes::{
-        cluster::{Node, Plan},
+        cluster::{Cluster, HOST, Node, Plan},
         process::eventually,
     },
 };
 use http::Method;
 use settings::quantity::Span;
+use tokio::time::sleep;
 
-use crate::{SECOND, started};
+use crate::{SECOND, operations::doctor::doctor_prints, started, stored};
 
 /// Starts an origin that serves `objects` objects below `/o/` and passes its health check.
 async fn origin(name: &'static str, objects: usize) -> Origin {
@@ -30,7 +33,7 @@ async fn origin(name: &'static str, objects: usize) -> Origin {
 fn route_objects(origin: &Origin, name: &'static str, objects: usize, status: u16) {
     for n in 0..objects {
         let response = MockResponse::bytes(name).with_status(status).max_age(600);
-        origin.route(&format!("/o/{n}"), response);
+        origin.route(&format!("/o/{n}.css"), response);
     }
     origin.route("/health", MockResponse::bytes("well").with_status(status));
 }
@@ -46,7 +49,7 @@ fn weighed(origin: &Origin, weight: u32, backup: bool) -> SiteOrigin {
 async fn fetched(edge: &Node, objects: std::ops::Range<usize>) -> Vec<String> {
     let mut bodies = Vec::new();
     for n in objects {
-        let response = edge.get(&format!("/o/{n}")).await.unwrap();
+        let response = edge.get(&format!("/o/{n}.css")).await.unwrap();
         assert_eq!(response.status, 200, "{n}: {}", response.text());
         bodies.push(response.text());
     }
@@ -86,7 +89,7 @@ async fn objects_are_distributed_by_weight_and_fail_over_when_an_origin_is_gone(
         "{from_b} of 200, expected about 150"
     );
     assert_eq!(from_b + count(&bodies, "a"), 200);
-    let reported = explained(edge, "/o/0").await;
+    let reported = explained(edge, "/o/0.css").await;
     let first = reported[0]["url"].as_str().unwrap();
     assert_eq!(first == b.url(), bodies[0] == "b", "{reported}");
     assert_eq!(
@@ -103,13 +106,131 @@ async fn objects_are_distributed_by_weight_and_fail_over_when_an_origin_is_gone(
     // An origin counts as unreachable only for a few seconds after a request has tried it.
     eventually("the backup is reported first", async || {
         edge.get("/health").await?;
-        let reported = explained(edge, "/o/300").await;
+        let reported = explained(edge, "/o/300.css").await;
         ensure!(reported[0]["url"] == last.url(), "{reported}");
         ensure!(reported[1]["standing"] == "unreachable", "{reported}");
         Ok(())
     })
     .await
     .unwrap();
+}
+
+/// Returns the origins that serve a visitor's polls, pages, calls and private files, through all edges.
+async fn origins_of_visitor(cluster: &Cluster, number: u8) -> BTreeSet<String> {
+    let client = Client::bound_to([127, 1, number, 1].into());
+    let mut origins = BTreeSet::new();
+    for (at, edge) in cluster.edges.iter().enumerate() {
+        for (method, path, cookie) in [
+            (Method::GET, format!("/poll?t={number}-{at}"), ""),
+            (Method::POST, "/graphql".to_owned(), ""),
+            (Method::GET, "/account".to_owned(), "session=1"),
+            (
+                Method::GET,
+                format!("/invoice-{number}-{at}.pdf"),
+                "session=1",
+            ),
+        ] {
+            let headers = [("host", HOST), ("cookie", cookie)];
+            let headers = &headers[..if cookie.is_empty() { 1 } else { 2 }];
+            let response = client
+                .send(method, &edge.url(&path), headers, "".into())
+                .await;
+            origins.insert(response.unwrap().text());
+        }
+    }
+    origins
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn visitors_are_spread_over_the_origins_and_each_stays_with_one() {
+    for client_address in [ClientAddress::Full, ClientAddress::None] {
+        let start = async |name: &'static str| {
+            let private = move |_: &ReceivedRequest| {
+                MockResponse::bytes(name)
+                    .header("cache-control", "private")
+                    .into()
+            };
+            Origin::start_by(([127, 0, 0, 1], 0).into(), private)
+                .await
+                .unwrap()
+        };
+        let origins = [start("a").await, start("b").await];
+        let plan = Plan::new(3, &origins[0].url()).site(|site| {
+            site.origins = Vec::from(origins.each_ref().map(|origin| weighed(origin, 1, false)));
+            site.shield = None;
+            site.privacy.client_address = client_address;
+        });
+        let cluster = started(plan).await;
+        cluster.settled().await.unwrap();
+        let mut all = BTreeSet::new();
+        for number in 0..32 {
+            let own = origins_of_visitor(&cluster, number).await;
+            assert_eq!(own.len(), 1, "visitor {number}, {client_address:?}");
+            all.extend(own);
+        }
+        assert_eq!(all.len(), 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_page_is_revalidated_at_one_origin_for_all_visitors() {
+    let a = Origin::start().await.unwrap();
+    let b = Origin::start().await.unwrap();
+    for (origin, name) in [(&a, "a"), (&b, "b")] {
+        let page = MockResponse::bytes(name).header("etag", format!("\"{name}\""));
+        origin.route("/page", page.max_age(600));
+    }
+    let plan = Plan::standalone(&a.url())
+        .site(|site| site.origins = vec![weighed(&a, 1, false), weighed(&b, 1, false)]);
+    let cluster = started(plan).await;
+    let edge = &cluster.edges[0];
+    stored(edge, "/page").await;
+    let mut bodies = BTreeSet::new();
+    for number in 1..=16 {
+        let client = Client::bound_to([127, 1, 0, number].into());
+        let reload = [("host", HOST), ("cache-control", "max-age=0")];
+        bodies.insert(
+            client
+                .get_with(&edge.url("/page"), &reload)
+                .await
+                .unwrap()
+                .text(),
+        );
+    }
+    assert_eq!(bodies.len(), 1);
+    assert!(a.requests() + b.requests() > 8);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_new_site_whose_host_the_origin_refuses() {
+    for (status, accepted, advice) in [
+        (400, "nothing", "`origin_host` to a name"),
+        (403, "localhost:", "`origin_host = \"localhost:"),
+        (421, "127.0.0.1:", "`origin_host = \"127.0.0.1:"),
+    ] {
+        let respond = move |request: &ReceivedRequest| {
+            let is_allowed = request
+                .header("host")
+                .is_some_and(|host| host.starts_with(accepted));
+            MockResponse::status(if is_allowed { 200 } else { status }).into()
+        };
+        let origin = Origin::start_by(([127, 0, 0, 1], 0).into(), respond)
+            .await
+            .unwrap();
+        let cluster = started(Plan::new(1, &origin.url())).await;
+        let visits = async {
+            loop {
+                assert_eq!(cluster.edges[0].get("/").await.unwrap().status, status);
+                sleep(SECOND / 10).await;
+            }
+        };
+        let summary = format!("refuses requests with {status}");
+        let finding = [&*summary, advice];
+        tokio::select! {
+            () = visits => {}
+            () = doctor_prints(cluster.control.as_ref().unwrap(), &finding, &[]) => {}
+        }
+    }
 }
 
 /// If an origin responds with a status that the site lists as a failure, the next origin is tried, provided that
@@ -130,12 +251,12 @@ async fn a_failover_status_sends_safe_requests_to_the_next_origin() {
     let edge = &cluster.edges[0];
     assert_eq!(fetched(edge, 0..2).await, ["good", "good"]);
     // A round of `doctor` may also request `/` from the failing origin.
-    let failed = || bad.received("/o/0").len() + bad.received("/o/1").len();
+    let failed = || bad.received("/o/0.css").len() + bad.received("/o/1.css").len();
     assert_eq!((failed(), good.requests()), (2, 2));
     let host = [("host", "site.test")];
     let send = Client::new();
     let posted = send
-        .send(Method::POST, &edge.url("/o/0"), &host, "x".into())
+        .send(Method::POST, &edge.url("/o/0.css"), &host, "x".into())
         .await;
     assert_eq!(posted.unwrap().status, 503);
     assert_eq!((failed(), good.requests()), (3, 2));
@@ -182,7 +303,7 @@ async fn an_origin_that_fails_its_health_checks_is_skipped_until_it_recovers() {
     healthy(0.0).await;
     let bodies = fetched(edge, 20..40).await;
     assert_eq!(count(&bodies, "b"), 20);
-    let reported = explained(edge, "/o/1").await;
+    let reported = explained(edge, "/o/1.css").await;
     assert_eq!(reported[0]["url"], b.url(), "{reported}");
     assert_eq!(
         reported[1]["why"], "fails its health checks: responded with 503",
@@ -221,12 +342,12 @@ async fn the_origin_learns_only_what_the_sites_privacy_settings_allow() {
         let plan = Plan::standalone(&origin.url()).site(|site| site.privacy = privacy);
         let cluster = started(plan).await;
         cluster.edges[0]
-            .get_with(&format!("/o/{n}"), &reported)
+            .get_with(&format!("/o/{n}.css"), &reported)
             .await
             .unwrap()
     };
     request(Privacy::default(), 0).await;
-    let all = seen(&origin, "/o/0");
+    let all = seen(&origin, "/o/0.css");
     assert_eq!(all.header("user-agent"), Some("browser"));
     assert_eq!(all.header("cookie"), Some("session=1"));
     assert!(all.header("forwarded").unwrap().contains("for=127.0.0.1;"));
@@ -236,7 +357,7 @@ async fn the_origin_learns_only_what_the_sites_privacy_settings_allow() {
         ..Privacy::default()
     };
     request(some, 1).await;
-    let some = seen(&origin, "/o/1");
+    let some = seen(&origin, "/o/1.css");
     assert_eq!(some.header("user-agent"), None);
     assert_eq!(some.header("x-forwarded-for"), Some("127.0.0.0"));
     assert!(
@@ -253,7 +374,7 @@ async fn the_origin_learns_only_what_the_sites_privacy_settings_allow() {
     };
     let response = request(none, 2).await;
     assert_eq!(response.text(), "o");
-    let none = seen(&origin, "/o/2");
+    let none = seen(&origin, "/o/2.css");
     assert_eq!(none.header("accept"), Some("text/x"));
     for name in ["user-agent", "referer", "cookie", "x-forwarded-for"] {
         assert_eq!(none.header(name), None, "{name}");

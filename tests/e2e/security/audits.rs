@@ -156,6 +156,41 @@ async fn origins_that_change_or_fail_cause_no_misbehaviour_reports() {
     assert!(nodes["quarantined"].is_null(), "{nodes}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn origins_that_differ_from_each_other_cause_no_misbehaviour_reports() {
+    let origins = [
+        Origin::start().await.unwrap(),
+        Origin::start().await.unwrap(),
+    ];
+    let paths = Vec::from_iter((0..16).map(|number| format!("/page/{number}")));
+    for path in &paths {
+        origins[0].route(path, tagged("served by a", "1"));
+        origins[1].route(path, tagged("served by b", "1"));
+    }
+    let plan =
+        plan(2, &origins[0]).site(|site| site.origins.push(origins[1].url().as_str().into()));
+    let cluster = started(plan).await;
+    cluster.settled().await.unwrap();
+    let holder = &cluster.edges[0];
+    let edge = &cluster.edges[1];
+    for path in &paths {
+        stored(holder, path).await;
+    }
+    heard_of(edge, &holder.id, paths.len() as u64)
+        .await
+        .unwrap();
+    for (done, path) in (1_u32..).zip(&paths) {
+        edge.get(path).await.unwrap();
+        let ended = eventually("the audit has ended", async || {
+            ensure!(edge.metric("edge_audits_total", &[]).await? >= done.into());
+            Ok(())
+        });
+        ended.await.unwrap();
+        let lies = edge.metric("edge_audits_total", &["result=\"lie\""]).await;
+        assert_eq!(lies.unwrap(), 0.0);
+    }
+}
+
 /// The origin delays its response to the audit.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_visitor_waits_for_an_audit() {

@@ -12,7 +12,10 @@ use cluster::object::{
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::BodyExt as _;
 use tokio::time::timeout;
-use upstream::{http_client, origin::OriginBody};
+use upstream::{
+    http_client,
+    origin::{OriginBody, selection::Preferred},
+};
 
 use super::Auditor;
 use crate::request::{SiteRequest, slice};
@@ -54,11 +57,34 @@ pub(super) enum ProbeError {
 }
 
 impl Auditor {
-    /// Fetches the object of `site_request` from the origin for comparison.
+    /// Fetches the object of `request` from the origin for comparison. A browser's request goes to each origin, because
+    /// the copy may be from any of them, and they must all agree.
     pub(super) async fn probe(
+        &self,
+        request: &SiteRequest,
+        profile: HeaderProfile,
+    ) -> Result<OriginResponse, ProbeError> {
+        let response = self.probe_one(request, profile, None).await?;
+        let origins = request.origins();
+        if profile == HeaderProfile::Browser && origins.len() > 1 {
+            for index in (0..origins.len()).filter(|index| !origins[*index].backup) {
+                if self
+                    .probe_one(request, profile, Some(Preferred(index)))
+                    .await?
+                    != response
+                {
+                    return Err(ProbeError::Failed);
+                }
+            }
+        }
+        Ok(response)
+    }
+
+    async fn probe_one(
         &self,
         site_request: &SiteRequest,
         profile: HeaderProfile,
+        origin: Option<Preferred>,
     ) -> Result<OriginResponse, ProbeError> {
         let fetcher = &self.fetcher;
         let site = site_request.site();
@@ -78,7 +104,10 @@ impl Auditor {
                 headers.entry(name).or_insert(value);
             }
         }
-        let request = site_request.to_origin(Method::GET, headers, http_client::empty());
+        let mut request = site_request.to_origin(Method::GET, headers, http_client::empty());
+        if let Some(origin) = origin {
+            request.extensions_mut().insert(origin);
+        }
         let host = site_request.host_for_origin();
         let probing = async {
             let result = fetcher

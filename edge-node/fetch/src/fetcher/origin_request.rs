@@ -1,14 +1,21 @@
 //! Builds and sends the origin request for a client's request. Hop-by-hop headers are not forwarded, the request waits
 //! for an origin slot, and interim responses are passed back to the client.
 
-use std::sync::atomic::Ordering;
+use std::{net::IpAddr, sync::atomic::Ordering};
 
-use cache::{entry::Entry, policy};
-use cluster::{membership::node::NodeId, wire::VisitorTag};
+use cache::{
+    entry::Entry,
+    policy::{self, credentials::names_static_file},
+};
+use cluster::{membership::node::NodeId, object::key::Key, wire::VisitorTag};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use runtime::request_error::{Kind, ServeError};
+use runtime::{
+    clients,
+    request_error::{Kind, ServeError},
+};
 use sites::{
     forward::{self, Hop},
+    plan::Action,
     rules::{own_names::VisitedUrl, selection::Selection, webdav},
 };
 use state::Moment;
@@ -120,6 +127,18 @@ impl SiteRequest {
     /// Returns the tag by which findings tell visitors apart.
     pub(crate) fn visitor_tag(&self) -> VisitorTag {
         VisitorTag::of_request(Some(self.client.visitor.address), &self.head.headers)
+    }
+
+    /// Returns a key for the visitor, from facts that a shield has too; `None` if there is no visitor.
+    fn visitor_key(&self) -> Option<Key> {
+        let address = forward::hop_client(self.client.visitor.address, &self.site().privacy);
+        if address.is_unspecified() {
+            return Some(Key::of(&[&[self.client.claim?.visitor.0]]));
+        }
+        Some(match clients::client(address) {
+            IpAddr::V4(address) => Key::of(&[&address.octets()]),
+            IpAddr::V6(network) => Key::of(&[&network.octets()]),
+        })
     }
 
     /// Returns the callback that passes the origin's interim responses to the client, or to the forwarding node.
@@ -259,6 +278,29 @@ impl Fetcher {
         Some(headers)
     }
 
+    /// Returns the key that selects the origin for `request`. A visitor stays with one origin, which may hold a session.
+    /// A stored object stays with one too, because validators may differ between origins.
+    fn origin_key(&self, request: &SiteRequest) -> Key {
+        if request.origins().len() < 2 {
+            return request.object.url_key;
+        }
+        let is_guest = !request.has_credentials();
+        let is_file = request.head.headers.contains_key(header::RANGE)
+            || names_static_file(request.head.uri.path(), &request.rules);
+        let is_cacheable = self.services.cache.is_cacheable(request.object_key());
+        // A member's page may be personal although that of guests is cached, and a member's file may be private.
+        let is_shared = if is_guest {
+            is_file || is_cacheable
+        } else {
+            is_file && is_cacheable
+        };
+        let is_for_object = matches!(request.action, Action::LookUp)
+            && request.rules.confirmed.is_none()
+            && (is_shared || request.object.slice.is_some());
+        let visitor = request.visitor_key().filter(|_| !is_for_object);
+        visitor.unwrap_or(request.object.url_key)
+    }
+
     /// Sends a request on behalf of `site_request` to one of its site's origins. `host` is the site's name at the
     /// origin.
     pub(crate) fn send_to_origin<'a>(
@@ -270,7 +312,7 @@ impl Fetcher {
     ) -> impl Future<Output = Result<Response<OriginBody>, OriginError>> {
         let origins = &self.services.upstream.origins;
         let site = &*site_request.site;
-        let key = site_request.object.url_key;
+        let key = self.origin_key(site_request);
         let selection = site_request.decisions.selection;
         last_hop::fetch(
             origins,
@@ -360,7 +402,7 @@ impl Fetcher {
     ) -> Result<UpstreamResponse, OriginError> {
         let object = SiteObject {
             site: request.origin_site(),
-            key: request.object.url_key,
+            key: self.origin_key(request),
             host,
         };
         let shields = &self.services.upstream.shields;

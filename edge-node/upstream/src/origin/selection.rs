@@ -43,17 +43,15 @@ pub enum OriginState {
     Ill,
 }
 
+/// A request extension: the index of the origin that is tried first.
+#[derive(Clone, Copy, Debug)]
+pub struct Preferred(pub usize);
+
 /// Returns the origins in the order to try for `key`: by state, then backups after the others, then by weighted
 /// rendezvous hashing.
 ///
-/// The order depends on the key, instead of changing with each request, for these reasons:
-///
-/// - An origin with a cache of its own holds each object once.
-/// - An object keeps its validators, even if each origin generates its own.
-/// - The missing part of an object comes from the origin that sent the beginning.
-/// - There is no state to keep, and all nodes make the same choice.
-///
-/// When an origin fails, its objects are spread over the others by weight.
+/// The key stands for a visitor or a stored object, which thus stays with one origin. There is no state to keep, and all
+/// nodes make the same choice. When an origin fails, its keys are spread over the others by weight.
 fn order(
     key: Key,
     origins: &[Origin],
@@ -366,7 +364,9 @@ impl OriginStates {
             (OriginState::Well, _) if origin.backup => {
                 "backup, used when no other origin is healthy"
             }
-            (OriginState::Well, _) if is_first => "chosen for this object by weighted hash",
+            (OriginState::Well, _) if is_first => {
+                "chosen for this object by weighted hash, once it is stored; pages and calls go by visitor"
+            }
             (OriginState::Well, _) => "tried if the origins before it fail",
             (OriginState::Unreachable, _) => "a connection attempt failed in the last 5 s",
             (OriginState::Ill, _) => {

@@ -63,7 +63,7 @@ pub enum PassOutcome {
 pub struct SiteObject<'a, S = Site> {
     /// The site's settings.
     pub site: &'a S,
-    /// The object's cache key.
+    /// The key that selects the origin.
     pub key: Key,
     /// The host that the visitor requested.
     pub host: &'a str,
@@ -321,7 +321,7 @@ async fn packed(site: &str, host: &str, parts: &Parts) -> Result<HeaderMap, Peer
 pub struct PassedRequest {
     /// The site's name.
     pub site: String,
-    /// The cache key, which selects the origin.
+    /// The key that selects the origin.
     pub key: Key,
     /// The site's name at the origin.
     pub host: String,
