@@ -91,10 +91,9 @@ pub use self::{
     map::{SITES_MAX, SiteMap, SiteMatch, SiteSet},
 };
 
-/// Default of [`Site::origin_concurrency`]: more than most origins have workers, and enough for ten thousand requests a
-/// second at a response time of 100 ms.
-pub const ORIGIN_CONCURRENCY_DEFAULT: u32 = 1_024;
-/// Default of [`Site::origin_queue`]: a burst of four times the default concurrency. A waiting request costs some KiB.
+/// Default of [`Site::origin_concurrency`]: a long poll on each of an edge's connections.
+pub const ORIGIN_CONCURRENCY_DEFAULT: u32 = 16_384;
+/// Default of [`Site::origin_queue`]. A waiting request costs some KiB.
 pub const ORIGIN_QUEUE_DEFAULT: u32 = 4_096;
 /// Default of [`Site::origin_queue_timeout`]: about as long as people wait for a page.
 pub const ORIGIN_QUEUE_TIMEOUT_DEFAULT: Span = Span(Duration::from_secs(5));
@@ -194,7 +193,7 @@ pub struct Site {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("default" = ORIGIN_QUEUE_TIMEOUT_DEFAULT))]
     pub origin_queue_timeout: Option<Span>,
-    /// Whether edges notice a saturated origin, and then serve people before scrapers. Absent: true.
+    /// Whether edges notice a saturated origin, and then challenge new browsers. Absent: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overload_protection: Option<bool>,
     /// The number of requests that each of the site's own origins works on at once, from all edges together.

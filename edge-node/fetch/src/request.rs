@@ -37,7 +37,7 @@ use cluster::{
     object::key::Key,
     site::{Site, origin::Origin},
 };
-use http::{Method, header};
+use http::{HeaderValue, Method, header};
 use serve::{
     connection::interim_responses::InterimSender,
     visitor::{Visitor, identity::Identity},
@@ -103,7 +103,7 @@ pub struct ObjectName {
     /// The host as written in cache keys, if it differs from `host` ([`key::host_in_key`]).
     pub(crate) key_host: Option<String>,
     pub key: Key,
-    /// The key of the URL, even if `key` is that of a slice or a confirmed body. It selects the shield and the origin.
+    /// The key of the URL, even if `key` is that of a slice or a confirmed body. It selects the shield.
     pub(crate) url_key: Key,
     /// The slice, if `key` is a slice key.
     pub(crate) slice: Option<Slice>,
@@ -132,6 +132,18 @@ pub struct Client {
     pub claim: Option<Claim>,
     /// The hash of the cookie that the claim rests on, if any.
     pub claim_cookie: Option<u64>,
+    /// Set if the request is a browser's for a page.
+    pub navigation: Option<Navigation>,
+}
+
+/// A browser's request for a page, as it has arrived. A challenge would make the browser repeat it.
+pub struct Navigation {
+    /// A hash of the visitor and the URL.
+    pub key: u64,
+    /// Whether it repeats a request that has got a challenge.
+    pub is_reload: bool,
+    /// The `Referer` of the first request.
+    pub referer: Option<HeaderValue>,
 }
 
 /// The sender of a request: a client or another node, with the shield level it addresses.
@@ -338,6 +350,7 @@ impl SiteRequest {
                 login: None,
                 interim: None,
                 has_weakened_etag: false,
+                navigation: None,
                 ..self.client
             },
             requester: Requester {

@@ -8,6 +8,7 @@ pub(super) mod evidence;
 mod limiter;
 mod passwords;
 pub(super) mod permissions;
+pub(super) mod reloads;
 pub(super) mod service;
 pub(super) mod visitors;
 
@@ -36,6 +37,7 @@ use self::{
     limiter::{Counter, Limiter, Quota},
     passwords::{LoginError, Passwords, basic_credentials},
     permissions::Permissions,
+    reloads::Reloads,
     visitors::Visitors,
 };
 
@@ -55,6 +57,7 @@ pub(crate) struct AccessControl {
     passwords: Passwords,
     pub(super) permissions: Permissions,
     pub(super) visitors: Visitors,
+    pub(super) reloads: Reloads,
     pub(super) secret: Option<ClusterSecret>,
     /// The key for challenges on a standalone node.
     own_key: [u8; 32],
@@ -88,6 +91,7 @@ impl AccessControl {
             passwords: Passwords::new(),
             permissions: Permissions::new(),
             visitors: Visitors::default(),
+            reloads: Reloads::default(),
             secret,
             own_key: rand::random(),
         }

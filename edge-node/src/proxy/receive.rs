@@ -28,7 +28,10 @@ use serve::{
 use sites::{Sites, forward};
 use upstream::http_client::{CallClient, grpc};
 
-use super::{Proxy, access::CheckedRequest};
+use super::{
+    Proxy,
+    access::{CheckedRequest, evidence::is_browser_page, reloads::restore_referer},
+};
 
 impl Proxy {
     /// Validates a request and resolves its site and cache key. `identity` is that of its access record, if any.
@@ -77,7 +80,12 @@ impl Proxy {
             headers: &parts.headers,
             now_ms: self.services().now(),
         };
-        let claim = self.claim(sent, &parts);
+        let navigation = is_browser_page(&parts.method, parts.uri.path(), &parts.headers)
+            .then(|| self.state.access.reloads.navigation(sent, &parts.uri));
+        let claim = self.claim(sent, navigation.as_ref());
+        if let Some(navigation) = &navigation {
+            restore_referer(navigation, &mut parts.headers);
+        }
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),
             decision: endpoints.decide(visitor.scheme, &visitor.host, site.http),
@@ -102,6 +110,7 @@ impl Proxy {
         };
         let mut site_request = SiteRequest::new(self.services(), &sites, selected, head, caller);
         site_request.client.login = login;
+        site_request.client.navigation = navigation;
         if let Some(claim) = claim {
             claim.attach_to(&mut site_request);
         }

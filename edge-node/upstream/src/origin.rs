@@ -1,6 +1,6 @@
 //! Requests to the origins of sites. Origins are tried in the order from [`selection`], and responses are checked for
 //! valid headers, framing, timing and body digests ([`digest_mismatch`]). [`queue`] limits concurrent requests to a
-//! site's origins, and [`overload`] shares the time of a saturated one.
+//! site's origins, and [`overload`] shares the time of a saturated one. [`buffer`] keeps slow visitors from its workers.
 //! [`health_check`] and [`latency`] measure the origins, and [`probe`] probes their reachability for
 //! operators. [`misconfiguration`] reports setup mistakes, and [`refusals`] finds origins that refuse this edge.
 //! [`bucket`] and [`redirect`] fetch from object [`storage`], and
@@ -444,10 +444,12 @@ impl Origins {
         uri: &Uri,
         has_body: bool,
     ) -> Result<Option<Turn>, OriginError> {
-        let Some(applicant) = applicant else {
+        let workers = site.origin_workers;
+        let needs_turn =
+            |applicant: &&Applicant| self.protection.needs_turn(applicant.claim, workers);
+        let Some(applicant) = applicant.filter(needs_turn) else {
             return Ok(None);
         };
-        let workers = site.origin_workers;
         let round_trip = workers.and_then(|_| self.round_trips.of(&latency::own_label(origin)));
         let request = TurnRequest {
             applicant,

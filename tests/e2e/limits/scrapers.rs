@@ -7,8 +7,12 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use harness::{
-    clients::client::{Client, Response},
+    clients::{
+        client::{Client, Response},
+        wire::Wire,
+    },
     doubles::origin::{MockResponse, Origin, ReceivedRequest},
+    external::browser::Page,
     nodes::{
         cluster::{Cluster, HOST, Plan},
         process::eventually,
@@ -16,11 +20,18 @@ use harness::{
 };
 use http::Method;
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep},
 };
 
-use crate::{SECOND, operations::doctor::doctor_prints, sites::rules::apply_rules, started};
+use crate::{
+    SECOND, installed,
+    operations::doctor::doctor_prints,
+    reached,
+    sites::rules::{apply_rules, edge_with_rules},
+    started,
+};
 
 const BROWSER: [(&str, &str); 2] = [
     (
@@ -215,6 +226,63 @@ async fn people_come_first_while_scrapers_overload_the_origin() {
         stranger().is_served(&BROWSER).await
     });
     served.await.unwrap();
+}
+
+/// Starts an edge whose only origin slot is taken until the sender says otherwise, so that it challenges new browsers.
+async fn full_origin() -> (Origin, Cluster, watch::Sender<bool>, Wire) {
+    let (origin, cluster) =
+        edge_with_rules("origin_concurrency = 1\norigin_queue_timeout = '1m'").await;
+    let (release, released) = watch::channel(false);
+    origin.route("/busy", MockResponse::status(204).held(released));
+    let page = MockResponse::bytes("<p>Welcome").header("content-type", "text/html");
+    origin.route("/page", page.header("cache-control", "private"));
+    let mut busy = Wire::open(cluster.edges[0].http).await.unwrap();
+    busy.send(format!("GET /busy HTTP/1.1\r\nHost: {HOST}\r\n\r\n"))
+        .await
+        .unwrap();
+    reached(&origin, "/busy", 1).await;
+    (origin, cluster, release, busy)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs Chromium")]
+async fn a_browser_passes_the_challenge_with_its_referer_even_without_javascript() {
+    for has_scripts in [true, false] {
+        let (origin, cluster, release, _busy) = full_origin().await;
+        let edge = &cluster.edges[0];
+        let newsletter = Origin::start().await.unwrap();
+        let link =
+            format!("<meta http-equiv=refresh content='0; url=http://{HOST}/page?a=1#part'>");
+        newsletter.route(
+            "/",
+            MockResponse::bytes(link).header("content-type", "text/html"),
+        );
+        let resolver = format!(
+            "--host-resolver-rules=MAP mail.test {}, MAP * {}",
+            newsletter.address(),
+            edge.http
+        );
+        let scripts = format!("--blink-settings=scriptEnabled={has_scripts}");
+        let mut page = Page::start_with(&installed("chromium"), &[&resolver, &scripts])
+            .await
+            .unwrap();
+        page.open("http://mail.test/").await.unwrap();
+        let reloaded = eventually("the browser waits after its challenge", async || {
+            ensure!(
+                edge.metric("edge_shed_total", &["reason=\"origin-overloaded\""])
+                    .await?
+                    >= 1.0
+            );
+            ensure!(edge.metric("edge_origin_queue", &[]).await? >= 1.0);
+            Ok(())
+        });
+        reloaded.await.unwrap();
+        release.send_replace(true);
+        reached(&origin, "/page", 1).await;
+        let request = &origin.received("/page")[0];
+        assert_eq!(request.header("referer"), Some("http://mail.test/"));
+        page.close().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

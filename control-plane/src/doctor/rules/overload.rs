@@ -27,9 +27,15 @@ pub(super) fn overloads(facts: &Facts) -> Vec<Finding> {
             None => (Severity::Warn, String::new()),
         };
         let summary = format!("the origin of {site} is overloaded{}", causes(&reports));
+        let is_declared =
+            |report: &&Overload| report.estimated_workers.is_none() && !report.shapes.is_empty();
+        let order = if reports.iter().any(is_declared) {
+            "Signed-in users and known readers go first; new browsers get a challenge, and other clients wait."
+        } else {
+            "New browsers may get a challenge, and all other requests keep their order."
+        };
         let hint = format!(
-            "{errors}Signed-in users and known readers go first; new browsers get a challenge, and other clients \
-             wait. To relieve the origin, cache these URLs, or add an access rule for them."
+            "{errors}{order} To relieve the origin, cache these URLs, or add an access rule for them."
         );
         let for_s = reports.iter().map(|report| report.for_s).max();
         let since = for_s.map(|for_s| facts.now_ms.saturating_sub(for_s.saturating_mul(1_000)));
@@ -51,9 +57,9 @@ pub(super) fn undeclared_workers(facts: &Facts) -> Vec<Finding> {
         let summary =
             format!("the origin of {site} has been overloaded, and its capacity is not declared");
         let hint = format!(
-            "Set `origin_workers` beside its `origins` to the number of requests that it works on at once, such as \
-             PHP-FPM's `pm.max_children`. Edges then protect it from the first moment of a flood. Its response times \
-             suggest at least `origin_workers = {}`.",
+            "Scrapers that solve challenges or are no browsers can then take most of its time. To serve people first, set \
+             `origin_workers` beside its `origins` to the number of requests that it works on at once, such as PHP-FPM's \
+             `pm.max_children`. Its response times suggest at least `origin_workers = {}`.",
             workers.max(SUGGESTED_WORKERS_MIN)
         );
         Finding::new(format!("workers-{site}"), Severity::Warn, summary, hint).of_site(site)

@@ -66,6 +66,7 @@ impl SiteRequest {
                 has_weakened_etag: prepared.has_weakened_etag,
                 claim: None,
                 claim_cookie: None,
+                navigation: None,
             },
             identity: caller.identity.map(OnceLock::from).unwrap_or_default(),
             credential_names: OnceLock::new(),

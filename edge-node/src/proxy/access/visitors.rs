@@ -34,6 +34,11 @@ const USAGE_SPAN_S: f32 = 30.0;
 /// The usage up to which all people rank the same, and from which on an address or cookie gives no standing.
 const USAGE_OF_PERSON: f32 = 32.0;
 const USAGE_MAX: f32 = 256.0;
+/// The same time for the counts of a [`Crowd`], and the number of sites that have one.
+const CROWD_SPAN_S: f32 = 3.0;
+const CROWDS_MAX: usize = 1_024;
+/// A crowd consists of people if one in this many of its pages is followed by the page's files.
+const READERS_ONE_IN: f32 = 3.0;
 /// The prefix lengths of the networks that rank together: those of a hosting or access provider.
 const IPV4_NETWORK_BITS: u8 = 16;
 const IPV6_NETWORK_BITS: u8 = 32;
@@ -47,6 +52,16 @@ pub(in crate::proxy) struct Visitors {
 struct Tables {
     clients: Cache<u64, History>,
     sessions: Cache<u64, History>,
+    crowds: Cache<u64, Crowd>,
+}
+
+/// The recent new browsers at the origin of a site. If they are people, a challenge would not relieve it.
+#[derive(Clone, Copy, Debug, Default)]
+struct Crowd {
+    /// Their pages, and how many of them have become readers, at the time `counted_s`.
+    pages: f32,
+    readers: f32,
+    counted_s: u32,
 }
 
 /// The history of an address, a network or a cookie. Times are Unix seconds, and 0 means never.
@@ -89,6 +104,7 @@ impl Default for Visitors {
             tables: Mutex::new(Tables {
                 clients: Cache::new(CLIENTS_MAX),
                 sessions: Cache::new(SESSIONS_MAX),
+                crowds: Cache::new(CROWDS_MAX),
             }),
         }
     }
@@ -121,6 +137,7 @@ impl Visitors {
         let session = sessions.min_by(|a, b| a.1.usage(now_s).total_cmp(&b.1.usage(now_s)));
         let solved = challenge.map(|key| (key, history(key)));
         let network = history(self.network(visit));
+        let crowd = is_page.then(|| tables.crowds.peek(&self.hash(visit, ())).copied());
         drop(tables);
 
         let is_modest = |history: &History| history.usage(now_s) < USAGE_MAX;
@@ -132,7 +149,7 @@ impl Visitors {
             Standing::Search
         } else if own.is_reader && is_modest(&own) {
             Standing::Reader
-        } else if solved.is_some() {
+        } else if solved.is_some() || crowd.flatten().is_some_and(Crowd::is_of_people) {
             Standing::Solved
         } else {
             Standing::Newcomer
@@ -145,7 +162,7 @@ impl Visitors {
             standing,
             // A browser whose solved challenge no longer counts would solve it again and again.
             is_page: is_page && (challenge.is_none() || solved.is_some()),
-            is_first: own.usage(now_s) < 0.5,
+            is_first: own.is_unused(now_s),
             rank: Rank {
                 usage: level(ranked.usage(now_s).max(shared)),
                 idle_s: u8::try_from(idle_s).unwrap_or(u8::MAX),
@@ -155,8 +172,13 @@ impl Visitors {
         (claim, session.or(solved).map(|(key, _)| key))
     }
 
-    /// Counts a request that needs the origin against its address, its network, and the `cookie` of its claim.
-    pub(in crate::proxy) fn record_miss(&self, visit: Visit<'_>, cookie: Option<u64>) {
+    /// Counts a request that needs the origin against its address, its network, and the `cookie` of its `claim`.
+    pub(in crate::proxy) fn record_miss(
+        &self,
+        visit: Visit<'_>,
+        claim: Claim,
+        cookie: Option<u64>,
+    ) {
         let count = |history: &mut History| {
             history.usage = history.usage(visit.now_s) + 1.0;
             history.used_s = visit.now_s;
@@ -166,6 +188,11 @@ impl Visitors {
         let is_session = cookie.is_some_and(|key| tables.change_session(key, count));
         for key in keys.into_iter().chain(cookie.filter(|_| !is_session)) {
             tables.change_client(key, count);
+        }
+        if claim.is_page && claim.standing < Standing::Reader {
+            tables.change_crowd(self.hash(visit, ()), visit.now_s, |crowd| {
+                crowd.pages += 1.0
+            });
         }
     }
 
@@ -182,8 +209,18 @@ impl Visitors {
         if let Some(cookie) = cookie {
             tables.change_session(cookie, |history| history.responded_s = now_s);
         }
-        if content == Content::Page || tables.clients.contains_key(&key) {
-            tables.change_client(key, |history| history.record(content, now_s));
+        let before = tables.clients.peek(&key).copied();
+        if content != Content::Page && before.is_none() {
+            return;
+        }
+        let mut is_reader = false;
+        tables.change_client(key, |history| {
+            history.record(content, now_s);
+            is_reader = history.is_reader;
+        });
+        // A visitor whose page was a cache hit is not part of the crowd.
+        if is_reader && before.is_some_and(|before| !before.is_reader && !before.is_unused(now_s)) {
+            tables.change_crowd(self.hash(visit, ()), now_s, |crowd| crowd.readers += 1.0);
         }
     }
 
@@ -240,6 +277,18 @@ impl Tables {
         self.clients.insert(key, history);
     }
 
+    fn change_crowd(&mut self, key: u64, now_s: u32, change: impl FnOnce(&mut Crowd)) {
+        let before = self.crowds.get(&key).copied().unwrap_or_default();
+        let weight = (now_s.saturating_sub(before.counted_s) as f32 / -CROWD_SPAN_S).exp();
+        let mut crowd = Crowd {
+            pages: before.pages * weight,
+            readers: before.readers * weight,
+            counted_s: now_s,
+        };
+        change(&mut crowd);
+        self.crowds.insert(key, crowd);
+    }
+
     /// Returns whether the session is known.
     fn change_session(&mut self, key: u64, change: impl FnOnce(&mut History)) -> bool {
         let history = self.sessions.get_mut(&key);
@@ -247,7 +296,18 @@ impl Tables {
     }
 }
 
+impl Crowd {
+    fn is_of_people(self) -> bool {
+        self.readers * READERS_ONE_IN > self.pages
+    }
+}
+
 impl History {
+    /// Checks whether there has been no recent request to the origin.
+    fn is_unused(&self, now_s: u32) -> bool {
+        self.usage(now_s) < 0.5
+    }
+
     fn usage(&self, now_s: u32) -> f32 {
         self.usage * (now_s.saturating_sub(self.used_s) as f32 / -USAGE_SPAN_S).exp()
     }
@@ -326,6 +386,25 @@ mod tests {
     }
 
     #[test]
+    fn a_crowd_that_loads_the_files_of_its_pages_needs_no_challenge() {
+        let visitors = Visitors::default();
+        let open = |number: u8, loads_files: bool| {
+            let visit = visit([192, 0, 2, number], 0);
+            let (claim, _) = claim(&visitors, visit, "");
+            visitors.record_miss(visit, claim, None);
+            visitors.record_response(visit, Content::Page, None);
+            if loads_files {
+                visitors.record_response(visit, Content::File, None);
+            }
+            claim.may_be_challenged()
+        };
+        assert!(open(0, true));
+        assert!((1..=10).all(|number| !open(number, number % 2 == 0)));
+        let unchallenged = (11..100).filter(|number| !open(*number, false));
+        assert_eq!(unchallenged.count(), 7);
+    }
+
+    #[test]
     fn only_cookies_that_were_issued_give_standing() {
         let visitors = Visitors::default();
         let own = visit([192, 0, 2, 1], 0);
@@ -367,7 +446,7 @@ mod tests {
             let request = |number: u32| {
                 let visit = visit((number << 20).to_be_bytes(), 0);
                 let (claim, cookie) = claim(&visitors, visit, cookie);
-                visitors.record_miss(visit, cookie);
+                visitors.record_miss(visit, claim, cookie);
                 claim
             };
             let claims = Vec::from_iter((1..300).map(request));
@@ -385,7 +464,7 @@ mod tests {
         visitors.record_response(reader, Content::File, None);
         for number in 0..200_000_u32 {
             let scraper = visit((0x0b00_0000 + number).to_be_bytes(), 1);
-            visitors.record_miss(scraper, None);
+            visitors.record_miss(scraper, Claim::default(), None);
             let value = number.to_be_bytes();
             visitors.record_sessions(scraper, [(&b"sid"[..], &value[..])].into_iter(), None);
         }

@@ -1,7 +1,7 @@
 //! A visitor's standing: determined when a request arrives, and updated by its response.
 
-use fetch::SiteRequest;
-use http::{HeaderMap, HeaderValue, Response, header, request::Parts};
+use fetch::{Navigation, SiteRequest};
+use http::{HeaderMap, HeaderValue, Response, header};
 use runtime::request_error::{Kind, ServeError};
 use sites::rules::access::Refusal;
 use upstream::origin::overload::standing::{Claim, Standing};
@@ -11,7 +11,7 @@ use crate::proxy::{
     access::{
         CheckedRequest,
         denial::Denial,
-        evidence::{Content, is_browser_page, is_login, new_sessions, new_site_cookie},
+        evidence::{Content, is_login, new_sessions, new_site_cookie},
         visitors::Visit,
     },
     respond::body::Payload,
@@ -40,16 +40,24 @@ impl SentClaim {
 }
 
 impl Proxy {
-    /// Determines the claim of `request`, which has these `parts`.
-    pub(super) fn claim(&self, request: CheckedRequest<'_>, parts: &Parts) -> Option<SentClaim> {
+    /// Determines the claim of `request`, which is a `navigation` if it is a browser's for a page.
+    pub(super) fn claim(
+        &self,
+        request: CheckedRequest<'_>,
+        navigation: Option<&Navigation>,
+    ) -> Option<SentClaim> {
         if !request.site.has_overload_protection() {
             return None;
         }
         let access = &self.state.access;
         let visit = Visit::new(request.site, request.address, request.now_ms);
-        let is_page = is_browser_page(&parts.method, parts.uri.path(), request.headers);
+        let is_page = navigation.is_some();
         let has_solved = || access.has_solved_any(request);
-        let (claim, cookie) = (access.visitors).claim(visit, request.headers, is_page, has_solved);
+        let (mut claim, cookie) =
+            (access.visitors).claim(visit, request.headers, is_page, has_solved);
+        if navigation.is_some_and(|navigation| navigation.is_reload) {
+            claim.standing = claim.standing.max(Standing::Solved);
+        }
         let agent = request.headers.get(header::USER_AGENT).filter(|_| is_page);
         Some(SentClaim {
             claim,
@@ -60,9 +68,9 @@ impl Proxy {
 
     /// Counts a request that needs the origin against its client.
     pub(super) fn record_miss(&self, request: &SiteRequest) {
-        if request.client.claim.is_some() {
+        if let Some(claim) = request.client.claim {
             let visitors = &self.state.access.visitors;
-            visitors.record_miss(self.visit(request), request.client.claim_cookie);
+            visitors.record_miss(self.visit(request), claim, request.client.claim_cookie);
         }
     }
 

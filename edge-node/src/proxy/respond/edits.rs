@@ -77,7 +77,18 @@ impl Proxy {
                 header::RETRY_AFTER,
                 (wait.as_millis().div_ceil(1000) as u64).max(1).into(),
             ),
-            (Some(Refusal::Challenge(_) | Refusal::OverloadChallenge), _) => {
+            (Some(refusal @ (Refusal::Challenge(_) | Refusal::OverloadChallenge)), _) => {
+                if let Some(navigation) = &request.client.navigation {
+                    (self.state.access.reloads).expect(navigation, self.services().now());
+                }
+                // The reload is recognised by its `Referer`.
+                headers.insert(
+                    header::REFERRER_POLICY,
+                    HeaderValue::from_static("same-origin"),
+                );
+                if matches!(refusal, Refusal::OverloadChallenge) {
+                    headers.insert(header::REFRESH, refresh(request.sent_target()));
+                }
                 (header::CONTENT_SECURITY_POLICY, CHALLENGE_POLICY)
             }
             (_, Some(Kind::Maintenance)) => (header::RETRY_AFTER, MAINTENANCE_RETRY_S.into()),
@@ -147,6 +158,18 @@ impl Proxy {
     }
 }
 
+/// Returns the `Refresh` that requests `target` again. A pause would delay people, and cost a scraper nothing. Without the
+/// URL, a browser would only scroll to its fragment.
+fn refresh(target: &str) -> HeaderValue {
+    // Two slashes at the start would name a host.
+    let prefix = if target.starts_with("//") || target.starts_with("/\\") {
+        "/."
+    } else {
+        ""
+    };
+    HeaderValue::try_from(format!("0; url={prefix}{target}")).unwrap_or_else(|_| 0.into())
+}
+
 /// Replaces this node's error by the response of an access service.
 fn replace_error(
     request: &SiteRequest,
@@ -214,5 +237,21 @@ fn hide_referrer(headers: &mut HeaderMap) {
     if !last.is_some_and(|policy| policy == "no-referrer" || policy == "same-origin") {
         let policy = HeaderValue::from_static("strict-origin");
         headers.insert(header::REFERRER_POLICY, policy);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refresh_stays_on_the_site() {
+        for (target, url) in [
+            ("/a?b=c", "/a?b=c"),
+            ("//other.test/", "/.//other.test/"),
+            ("/\\other.test", "/./\\other.test"),
+        ] {
+            assert_eq!(refresh(target), format!("0; url={url}"));
+        }
     }
 }

@@ -1,9 +1,9 @@
-//! Overload protection: each origin has one queue for the whole cluster, which replaces the origin's own backlog.
+//! Overload protection: each origin has one queue for the whole cluster. With declared workers, it replaces the origin's
+//! own backlog. Without them, nobody waits in it, and it only decides when unknown browsers are challenged.
 //!
-//! One edge *owns* the queue ([`queues`]). The others tell it about their requests over a [`link`], and wait for their
-//! turn while a limit is in force. The [`scheduler`] makes all decisions.
+//! One edge *owns* the queue ([`queues`]). The others tell it about their requests over a [`link`]. The [`scheduler`] makes
+//! all decisions.
 
-mod backlog;
 pub(super) mod episode;
 mod flights;
 mod link;
@@ -17,6 +17,7 @@ mod simulation;
 pub mod standing;
 #[cfg(test)]
 mod tests;
+mod throughput;
 mod waiters;
 
 use std::{
@@ -35,7 +36,7 @@ use http::StatusCode;
 use runtime::{net::BoxStream, sync::locked};
 use tokio::{
     sync::{oneshot, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 pub(crate) use self::link::Owners;
@@ -46,6 +47,10 @@ use self::{
     scheduler::{Demand, Ending, Verdict},
     standing::Claim,
 };
+
+/// The shortest time between two requests that are reported although they are no pages, and their origin has no declared
+/// workers. They only show which URLs take its time.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A request extension: the request takes its turn in the queue of the origin that it goes to.
 #[derive(Clone, Debug)]
@@ -87,6 +92,8 @@ pub struct Protection {
     /// `None` if this edge owns all its queues.
     owners: Option<Arc<dyn Owners>>,
     links: Mutex<HashMap<NodeId, Arc<Link>>>,
+    /// The time of the latest [sample](SAMPLE_INTERVAL).
+    sampled_at: Mutex<Option<Instant>>,
 }
 
 /// A request's turn at the origin. Dropping it says that the client has left.
@@ -103,6 +110,20 @@ impl Protection {
             owners: Some(owners),
             ..Self::default()
         }
+    }
+
+    /// Checks whether a request with this `claim` needs a turn at an origin with these `workers`.
+    pub(super) fn needs_turn(&self, claim: Claim, workers: Option<u32>) -> bool {
+        if workers.is_some() || claim.is_page {
+            return true;
+        }
+        let now = Instant::now();
+        let mut sampled_at = locked(&self.sampled_at);
+        let is_due = sampled_at.is_none_or(|at| now - at >= SAMPLE_INTERVAL);
+        if is_due {
+            *sampled_at = Some(now);
+        }
+        is_due
     }
 
     /// Waits until the request may go to the origin. Returns `None` if it is refused, or no longer wanted.

@@ -1,6 +1,5 @@
 //! Limits this edge's concurrent requests to a site's origins (`origin_concurrency`). Further requests wait in a queue
-//! with a length limit and a timeout. Unknown browsers go last. The others keep their order of arrival until some are
-//! refused, and then go by standing.
+//! with a length limit and a timeout, in the order of arrival. An unknown browser soon leaves it with a challenge.
 //!
 //! No client gets all slots: one that sends its requests slowly, or requests slow resources, would lock all others out.
 
@@ -8,7 +7,6 @@
 mod tests;
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, HashMap},
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard},
@@ -26,7 +24,7 @@ use tokio::{
 
 use super::overload::{
     episode::Episode,
-    standing::{CHALLENGE_AFTER, Claim, Standing},
+    standing::{CHALLENGE_AFTER, Claim},
 };
 
 /// One in this many slots is reserved for other clients. If a site has fewer slots, one client may use them all.
@@ -75,7 +73,7 @@ pub enum QueueError {
     /// No slot became free in time.
     #[error("timed out in the origin request queue")]
     Timeout,
-    /// Others come first, and the client can be challenged.
+    /// No slot is free soon, and the client can be challenged.
     #[error("the origin is overloaded")]
     Overloaded,
 }
@@ -119,27 +117,15 @@ impl OriginQueue {
         if let Some(slot) = self.take(limits, client) {
             return Ok(slot);
         }
-        let in_order = Priority::Of(Standing::Newcomer);
         let Some(claim) = claim else {
-            return self.wait(limits, client, in_order).await;
+            return self.wait(limits, client).await;
         };
         let result = if claim.may_be_challenged() {
             let wait = limits.wait.min(Duration::from_secs_f64(CHALLENGE_AFTER));
-            let waiting = self.wait(Limits { wait, ..limits }, client, Priority::UnknownBrowser);
+            let waiting = self.wait(Limits { wait, ..limits }, client);
             waiting.await.map_err(|_| QueueError::Overloaded)
         } else {
-            let is_refusing = self.state().refusals.is_current(Instant::now());
-            let priority = if is_refusing {
-                Priority::Of(claim.standing)
-            } else {
-                in_order
-            };
-            let result = self.wait(limits, client, priority).await;
-            result.inspect_err(|_| {
-                self.state()
-                    .refusals
-                    .record([claim.visitor], Instant::now())
-            })
+            self.wait(limits, client).await
         };
         result.inspect_err(|_| {
             self.state()
@@ -153,15 +139,10 @@ impl OriginQueue {
         self.state().overload.lasted_s(Instant::now())
     }
 
-    async fn wait(
-        &self,
-        limits: Limits,
-        client: Option<IpAddr>,
-        priority: Priority,
-    ) -> Result<OriginSlot, QueueError> {
+    async fn wait(&self, limits: Limits, client: Option<IpAddr>) -> Result<OriginSlot, QueueError> {
         self.wake_waiters();
         let (sender, granted) = oneshot::channel();
-        let arrival = self.state().arrive(limits.queue, client, priority, sender);
+        let arrival = self.state().arrive(limits.queue, client, sender);
         let ticket = match arrival {
             Arrival::Admitted => return Ok(self.new_slot(client)),
             Arrival::Queued(ticket) => ticket,
@@ -184,7 +165,8 @@ impl OriginQueue {
         self.take(limits, None)
     }
 
-    fn take(&self, limits: Limits, client: Option<IpAddr>) -> Option<OriginSlot> {
+    /// Takes a slot if one is free for `client`, and no request waits for it.
+    pub(super) fn take(&self, limits: Limits, client: Option<IpAddr>) -> Option<OriginSlot> {
         let mut state = self.state();
         state.slots = limits.slots;
         state.try_admit(client).then(|| self.new_slot(client))
@@ -271,15 +253,8 @@ impl Drop for QueuePosition<'_> {
     }
 }
 
-/// The place of a waiter: by its priority, and then by a number that rises in the order of arrival.
-type Ticket = (Reverse<Priority>, u64);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Priority {
-    /// It loses little by going last, because it soon gets a challenge.
-    UnknownBrowser,
-    Of(Standing),
-}
+/// The number of a waiter. It rises in the order of arrival.
+type Ticket = u64;
 
 /// The number of requests at the origins, and the waiters, each with its client.
 #[derive(Debug)]
@@ -290,8 +265,7 @@ struct QueueState<W> {
     shares: HashMap<IpAddr, usize>,
     waiting: BTreeMap<Ticket, (Option<IpAddr>, W)>,
     tickets: u64,
-    /// The refusals, and the same together with challenges.
-    refusals: Episode,
+    /// The refusals and challenges.
     overload: Episode,
     /// Each request that waits for its turn holds a clone.
     awaited_turns: Arc<()>,
@@ -313,7 +287,6 @@ impl<W> Default for QueueState<W> {
             shares: HashMap::new(),
             waiting: BTreeMap::new(),
             tickets: 0,
-            refusals: Episode::default(),
             overload: Episode::default(),
             awaited_turns: Arc::default(),
             long_lived: None,
@@ -333,26 +306,16 @@ impl<W> QueueState<W> {
         is_admitted
     }
 
-    fn arrive(
-        &mut self,
-        queue: usize,
-        client: Option<IpAddr>,
-        priority: Priority,
-        waiter: W,
-    ) -> Arrival {
+    fn arrive(&mut self, queue: usize, client: Option<IpAddr>, waiter: W) -> Arrival {
         if self.try_admit(client) {
             return Arrival::Admitted;
         }
         if self.waiting.len() >= queue && !self.evict_for(client) {
-            match self.waiting.last_entry() {
-                Some(last) if last.key().0 > Reverse(priority) => drop(last.remove()),
-                _ => return Arrival::Rejected,
-            }
+            return Arrival::Rejected;
         }
         self.tickets += 1;
-        let ticket = (Reverse(priority), self.tickets);
-        self.waiting.insert(ticket, (client, waiter));
-        Arrival::Queued(ticket)
+        self.waiting.insert(self.tickets, (client, waiter));
+        Arrival::Queued(self.tickets)
     }
 
     /// Takes a slot for the next waiter, if one is free for it, and returns the waiter.

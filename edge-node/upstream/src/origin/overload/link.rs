@@ -2,7 +2,7 @@
 //! requests, and those that wait go to the next owner.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     io,
     sync::{Arc, Mutex},
     time::Duration,
@@ -20,7 +20,7 @@ use tracing::debug;
 use super::{
     protocol::{self, Event, Reply, Report},
     queues::{QueueId, Queues},
-    scheduler::{Demand, Ending, Verdict},
+    scheduler::{Demand, Ending, RECOVERY, Verdict},
 };
 
 /// Maximum number of requests on a link. Further ones go to the next owner.
@@ -55,8 +55,8 @@ struct LinkState {
     requests: u64,
     used_at: Option<Instant>,
     waiting: HashMap<u64, oneshot::Sender<Verdict>>,
-    /// The queues whose origin was saturated at their latest reply.
-    saturated: HashSet<QueueId>,
+    /// The queues whose origin was saturated at their latest reply, and the time of that.
+    saturated: HashMap<QueueId, Instant>,
 }
 
 /// A request that the owner knows. Dropping it reports its end.
@@ -92,7 +92,7 @@ impl Link {
         link
     }
 
-    /// Reports a request, and waits for its verdict if a limit is in force. Returns `None` if the link fails.
+    /// Reports a request, and waits for its verdict unless that is certain. Returns `None` if the link fails.
     pub(super) async fn lease(
         self: Arc<Self>,
         queue: QueueId,
@@ -114,7 +114,8 @@ impl Link {
         mut demand: Demand,
         waker: oneshot::Sender<Verdict>,
     ) -> Option<Lease> {
-        let waits = queue.workers.is_some() || self.is_saturated(queue);
+        let waits =
+            queue.workers.is_some() || demand.claim.may_be_challenged() && self.is_saturated(queue);
         if waits {
             demand.transit += self.owners.round_trip(&self.owner).as_secs_f64();
         }
@@ -145,7 +146,9 @@ impl Link {
     }
 
     pub(super) fn is_saturated(&self, queue: QueueId) -> bool {
-        locked(&self.state).saturated.contains(&queue)
+        let state = locked(&self.state);
+        let reported_at = state.saturated.get(&queue);
+        reported_at.is_some_and(|at| at.elapsed().as_secs_f64() < RECOVERY)
     }
 
     pub(super) fn is_in_use(&self) -> bool {
@@ -184,7 +187,7 @@ async fn run(
     let handle = |reply: Reply| {
         let mut state = locked(state);
         if reply.is_saturated && state.saturated.len() < REQUESTS_MAX {
-            state.saturated.insert(reply.queue);
+            state.saturated.insert(reply.queue, Instant::now());
         } else {
             state.saturated.remove(&reply.queue);
         }

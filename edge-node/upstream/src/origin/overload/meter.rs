@@ -21,11 +21,6 @@ impl<const SPAN_S: u32> Meter<SPAN_S> {
         self.sum(now) / f64::from(SPAN_S)
     }
 
-    /// Returns the time since the last change.
-    pub(super) fn age(self, now: Seconds) -> Seconds {
-        now - self.at
-    }
-
     pub(super) fn add(&mut self, value: f64, now: Seconds) {
         self.sum = self.sum(now) + value;
         self.at = now;

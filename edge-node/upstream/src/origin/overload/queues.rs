@@ -152,7 +152,7 @@ impl Queue {
             state.decide(now);
             let (ticket, verdict) = state.scheduler.arrive(demand, now);
             match verdict {
-                Some(verdict) => wake(verdict, state.scheduler.is_saturated(now)),
+                Some(verdict) => wake(verdict, state.scheduler.is_overloaded(now)),
                 None => _ = state.wakers.insert(ticket, wake),
             }
             ticket
@@ -168,7 +168,7 @@ impl Queue {
     pub(super) fn is_saturated(&self) -> bool {
         self.change(|state, now| {
             state.decide(now);
-            state.scheduler.is_saturated(now)
+            state.scheduler.is_overloaded(now)
         })
     }
 
@@ -207,7 +207,7 @@ impl State {
     fn decide(&mut self, now: Seconds) {
         for (ticket, verdict) in self.scheduler.decide(now) {
             if let Some(wake) = self.wakers.remove(&ticket) {
-                wake(verdict, self.scheduler.is_saturated(now));
+                wake(verdict, self.scheduler.is_overloaded(now));
             }
         }
         if let Some(visitors) = self.scheduler.take_affected(now) {

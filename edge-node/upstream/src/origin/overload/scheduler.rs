@@ -1,6 +1,7 @@
 //! Decides which request goes to an origin, which waits, and which is refused. Pure.
 //!
-//! **Invariant:** only an unknown browser, which then gets a challenge, is refused before its timeout or the queue's bound.
+//! **Invariant:** without declared workers, no request waits. Only an unknown browser, which then gets a challenge, is
+//! refused before its timeout or the queue's bound.
 
 use std::collections::BTreeSet;
 
@@ -8,20 +9,20 @@ use cluster::wire::VisitorTag;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    backlog::{Backlog, RECOVERY},
-    flights::{Flights, Job, Ticket},
-    meter::{Meter, Seconds},
+    flights::{Flights, Job, Sample, Ticket},
+    meter::Seconds,
     shapes::{Shapes, Timing},
-    standing::{CHALLENGE_AFTER, Claim, Standing},
+    standing::{CHALLENGE_AFTER, Claim},
+    throughput::Throughput,
     waiters::{Waiter, Waiters},
 };
 
 /// The interval of the checks that depend on time.
 pub(super) const TICK: Seconds = 0.05;
-/// Maximum number of waiters: the default `origin_concurrency` of 16 edges.
-const WAITERS_MAX: usize = 16_384;
-/// The number of recent challenges without a solution that shows a flood.
-const UNSOLVED_MIN: f64 = 3.0;
+/// Maximum number of waiters. Each holds a slot of `origin_concurrency`, whose default must leave some for higher ranks.
+const WAITERS_MAX: usize = 8_192;
+/// An overload ends after this long without a challenge, or without a delay.
+pub(super) const RECOVERY: Seconds = 5.0;
 /// More requests than declared workers are sent only if the distance would leave less than this share of them busy.
 const BUSY_SHARE_MIN: f64 = 0.85;
 /// For how long such further requests are not sent after the origin has rejected one.
@@ -68,12 +69,15 @@ pub(super) struct Scheduler {
     pub shapes: Shapes,
     waiters: Waiters,
     flights: Flights,
-    backlog: Backlog,
-    /// The recent challenges, and the recent pages of browsers that have solved one.
-    challenged: Meter<10>,
-    solved: Meter<10>,
-    /// Whether pages of unknown browsers are piling up at the origin.
-    is_late: bool,
+    throughput: Throughput,
+    /// Whether requests are piling up: in the queue, or without declared workers, the pages of unknown browsers at the
+    /// origin.
+    has_backlog: bool,
+    /// The times of the latest backlog or late page, and of the latest challenge.
+    delayed_at: Option<Seconds>,
+    challenged_at: Option<Seconds>,
+    /// The latest time at which an unknown browser was challenged although pages of its shape had been prompt.
+    filled_at: Option<Seconds>,
     /// Whether the pages of any browsers are late.
     has_late_pages: bool,
     /// The visitors that were delayed or challenged since the last [report](Self::take_affected).
@@ -96,19 +100,15 @@ impl Scheduler {
     pub(super) fn arrive(&mut self, demand: &Demand, now: Seconds) -> (Ticket, Option<Verdict>) {
         let job = self.job(demand, now);
         let ticket = job.ticket;
-        let is_free = self.waiters.len() == 0 && self.has_room(now);
+        let is_free = self.waiters.len() == 0 && self.has_room();
         if job.claim.may_be_challenged()
             && self.is_overloaded(now)
-            && !(is_free && (self.has_spare_room(now) || self.shapes.spend_credit(&job.shape)))
+            && !(is_free && self.has_spare_room(&job, now))
         {
-            self.challenged.add(1.0, now);
-            self.affected.insert(job.claim.visitor);
+            self.record_challenge(&job, now);
             return (ticket, Some(Verdict::Refuse));
         }
-        // Static files, or another application behind the same web server, do not wait in the backlog.
-        let is_exempt =
-            self.flights.is_long_poll(&job) || !is_free && self.shapes.spend_credit(&job.shape);
-        if is_free || is_exempt {
+        if is_free || self.flights.is_long_poll(&job) {
             self.start(job, now);
             return (ticket, Some(Verdict::Send));
         }
@@ -121,7 +121,7 @@ impl Scheduler {
         (ticket, None)
     }
 
-    /// Adds a request that an edge has sent without waiting, because no limit was in force.
+    /// Adds a request that an edge has sent without waiting for a verdict.
     pub(super) fn record_sent(&mut self, demand: &Demand, now: Seconds) -> Ticket {
         let job = self.job(demand, now);
         let ticket = job.ticket;
@@ -164,40 +164,21 @@ impl Scheduler {
         verdicts
     }
 
-    /// Checks whether edges must wait for a verdict before they send a request.
-    pub(super) fn is_limiting(&self, now: Seconds) -> bool {
-        self.workers.is_some() || self.is_saturated(now)
-    }
-
-    /// Checks whether the origin is short of time.
-    pub(super) fn is_saturated(&self, now: Seconds) -> bool {
-        self.backlog.limit(now).is_some() || self.is_overloaded(now)
-    }
-
     /// Returns the newly affected visitors if there is an overload, even one that the scheduler can do nothing about.
     pub(super) fn take_affected(&mut self, now: Seconds) -> Option<BTreeSet<VisitorTag>> {
         let affected = std::mem::take(&mut self.affected);
         (self.has_late_pages || self.is_overloaded(now)).then_some(affected)
     }
 
-    /// Checks whether unknown browsers get only the origin's spare time.
-    fn is_overloaded(&self, now: Seconds) -> bool {
-        let oldest = self.waiters.by_age().next();
-        self.is_late
-            || self.is_flooded(now)
-            || oldest.is_some_and(|waiter| now - waiter.arrived_at > CHALLENGE_AFTER)
+    /// Checks whether unknown browsers get only the origin's spare time. That outlasts the backlog while they use it up.
+    pub(super) fn is_overloaded(&self, now: Seconds) -> bool {
+        self.has_backlog || is_recent(self.delayed_at, now) && is_recent(self.challenged_at, now)
     }
 
     /// Returns the number of requests that the origin seems to work on at once, unless that is declared.
     pub(super) fn estimated_workers(&self, now: Seconds) -> Option<u32> {
-        let estimate = self.backlog.busy_workers(now).ceil() as u32;
+        let estimate = self.throughput.busy_workers(now).ceil() as u32;
         self.workers.is_none().then_some(estimate.max(1))
-    }
-
-    fn is_flooded(&self, now: Seconds) -> bool {
-        let solved = self.solved.sum(now);
-        self.challenged.age(now) < RECOVERY
-            && self.challenged.sum(now) - solved > UNSOLVED_MIN + solved
     }
 
     fn job(&mut self, demand: &Demand, now: Seconds) -> Job {
@@ -212,51 +193,64 @@ impl Scheduler {
             transit: demand.transit,
         };
         self.shapes.record_demand(&job.shape, job.cost(), now);
-        if self.is_limiting(now) {
+        if self.workers.is_some() {
             self.waiters.record_demand(&job, now);
-        }
-        if job.claim.standing == Standing::Solved && job.claim.is_page {
-            self.solved.add(1.0, now);
         }
         job
     }
 
     fn start(&mut self, job: Job, now: Seconds) {
-        if self.is_limiting(now) {
+        if self.workers.is_some() {
             self.waiters.charge(&job, now);
         }
         self.flights.start(job, self.workers.is_some(), now);
+    }
+
+    fn record_challenge(&mut self, job: &Job, now: Seconds) {
+        self.challenged_at = Some(now);
+        if self.shapes.window(&job.shape) > 0 {
+            self.filled_at = Some(now);
+        }
+        self.affected.insert(job.claim.visitor);
     }
 
     fn record_response(&mut self, ticket: Ticket, now: Seconds) {
         let Some(sample) = self.flights.finish(ticket, now) else {
             return;
         };
-        let Job { shape, usual, .. } = &sample.job;
-        let is_declared = self.workers.is_some();
-        if !is_declared {
-            self.backlog.record(&sample, now);
-            let proven = if sample.is_prompt() && usual.is_some() {
-                sample.load + 1
-            } else {
-                0
-            };
-            self.shapes.update_credit(shape, proven);
+        let job = &sample.job;
+        if sample.overtaken.is_some() {
+            self.throughput.record(job, now);
         }
-        let is_saturated =
-            !is_declared && (self.backlog.limit(now).is_some() || self.is_flooded(now));
-        let has_waited = is_saturated && sample.load > 0 || sample.has_lapsed && usual.is_some();
-        if has_waited && sample.taken > sample.job.cost() {
-            return;
+        if self.workers.is_none() && job.claim.is_page && job.usual.is_some() {
+            self.shapes
+                .update_window(&job.shape, sample.load, sample.is_prompt());
+            if !sample.is_prompt() {
+                self.delayed_at = Some(now);
+            }
         }
-        let timing = if is_declared || has_waited {
+        if let Some(timing) = self.timing(&sample, now) {
+            self.shapes
+                .record_time(&job.shape, sample.taken, timing, now);
+        }
+    }
+
+    /// Returns how far the time of a response can be trusted; `None` if not at all.
+    fn timing(&self, sample: &Sample, now: Seconds) -> Option<Timing> {
+        let job = &sample.job;
+        if sample.has_lapsed && job.usual.is_some() {
+            return (sample.taken <= job.cost()).then_some(Timing::Exact);
+        }
+        Some(if self.workers.is_some() {
             Timing::Exact
+        } else if is_recent(self.filled_at, now) && sample.load > 0 {
+            // Windows grow until pages are slightly late. Learning from those would let both grow without end.
+            Timing::Delayed
         } else if sample.is_in_order() {
             Timing::Doubtful
         } else {
             Timing::Ordinary
-        };
-        self.shapes.record_time(shape, sample.taken, timing, now);
+        })
     }
 
     fn record_rejection(&mut self, ticket: Ticket, now: Seconds) {
@@ -272,18 +266,22 @@ impl Scheduler {
         self.checked_at = now;
         let workers = self
             .workers
-            .map_or_else(|| self.backlog.room(now), |workers| workers as f64);
+            .map_or_else(|| self.throughput.room(now), |workers| workers as f64);
         self.flights.check(&self.shapes, workers, now);
         self.waiters.expire(now);
         self.rejected
             .take_if(|(_, at)| now - *at > REJECTION_MEMORY);
-        self.is_late = self.workers.is_none()
-            && (self.flights.is_late(Claim::may_be_challenged, now)
-                || self.flights.has_surge(workers));
-        let is_needed = !self.has_room(now);
-        self.backlog.check(is_needed, now);
-        self.flights
-            .check_suspects(is_needed || self.waiters.len() > 0, now);
+        self.has_backlog = if self.workers.is_some() {
+            let oldest = self.waiters.by_age().next();
+            oldest.is_some_and(|waiter| now - waiter.arrived_at > CHALLENGE_AFTER)
+        } else {
+            self.flights.is_late(Claim::may_be_challenged, now) || self.flights.has_surge(workers)
+        };
+        if self.has_backlog {
+            self.delayed_at = Some(now);
+        }
+        let is_full = !self.has_room() || self.waiters.len() > 0;
+        self.flights.check_suspects(is_full, now);
         self.has_late_pages = self.flights.is_late(|claim| claim.is_page, now);
         let delayed = self
             .waiters
@@ -328,7 +326,7 @@ impl Scheduler {
     }
 
     fn next(&self, now: Seconds) -> Option<(Ticket, Verdict)> {
-        if self.waiters.len() > 0 && self.has_room(now) {
+        if self.waiters.len() > 0 && self.has_room() {
             Some((self.waiters.next(now)?, Verdict::Send))
         } else if self.waiters.len() > WAITERS_MAX {
             Some((self.waiters.last()?, Verdict::Refuse))
@@ -345,40 +343,41 @@ impl Scheduler {
             job.usual = self.shapes.usual(&job.shape);
             self.start(job, now);
         } else if job.claim.may_be_challenged() {
-            self.challenged.add(1.0, now);
-            self.affected.insert(job.claim.visitor);
+            self.record_challenge(&job, now);
         }
     }
 
     /// Checks whether the origin can take another request.
-    fn has_room(&self, now: Seconds) -> bool {
+    fn has_room(&self) -> bool {
+        let Some(workers) = self.workers else {
+            return true;
+        };
         let load = self.flights.load();
-        match self.workers {
-            Some(workers) => {
-                let may_exceed = self.rejected.is_none_or(|(full, _)| load < full);
-                load < workers
-                    || may_exceed && self.flights.busy_workers() < BUSY_SHARE_MIN * workers as f64
-            }
-            None => self
-                .backlog
-                .limit(now)
-                .is_none_or(|limit| (load as f64) < limit),
-        }
+        let may_exceed = self.rejected.is_none_or(|(full, _)| load < full);
+        load < workers
+            || may_exceed && self.flights.busy_workers() < BUSY_SHARE_MIN * workers as f64
     }
 
-    /// Checks whether the origin can take another request, and the one after it would still not have to wait.
-    fn has_spare_room(&self, now: Seconds) -> bool {
+    /// Checks whether the origin can take `job`, and the request after it would still not have to wait.
+    fn has_spare_room(&self, job: &Job, now: Seconds) -> bool {
         let load = self.flights.load();
         match self.workers {
             Some(workers) => load + 1 < workers,
-            None => (load + 1) as f64 <= self.backlog.room(now),
+            None => {
+                load < self.shapes.window(&job.shape)
+                    || (load + 1) as f64 <= self.throughput.room(now)
+            }
         }
     }
 }
 
+fn is_recent(at: Option<Seconds>, now: Seconds) -> bool {
+    at.is_some_and(|at| now - at < RECOVERY)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::standing::Standing, *};
 
     #[test]
     fn slow_pages_of_one_visitor_do_not_challenge_others() {

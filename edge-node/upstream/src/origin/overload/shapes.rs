@@ -28,8 +28,6 @@ const SEPARATORS: [char; 5] = ['/', '?', '&', '=', ' '];
 const SAMPLES_MIN: u8 = 8;
 /// The time in which a usual time then follows a change. It is long, so that a growing backlog does not become usual.
 const ADAPTATION: Seconds = 60.0;
-/// The credit that cannot be spent, because a few responses are prompt even in a short backlog.
-const CREDIT_BY_CHANCE: usize = 4;
 
 /// A shape's name.
 pub(super) type Shape = Arc<str>;
@@ -41,6 +39,8 @@ pub(super) enum Timing {
     Ordinary,
     /// The request may well have waited in a backlog.
     Doubtful,
+    /// The request has probably waited. Its time can only correct first samples that were too long.
+    Delayed,
 }
 
 /// The shapes of one origin.
@@ -59,8 +59,8 @@ struct Statistics {
     usual: Seconds,
     samples: u8,
     learned_at: Seconds,
-    /// The number of requests that prompt responses have earned.
-    credit: usize,
+    /// The load of the origin below which its pages are expected to be prompt.
+    window: usize,
     /// The origin time that recent requests have asked for.
     demand: Meter<10>,
 }
@@ -114,6 +114,9 @@ impl Shapes {
             Timing::Exact => false,
             Timing::Ordinary => own.samples == SAMPLES_MIN,
             Timing::Doubtful => own.samples > 1,
+            Timing::Delayed if own.samples == SAMPLES_MIN => return,
+            Timing::Delayed if own.samples > 0 && taken > own.usual => return,
+            Timing::Delayed => false,
         };
         own.samples = SAMPLES_MIN.min(own.samples + 1);
         let mut weight = 1.0 / f64::from(own.samples);
@@ -124,20 +127,21 @@ impl Shapes {
         own.learned_at = now;
     }
 
-    /// Gives `shape` credit for two more requests, up to the number that a response has `proven` to be harmless.
-    pub(super) fn update_credit(&mut self, shape: &str, proven: usize) {
-        if let Some(own) = self.all.get_mut(shape) {
-            own.credit = proven.min(own.credit + 2);
+    /// Widens the window of `shape` after a prompt response to a request that was sent at this `load`, or else narrows it.
+    /// While it is in full use, it doubles with each response time.
+    pub(super) fn update_window(&mut self, shape: &str, load: usize, is_prompt: bool) {
+        let Some(own) = self.all.get_mut(shape) else {
+            return;
+        };
+        if !is_prompt {
+            own.window = own.window.saturating_sub(1);
+        } else if own.window < 2 * (load + 1) {
+            own.window += 1;
         }
     }
 
-    /// Uses the credit of `shape` for one request. Returns `false` if it has too little.
-    pub(super) fn spend_credit(&mut self, shape: &str) -> bool {
-        let own = self
-            .all
-            .get_mut(shape)
-            .filter(|own| own.credit > CREDIT_BY_CHANCE);
-        own.map(|own| own.credit -= 1).is_some()
+    pub(super) fn window(&self, shape: &str) -> usize {
+        self.all.get(shape).map_or(0, |own| own.window)
     }
 
     pub(super) fn record_demand(&mut self, shape: &str, cost: Seconds, now: Seconds) {

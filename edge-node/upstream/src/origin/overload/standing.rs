@@ -16,7 +16,7 @@ pub enum Standing {
     Newcomer,
     /// The address belongs to a search engine.
     Search,
-    /// The client has solved a challenge.
+    /// The client has passed a challenge, or most new browsers load the files of their pages.
     Solved,
     /// The address has loaded a page and then its files, or has returned after an hour or more.
     Reader,

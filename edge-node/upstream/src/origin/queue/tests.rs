@@ -165,45 +165,16 @@ async fn one_client_may_take_all_slots_if_there_are_few() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn people_go_first_once_requests_are_refused() {
-    let queue = OriginQueue::default();
-    let page = |standing| {
-        let claim = Claim {
-            standing,
-            is_page: true,
-            ..Claim::default()
-        };
-        Box::pin(queue.acquire(LIMITS, None, Some(claim)))
-    };
-    let active = queue.try_acquire(LIMITS).unwrap();
-    let [_first, last] = [0, 1].map(|_| waiting(&queue));
-    assert_eq!(page(Standing::Reader).await.unwrap_err(), QueueError::Full);
-    assert_eq!(
-        page(Standing::Newcomer).await.unwrap_err(),
-        QueueError::Overloaded
-    );
-    let mut member = page(Standing::Member);
-    assert!((&mut member).now_or_never().is_none());
-    assert_eq!(last.await.unwrap_err(), QueueError::Full);
-    drop(active);
-    assert!(member.now_or_never().unwrap().is_ok());
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_unknown_browser_goes_last_and_is_challenged_after_a_second() {
+async fn an_unknown_browser_is_challenged_after_a_second() {
     let queue = OriginQueue::default();
     let claim = Claim {
         is_page: true,
         ..Claim::default()
     };
     let began = Instant::now();
-    let active = queue.try_acquire(LIMITS).unwrap();
-    let mut browser = Box::pin(queue.acquire(LIMITS, None, Some(claim)));
-    assert!((&mut browser).now_or_never().is_none());
-    let tool = waiting(&queue);
-    drop(active);
-    let _active = tool.now_or_never().unwrap().unwrap();
-    assert_eq!(browser.await.unwrap_err(), QueueError::Overloaded);
+    let _active = queue.try_acquire(LIMITS).unwrap();
+    let browser = queue.acquire(LIMITS, None, Some(claim)).await;
+    assert_eq!(browser.unwrap_err(), QueueError::Overloaded);
     assert_eq!(began.elapsed().as_secs(), 1);
 }
 

@@ -4,7 +4,7 @@ use super::{
     Seconds,
     origin::Capacity,
     random::Random,
-    world::{Edge, Kind, Outcome, Protection, Scenario, Step, Visit},
+    world::{Browser, Edge, Kind, Outcome, Protection, Scenario, Step, Visit},
 };
 use crate::origin::overload::standing::Standing;
 
@@ -13,8 +13,8 @@ const RUNS: u64 = 100;
 const SLOWDOWN_MAX: f64 = 1.2;
 /// A declared limit is always in force, so the first long polls hold a worker each until they lapse.
 const SLOWDOWN_MAX_IF_DECLARED: f64 = 1.5;
-/// If the origin alone has timeouts, even a millisecond of delay changes which requests get them, and how many.
-const FAILURES_FACTOR_MAX: f64 = 1.05;
+/// If the origin alone has timeouts, the order of a queue changes which requests get them, and how many.
+const FAILURES_FACTOR_MAX_IF_DECLARED: f64 = 1.05;
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a setting of the test")]
@@ -102,17 +102,17 @@ fn compare(seed: u64) -> Vec<String> {
         .chain(declared.map(Protection::Declared))
     {
         let outcomes = scenario.run(protection);
-        let has_lost = failures(&outcomes) as f64 > FAILURES_FACTOR_MAX * failures(&control) as f64;
         let without = duration(&control);
         let with = duration(&outcomes);
-        // A burst that ends in timeouts ends before its work is done.
-        let is_complete = failures(&control) == 0;
-        let slowdown_max = if protection == Protection::Default {
-            SLOWDOWN_MAX
+        let is_worse = if protection == Protection::Default {
+            failures(&outcomes) > failures(&control) || with > SLOWDOWN_MAX * without
         } else {
-            SLOWDOWN_MAX_IF_DECLARED
+            // A burst that ends in timeouts ends before its work is done.
+            let is_complete = failures(&control) == 0;
+            failures(&outcomes) as f64 > FAILURES_FACTOR_MAX_IF_DECLARED * failures(&control) as f64
+                || is_complete && with > SLOWDOWN_MAX_IF_DECLARED * without
         };
-        if has_lost || is_complete && with > slowdown_max * without {
+        if is_worse {
             faults.push(format!("seed {seed}, {protection:?}: {} failures instead of {}, {with:.1} s instead of {without:.1}: {burst:.2?}", failures(&outcomes), failures(&control)));
         }
     }
@@ -253,7 +253,7 @@ impl Burst {
             } else {
                 Standing::Newcomer
             },
-            solves_challenges: true,
+            browser: Browser::of_person(at),
             patience: Seconds::INFINITY,
             steps,
         }

@@ -4,7 +4,7 @@ use super::{
     Seconds,
     origin::Capacity,
     random::Random,
-    world::{Edge, Kind, Protection, Scenario, Step, Visit},
+    world::{Browser, Edge, Kind, Protection, Scenario, Step, Visit},
 };
 use crate::origin::overload::standing::Standing;
 
@@ -118,14 +118,36 @@ fn without_declared_workers_people_are_served_within_seconds() {
         let flood = Flood { factor, ..FLOOD };
         flood.check(Protection::Default, [95.0, 99.0, 99.0]);
     }
-    for scraper in [Scraper::Solving, Scraper::Script] {
-        let flood = Flood {
-            scraper,
-            factor: 4.0,
-            page: 0.2,
-            ..FLOOD
-        };
-        flood.check(Protection::Default, [88.0, 99.0, 90.0]);
+}
+
+#[test]
+fn challenges_end_once_the_origin_is_prompt_although_nobody_solves_them() {
+    let recovered = FLOOD.calm + LENGTH + 20.0;
+    let large = Capacity::of(Capacity::UNLIMITED);
+    for (protection, capacity, rate) in [
+        (Protection::Default, FLOOD.capacity, 4.0),
+        (Protection::Declared(4), FLOOD.capacity, 4.0),
+        (Protection::Default, large, 100.0),
+    ] {
+        for seed in 0..5 {
+            let mut random = Random(seed);
+            let mut scenario = FLOOD.scenario(&mut random);
+            scenario.capacities.push((FLOOD.calm + LENGTH, capacity));
+            for at in random.arrivals(rate, FLOOD.calm + LENGTH, recovered + 30.0) {
+                scenario
+                    .visits
+                    .push(FLOOD.visit("scraper", at, &mut random));
+            }
+            let outcomes = scenario.run(protection);
+            let mut later = outcomes
+                .iter()
+                .flatten()
+                .filter(|page| page.began_at > recovered);
+            assert!(
+                later.all(|page| page.is_served),
+                "seed {seed}, {protection:?}, {rate} a second"
+            );
+        }
     }
 }
 
@@ -267,7 +289,11 @@ impl Flood {
             } else {
                 Standing::Newcomer
             },
-            solves_challenges: group != "scraper" || self.scraper != Scraper::Plain,
+            browser: if group == "scraper" && self.scraper == Scraper::Plain {
+                Browser::GivesUp
+            } else {
+                Browser::of_person(at)
+            },
             patience: 10.0,
             steps,
         }

@@ -52,12 +52,33 @@ pub(super) struct Step {
     pub work: Seconds,
 }
 
+/// What a client does with a challenge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Browser {
+    /// It runs the script, whose cookie counts for its later pages too.
+    Solves,
+    /// It has no JavaScript, and follows `Refresh`.
+    Reloads,
+    GivesUp,
+}
+
+impl Browser {
+    /// Returns the browser of a person who arrives at this time. One in three has no JavaScript.
+    pub(super) fn of_person(at: Seconds) -> Self {
+        if at.to_bits().is_multiple_of(3) {
+            Self::Reloads
+        } else {
+            Self::Solves
+        }
+    }
+}
+
 /// A client that sends one request after the other.
 #[derive(Clone, Debug)]
 pub(super) struct Visit {
     pub group: &'static str,
     pub standing: Standing,
-    pub solves_challenges: bool,
+    pub browser: Browser,
     /// How long it stays in a queue.
     pub patience: Seconds,
     pub steps: Vec<Step>,
@@ -84,6 +105,8 @@ enum Event {
     Capacity(Capacity),
     /// A visit's next request reaches its edge.
     Request(usize),
+    /// The same after a challenge.
+    Reload(usize),
     /// The following events name a request.
     AtScheduler(usize),
     Reply(usize, Option<Verdict>, bool),
@@ -114,8 +137,8 @@ struct World<'a> {
     planned: u64,
     origin: Origin,
     scheduler: Scheduler,
-    /// For each edge, whether it has been told to wait for verdicts.
-    is_limited: Vec<bool>,
+    /// For each edge, whether it has been told that the origin is overloaded.
+    is_overloaded: Vec<bool>,
     requests: Vec<Request>,
     waiting: BTreeMap<Ticket, usize>,
     standings: Vec<Standing>,
@@ -138,7 +161,7 @@ impl Scenario {
             planned: 0,
             origin: Origin::new(self.capacities[0].1),
             scheduler: Scheduler::new(workers),
-            is_limited: vec![workers.is_some(); self.edges.len()],
+            is_overloaded: vec![false; self.edges.len()],
             requests: Vec::new(),
             waiting: BTreeMap::new(),
             standings: self.visits.iter().map(|visit| visit.standing).collect(),
@@ -190,10 +213,11 @@ impl World<'_> {
         match next.remove() {
             Event::Tick => self.plan(TICK, Event::Tick),
             Event::Capacity(capacity) => self.origin.capacity = capacity,
-            Event::Request(visit) => self.receive(visit),
+            Event::Request(visit) => self.receive(visit, self.standings[visit]),
+            Event::Reload(visit) => self.receive(visit, Standing::Solved),
             Event::AtScheduler(id) => self.schedule(id),
-            Event::Reply(id, verdict, is_limited) => {
-                self.is_limited[self.requests[id].edge] = is_limited;
+            Event::Reply(id, verdict, is_overloaded) => {
+                self.is_overloaded[self.requests[id].edge] = is_overloaded;
                 match verdict {
                     Some(Verdict::Send) => self.send(id),
                     Some(Verdict::Refuse) => self.refuse(id),
@@ -223,12 +247,12 @@ impl World<'_> {
         }
     }
 
-    fn receive(&mut self, visit: usize) {
+    fn receive(&mut self, visit: usize, standing: Standing) {
         let done = self.outcomes[visit].len();
         let step = self.scenario.visits[visit].steps[done];
         let edge = visit % self.scenario.edges.len();
         let claim = Claim {
-            standing: self.standings[visit],
+            standing,
             is_page: step.kind == Kind::Page,
             is_first: done == 0,
             visitor: cluster::wire::VisitorTag(visit as u8),
@@ -237,7 +261,13 @@ impl World<'_> {
                 ..Rank::default()
             },
         };
-        let waits = self.is_limited[edge] || edge == 0 && self.protection != Protection::Off;
+        let waits = match self.protection {
+            Protection::Off => false,
+            Protection::Default => {
+                edge == 0 || self.is_overloaded[edge] && claim.may_be_challenged()
+            }
+            Protection::Declared(_) => true,
+        };
         let id = self.requests.len();
         self.requests.push(Request {
             visit,
@@ -293,7 +323,7 @@ impl World<'_> {
     }
 
     fn reply(&mut self, id: usize, verdict: Option<Verdict>) {
-        let reply = Event::Reply(id, verdict, self.scheduler.is_limiting(self.now));
+        let reply = Event::Reply(id, verdict, self.scheduler.is_overloaded(self.now));
         self.plan(self.edge(id).to_scheduler / 2.0, reply);
     }
 
@@ -312,14 +342,15 @@ impl World<'_> {
             has_ended,
             ..
         } = self.requests[id];
-        if !has_ended && claim.may_be_challenged() && self.scenario.visits[visit].solves_challenges
-        {
-            self.requests[id].has_ended = true;
-            self.standings[visit] = Standing::Solved;
-            self.plan(VISITOR_ROUND_TRIP + SOLVING, Event::Request(visit));
-        } else {
-            self.finish(id, Ending::Failure);
+        let browser = self.scenario.visits[visit].browser;
+        if has_ended || !claim.may_be_challenged() || browser == Browser::GivesUp {
+            return self.finish(id, Ending::Failure);
         }
+        self.requests[id].has_ended = true;
+        if browser == Browser::Solves {
+            self.standings[visit] = Standing::Solved;
+        }
+        self.plan(VISITOR_ROUND_TRIP + SOLVING, Event::Reload(visit));
     }
 
     fn finish(&mut self, id: usize, ending: Ending) {
@@ -329,8 +360,10 @@ impl World<'_> {
         self.plan(self.edge(id).to_scheduler / 2.0, Event::Ended(id, ending));
         let Request { visit, step, .. } = self.requests[id];
         let is_served = ending == Ending::Response;
+        // A browser without JavaScript may load no files either.
+        let loads_files = self.scenario.visits[visit].browser != Browser::Reloads;
         let earned = match step.kind {
-            Kind::Page if is_served => Standing::Reader,
+            Kind::Page if is_served && loads_files => Standing::Reader,
             Kind::Login if is_served => Standing::Member,
             _ => Standing::Newcomer,
         };
