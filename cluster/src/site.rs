@@ -181,6 +181,9 @@ pub struct Site {
     /// Largest request body; 1 GiB when absent. An edge's own `limits.body` also applies, if it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body_max: Option<Bytes>,
+    /// Whether edges take a whole upload before they contact the origin, and read a response at the origin's speed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub buffer: Option<bool>,
     /// Maximum number of concurrent requests of a node to the origins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("default" = ORIGIN_CONCURRENCY_DEFAULT))]

@@ -1,5 +1,6 @@
 //! Connection limits, overload and flood protection.
 
+mod busy_origins;
 pub(crate) mod floods;
 pub(crate) mod long_lived;
 mod many_connections;

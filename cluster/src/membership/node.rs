@@ -19,7 +19,7 @@ use crate::{crypto::identity::PublicKey, geo::GeoPoint, purge::Position};
 /// Maximum number of gossip keys per node.
 const KEYS_MAX: usize = 24;
 /// The newest generation of [site keys](crate::site::keys) that this version knows, and announces in gossip.
-pub(crate) const SITE_KEYS: u32 = 19;
+pub(crate) const SITE_KEYS: u32 = 20;
 /// The first generation that knows `origin_workers`, and shares the queues of origins.
 pub const SHARED_QUEUES_SINCE: u32 = 16;
 /// The first generation of site keys that knows tunnels, and HTTP/2 to origins.

@@ -68,6 +68,7 @@ impl Site {
             object_max: self.object_max,
             respond: self.respond.clone(),
             body_max: self.body_max,
+            buffer: self.buffer,
             ttl_max: self.ttl_max,
             rewrite: self.rewrite.clone(),
             index: self.index.clone(),

@@ -53,6 +53,8 @@ const SHARED_BODIES_SINCE: u32 = 17;
 const RESPONSES_SINCE: u32 = 18;
 /// The first generation that knows folders as origins.
 const FOLDERS_SINCE: u32 = 19;
+/// The first generation that knows `buffer`.
+const BUFFER_SINCE: u32 = 20;
 /// The first generation that knows `shield = "auto"`. Older nodes get no `shield`, and use their own default.
 const AUTO_SHIELD_SINCE: u32 = 6;
 const STRIP_COOKIES: &str = "rule.strip_cookies";
@@ -80,6 +82,8 @@ const LATER: &[(&str, u32)] = &[
     ("prefetch", PREFETCH_SINCE),
     ("origin_workers", SHARED_QUEUES_SINCE),
     ("rule.origin_workers", SHARED_QUEUES_SINCE),
+    ("buffer", BUFFER_SINCE),
+    ("rule.buffer", BUFFER_SINCE),
 ];
 
 /// Required keys of one table, each with a test of whether it is set.
@@ -264,8 +268,12 @@ impl Site {
             is_less = true;
         }
         if let Some(Value::Array(rules)) = site.get_mut("rule") {
-            // Drop path rules that have only `path` left, because an older node rejects them.
-            rules.retain(|rule| rule.as_object().is_some_and(|keys| keys.len() > 1));
+            // Drop path rules that have no settings left, because an older node rejects them.
+            let is_setting = |key: &String| key != "path" && key != "when";
+            rules.retain(|rule| {
+                rule.as_object()
+                    .is_some_and(|rule| rule.keys().any(is_setting))
+            });
         }
         if newer().any(|(key, _)| *key == STRIP_COOKIES)
             && self.rule.iter().any(PathRule::strips_cookies)
@@ -407,6 +415,15 @@ mod tests {
         assert_eq!(first, without);
         assert_eq!(site.json_for(KEYS), None);
         assert_eq!(site.json_for(KEYS + 1), None);
+    }
+
+    #[test]
+    fn a_node_without_buffers_gets_a_valid_site() {
+        let known = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']\n";
+        let buffers = "buffer = true\nrule = [{ when.methods = ['PUT'], buffer = false }]";
+        let new: Site = toml::from_str(&format!("{known}{buffers}")).unwrap();
+        let old: Site = serde_json::from_slice(&new.json_for(BUFFER_SINCE - 1).unwrap()).unwrap();
+        assert_eq!(old, toml::from_str(known).unwrap());
     }
 
     #[test]

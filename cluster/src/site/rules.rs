@@ -83,7 +83,7 @@ pub struct PathRule {
     #[serde(default = "root")]
     pub path: String,
     /// The methods and request headers for which the rule applies. Such a rule can set only `origins`, `origin_workers`,
-    /// `respond`, `body_max` and the timeouts.
+    /// `respond`, `body_max`, `buffer` and the timeouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub when: Option<When>,
     /// The statuses that `ttl` or `ttl_override` is for: `404`, `"500-599"`. Absent: 200 to 299.
@@ -141,6 +141,9 @@ pub struct PathRule {
     /// Overrides the site's `body_max`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body_max: Option<Bytes>,
+    /// Overrides the site's `buffer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub buffer: Option<bool>,
     /// Overrides the site's `connect_timeout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connect_timeout: Option<Span>,
@@ -278,8 +281,8 @@ impl PathRule {
             return Err(("rule", here("has no settings")));
         }
         if self.when.is_some() && input != self.conditional_keys() {
-            let reason = "works only with origins, origin_workers, respond, body_max and the timeouts; move the \
-                          other keys to a rule without it";
+            let reason = "works only with origins, origin_workers, respond, body_max, buffer and the timeouts; \
+                          move the other keys to a rule without it";
             return Err(("rule.when", here(reason)));
         }
         if self.respond.is_some() && input != self.response_keys() {
@@ -304,6 +307,7 @@ impl PathRule {
             origin_workers: self.origin_workers,
             respond: self.respond.clone(),
             body_max: self.body_max,
+            buffer: self.buffer,
             connect_timeout: self.connect_timeout,
             first_byte_timeout: self.first_byte_timeout,
             between_bytes_timeout: self.between_bytes_timeout,

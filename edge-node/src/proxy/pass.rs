@@ -20,7 +20,10 @@ use runtime::request_error::{Kind, ServeError};
 use serve::body::RequestBody;
 use settings::quantity::Bytes;
 use tracing::warn;
-use upstream::{http_client, origin::is_call};
+use upstream::{
+    http_client,
+    origin::{buffer::Buffered, is_call},
+};
 
 use self::upload::UploadLimits;
 use super::{
@@ -166,6 +169,18 @@ impl Proxy {
                 let request = site_request.clone();
                 let floods = self.state.floods.clone();
                 let (body, upload) = upload::limited(body, request, limits, origins, floods);
+                let body = if settings.buffers() && !is_call {
+                    let buffering = self.buffer_upload(site_request, body, &mut headers);
+                    Box::pin(buffering).await.map_err(|error| {
+                        if upload.is_too_large() {
+                            self.refuse_upload(site_request, limits)
+                        } else {
+                            error
+                        }
+                    })?
+                } else {
+                    body
+                };
                 (body, Some(upload))
             }
             None => (http_client::empty(), None),
@@ -192,6 +207,27 @@ impl Proxy {
             is_unread,
             call_refusal,
         })
+    }
+
+    /// Takes the `body` of `request` from the visitor, and adapts the `headers` for the origin to that.
+    async fn buffer_upload(
+        &self,
+        request: &SiteRequest,
+        body: http_client::Body,
+        headers: &mut HeaderMap,
+    ) -> Result<http_client::Body, ServeError> {
+        let buffers = &self.services().upstream.buffers;
+        let (body, buffered) = buffers.upload(body, request.client.visitor.address).await;
+        policy::headers::remove(headers, |name| name == header::EXPECT);
+        match buffered {
+            Buffered::Whole(length) => {
+                policy::headers::remove(headers, |name| name == header::TRANSFER_ENCODING);
+                headers.insert(header::CONTENT_LENGTH, length.into());
+            }
+            Buffered::Part => {}
+            Buffered::Failed(detail) => return Err(ServeError::new(Kind::RequestBody, detail)),
+        }
+        Ok(body)
     }
 
     /// Logs that a request body is over its limit, and returns the error. Both name the setting.

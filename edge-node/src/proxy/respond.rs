@@ -206,9 +206,14 @@ impl Proxy {
     fn pass_response_unchanged(
         &self,
         request: &SiteRequest,
-        origin_response: UpstreamResponse,
+        mut origin_response: UpstreamResponse,
         miss: &Miss,
     ) -> Response<Payload> {
+        if request.settings.buffers() {
+            let buffers = &self.services().upstream.buffers;
+            origin_response.message =
+                buffers.response(origin_response.message, request.client.visitor.address);
+        }
         let from = match &origin_response.via {
             Some(shield) => Provenance::Shield(shield.clone(), None),
             None => Provenance::Origin,

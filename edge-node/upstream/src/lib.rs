@@ -50,6 +50,7 @@ use self::{
     http_client::{KeepAliveLimits, Pool, dial::Dialer},
     origin::{
         Origins,
+        buffer::Buffers,
         credentials::{Certificates, Credentials},
         overload::Protection,
     },
@@ -78,7 +79,7 @@ pub struct UpstreamConfig {
     pub control_planes: Vec<String>,
     /// Version of the site registry that this node already has; 0 for none.
     pub sites_version: cluster::wire::CopyVersion,
-    /// The directory that stores the last ranking (`peers.json`).
+    /// The directory that stores the last ranking (`peers.json`), and buffered bodies.
     pub data_dir: PathBuf,
     /// The flow-control window of a response on a warm link, in bytes. It is limited to 1 to 8 MiB.
     pub link_window: u32,
@@ -102,6 +103,8 @@ pub struct UpstreamConfig {
 pub struct Upstream {
     /// The origins of sites.
     pub origins: Arc<Origins>,
+    /// The disk space for the bodies of slow visitors.
+    pub buffers: Buffers,
     /// The other edges.
     pub peers: Peers,
     /// The client for requests to shields.
@@ -163,6 +166,7 @@ impl Upstream {
         });
         let tunnels = tunnel::Tunnels::new(&me, windows.clone());
         let me = peers::Identity { me, key: own };
+        let buffers = Buffers::new(&data_dir);
         let peers = Peers::new(me, view, reach, client, data_dir, events.clone());
         Self {
             origins: Arc::new(Origins::new(
@@ -174,6 +178,7 @@ impl Upstream {
                 distances,
                 Protection::new(Arc::new(peers.clone())),
             )),
+            buffers,
             shields: Shields::new(peers.clone(), !two_witnesses, shares_headers),
             transfers: Transfers::new(peers.clone(), window_budget),
             peers,

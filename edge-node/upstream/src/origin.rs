@@ -8,6 +8,7 @@
 //! [`service`] uses them for the services of access rules.
 
 mod bucket;
+pub mod buffer;
 pub mod credentials;
 mod digest_mismatch;
 mod endpoints;
@@ -285,14 +286,14 @@ impl Origins {
     /// Returns the origins and access services that currently fail; at most [`HEALTH_PROBLEMS_MAX`].
     pub fn failing(&self) -> Vec<OriginProblem> {
         let mut failing = self.failures.recent();
-        let mut mistakes = self.misconfigurations.all();
-        mistakes.retain(|one| {
-            !failing
-                .iter()
-                .any(|other| other.site == one.site && other.origin == one.origin)
-        });
-        failing.extend(mistakes);
-        failing.extend(self.refusals.problems());
+        let mistakes = self.misconfigurations.all();
+        for one in mistakes.into_iter().chain(self.refusals.problems()) {
+            let is_same =
+                |other: &OriginProblem| other.site == one.site && other.origin == one.origin;
+            if !failing.iter().any(is_same) {
+                failing.push(one);
+            }
+        }
         failing.extend(self.service_failures.recent());
         for (site, origin, flaw) in self.states.unhealthy() {
             let is_known =

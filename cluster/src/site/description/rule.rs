@@ -145,6 +145,10 @@ impl PathRule {
             self.body_max
                 .map(|max| format!("a request body of more than {max} gets 413")),
         );
+        sentences.extend(self.buffer.map(|buffers| {
+            let verb = if buffers { "are" } else { "are not" };
+            format!("uploads and responses {verb} buffered for slow visitors")
+        }));
         sentences.extend(
             self.ttl_max
                 .map(|max| format!("no response is fresh for more than {max}")),

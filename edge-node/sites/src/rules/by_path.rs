@@ -294,6 +294,11 @@ impl PathSettings {
         self.ambiguous_body_max.map_or(own, |size| own.min(size.0))
     }
 
+    /// Checks whether uploads and responses are buffered for slow visitors.
+    pub fn buffers(&self) -> bool {
+        self.first(|rule| rule.written.buffer).unwrap_or(false)
+    }
+
     /// Returns the rule that says who responds: its origins, or the edge.
     pub(super) fn handler(&self) -> Option<&CompiledRule> {
         self.first(|rule| rule.written.has_handler().then_some(rule))

@@ -48,6 +48,7 @@ pub(super) fn is_plain(site: &Site) -> bool {
         access_log: _,
         // These settings do not affect a fresh hit.
         body_max: _,
+        buffer: _,
         origin_header: _,
         follow_redirects: _,
         privacy: _,

@@ -144,6 +144,7 @@ fn site(random: &mut Random, seed: u64, environment: &Environment) -> Site {
         origin_workers: None,
         // See `add_handlers`.
         body_max: None,
+        buffer: None,
         respond: None,
         object_max: random.maybe(10, &["'512B'", "'1MiB'"]),
         stale_while_revalidate: random.maybe(25, &["'0s'", "'1h'", "'1h'"]),
@@ -240,8 +241,10 @@ fn add_access_rules(random: &mut Random, site: &mut Site, environment: &Environm
 fn add_handlers(random: &mut Random, site: &mut Site, environment: &Environment) {
     let sizes = ["'1KiB'", "'2GiB'"];
     site.body_max = random.maybe(20, &sizes);
+    site.buffer = random.switch(30);
     for rule in &mut site.rule {
         rule.body_max = random.maybe(15, &sizes);
+        rule.buffer = random.switch(15);
         rule.connect_timeout = random.maybe(15, &["'20s'"]);
         rule.first_byte_timeout = random.maybe(15, &["'45s'", "'10m'"]);
         rule.between_bytes_timeout = random.maybe(15, &["'45s'", "'10m'"]);
@@ -319,6 +322,7 @@ fn rule(random: &mut Random, path: &str, environment: &Environment) -> PathRule 
         when: None,
         respond: None,
         body_max: None,
+        buffer: None,
         connect_timeout: None,
         first_byte_timeout: None,
         between_bytes_timeout: None,
