@@ -5,4 +5,5 @@ pub(crate) mod floods;
 pub(crate) mod long_lived;
 mod many_connections;
 mod overload;
+mod real_servers;
 mod scrapers;
