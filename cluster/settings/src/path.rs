@@ -50,6 +50,11 @@ pub fn decode_basic_punctuation(target: &[u8]) -> Cow<'_, [u8]> {
     decode_with(target, literal_for)
 }
 
+/// Percent-decodes only dots.
+pub fn decode_dots(path: &[u8]) -> Cow<'_, [u8]> {
+    decode_with(path, |byte, _| (byte == b'.').then_some(byte))
+}
+
 fn decode_with(target: &[u8], literal_for: impl Fn(u8, bool) -> Option<u8>) -> Cow<'_, [u8]> {
     if !target.contains(&b'%') {
         return Cow::Borrowed(target);

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use cache::key::{self, percent::decoded};
 use cluster::site::path_pattern::{DecodedPath, PathPattern};
+use settings::path::decode_dots;
 
 /// Maximum number of times that a path is decoded. An origin decodes it once, and a server in front of the origin may
 /// have done so before; no server is known to do it more often.
@@ -46,8 +47,7 @@ impl<'a> PathForms<'a> {
             for _ in 0..=DECODINGS_MAX {
                 let mut segments = plain.split(|b| matches!(b, b'/' | b'\\'));
                 climbs |= segments.any(|segment| segment == b".." || segment.starts_with(b"..;"));
-                for dialect in Dialect::all_for(&plain) {
-                    let resolved = resolved(&plain, dialect);
+                for resolved in resolutions(&plain) {
                     let form = (*resolved != *canonical).then(|| DecodedPath::new(resolved));
                     others.extend(form.filter(|form| !others.contains(form)));
                 }
@@ -185,6 +185,15 @@ fn is_plain(path: &[u8]) -> bool {
         && !path.windows(2).any(|two| matches!(two, b"//" | b"/."))
 }
 
+/// Resolves `path` in each dialect. Servers such as Tomcat decode dots first, but not slashes.
+fn resolutions(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let with_dots = Some(decode_dots(path)).filter(|with_dots| **with_dots != *path);
+    Dialect::all_for(path).flat_map(move |dialect| {
+        let other = with_dots.as_ref().map(|path| resolved(path, dialect));
+        std::iter::once(resolved(path, dialect)).chain(other)
+    })
+}
+
 /// Resolves a path as servers do: removes dot segments (RFC 3986 §5.2.4) and empty ones.
 fn resolved(path: &[u8], dialect: Dialect) -> Vec<u8> {
     let mut segments: Vec<&[u8]> = Vec::new();
@@ -249,6 +258,8 @@ mod tests {
             "/x/y/../../admin/",
             "/x/a\\b/../../admin/",
             "/x/../admin//../y",
+            "/x/a%2Fb/%2e%2e/%2E%2E/admin/%zz",
+            "/x/a%252Fb/%252e%252e/%252e%252e/admin/",
         ] {
             let forms = PathForms::of(path.as_bytes());
             assert!(forms.any_matches(&admin), "{path}: {forms:?}");
