@@ -144,6 +144,8 @@ pub struct Navigation {
     pub is_reload: bool,
     /// The `Referer` of the first request.
     pub referer: Option<HeaderValue>,
+    /// Hashes of the names of the first request's cookies, if another site has caused it.
+    pub cross_site_cookies: Option<Vec<u64>>,
 }
 
 /// The sender of a request: a client or another node, with the shield level it addresses.

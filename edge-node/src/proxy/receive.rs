@@ -30,7 +30,7 @@ use upstream::http_client::{CallClient, grpc};
 
 use super::{
     Proxy,
-    access::{CheckedRequest, evidence::is_browser_page, reloads::restore_referer},
+    access::{CheckedRequest, evidence::is_browser_page},
 };
 
 impl Proxy {
@@ -84,7 +84,7 @@ impl Proxy {
             .then(|| self.state.access.reloads.navigation(sent, &parts.uri));
         let claim = self.claim(sent, navigation.as_ref());
         if let Some(navigation) = &navigation {
-            restore_referer(navigation, &mut parts.headers);
+            (self.state.access.reloads).restore(navigation, &mut parts.headers);
         }
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),

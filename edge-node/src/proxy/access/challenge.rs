@@ -33,6 +33,8 @@ impl Holder<'_> {
         include_str!("challenge.html")
             .replace("@TICKET@", &self.ticket(key, now_s + valid_s))
             .replace("@BITS@", &difficulty.to_string())
+            // The `Refresh` of an overload's challenge would also go on, but without the URL's fragment.
+            .replace("@NEEDS_COOKIE@", &self.address.is_some().to_string())
             .replace("@COOKIE@", CHALLENGE)
             .replace("@MAX_AGE@", &valid_s.to_string())
     }

@@ -1,5 +1,6 @@
 //! The reloads that challenge pages are about to cause. A browser that comes back needs neither JavaScript nor cookies to
-//! pass an overload's challenge, and the origin gets the `Referer` of its first request. No I/O.
+//! pass an overload's challenge, and the origin gets its first request: a reload has another `Referer`, and would turn
+//! another site's request into a trusted one, with `SameSite=Strict` cookies. No I/O.
 
 use std::{
     collections::HashMap,
@@ -8,8 +9,10 @@ use std::{
     sync::Mutex,
 };
 
+use cache::headers::cookie::{self, CHALLENGE, cookies};
+use cluster::site::Site;
 use fetch::Navigation;
-use http::{HeaderMap, HeaderValue, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use runtime::{clients::client, sync::locked};
 
 use super::CheckedRequest;
@@ -17,8 +20,14 @@ use super::CheckedRequest;
 /// The time and the memory after which a new generation of entries begins. The one before it is kept too.
 const GENERATION_MS: u64 = 15_000;
 const GENERATION_BYTES_MAX: usize = 1 << 20;
-/// The memory of an entry without its `Referer`, with the spare room of its table.
-const ENTRY_BYTES: usize = 128;
+/// The memory of an entry without its `Referer` and cookies, with the spare room of its table.
+const ENTRY_BYTES: usize = 160;
+/// The longest `Referer` that browsers send.
+const REFERER_BYTES_MAX: usize = 4_096;
+/// The most cookies that browsers keep for a site.
+const COOKIES_MAX: usize = 180;
+
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The expected reloads on this edge, by a hash of the site, the address, the browser and the URL.
 #[derive(Default)]
@@ -35,15 +44,17 @@ struct Generations {
     bytes: usize,
 }
 
+#[derive(Clone)]
 struct Expected {
     /// The number of challenges. Visitors in one network may have the same browser, and open the same page.
     count: u32,
     referer: Option<HeaderValue>,
+    cross_site_cookies: Option<Vec<u64>>,
 }
 
 impl Reloads {
-    /// Describes a browser's `request` for the page `uri`. If it is an expected reload, it has the first request's
-    /// `Referer`.
+    /// Describes a browser's `request` for the page `uri`. If it is an expected reload, it describes the first
+    /// request.
     pub(in crate::proxy) fn navigation(
         &self,
         request: CheckedRequest<'_>,
@@ -54,58 +65,97 @@ impl Reloads {
         let key =
             (self.hasher).hash_one((&request.site.name, client(request.address), agent, target));
         let referer = request.headers.get(header::REFERER);
-        // Browsers reload with the page's own URL, or without a `Referer`.
-        let may_be_reload = referer.is_none_or(|url| url.as_bytes().ends_with(target.as_bytes()));
-        let first = may_be_reload.then(|| locked(&self.generations).take(key, request.now_ms));
-        let first = first.flatten();
-        Navigation {
+        let initiator = request.headers.get(SEC_FETCH_SITE);
+        let names = cookies(request.headers).map(|(name, _)| self.hasher.hash_one(name));
+        let mut navigation = Navigation {
             key,
-            is_reload: first.is_some(),
-            referer: first.unwrap_or_else(|| referer.cloned()),
+            is_reload: false,
+            referer: referer.cloned(),
+            cross_site_cookies: (initiator.filter(|site| *site == "cross-site"))
+                .map(|_| names.take(COOKIES_MAX).collect()),
+        };
+        let Some(first) = locked(&self.generations).take(key, request.now_ms) else {
+            return navigation;
+        };
+        navigation.is_reload = true;
+        // A request from anywhere else may be that of another visitor in the same network.
+        if referer.is_some_and(|url| is_page(url, request.site, target)) {
+            navigation.referer = first.referer;
         }
+        if initiator.is_some_and(|site| site == "same-origin") {
+            navigation.cross_site_cookies = first.cross_site_cookies;
+        }
+        navigation
     }
 
     /// Records that `navigation` has got a challenge.
     pub(in crate::proxy) fn expect(&self, navigation: &Navigation, now_ms: u64) {
         // A clone would keep the connection's whole buffer.
         let copy = |url: &HeaderValue| HeaderValue::from_bytes(url.as_bytes()).ok();
-        let referer = navigation.referer.as_ref().and_then(copy);
+        let referer = navigation.referer.as_ref();
+        let referer = (referer.filter(|url| url.len() <= REFERER_BYTES_MAX)).and_then(copy);
+        let mut expected = Expected {
+            count: 1,
+            referer,
+            cross_site_cookies: navigation.cross_site_cookies.clone(),
+        };
         let mut generations = locked(&self.generations);
         generations.expire(now_ms);
-        generations.bytes += ENTRY_BYTES + referer.as_ref().map_or(0, HeaderValue::len);
         let earlier = generations.previous.remove(&navigation.key);
-        let expected = match generations.current.remove(&navigation.key).or(earlier) {
-            Some(other) => Expected {
-                count: other.count.saturating_add(1),
-                // Nobody may get another visitor's.
-                referer: referer.filter(|own| other.referer.as_ref() == Some(own)),
-            },
-            None => Expected { count: 1, referer },
-        };
+        if let Some(other) = generations.current.remove(&navigation.key).or(earlier) {
+            expected.count = other.count.saturating_add(1);
+            // Nobody may get another visitor's.
+            (expected.referer).take_if(|own| other.referer.as_ref() != Some(own));
+            expected.cross_site_cookies = other.cross_site_cookies.or(expected.cross_site_cookies);
+        }
+        generations.bytes += expected.bytes();
         generations.current.insert(navigation.key, expected);
+    }
+
+    /// Makes the `headers` of a reload those of its first request.
+    pub(in crate::proxy) fn restore(&self, navigation: &Navigation, headers: &mut HeaderMap) {
+        if !navigation.is_reload {
+            return;
+        }
+        headers.remove(header::REFERER);
+        headers.extend(navigation.referer.clone().map(|url| (header::REFERER, url)));
+        if let Some(names) = &navigation.cross_site_cookies {
+            headers.insert(SEC_FETCH_SITE, HeaderValue::from_static("cross-site"));
+            cookie::retain(headers, |name| {
+                name == CHALLENGE.as_bytes() || names.contains(&self.hasher.hash_one(name))
+            });
+        }
     }
 }
 
-/// Gives a reload the `Referer` of its first request.
-pub(in crate::proxy) fn restore_referer(navigation: &Navigation, headers: &mut HeaderMap) {
-    if navigation.is_reload {
-        headers.remove(header::REFERER);
-        headers.extend(navigation.referer.clone().map(|url| (header::REFERER, url)));
+impl Expected {
+    fn bytes(&self) -> usize {
+        let referer = self.referer.as_ref().map_or(0, HeaderValue::len);
+        let cookies = self.cross_site_cookies.as_deref().map_or(0, size_of_val);
+        ENTRY_BYTES + referer + cookies
     }
+}
+
+/// Checks whether `url` is that of the page `target` of `site`.
+fn is_page(url: &HeaderValue, site: &Site, target: &str) -> bool {
+    Uri::try_from(url.as_bytes()).is_ok_and(|url| {
+        url.path_and_query().is_some_and(|own| own == target)
+            && url.host().is_some_and(|host| site.has_host(host))
+    })
 }
 
 impl Generations {
-    /// Uses up one expected reload, and returns its `Referer`.
-    fn take(&mut self, key: u64, now_ms: u64) -> Option<Option<HeaderValue>> {
+    /// Uses up one expected reload.
+    fn take(&mut self, key: u64, now_ms: u64) -> Option<Expected> {
         self.expire(now_ms);
         let mut tables = [&mut self.current, &mut self.previous].into_iter();
         let table = tables.find(|table| table.contains_key(&key))?;
         let expected = table.get_mut(&key)?;
         expected.count -= 1;
         if expected.count > 0 {
-            return Some(expected.referer.clone());
+            return Some(expected.clone());
         }
-        table.remove(&key).map(|expected| expected.referer)
+        table.remove(&key)
     }
 
     fn expire(&mut self, now_ms: u64) {
@@ -123,8 +173,6 @@ impl Generations {
 
 #[cfg(test)]
 mod tests {
-    use cluster::site::Site;
-
     use super::*;
 
     const OWN: &str = "https://a.test/page";
@@ -150,9 +198,11 @@ mod tests {
     fn only_the_challenged_browser_reloads_and_only_once() {
         for (address, target, referer, now_ms, is_reload) in [
             (1, "/page", OWN, 0, true),
-            (1, "/page", "", GENERATION_MS, true),
+            (1, "/page", OWN, GENERATION_MS, true),
             (1, "/page", OWN, 2 * GENERATION_MS, false),
-            (1, "/page", "https://b.test/", 0, false),
+            (1, "/page", "", 0, true),
+            (1, "/page", "https://a.test/", 0, true),
+            (1, "/page", "https://b.test/page", 0, true),
             (1, "/other", "", 0, false),
             (2, "/page", OWN, 0, false),
         ] {
@@ -163,7 +213,7 @@ mod tests {
             let is_restored = second
                 .referer
                 .is_some_and(|url| url == "https://mail.test/");
-            assert_eq!(is_restored, is_reload);
+            assert_eq!(is_restored, is_reload && referer == OWN);
             assert!(!open(&reloads, address, target, referer, now_ms).is_reload);
         }
     }
@@ -181,12 +231,41 @@ mod tests {
     }
 
     #[test]
+    fn the_reload_of_a_cross_site_request_has_no_further_cookies() {
+        for (first, initiator, cookies) in [
+            ("cross-site", "cross-site", "lax=1; cdn_challenge=3"),
+            ("none", "same-origin", "lax=1; strict=2; cdn_challenge=3"),
+        ] {
+            let reloads = Reloads::default();
+            let send = |initiator: &str, cookies: &str| {
+                let mut headers = HeaderMap::from_iter([
+                    (SEC_FETCH_SITE, initiator.parse().unwrap()),
+                    (header::COOKIE, cookies.parse().unwrap()),
+                ]);
+                let request = CheckedRequest {
+                    site: &Site::new("www", &["a.test"], &["http://o"]),
+                    address: [192, 0, 2, 1].into(),
+                    headers: &headers,
+                    now_ms: 0,
+                };
+                let navigation = reloads.navigation(request, &Uri::from_static("/page"));
+                reloads.restore(&navigation, &mut headers);
+                (navigation, headers)
+            };
+            reloads.expect(&send(first, "lax=1").0, 0);
+            let (_, headers) = send("same-origin", "lax=1; strict=2; cdn_challenge=3");
+            assert_eq!(headers[SEC_FETCH_SITE], initiator);
+            assert_eq!(headers[header::COOKIE], cookies);
+        }
+    }
+
+    #[test]
     fn a_flood_displaces_the_oldest_entries() {
         let reloads = Reloads::default();
         for address in 0..30_000 {
             reloads.expect(&open(&reloads, address, "/page", "", 0), 0);
         }
         assert!(!open(&reloads, 0, "/page", "", 0).is_reload);
-        assert!(open(&reloads, 22_000, "/page", "", 0).is_reload);
+        assert!(open(&reloads, 25_000, "/page", "", 0).is_reload);
     }
 }
