@@ -76,11 +76,10 @@ impl SiteRequest {
     pub(crate) fn shield_timeout(&self) -> Duration {
         let queue = self.site().origin_queue_timeout;
         let queue = queue.unwrap_or(cluster::site::ORIGIN_QUEUE_TIMEOUT_DEFAULT);
-        // A request may wait for its turn as long as for the origin.
-        let waits = 1 + u32::from(self.site().has_overload_protection());
+        // A request may wait for its turn, or for a busy origin's handshake, as long as for the response.
         TimeLimit(queue.0).get()
             + TimeLimit(self.origin_site().connect_timeout.0).get()
-            + waits * TimeLimit(self.origin_site().first_byte_timeout.0).get()
+            + 2 * TimeLimit(self.origin_site().first_byte_timeout.0).get()
             + SHIELD_ALLOWANCE
     }
 }

@@ -198,9 +198,11 @@ impl Pool {
         tokio::select! {
             biased;
             freed = self.idle.next(&to.key) => {
-                let (idle, to) = (self.idle.clone(), to.clone());
+                let idle = self.idle.clone();
+                let to = to.clone();
                 tokio::spawn(async move {
-                    if let Ok(Ok(link)) = opening.await {
+                    // Nobody waits for it, so it must not stay in the backlog of a busy server.
+                    if let Ok(Ok(Ok(link))) = timeout(timeouts.connect, opening).await {
                         idle.insert_when_ready(Arc::new(to), link).await;
                     }
                 });

@@ -22,7 +22,7 @@ use runtime::timer::TimeLimit;
 use tokio::{
     runtime::Handle,
     sync::Notify,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -45,8 +45,11 @@ pub(super) const DISTANT_OPENING: TimeLimit = TimeLimit::from_millis(5);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a new connection may be waiting for the worker of an idle one.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The idle time from which a connection to Apache is closed. Its worker may be needed by another edge.
-const APACHE_IDLE_MAX: Duration = Duration::from_millis(250);
+/// A connection to Apache holds a worker that another edge may need. So it idles only this many times as long as opening
+/// one takes, within these bounds.
+const APACHE_IDLE_FACTOR: u32 = 4;
+const APACHE_IDLE_MIN: Duration = Duration::from_millis(20);
+const APACHE_IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// A connection that has been idle for this long is checked before it is used, so that its timeout is observed.
 const REFRESH_AFTER: Duration = Duration::from_millis(50);
@@ -139,10 +142,7 @@ impl Server {
             }
         }
         let is_full = self.is_full(now);
-        let holds_worker =
-            |one: &IdleLink| is_full || self.is_apache && now - one.since > APACHE_IDLE_MAX;
-        self.idle
-            .retain(|one| one.is_usable(now) && !holds_worker(one));
+        self.idle.retain(|one| one.is_usable(now) && !is_full);
         limits.trim(&mut self.idle, |one| now - one.since);
     }
 
@@ -291,6 +291,11 @@ impl IdlePool {
     fn insert(self: &Arc<Self>, to: &Arc<Destination>, link: Link) {
         self.with_server(to, |server, now| {
             server.opening = server.opening.min(link.opening);
+            if server.is_apache {
+                let limit = server.opening.saturating_mul(APACHE_IDLE_FACTOR);
+                let limit = limit.clamp(APACHE_IDLE_MIN, APACHE_IDLE_MAX);
+                tokio::spawn(self.clone().close_idle_after(to.clone(), limit));
+            }
             if link.has_responded() {
                 server.used_at = Some(now);
             }
@@ -316,6 +321,14 @@ impl IdlePool {
             }
         });
         self.freed.notify_waiters();
+    }
+
+    /// Waits for `limit`, and closes the connections that have been idle all the while.
+    async fn close_idle_after(self: Arc<Self>, to: Arc<Destination>, limit: Duration) {
+        sleep(limit).await;
+        if let Some(server) = locked(&self.servers).get_mut(&to.key) {
+            server.idle.retain(|one| one.since.elapsed() < limit);
+        }
     }
 
     /// Maintains the connections to all destinations. Returns `false` if none is left; the sweeper then ends.

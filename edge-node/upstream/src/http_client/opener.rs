@@ -112,6 +112,9 @@ impl Link {
     }
 }
 
+/// The longest wait for an origin's handshakes, also if the response may take any time, as that to a gRPC call.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(60);
+
 /// A transport stream and its remote address.
 pub(super) type Connected = (BoxStream, Option<SocketAddr>);
 
@@ -121,7 +124,7 @@ impl Opener {
     pub(super) fn timeout(&self, timeouts: RequestTimeouts) -> Duration {
         match self.links {
             Some(_) => timeouts.connect,
-            None => timeouts.connect + timeouts.head,
+            None => timeouts.connect + timeouts.head.min(HANDSHAKE_MAX),
         }
     }
 

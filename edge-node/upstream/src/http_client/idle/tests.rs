@@ -267,6 +267,6 @@ async fn idle_connections_do_not_hold_the_workers_that_other_requests_wait_for()
 async fn the_workers_of_apache_are_left_to_other_edges() {
     let [one, other] = Prefork::pools(2, "Apache/2.4.62 (Debian)");
     rush(&one, 2).await;
-    sleep(10 * SECOND).await;
+    sleep(SECOND / 10).await;
     assert_eq!(rush(&other, 2).await, 1);
 }
