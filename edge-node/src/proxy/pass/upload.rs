@@ -1,5 +1,5 @@
 //! Limits on a request body that is forwarded to the origin: its size, its idle time and, while other requests wait for
-//! the origin, its minimum rate. Each upload holds an origin slot.
+//! the origin, its minimum rate. An upload holds an origin slot, unless it is buffered.
 
 use std::{
     pin::Pin,

@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes};
 use futures_util::{Stream, stream};
 use http::Response;
 use http_body::{Body, Frame};
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use runtime::{clients, log_limit::LogLimit};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -33,6 +33,8 @@ const FILES: Limits = Limits {
     queue: 0,
     wait: Duration::ZERO,
 };
+/// Responses get a file only while fewer are in use, so that a few large downloads leave space for uploads.
+const RESPONSE_FILES_MAX: usize = FILES.slots / 2;
 /// The number of frames that wait for the reader in memory, and the size of those that are read from a file.
 const FRAMES_MAX: usize = 2;
 const FRAME_BYTES_MAX: usize = 64 << 10;
@@ -43,6 +45,7 @@ pub struct Buffers {
     directory: Arc<Path>,
     files: OriginQueue,
     limits: Limits,
+    response_files_max: usize,
     log: Arc<LogLimit>,
 }
 
@@ -63,6 +66,7 @@ impl Buffers {
             directory: directory.into(),
             files: OriginQueue::default(),
             limits: FILES,
+            response_files_max: RESPONSE_FILES_MAX,
             log: Arc::default(),
         }
     }
@@ -73,9 +77,21 @@ impl Buffers {
         body: http_client::Body,
         visitor: IpAddr,
     ) -> (http_client::Body, Buffered) {
-        let (frames, buffered) = self.read_ahead(body, visitor, BoxError::from);
+        let backlog = self.backlog(visitor, self.limits.slots);
+        let (frames, buffered) = read_ahead(body, backlog, BoxError::from);
         let buffered = buffered.await.unwrap_or(Buffered::Part);
-        (StreamBody::new(frames).boxed_unsync(), buffered)
+        let body = StreamBody::new(frames).boxed_unsync();
+        if !matches!(buffered, Buffered::Whole(length) if length <= FRAME_BYTES_MAX as u64) {
+            return (body, buffered);
+        }
+        // A small body of a known size may share an HTTP/2 connection.
+        match body.collect().await {
+            Ok(whole) => {
+                let whole = Full::new(whole.to_bytes()).map_err(BoxError::from);
+                (whole.boxed_unsync(), buffered)
+            }
+            Err(error) => (http_client::empty(), Buffered::Failed(error.to_string())),
+        }
     }
 
     /// Starts to read the body of `response` at the origin's speed, unless it is a stream of messages.
@@ -95,39 +111,43 @@ impl Buffers {
         };
         response.map(|body| {
             let length = body.size_hint().exact();
-            let (frames, _) = self.read_ahead(body, visitor, unreadable);
+            let backlog = self.backlog(visitor, self.response_files_max);
+            let (frames, _) = read_ahead(body, backlog, unreadable);
             OriginBody::from_frames(frames, length)
         })
     }
 
-    /// Reads `body` in a task, which ends when the returned frames are dropped.
-    fn read_ahead<B>(
-        &self,
-        body: B,
-        visitor: IpAddr,
-        unreadable: fn(io::Error) -> B::Error,
-    ) -> (
-        impl Stream<Item = Result<Frame<Bytes>, B::Error>> + use<B>,
-        oneshot::Receiver<Buffered>,
-    )
-    where
-        B: Body<Data = Bytes, Error: ToString + Send> + Send + Unpin + 'static,
-    {
-        let (reader, mut frames) = mpsc::channel(FRAMES_MAX);
-        let (report, buffered) = oneshot::channel();
-        let backlog = Backlog {
+    fn backlog(&self, visitor: IpAddr, files_max: usize) -> Backlog {
+        Backlog {
             buffers: self.clone(),
             client: clients::client(visitor),
+            files_max,
             files: VecDeque::new(),
-        };
-        runtime::spawn(async move {
-            if let Err(error) = pump(body, backlog, &reader, report).await {
-                let _ = reader.send(Err(unreadable(error))).await;
-            }
-        });
-        let frames = stream::poll_fn(move |context| frames.poll_recv(context));
-        (frames, buffered)
+        }
     }
+}
+
+/// Reads `body` in a task, which ends when the returned frames are dropped.
+fn read_ahead<B>(
+    body: B,
+    backlog: Backlog,
+    unreadable: fn(io::Error) -> B::Error,
+) -> (
+    impl Stream<Item = Result<Frame<Bytes>, B::Error>>,
+    oneshot::Receiver<Buffered>,
+)
+where
+    B: Body<Data = Bytes, Error: ToString + Send> + Send + Unpin + 'static,
+{
+    let (reader, mut frames) = mpsc::channel(FRAMES_MAX);
+    let (report, buffered) = oneshot::channel();
+    runtime::spawn(async move {
+        if let Err(error) = pump(body, backlog, &reader, report).await {
+            let _ = reader.send(Err(unreadable(error))).await;
+        }
+    });
+    let frames = stream::poll_fn(move |context| frames.poll_recv(context));
+    (frames, buffered)
 }
 
 /// Moves the frames of `body` to `reader`, through `backlog` while the reader is behind.
@@ -187,6 +207,8 @@ async fn pump<B: Body<Data = Bytes, Error: ToString> + Unpin>(
 struct Backlog {
     buffers: Buffers,
     client: IpAddr,
+    /// The number of files of all requests from which this one gets no more.
+    files_max: usize,
     files: VecDeque<Segment>,
 }
 
@@ -231,6 +253,7 @@ impl Backlog {
     async fn add_file(&mut self) -> io::Result<()> {
         let buffers = &self.buffers;
         let slot = buffers.files.take(buffers.limits, Some(self.client));
+        let slot = slot.filter(|_| buffers.files.traffic().active <= self.files_max);
         let slot = slot.ok_or_else(|| io::Error::other("the space for buffers is used up"))?;
         let directory = buffers.directory.clone();
         let file = spawn_blocking(move || tempfile::tempfile_in(directory)).await??;
@@ -317,6 +340,29 @@ mod tests {
             );
             assert_eq!(buffers.files.traffic().active, 0);
         }
+    }
+
+    #[tokio::test]
+    async fn a_small_upload_keeps_its_size() {
+        let directory = tempfile::tempdir().unwrap();
+        let buffers = Buffers::new(directory.path());
+        let (body, _) = buffers.upload(body(100, None).0, VISITOR).await;
+        assert_eq!(body.size_hint().exact(), Some(100));
+    }
+
+    #[tokio::test]
+    async fn responses_leave_space_for_uploads() {
+        let directory = tempfile::tempdir().unwrap();
+        let buffers = Buffers {
+            limits: Limits { slots: 4, ..FILES },
+            response_files_max: 2,
+            ..Buffers::new(directory.path())
+        };
+        let backlog = buffers.backlog([192, 0, 2, 1].into(), buffers.response_files_max);
+        let (_unread, buffered) = read_ahead(body(9 << 20, None).0, backlog, BoxError::from);
+        assert_eq!(buffered.await.unwrap(), Buffered::Part);
+        let (_, buffered) = buffers.upload(body(2 << 20, None).0, VISITOR).await;
+        assert_eq!(buffered, Buffered::Whole(2 << 20));
     }
 
     #[tokio::test]
