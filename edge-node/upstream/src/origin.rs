@@ -391,16 +391,10 @@ impl Origins {
                 Ok(received) => received,
                 Err(error) => {
                     let fault = error.fault;
-                    let untouched = error.body;
                     last_error =
                         Some(self.record_failure(site, &origin.url, &parts, fault, error.detail));
-                    if fault.is_connect() && site.origins.len() > 1 {
-                        // The same URL is another server in each tunnel.
-                        let is_own = fault.is_site_specific() || origin.tunnel.is_some();
-                        let site = is_own.then_some(&**site);
-                        self.states.mark_unreachable(site, origin, Instant::now());
-                    }
-                    body = match untouched {
+                    self.avoid_if_unreachable(site, origin, fault);
+                    body = match error.body {
                         _ if is_safe => empty(),
                         Some(again) if fault.is_connect() => again,
                         _ => break,
@@ -408,13 +402,19 @@ impl Origins {
                     continue;
                 }
             };
-            let fails_over = is_safe && n + 1 < tried && triggers_failover(site, response.status());
+            body = empty();
+            let seeks_version = (newest.as_ref())
+                .is_some_and(|(first, _, _)| response::has_other_version(&parts.headers, first));
+            if seeks_version && response.status() != StatusCode::PARTIAL_CONTENT {
+                continue;
+            }
+            let fails_over = triggers_failover(site, response.status())
+                || response::has_other_version(&parts.headers, &response);
             // After a failover, this response is still used if all other origins fail.
             newest = Some((response, withheld, endpoint));
-            if !fails_over {
+            if !fails_over || !is_safe {
                 break;
             }
-            body = empty();
         }
         if let Some((response, withheld, endpoint)) = newest {
             let response = response::validate_response(
@@ -489,6 +489,16 @@ impl Origins {
             order.sort_by_key(|endpoint| !endpoint.has_key(&existing));
         }
         order
+    }
+
+    /// Lets the next requests try the site's other origins first, if `fault` is a failure to connect.
+    fn avoid_if_unreachable(&self, site: &Site, origin: &Origin, fault: Fault) {
+        if fault.is_connect() && site.origins.len() > 1 {
+            // The same URL is another server in each tunnel.
+            let is_own = fault.is_site_specific() || origin.tunnel.is_some();
+            let site = is_own.then_some(site);
+            self.states.mark_unreachable(site, origin, Instant::now());
+        }
     }
 
     /// Records a failure, and describes it for the caller.

@@ -202,6 +202,41 @@ async fn a_stored_page_is_revalidated_at_one_origin_for_all_visitors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_download_continues_at_the_origin_that_has_its_version() {
+    let start = async |name: &'static str| {
+        let tag = format!("\"{name}\"");
+        let respond = move |request: &ReceivedRequest| {
+            let response = if request.header("if-range") == Some(&tag) {
+                let part = MockResponse::bytes(name).with_status(206);
+                part.header("content-range", "bytes 1-1/2")
+            } else {
+                MockResponse::bytes(name.repeat(2))
+            };
+            let response = response.without_ranges().header("cache-control", "private");
+            response.header("etag", &tag).into()
+        };
+        Origin::start_by(([127, 0, 0, 1], 0).into(), respond)
+            .await
+            .unwrap()
+    };
+    let origins = [start("a").await, start("b").await];
+    let plan = Plan::standalone(&origins[0].url()).site(|site| {
+        site.origins = Vec::from(origins.each_ref().map(|origin| weighed(origin, 1, false)));
+    });
+    let cluster = started(plan).await;
+    let get = async |tag| {
+        let headers = [("range", "bytes=1-"), ("if-range", tag), ("cookie", "s=1")];
+        let response = cluster.edges[0].get_with("/export", &headers).await;
+        response.unwrap().text()
+    };
+    assert_eq!(get("\"a\"").await, "a");
+    assert_eq!(get("\"b\"").await, "b");
+    // A version that no origin has leaves the visitor with its own.
+    let own = cluster.edges[0].get_with("/export", &[("cookie", "s=1")]);
+    assert_eq!(get("\"c\"").await, own.await.unwrap().text());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn doctor_reports_a_new_site_whose_host_the_origin_refuses() {
     for (status, accepted, advice) in [
         (400, "nothing", "`origin_host` to a name"),

@@ -287,10 +287,11 @@ impl Fetcher {
         let is_guest = !request.has_credentials();
         let is_file = request.head.headers.contains_key(header::RANGE)
             || names_static_file(request.head.uri.path(), &request.rules);
-        let is_cacheable = self.services.cache.is_cacheable(request.object_key());
+        let cache = &self.services.cache;
+        let is_cacheable = cache.is_cacheable(request.object_key());
         // A member's page may be personal although that of guests is cached, and a member's file may be private.
         let is_shared = if is_guest {
-            is_file || is_cacheable
+            is_file && !cache.is_hit_for_pass(request.object_key()) || is_cacheable
         } else {
             is_file && is_cacheable
         };

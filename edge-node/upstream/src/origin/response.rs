@@ -15,7 +15,9 @@ use cluster::{
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::{
     HeaderMap, Method, Response, StatusCode,
-    header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE},
+    header::{
+        CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_RANGE, LAST_MODIFIED, TRANSFER_ENCODING, UPGRADE,
+    },
     request::Parts,
 };
 use http_body::{Body as _, Frame, SizeHint};
@@ -123,6 +125,14 @@ impl Origins {
 fn has_content(method: &Method, status: StatusCode) -> bool {
     let is_bodiless = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status);
     *method != Method::HEAD && !is_bodiless && !status.is_informational()
+}
+
+/// Checks whether `response` has another version than the one that a request with these headers continues. Each origin
+/// may have its own validators for a file.
+pub(super) fn has_other_version<B>(request_headers: &HeaderMap, response: &Response<B>) -> bool {
+    let validators = || [ETAG, LAST_MODIFIED].map(|name| response.headers().get(name));
+    let wanted = request_headers.get(IF_RANGE);
+    response.status() == StatusCode::OK && wanted.is_some() && !validators().contains(&wanted)
 }
 
 /// Validates the headers of a response to a request with the headers `request_headers`, and enforces the body's length
