@@ -106,7 +106,9 @@ impl Suspect {
             "allow the edge's address at the origin, and check that the edge has the current `origin_header`".to_owned()
         } else {
             let setting = match &confirmed.other_host {
-                Some(host) => format!("`origin_host = \"{host}\"`, which it accepts"),
+                Some(host) => {
+                    format!("`origin_host = \"{host}\"` if that shows the same site")
+                }
                 None => "`origin_host` to a name that it accepts".to_owned(),
             };
             format!(
@@ -150,6 +152,8 @@ impl Refusals {
             && !request.headers.contains_key(header::AUTHORIZATION);
         let has_room = by_site.len() < SITES_MAX;
         match by_site.get_mut(site) {
+            // A visitor's bad request does not end a rate limit.
+            Some(suspect) if suspect.is_rate_limited() && status == StatusCode::BAD_REQUEST => {}
             Some(suspect) if is_refusal(status) => {
                 suspect.suspicion = SUSPICION_MAX.min(suspect.suspicion + REFUSAL_WEIGHT);
                 suspect.status = status;
@@ -282,7 +286,8 @@ impl Origins {
             .get(&site.name)?
             .specific()
             .is_some();
-        let accepts_peer = is_refusal(status)
+        // The other statuses are about the `Host`, which all edges send alike.
+        let accepts_peer = matches!(status.as_u16(), 403 | 429)
             && (is_known
                 || peers
                     .is_any_accepted(site, index, 2 * PROBE_TIMEOUT.get())
