@@ -89,7 +89,7 @@ impl Default for LimitsSection {
             exempt: None,
             // This exceeds the origin requests that one site can have running and queued, so that no single site takes
             // all fill slots.
-            fills: 8_192,
+            fills: 32_768,
             head: Bytes(HEAD_BYTES_MAX as u64),
             head_fields: HEADER_COUNT_MAX,
             head_timeout: Span(Duration::from_secs(60)),
