@@ -615,7 +615,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_wait_briefly_for_the_first_check() {
         for (check_after, is_sure) in [(watch::CUT_OFF / 2, true), (2 * watch::CUT_OFF, false)] {
-            let dir = tempfile::tempdir().unwrap();
+            let dir = tempdir().unwrap();
             let source = PurgeSource::ControlPlane;
             let opened = Purges::open(
                 dir.path(),
@@ -627,7 +627,7 @@ mod tests {
             );
             let (purges, _) = opened.unwrap();
             let check = async {
-                tokio::time::sleep(check_after).await;
+                sleep(check_after).await;
                 purges.record_check(purges.now_ms(), 0);
             };
             let (found, ()) = tokio::join!(purges.is_sure(None, Duration::ZERO), check);

@@ -49,7 +49,7 @@ use self::{
 };
 
 /// The shortest time between two requests that are reported although they are no pages, and their origin has no declared
-/// workers. They only show which URLs take its time.
+/// workers. They show which URLs take its time, and how many workers it has at least.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A request extension: the request takes its turn in the queue of the origin that it goes to.

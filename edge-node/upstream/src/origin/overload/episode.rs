@@ -34,7 +34,7 @@ impl Episode {
         }
     }
 
-    pub(in crate::origin) fn is_current(&self, now: Instant) -> bool {
+    fn is_current(&self, now: Instant) -> bool {
         self.signs
             .is_some_and(|(_, latest)| now - latest < PAUSE_MAX)
     }
