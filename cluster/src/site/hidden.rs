@@ -18,7 +18,7 @@ const SAFE: &str = "
     origins.s3.bucket origins.s3.region origins.s3.secret.sealed
     origin_header.name origin_header.sealed_value origin_header.value_file
     origin_host ca_file client_certificate private_origins follow_redirects failover shield body_max object_max
-    buffer connect_timeout first_byte_timeout between_bytes_timeout origin_concurrency origin_queue origin_queue_timeout
+    connect_timeout first_byte_timeout between_bytes_timeout origin_concurrency origin_queue origin_queue_timeout
     origin_workers health.expect health.interval health.timeout health.healthy_after health.unhealthy_after
     status default_ttl ttl ttl_max ttl_override stale_if_error stale_while_revalidate range_miss targets purge_from
     purge_limit query.ignore query.only key.cookies key.headers bypass.cookies bypass.headers bypass.paths

@@ -12,7 +12,7 @@ use std::{
 use cache::headers::cookie::{self, CHALLENGE, cookies};
 use cluster::site::Site;
 use fetch::Navigation;
-use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, uri::PathAndQuery};
 use runtime::{clients::client, sync::locked};
 
 use super::CheckedRequest;
@@ -74,12 +74,18 @@ impl Reloads {
             cross_site_cookies: (initiator.filter(|site| *site == "cross-site"))
                 .map(|_| names.take(COOKIES_MAX).collect()),
         };
-        let Some(first) = locked(&self.generations).take(key, request.now_ms) else {
+        let previous_page = referer.and_then(|url| target_at(url, request.site));
+        // A second link to the page must leave the entry to the reload. Some browsers reload with the link's headers.
+        let may_be_reload = request.headers.contains_key(header::CACHE_CONTROL)
+            || initiator.is_none_or(|site| site == "same-origin")
+                && (referer.is_none() || previous_page.is_some());
+        let first = may_be_reload.then(|| locked(&self.generations).take(key, request.now_ms));
+        let Some(first) = first.flatten() else {
             return navigation;
         };
         navigation.is_reload = true;
         // A request from anywhere else may be that of another visitor in the same network.
-        if referer.is_some_and(|url| is_page(url, request.site, target)) {
+        if previous_page.is_some_and(|page| page == target) {
             navigation.referer = first.referer;
         }
         if initiator.is_some_and(|site| site == "same-origin") {
@@ -136,12 +142,11 @@ impl Expected {
     }
 }
 
-/// Checks whether `url` is that of the page `target` of `site`.
-fn is_page(url: &HeaderValue, site: &Site, target: &str) -> bool {
-    Uri::try_from(url.as_bytes()).is_ok_and(|url| {
-        url.path_and_query().is_some_and(|own| own == target)
-            && url.host().is_some_and(|host| site.has_host(host))
-    })
+/// Returns the path and query of `url`, if it is one of `site`.
+fn target_at(url: &HeaderValue, site: &Site) -> Option<PathAndQuery> {
+    let url = Uri::try_from(url.as_bytes()).ok()?;
+    let target = url.path_and_query().cloned();
+    target.filter(|_| url.host().is_some_and(|host| site.has_host(host)))
 }
 
 impl Generations {
@@ -202,7 +207,7 @@ mod tests {
             (1, "/page", OWN, 2 * GENERATION_MS, false),
             (1, "/page", "", 0, true),
             (1, "/page", "https://a.test/", 0, true),
-            (1, "/page", "https://b.test/page", 0, true),
+            (1, "/page", "https://b.test/page", 0, false),
             (1, "/other", "", 0, false),
             (2, "/page", OWN, 0, false),
         ] {
@@ -221,7 +226,7 @@ mod tests {
     #[test]
     fn visitors_in_one_network_do_not_get_each_others_referer() {
         let reloads = Reloads::default();
-        for referer in ["https://a.test/secret", "https://b.test/"] {
+        for referer in ["https://mail.test/secret", "https://b.test/"] {
             reloads.expect(&open(&reloads, 1, "/page", referer, 0), 0);
         }
         for _ in 0..2 {
@@ -253,6 +258,7 @@ mod tests {
                 (navigation, headers)
             };
             reloads.expect(&send(first, "lax=1").0, 0);
+            assert!(!send(first, "lax=1").0.is_reload);
             let (_, headers) = send("same-origin", "lax=1; strict=2; cdn_challenge=3");
             assert_eq!(headers[SEC_FETCH_SITE], initiator);
             assert_eq!(headers[header::COOKIE], cookies);

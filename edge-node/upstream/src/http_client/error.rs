@@ -204,7 +204,7 @@ impl Fault {
                 "if this is intended, add its network to `[origins] allow_private` in the control plane's configuration"
             }
             Self::ConnectTimeout => {
-                "check firewalls between this node and the origin, and its load, or raise `connect_timeout`"
+                "check the load, and firewalls between this node and the origin, or raise `connect_timeout`"
             }
             Self::UnknownCa => {
                 "set the origin's `fingerprint` to the SHA-256 fingerprint of its current certificate, or the site's `ca_file` to \
