@@ -1,6 +1,7 @@
 //! Priorities and flow control over HTTP/2.
 
 use std::{
+    net::SocketAddr,
     pin::pin,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
@@ -15,7 +16,12 @@ use harness::{
 };
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Empty};
-use hyper::{body::Incoming, client::conn::http2::SendRequest};
+use hyper::{
+    body::Incoming,
+    client::conn::http2::{Builder, SendRequest},
+};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::net::TcpStream;
 
 use super::slow_origins::over_http2;
 use crate::alone;
@@ -37,6 +43,17 @@ async fn get(
         .unwrap()
 }
 
+/// Connects with curl's window for the connection. A pause of this process could use up a smaller one, and h2 then shares
+/// it equally among the streams.
+async fn connect_with_large_window(edge: SocketAddr) -> SendRequest<Empty<Bytes>> {
+    let stream = TokioIo::new(TcpStream::connect(edge).await.unwrap());
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.initial_connection_window_size(1_000 << 20);
+    let (sender, connection) = builder.handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    sender
+}
+
 /// Without priorities, each of the 32 images would get as many bytes as the urgent file: 64 MiB in all.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_urgent_response_overtakes_images() {
@@ -54,7 +71,7 @@ async fn an_urgent_response_overtakes_images() {
     for (path, priority) in [("/style", None), ("/hero", Some("u=0"))] {
         let line = Proxy::start(&edge.http.to_string(), Conditions::limited(20 * MIB as u64)).await;
         let line = line.unwrap();
-        let mut sender = over_http2(line.address()).await;
+        let mut sender = connect_with_large_window(line.address()).await;
         let image_bytes = AtomicUsize::new(0);
         let images = [(); 32].map(|()| sender.clone()).map(async |mut sender| {
             let mut body = get(&mut sender, "/image", None).await.into_body();
