@@ -106,6 +106,12 @@ pub(super) const CASES: &[Case] = &[
         POST /upload/a | | main got POST /upload/a;",
     ),
     example(
+        "Slow visitors",
+        r"
+        GET /a  | | cached  main got GET /a;
+        POST /a | | main got POST /a;",
+    ),
+    example(
         "Index files and single-page applications",
         r"
         GET /?a=1        | | cached  main got GET /index.html?a=1;
