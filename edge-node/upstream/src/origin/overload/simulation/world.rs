@@ -52,7 +52,7 @@ pub(super) struct Step {
     pub work: Seconds,
 }
 
-/// What a client does with a challenge.
+/// A client's reaction to a challenge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Browser {
     /// It runs the script, whose cookie counts for its later pages too.
