@@ -6,4 +6,4 @@ pub(crate) mod long_lived;
 mod many_connections;
 mod overload;
 mod real_servers;
-mod scrapers;
+pub(crate) mod scrapers;

@@ -133,19 +133,29 @@ pub struct Client {
     /// The hash of the cookie that the claim rests on, if any.
     pub claim_cookie: Option<u64>,
     /// Set if the request is a browser's for a page.
-    pub navigation: Option<Navigation>,
+    pub navigation: Option<Box<Navigation>>,
 }
 
 /// A browser's request for a page, as it has arrived. A challenge would make the browser repeat it.
 pub struct Navigation {
     /// A hash of the visitor and the URL.
     pub key: u64,
+    /// The same without the visitor's address.
+    pub page_key: u64,
     /// Whether it repeats a request that has got a challenge.
     pub is_reload: bool,
     /// The `Referer` of the first request.
     pub referer: Option<HeaderValue>,
-    /// Hashes of the names of the first request's cookies, if another site has caused it.
-    pub cross_site_cookies: Option<Vec<u64>>,
+    /// Set if another site has caused the first request.
+    pub cross_site: Option<CrossSiteCookie>,
+}
+
+/// The `Set-Cookie` values by which the reload of a challenge page stays a cross-site request.
+pub struct CrossSiteCookie {
+    /// The value for a challenge.
+    pub with_challenge: HeaderValue,
+    /// The value for any other response, if the request has the cookie.
+    pub removal: Option<HeaderValue>,
 }
 
 /// The sender of a request: a client or another node, with the shield level it addresses.

@@ -276,7 +276,7 @@ impl CompiledSite {
                     .any(|own| own.as_bytes() == name)
             });
         } else {
-            cookie::retain(headers, |name| name != cookie::CHALLENGE.as_bytes());
+            cookie::retain(headers, |name| !cookie::is_own(name));
         }
     }
 
@@ -288,7 +288,7 @@ impl CompiledSite {
 
     /// Returns the entry of `bypass.cookies` that a request matches, if any.
     pub fn session_cookie(&self, headers: &HeaderMap) -> Option<&Pattern> {
-        let counts = |name: &[u8]| name != cookie::CHALLENGE.as_bytes();
+        let counts = |name: &[u8]| !cookie::is_own(name);
         let in_cookies = |pattern: &&Pattern| {
             cookies(headers).any(|(name, _)| pattern.matches(name) && counts(name))
         };
@@ -344,8 +344,7 @@ impl CompiledSite {
         // `Cookie` counts only if some of it reaches the origin.
         let is_removed = |name: &HeaderName| {
             name == header::COOKIE
-                && (rules.strip_cookies
-                    || cookies(headers).all(|(name, _)| name == cookie::CHALLENGE.as_bytes()))
+                && (rules.strip_cookies || cookies(headers).all(|(name, _)| cookie::is_own(name)))
         };
         let in_headers = |pattern: &&Pattern| {
             let matches = |name: &str| pattern.matches_ignore_case(name.as_bytes());

@@ -2,6 +2,7 @@
 //! other services. Also the standing of visitors, by which a saturated origin's time is shared.
 
 mod challenge;
+mod cross_site;
 pub(super) mod decoding;
 pub(super) mod denial;
 pub(super) mod evidence;

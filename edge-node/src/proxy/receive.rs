@@ -30,7 +30,7 @@ use upstream::http_client::{CallClient, grpc};
 
 use super::{
     Proxy,
-    access::{CheckedRequest, evidence::is_browser_page},
+    access::{CheckedRequest, evidence::is_browser_page, reloads},
 };
 
 impl Proxy {
@@ -80,11 +80,11 @@ impl Proxy {
             headers: &parts.headers,
             now_ms: self.services().now(),
         };
-        let navigation = is_browser_page(&parts.method, parts.uri.path(), &parts.headers)
+        let mut navigation = is_browser_page(&parts.method, parts.uri.path(), &parts.headers)
             .then(|| self.state.access.reloads.navigation(sent, &parts.uri));
         let claim = self.claim(sent, navigation.as_ref());
-        if let Some(navigation) = &navigation {
-            (self.state.access.reloads).restore(navigation, &mut parts.headers);
+        if let Some(navigation) = &mut navigation {
+            reloads::restore(navigation, &parts.uri, &mut parts.headers);
         }
         let caller = Caller {
             foreign_port: endpoints.foreign_port(&visitor),
@@ -110,7 +110,7 @@ impl Proxy {
         };
         let mut site_request = SiteRequest::new(self.services(), &sites, selected, head, caller);
         site_request.client.login = login;
-        site_request.client.navigation = navigation;
+        site_request.client.navigation = navigation.map(Box::new);
         if let Some(claim) = claim {
             claim.attach_to(&mut site_request);
         }

@@ -33,7 +33,7 @@ use crate::{
     started,
 };
 
-const BROWSER: [(&str, &str); 2] = [
+pub(crate) const BROWSER: [(&str, &str); 2] = [
     (
         "user-agent",
         "Mozilla/5.0 (X11; Linux x86_64) Firefox/140.0",
@@ -149,7 +149,7 @@ async fn scrape(cluster: &Cluster, count: u16) -> Vec<u16> {
 }
 
 /// Returns the cookie that the script of a challenge page would set.
-fn solve(page: &str) -> Result<String> {
+pub(crate) fn solve(page: &str) -> Result<String> {
     let attribute = |name: &str| page.split_once(name)?.1.split('"').nth(1);
     let ticket = attribute("data-ticket=").context("no ticket")?;
     let bits: u32 = attribute("data-bits=").context("no difficulty")?.parse()?;

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     installed,
+    limits::scrapers::{BROWSER, solve},
     operations::access_log::access,
     security::tokens::{call, command},
     started, stored, text,
@@ -463,6 +464,31 @@ async fn write_purges_pages_but_not_images_and_explain_names_the_rule() {
         edge.explain("/old").await.unwrap()["then"],
         "redirected with 301 to /new"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cross_site_request_gains_no_cookies_from_a_challenge_at_another_edge() {
+    let origin = Origin::start().await.unwrap();
+    let rules = "access = [{ action = 'challenge', difficulty = 12 }]";
+    let cluster = started(Plan::new(2, &origin.url()).site(|site| apply_rules(site, rules))).await;
+    origin.route("/logout", MockResponse::bytes("done"));
+    let open = async |edge: usize, initiator: &str, cookies: &str| {
+        let own = [("sec-fetch-site", initiator), ("cookie", cookies)];
+        let headers = [&BROWSER[..], &own].concat();
+        let response = cluster.edges[edge].get_with("/logout", &headers).await;
+        response.unwrap()
+    };
+    let challenge = open(0, "cross-site", "lax=1").await;
+    let set = challenge.header("set-cookie").unwrap();
+    let (marker, _) = set.split_once(';').unwrap();
+    let solved = solve(&challenge.text()).unwrap();
+    let cookies = format!("lax=1; strict=2; {marker}; {solved}");
+    let reload = open(1, "same-origin", &cookies).await;
+    assert_eq!(reload.text(), "done");
+    assert!(reload.header("set-cookie").unwrap().contains("Max-Age=0"));
+    let request = &origin.received("/logout")[0];
+    assert_eq!(request.header("cookie"), Some("lax=1"));
+    assert_eq!(request.header("sec-fetch-site"), Some("cross-site"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use http::{HeaderMap, header};
 
 use super::{NameList, split_once};
 
-/// The cookie of a solved browser challenge. It is for edges, so pages do not depend on it.
+/// The cookie of a solved browser challenge. The names of all [own](is_own) cookies start like this.
 pub const CHALLENGE: &str = "cdn_challenge";
 
 /// Cookies that applications do not personalise pages by.
@@ -47,9 +47,14 @@ pub(crate) fn pairs(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
         .map(|(name, value)| (name.trim_ascii(), value.trim_ascii()))
 }
 
-/// Checks whether `name` is that of a well-known harmless cookie, or [`CHALLENGE`].
+/// Checks whether `name` is that of a cookie for edges. The origin does not get these.
+pub fn is_own(name: &[u8]) -> bool {
+    name.starts_with(CHALLENGE.as_bytes())
+}
+
+/// Checks whether `name` is that of a well-known harmless cookie, or of one for edges.
 pub(crate) fn is_harmless(name: &[u8]) -> bool {
-    name == CHALLENGE.as_bytes() || is_in(&HARMLESS, name)
+    is_own(name) || is_in(&HARMLESS, name)
 }
 
 /// Checks whether `name` is that of a well-known consent, marketing or load balancer cookie.

@@ -1,6 +1,5 @@
 //! The reloads that challenge pages are about to cause. A browser that comes back needs neither JavaScript nor cookies to
-//! pass an overload's challenge, and the origin gets its first request: a reload has another `Referer`, and would turn
-//! another site's request into a trusted one, with `SameSite=Strict` cookies. No I/O.
+//! pass an overload's challenge, and the origin gets the `Referer` of its first request. No I/O.
 
 use std::{
     collections::HashMap,
@@ -9,27 +8,23 @@ use std::{
     sync::Mutex,
 };
 
-use cache::headers::cookie::{self, CHALLENGE, cookies};
 use cluster::site::Site;
 use fetch::Navigation;
-use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, uri::PathAndQuery};
+use http::{HeaderMap, HeaderValue, Uri, header, uri::PathAndQuery};
 use runtime::{clients::client, sync::locked};
 
-use super::CheckedRequest;
+use super::{CheckedRequest, cross_site};
 
 /// The time and the memory after which a new generation of entries begins. The one before it is kept too.
 const GENERATION_MS: u64 = 15_000;
 const GENERATION_BYTES_MAX: usize = 1 << 20;
-/// The memory of an entry without its `Referer` and cookies, with the spare room of its table.
-const ENTRY_BYTES: usize = 160;
+/// The memory of an entry without its `Referer`, with the spare room of its table.
+const ENTRY_BYTES: usize = 112;
 /// The longest `Referer` that browsers send.
 const REFERER_BYTES_MAX: usize = 4_096;
-/// The most cookies that browsers keep for a site.
-const COOKIES_MAX: usize = 180;
 
-const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-
-/// The expected reloads on this edge, by a hash of the site, the address, the browser and the URL.
+/// The expected reloads on this edge, by a hash of the site, the browser and the URL. Each has one entry with the address
+/// in its hash, and one without it.
 #[derive(Default)]
 pub(in crate::proxy) struct Reloads {
     hasher: RandomState,
@@ -49,7 +44,6 @@ struct Expected {
     /// The number of challenges. Visitors in one network may have the same browser, and open the same page.
     count: u32,
     referer: Option<HeaderValue>,
-    cross_site_cookies: Option<Vec<u64>>,
 }
 
 impl Reloads {
@@ -60,36 +54,37 @@ impl Reloads {
         request: CheckedRequest<'_>,
         uri: &Uri,
     ) -> Navigation {
-        let target = uri.path_and_query().map_or("/", |target| target.as_str());
+        let target = target_of(uri);
         let agent = request.headers.get(header::USER_AGENT);
-        let key =
-            (self.hasher).hash_one((&request.site.name, client(request.address), agent, target));
+        let page_key = self.hasher.hash_one((&request.site.name, agent, target));
         let referer = request.headers.get(header::REFERER);
-        let initiator = request.headers.get(SEC_FETCH_SITE);
-        let names = cookies(request.headers).map(|(name, _)| self.hasher.hash_one(name));
+        let initiator = request.headers.get(cross_site::SEC_FETCH_SITE);
         let mut navigation = Navigation {
-            key,
+            key: self.hasher.hash_one((page_key, client(request.address))),
+            page_key,
             is_reload: false,
             referer: referer.cloned(),
-            cross_site_cookies: (initiator.filter(|site| *site == "cross-site"))
-                .map(|_| names.take(COOKIES_MAX).collect()),
+            cross_site: None,
         };
         let previous_page = referer.and_then(|url| target_at(url, request.site));
         // A second link to the page must leave the entry to the reload. Some browsers reload with the link's headers.
         let may_be_reload = request.headers.contains_key(header::CACHE_CONTROL)
             || initiator.is_none_or(|site| site == "same-origin")
                 && (referer.is_none() || previous_page.is_some());
-        let first = may_be_reload.then(|| locked(&self.generations).take(key, request.now_ms));
-        let Some(first) = first.flatten() else {
+        if !may_be_reload {
             return navigation;
-        };
-        navigation.is_reload = true;
-        // A request from anywhere else may be that of another visitor in the same network.
-        if previous_page.is_some_and(|page| page == target) {
-            navigation.referer = first.referer;
         }
-        if initiator.is_some_and(|site| site == "same-origin") {
-            navigation.cross_site_cookies = first.cross_site_cookies;
+        // A request from anywhere else may be that of another visitor.
+        let is_from_itself = previous_page.is_some_and(|page| page == target);
+        let mut generations = locked(&self.generations);
+        if let Some(first) = generations.take(navigation.key, request.now_ms) {
+            navigation.is_reload = true;
+            if is_from_itself {
+                navigation.referer = first.referer;
+            }
+        } else if is_from_itself {
+            // Some visitors have another address for each connection.
+            navigation.is_reload = generations.take(page_key, request.now_ms).is_some();
         }
         navigation
     }
@@ -100,46 +95,24 @@ impl Reloads {
         let copy = |url: &HeaderValue| HeaderValue::from_bytes(url.as_bytes()).ok();
         let referer = navigation.referer.as_ref();
         let referer = (referer.filter(|url| url.len() <= REFERER_BYTES_MAX)).and_then(copy);
-        let mut expected = Expected {
-            count: 1,
-            referer,
-            cross_site_cookies: navigation.cross_site_cookies.clone(),
-        };
         let mut generations = locked(&self.generations);
         generations.expire(now_ms);
-        let earlier = generations.previous.remove(&navigation.key);
-        if let Some(other) = generations.current.remove(&navigation.key).or(earlier) {
-            expected.count = other.count.saturating_add(1);
-            // Nobody may get another visitor's.
-            (expected.referer).take_if(|own| other.referer.as_ref() != Some(own));
-            expected.cross_site_cookies = other.cross_site_cookies.or(expected.cross_site_cookies);
-        }
-        generations.bytes += expected.bytes();
-        generations.current.insert(navigation.key, expected);
-    }
-
-    /// Makes the `headers` of a reload those of its first request.
-    pub(in crate::proxy) fn restore(&self, navigation: &Navigation, headers: &mut HeaderMap) {
-        if !navigation.is_reload {
-            return;
-        }
-        headers.remove(header::REFERER);
-        headers.extend(navigation.referer.clone().map(|url| (header::REFERER, url)));
-        if let Some(names) = &navigation.cross_site_cookies {
-            headers.insert(SEC_FETCH_SITE, HeaderValue::from_static("cross-site"));
-            cookie::retain(headers, |name| {
-                name == CHALLENGE.as_bytes() || names.contains(&self.hasher.hash_one(name))
-            });
-        }
+        generations.add(navigation.key, referer);
+        generations.add(navigation.page_key, None);
     }
 }
 
-impl Expected {
-    fn bytes(&self) -> usize {
-        let referer = self.referer.as_ref().map_or(0, HeaderValue::len);
-        let cookies = self.cross_site_cookies.as_deref().map_or(0, size_of_val);
-        ENTRY_BYTES + referer + cookies
+/// Makes the `headers` of a reload of `uri` those of its first request.
+pub(in crate::proxy) fn restore(navigation: &mut Navigation, uri: &Uri, headers: &mut HeaderMap) {
+    if navigation.is_reload {
+        headers.remove(header::REFERER);
+        headers.extend(navigation.referer.clone().map(|url| (header::REFERER, url)));
     }
+    navigation.cross_site = cross_site::restore(target_of(uri), headers);
+}
+
+fn target_of(uri: &Uri) -> &str {
+    uri.path_and_query().map_or("/", PathAndQuery::as_str)
 }
 
 /// Returns the path and query of `url`, if it is one of `site`.
@@ -150,6 +123,19 @@ fn target_at(url: &HeaderValue, site: &Site) -> Option<PathAndQuery> {
 }
 
 impl Generations {
+    /// Expects one more reload.
+    fn add(&mut self, key: u64, referer: Option<HeaderValue>) {
+        let mut expected = Expected { count: 1, referer };
+        let earlier = self.previous.remove(&key);
+        if let Some(other) = self.current.remove(&key).or(earlier) {
+            expected.count = other.count.saturating_add(1);
+            // Nobody may get another visitor's.
+            (expected.referer).take_if(|own| other.referer.as_ref() != Some(own));
+        }
+        self.bytes += ENTRY_BYTES + expected.referer.as_ref().map_or(0, HeaderValue::len);
+        self.current.insert(key, expected);
+    }
+
     /// Uses up one expected reload.
     fn take(&mut self, key: u64, now_ms: u64) -> Option<Expected> {
         self.expire(now_ms);
@@ -209,7 +195,8 @@ mod tests {
             (1, "/page", "https://a.test/", 0, true),
             (1, "/page", "https://b.test/page", 0, false),
             (1, "/other", "", 0, false),
-            (2, "/page", OWN, 0, false),
+            (2, "/page", OWN, 0, true),
+            (2, "/page", "", 0, false),
         ] {
             let reloads = Reloads::default();
             reloads.expect(&open(&reloads, 1, "/page", "https://mail.test/", 0), 0);
@@ -218,8 +205,8 @@ mod tests {
             let is_restored = second
                 .referer
                 .is_some_and(|url| url == "https://mail.test/");
-            assert_eq!(is_restored, is_reload && referer == OWN);
-            assert!(!open(&reloads, address, target, referer, now_ms).is_reload);
+            assert_eq!(is_restored, is_reload && referer == OWN && address == 1);
+            assert!(!open(&reloads, address, target, "", now_ms).is_reload);
         }
     }
 
@@ -236,42 +223,12 @@ mod tests {
     }
 
     #[test]
-    fn the_reload_of_a_cross_site_request_has_no_further_cookies() {
-        for (first, initiator, cookies) in [
-            ("cross-site", "cross-site", "lax=1; cdn_challenge=3"),
-            ("none", "same-origin", "lax=1; strict=2; cdn_challenge=3"),
-        ] {
-            let reloads = Reloads::default();
-            let send = |initiator: &str, cookies: &str| {
-                let mut headers = HeaderMap::from_iter([
-                    (SEC_FETCH_SITE, initiator.parse().unwrap()),
-                    (header::COOKIE, cookies.parse().unwrap()),
-                ]);
-                let request = CheckedRequest {
-                    site: &Site::new("www", &["a.test"], &["http://o"]),
-                    address: [192, 0, 2, 1].into(),
-                    headers: &headers,
-                    now_ms: 0,
-                };
-                let navigation = reloads.navigation(request, &Uri::from_static("/page"));
-                reloads.restore(&navigation, &mut headers);
-                (navigation, headers)
-            };
-            reloads.expect(&send(first, "lax=1").0, 0);
-            assert!(!send(first, "lax=1").0.is_reload);
-            let (_, headers) = send("same-origin", "lax=1; strict=2; cdn_challenge=3");
-            assert_eq!(headers[SEC_FETCH_SITE], initiator);
-            assert_eq!(headers[header::COOKIE], cookies);
-        }
-    }
-
-    #[test]
     fn a_flood_displaces_the_oldest_entries() {
         let reloads = Reloads::default();
         for address in 0..30_000 {
             reloads.expect(&open(&reloads, address, "/page", "", 0), 0);
         }
         assert!(!open(&reloads, 0, "/page", "", 0).is_reload);
-        assert!(open(&reloads, 25_000, "/page", "", 0).is_reload);
+        assert!(open(&reloads, 26_000, "/page", "", 0).is_reload);
     }
 }

@@ -34,7 +34,7 @@ impl Proxy {
         request: &SiteRequest,
         response: &mut Response<Payload>,
         error: Option<&ServeError>,
-        cookies: Vec<HeaderValue>,
+        mut cookies: Vec<HeaderValue>,
     ) {
         let denial = error.and_then(ServeError::cause::<Denial>);
         let refusal = denial.map(|denial| denial.refusal);
@@ -42,6 +42,7 @@ impl Proxy {
             Some(of_service) => replace_error(request, response, *of_service),
             None => self.use_error_page(request, response, error, refusal),
         }
+        cookies.extend(cross_site_cookie(request, refusal));
         let status = response.status();
         let rules = &request.settings.headers;
         let headers = response.headers_mut();
@@ -155,6 +156,17 @@ impl Proxy {
         if request.head.method == http::Method::HEAD {
             response.body_mut().discard();
         }
+    }
+}
+
+/// Returns the cookie for the response to a cross-site `request`, if it needs one.
+fn cross_site_cookie(request: &SiteRequest, refusal: Option<Refusal>) -> Option<HeaderValue> {
+    let cookie = request.client.navigation.as_ref()?.cross_site.as_ref()?;
+    match refusal {
+        Some(Refusal::Challenge(_) | Refusal::OverloadChallenge) => {
+            Some(cookie.with_challenge.clone())
+        }
+        _ => cookie.removal.clone(),
     }
 }
 
