@@ -182,7 +182,8 @@ impl Filler {
     /// seconds.
     pub fn not_shared(mut self, remember: bool) {
         if remember {
-            self.cache.start_hit_for_pass(self.primary);
+            let taken = self.fill.start.at.elapsed();
+            self.cache.start_hit_for_pass_after(self.primary, taken);
         }
         self.release();
         self.conclude(Outcome::NotShared);

@@ -261,7 +261,12 @@ impl Cache {
 
     /// Makes `key` hit-for-pass for a while.
     pub fn start_hit_for_pass(&self, key: Key) {
-        self.hit_for_pass().add(key, Instant::now());
+        self.start_hit_for_pass_after(key, Duration::ZERO);
+    }
+
+    /// Makes `key` hit-for-pass after a response that has `taken` this long.
+    pub fn start_hit_for_pass_after(&self, key: Key, taken: Duration) {
+        self.hit_for_pass().add(key, taken, Instant::now());
         self.shared.cacheable.remove(key);
     }
 

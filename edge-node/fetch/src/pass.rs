@@ -2,7 +2,7 @@
 
 pub(super) mod confirmation;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use cache::{
     Outcome,
@@ -141,14 +141,16 @@ impl Pass<'_> {
             && !freshness.is_ever_reusable()
             && policy::is_made_for_each_request(&freshness, headers)
         {
-            cache.start_hit_for_pass(key);
+            self.start_hit_for_pass(response);
         } else {
             cache.stop_hit_for_pass(key);
         }
         let is_adoptable = !is_relayed && response.status() != StatusCode::NOT_MODIFIED;
-        let is_too_large = entry::content_length(headers)
-            .is_some_and(|length| length > request.rules.object_bytes_max);
-        if !is_adoptable && !is_too_large && freshness.is_shareable() {
+        let fits = || {
+            entry::content_length(headers)
+                .is_none_or(|length| length <= request.rules.object_bytes_max)
+        };
+        if !is_adoptable && freshness.is_shareable() && fits() {
             // The next request then starts a fill.
             cache.mark_cacheable(key);
         }
@@ -178,8 +180,14 @@ impl Pass<'_> {
         let is_for_group = request.start_group_pass(cache, self.miss, reason, &response.message);
         let is_private = reason.is_persistent() && status.is_success() && !request.is_authorized();
         if is_private && !is_for_group {
-            cache.start_hit_for_pass(key);
+            self.start_hit_for_pass(response);
         }
+    }
+
+    fn start_hit_for_pass(self, response: &UpstreamResponse) {
+        let services = &self.fetcher.services;
+        let taken = Duration::from_millis(services.now().saturating_sub(response.moment.ms));
+        (services.cache).start_hit_for_pass_after(self.request.object.key, taken);
     }
 
     /// Starts a fill that stores `response`. Returns its entry, or the response itself if it is not stored after all;

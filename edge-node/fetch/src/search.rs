@@ -3,10 +3,7 @@
 
 use std::sync::Arc;
 
-use cache::{
-    FillRole, Filler, Lookup, deliver::cache_status::Fwd, entry::Entry, policy::credentials,
-    sharing::Permit,
-};
+use cache::{FillRole, Filler, Lookup, deliver::cache_status::Fwd, entry::Entry, sharing::Permit};
 use http::{Method, header};
 use runtime::request_error::{Kind, ServeError};
 use state::metrics::Outcome;
@@ -162,18 +159,13 @@ impl<'a> VisitorSearch<'a> {
         let services = &self.search.fetcher.services;
         let request = self.search.request;
         let key = request.object.key;
-        let is_for_file = || {
-            request.is_for_shared_bytes()
-                || request.head.headers.contains_key(header::RANGE)
-                || credentials::names_static_file(request.head.uri.path(), &request.rules)
-        };
         request.has_credentials()
             && !request.cache_control.only_if_cached
             && !request.rules.ttls.iter().any(|ttl| ttl.overrides)
             && services.cache.is_absent(key)
             && !services.cache.is_cacheable(key)
             && !services.upstream.peers.is_listed(key)
-            && !is_for_file()
+            && !request.is_for_file()
             // A relay would send neither a page that may be stored nor its files.
             && !Page::is_distant(self.search.fetcher, request)
     }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use harness::{
     clients::wire::{Wire, WireOrigin},
-    doubles::origin::MockResponse,
+    doubles::origin::{MockResponse, Origin},
     nodes::{
         cluster::{Cluster, HOST, Plan},
         process::eventually,
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::many_connections::descriptors;
 use crate::{
-    in_flight,
+    in_flight, reached,
     sites::rules::{apply_rules, edge_with_rules},
     started,
 };
@@ -60,6 +60,33 @@ async fn pages_are_served_beside_more_than_a_thousand_long_polls() {
     release.send_replace(true);
     for head in join_all(polls.iter_mut().map(Wire::head)).await {
         assert!(head.unwrap().starts_with("HTTP/1.1 200"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guests_polls_wait_for_only_one_response_in_the_whole_cluster() {
+    const POLLS: usize = 9;
+    let origin = Origin::start().await.unwrap();
+    let cluster = started(Plan::new(3, &origin.url())).await;
+    cluster.settled().await.unwrap();
+    let (release_first, first) = watch::channel(false);
+    let (release_rest, rest) = watch::channel(false);
+    let message = MockResponse::bytes("news").header("cache-control", "no-store");
+    origin.route("/poll", message.clone().held(first));
+    let polls = (0..POLLS).map(|number| cluster.edges[number % 3].get("/poll"));
+    let respond = async {
+        reached(&origin, "/poll", 1).await;
+        for edge in &cluster.edges {
+            in_flight(edge, 3.0).await;
+        }
+        origin.route("/poll", message.held(rest));
+        release_first.send_replace(true);
+        reached(&origin, "/poll", POLLS).await;
+        release_rest.send_replace(true);
+    };
+    let (responses, ()) = tokio::join!(join_all(polls), respond);
+    for response in responses {
+        assert_eq!(response.unwrap().text(), "news");
     }
 }
 

@@ -350,6 +350,12 @@ impl Fill {
             Refusal::Pass if request.object.slice.is_some() => {
                 Step::End(End::Pass { remember: false })
             }
+            // The URL is private for guests. It may be a long poll, so they do not wait for one more response.
+            Refusal::Pass
+                if self.stale.is_none() && !request.has_credentials() && !request.is_for_file() =>
+            {
+                Step::End(End::Pass { remember: false })
+            }
             // The shield has not contacted the origin, which therefore gets its full timeout.
             Refusal::Pass => {
                 self.deadline = None;

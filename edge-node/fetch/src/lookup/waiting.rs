@@ -10,7 +10,7 @@ use cache::{
     sharing::{Decision, PassReason},
 };
 use cluster::{object::manifest::PIECE_BYTES, timeouts};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, header};
 use runtime::request_error::{Kind, ServeError};
 use tokio::time::{timeout, timeout_at};
 use upstream::origin::OriginError;
@@ -281,6 +281,13 @@ impl SiteRequest {
     /// it wait for one more visitor's error.
     fn goes_alone(&self) -> bool {
         self.has_credentials() && !self.is_for_shared_bytes()
+    }
+
+    /// Checks whether the request looks like one for a file, and not for a page or an API.
+    pub(crate) fn is_for_file(&self) -> bool {
+        self.is_for_shared_bytes()
+            || self.head.headers.contains_key(header::RANGE)
+            || credentials::names_static_file(self.head.uri.path(), &self.rules)
     }
 
     /// Checks whether the request is for a slice or a confirmed body, which are the same for all who may have them.
