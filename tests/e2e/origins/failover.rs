@@ -268,6 +268,34 @@ async fn doctor_reports_a_new_site_whose_host_the_origin_refuses() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_refused_host_beside_one_that_works() {
+    const REFUSED: &str = "shop.example.test";
+    let respond = |request: &ReceivedRequest| {
+        let is_refused = request.header("host") == Some(REFUSED);
+        MockResponse::status(if is_refused { 400 } else { 200 }).into()
+    };
+    let origin = Origin::start_by(([127, 0, 0, 1], 0).into(), respond)
+        .await
+        .unwrap();
+    let plan = Plan::new(1, &origin.url()).site(|site| site.hosts.push(REFUSED.into()));
+    let cluster = started(plan).await;
+    let edge = &cluster.edges[0];
+    let visits = async {
+        loop {
+            assert_eq!(edge.get("/").await.unwrap().status, 200);
+            let refused = edge.get_with("/", &[("host", REFUSED)]).await;
+            assert_eq!(refused.unwrap().status, 400);
+            sleep(SECOND / 10).await;
+        }
+    };
+    let finding = ["refuses requests with 400", REFUSED];
+    tokio::select! {
+        () = visits => {}
+        () = doctor_prints(cluster.control.as_ref().unwrap(), &finding, &[]) => {}
+    }
+}
+
 /// If an origin responds with a status that the site lists as a failure, the next origin is tried, provided that
 /// the request may be repeated.
 #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ use cluster::{
     wire::OriginProblem,
 };
 use futures_util::{StreamExt as _, stream};
-use http::{StatusCode, header, request::Parts};
+use http::{HeaderValue, StatusCode, header, request::Parts};
 use runtime::timer::TimeLimit;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -57,6 +57,8 @@ pub(super) struct Refusals {
 #[derive(Debug)]
 struct Suspect {
     origin: String,
+    /// The `Host` of the last refused request.
+    host: Option<HeaderValue>,
     status: StatusCode,
     suspicion: u32,
     /// Whether a refused request had no session or token that could have expired.
@@ -71,20 +73,20 @@ struct Suspect {
 struct Confirmation {
     since: Instant,
     until: Instant,
-    /// Whether the origin has accepted another edge.
-    is_specific: bool,
-    /// Another `Host` that the origin accepts.
-    other_host: Option<String>,
+    scope: Scope,
     /// The label of the site's latency in gossip.
     label: Option<String>,
 }
 
-/// The result of a probe.
-struct Probe {
-    status: StatusCode,
-    /// Whether the origin accepts another edge, or else which other `Host` it accepts.
-    accepts_peer: bool,
-    other_host: Option<String>,
+/// The requests that an origin refuses.
+#[derive(Debug, PartialEq, Eq)]
+enum Scope {
+    /// Those of this edge, but not of all edges.
+    Edge,
+    /// Those for this host, but not for all hosts of the site.
+    Host(String),
+    /// All for the site. It may accept another `Host`.
+    Site { other_host: Option<String> },
 }
 
 impl Suspect {
@@ -92,28 +94,43 @@ impl Suspect {
         self.status == StatusCode::TOO_MANY_REQUESTS
     }
 
+    /// Returns the refused `Host`, if `site` lists it. Visitors can make up others that match a wildcard.
+    fn listed_host(&self, site: &Site) -> Option<String> {
+        let host = self.host.as_ref()?.to_str().ok()?;
+        let name = host.split(':').next()?;
+        let is_listed = site
+            .hosts
+            .iter()
+            .any(|listed| listed == name && !name.contains('*'));
+        is_listed.then(|| name.to_owned())
+    }
+
     /// Describes the refusals, if a probe has confirmed them.
     fn problem(&self, site: &str) -> Option<OriginProblem> {
         let confirmed = self.confirmed.as_ref()?;
         let status = self.status.as_u16();
-        let is_general = !self.is_rate_limited() && !confirmed.is_specific;
+        let is_general = !self.is_rate_limited() && matches!(confirmed.scope, Scope::Site { .. });
         // An origin may refuse everybody without a login.
-        let is_forbidden = is_general && status == 403 && confirmed.other_host.is_none();
-        let hint = if self.is_rate_limited() {
-            "exempt the edges from the origin's rate limit, or make it count by X-Forwarded-For"
-                .to_owned()
-        } else if confirmed.is_specific || is_forbidden {
-            "allow the edge's address at the origin, and check that the edge has the current `origin_header`".to_owned()
-        } else {
-            let setting = match &confirmed.other_host {
-                Some(host) => {
-                    format!("`origin_host = \"{host}\"` if that shows the same site")
-                }
-                None => "`origin_host` to a name that it accepts".to_owned(),
-            };
+        let is_forbidden = status == 403 && confirmed.scope == Scope::Site { other_host: None };
+        let allow = |hosts: &str, setting: &str| {
             format!(
-                "add the site's hosts to those that the application allows, as with Django's ALLOWED_HOSTS, or set {setting}"
+                "add {hosts} to those that the application allows, as with Django's ALLOWED_HOSTS, or set {setting}"
             )
+        };
+        let any_name = "`origin_host` to a name that it accepts";
+        let hint = match &confirmed.scope {
+            _ if self.is_rate_limited() => {
+                "exempt the edges from the origin's rate limit, or make it count by X-Forwarded-For".to_owned()
+            }
+            Scope::Host(host) => allow(&format!("the host {host}"), any_name),
+            Scope::Site { other_host: Some(host) } => {
+                let setting = format!("`origin_host = \"{host}\"` if that shows the same site");
+                allow("the site's hosts", &setting)
+            }
+            Scope::Site { .. } if !is_forbidden => allow("the site's hosts", any_name),
+            Scope::Site { .. } | Scope::Edge => {
+                "allow the edge's address at the origin, and check that the edge has the current `origin_header`".to_owned()
+            }
         };
         (!is_general || self.has_guests).then(|| OriginProblem {
             site: site.to_owned(),
@@ -131,12 +148,21 @@ impl Suspect {
     fn specific(&self) -> Option<&Confirmation> {
         self.confirmed
             .as_ref()
-            .filter(|confirmed| confirmed.is_specific)
+            .filter(|confirmed| confirmed.scope == Scope::Edge)
     }
 }
 
 fn is_refusal(status: StatusCode) -> bool {
     matches!(status.as_u16(), 400 | 403 | 421 | 429)
+}
+
+fn is_accepted(status: StatusCode) -> bool {
+    !is_refusal(status) && !status.is_server_error()
+}
+
+/// Checks whether `status` is how applications refuse an unknown `Host`, and not a visitor.
+fn may_be_about_host(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 400 | 421)
 }
 
 impl Refusals {
@@ -150,12 +176,14 @@ impl Refusals {
         let is_guest = request.uri.query().is_none()
             && !request.headers.contains_key(header::COOKIE)
             && !request.headers.contains_key(header::AUTHORIZATION);
+        let host = request.headers.get(header::HOST);
         let has_room = by_site.len() < SITES_MAX;
         match by_site.get_mut(site) {
             // A visitor's bad request does not end a rate limit.
             Some(suspect) if suspect.is_rate_limited() && status == StatusCode::BAD_REQUEST => {}
             Some(suspect) if is_refusal(status) => {
                 suspect.suspicion = SUSPICION_MAX.min(suspect.suspicion + REFUSAL_WEIGHT);
+                suspect.host = host.cloned();
                 suspect.status = status;
                 suspect.last_refusal = now;
                 suspect.has_guests |= is_guest;
@@ -163,10 +191,13 @@ impl Refusals {
             Some(suspect) if suspect.is_rate_limited() => {
                 suspect.suspicion = suspect.suspicion.saturating_sub(1)
             }
+            Some(suspect) if may_be_about_host(suspect.status) && suspect.host.as_ref() != host => {
+            }
             Some(_) => drop(by_site.remove(site)),
             None if is_refusal(status) && has_room => {
                 let suspect = Suspect {
                     origin: origin.to_owned(),
+                    host: host.cloned(),
                     status,
                     suspicion: REFUSAL_WEIGHT,
                     has_guests: is_guest,
@@ -202,8 +233,7 @@ impl Refusals {
         due.collect()
     }
 
-    fn record_probe(&self, site: &Site, probe: Probe, now: Instant) {
-        let status = probe.status;
+    fn record_probe(&self, site: &Site, status: StatusCode, scope: Scope, now: Instant) {
         let mut by_site = locked(&self.by_site);
         let Some(suspect) = by_site.get_mut(&site.name) else {
             return;
@@ -215,19 +245,19 @@ impl Refusals {
             return;
         }
         suspect.status = status;
-        let confirmed = suspect.confirmed.get_or_insert_with(|| Confirmation {
-            since: now,
-            until: now,
-            is_specific: false,
-            other_host: None,
-            label: origin_label(site).map(Into::into),
-        });
-        confirmed.until = now + REFUSAL_TTL;
-        confirmed.other_host = probe.other_host;
-        if probe.accepts_peer && !confirmed.is_specific {
-            confirmed.is_specific = true;
+        if scope == Scope::Edge && suspect.specific().is_none() {
             warn!(site = site.name, origin = suspect.origin, %status, "origin refuses this edge; other edges take over");
         }
+        suspect.confirmed = Some(Confirmation {
+            since: (suspect.confirmed.as_ref()).map_or(now, |earlier| earlier.since),
+            until: now + REFUSAL_TTL,
+            scope: if suspect.specific().is_some() {
+                Scope::Edge
+            } else {
+                scope
+            },
+            label: origin_label(site).map(Into::into),
+        });
     }
 
     /// Returns the labels of the origins that refuse this edge.
@@ -281,26 +311,34 @@ impl Origins {
             .origins
             .iter()
             .position(|origin| origin.url == url && origin.s3.is_none())?;
-        let status = self.probe_status(site, &site.origins[index]).await?;
-        let is_known = locked(&self.refusals.by_site)
-            .get(&site.name)?
-            .specific()
-            .is_some();
-        // The other statuses are about the `Host`, which all edges send alike.
-        let accepts_peer = matches!(status.as_u16(), 403 | 429)
-            && (is_known
-                || peers
-                    .is_any_accepted(site, index, 2 * PROBE_TIMEOUT.get())
-                    .await);
-        let mut probe = Probe {
-            status,
-            accepts_peer,
-            other_host: None,
+        let origin = &site.origins[index];
+        let (is_specific, refused_host) = {
+            let by_site = locked(&self.refusals.by_site);
+            let suspect = by_site.get(&site.name)?;
+            (suspect.specific().is_some(), suspect.listed_host(site))
         };
-        if is_refusal(status) && status != StatusCode::TOO_MANY_REQUESTS && !accepts_peer {
-            probe.other_host = self.accepted_host(site, &site.origins[index]).await;
+        let mut status = self
+            .probe_status(site, origin, &site_host(site, origin))
+            .await?;
+        let mut scope = Scope::Site { other_host: None };
+        if !is_refusal(status) {
+            if let Some(host) = refused_host {
+                let for_host = self.probe_status(site, origin, &host).await?;
+                if may_be_about_host(for_host) {
+                    status = for_host;
+                    scope = Scope::Host(host);
+                }
+            }
+        } else if !may_be_about_host(status)
+            && (is_specific || (peers.is_any_accepted(site, index, 2 * PROBE_TIMEOUT.get())).await)
+        {
+            scope = Scope::Edge;
+        } else if status != StatusCode::TOO_MANY_REQUESTS {
+            let other_host = self.accepted_host(site, origin).await;
+            scope = Scope::Site { other_host };
         }
-        self.refusals.record_probe(site, probe, Instant::now());
+        self.refusals
+            .record_probe(site, status, scope, Instant::now());
         Some(())
     }
 
@@ -314,7 +352,7 @@ impl Origins {
                 .ok()?
                 .ok()?
                 .status();
-            if !is_refusal(status) && !status.is_server_error() {
+            if is_accepted(status) {
                 return Some(host);
             }
         }
@@ -323,18 +361,20 @@ impl Origins {
 
     /// Checks whether an origin accepts this edge's own requests.
     pub async fn accepts(&self, site: &Site, origin: &Origin) -> bool {
-        let status = self.probe_status(site, origin).await;
-        status.is_some_and(|status| !is_refusal(status) && !status.is_server_error())
+        let status = self
+            .probe_status(site, origin, &site_host(site, origin))
+            .await;
+        status.is_some_and(is_accepted)
     }
 
     /// Returns the status of a probe, which is a refusal only if the origin refuses all of its paths.
-    async fn probe_status(&self, site: &Site, origin: &Origin) -> Option<StatusCode> {
+    async fn probe_status(&self, site: &Site, origin: &Origin, host: &str) -> Option<StatusCode> {
         let mut status = None;
         for path in PROBE_PATHS {
             if status.is_none_or(is_refusal) {
                 let response = timeout(
                     PROBE_TIMEOUT.get(),
-                    self.request_path(site, origin, site_host(site, origin), path),
+                    self.request_path(site, origin, host.to_owned(), path),
                 )
                 .await;
                 status = Some(response.ok()?.ok()?.status());
@@ -383,14 +423,9 @@ mod tests {
             assert!(refusals.problems().is_empty(), "{statuses}");
             if is_probed {
                 let status = StatusCode::from_u16(probe).unwrap();
-                let probe = |accepts_peer| Probe {
-                    status,
-                    accepts_peer,
-                    other_host: None,
-                };
-                refusals.record_probe(&site, probe(false), now);
+                refusals.record_probe(&site, status, Scope::Site { other_host: None }, now);
                 assert!(refusals.labels().is_empty(), "all edges are refused");
-                refusals.record_probe(&site, probe(true), now);
+                refusals.record_probe(&site, status, Scope::Edge, now);
             }
             assert_eq!(
                 refusals.labels().len(),
