@@ -14,9 +14,8 @@ use std::{
 const WEB_DIR: &str = "web";
 
 /// jemalloc returns unused memory after a second instead of ten, and uses one arena for each core instead of four. This
-/// saves a busy edge about 20 MiB.
-const ALLOCATOR_OPTIONS: &str =
-    r#"const char *malloc_conf = "dirty_decay_ms:1000,narenas_ratio:1";"#;
+/// saves a busy edge about 20 MiB. It trims a thread's cache after each MiB of allocations, not after every other request.
+const ALLOCATOR_OPTIONS: &str = r#"const char *malloc_conf = "dirty_decay_ms:1000,narenas_ratio:1,tcache_gc_incr_bytes:1048576";"#;
 
 /// The warning for a build from a packaged crate.
 const UNPATCHED: &str = "a packaged crate lacks the patched http and h2 crates, so it responds with 400 to URLs with \

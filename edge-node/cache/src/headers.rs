@@ -120,27 +120,37 @@ pub fn number(digits: &[u8]) -> Option<u64> {
     Some(digits.fold(0u64, |n, d| n.saturating_mul(10).saturating_add(d)))
 }
 
-/// The names in a data file, sorted by their first letter.
+/// The names in a data file, sorted by their first letter and their length.
 pub(crate) struct NameList(Vec<Vec<&'static str>>);
 
 impl NameList {
-    /// Parses a file that has one name on each line, and comments.
+    /// The number of different letters and lengths in the index.
+    const CLASSES: usize = 32;
+
+    /// Parses a file that has one name on each line, and comments. A final `*` matches any ending.
     pub(crate) fn parse(file: &'static str) -> Self {
-        let mut lists = vec![Vec::new(); 256];
+        let mut lists = vec![Vec::new(); Self::CLASSES * Self::CLASSES];
         let is_name = |line: &&str| !line.is_empty() && !line.starts_with('#');
         for name in file.lines().filter(is_name) {
-            lists[Self::index(name.as_bytes())].push(name);
+            let lengths = match name.strip_suffix('*') {
+                Some(prefix) => prefix.len()..=prefix.len().max(Self::CLASSES - 1),
+                None => name.len()..=name.len(),
+            };
+            for length in lengths {
+                lists[Self::index(name.as_bytes(), length)].push(name);
+            }
         }
         Self(lists)
     }
 
-    /// Returns the names that start like `name`, in either case.
+    /// Returns the names that may match `name`, in either case.
     pub(crate) fn candidates(&self, name: &[u8]) -> &[&'static str] {
-        &self.0[Self::index(name)]
+        &self.0[Self::index(name, name.len())]
     }
 
-    fn index(name: &[u8]) -> usize {
-        name.first().map_or(0, u8::to_ascii_lowercase).into()
+    fn index(name: &[u8], length: usize) -> usize {
+        let letter = usize::from(name.first().map_or(0, u8::to_ascii_lowercase));
+        letter % Self::CLASSES * Self::CLASSES + length.min(Self::CLASSES - 1)
     }
 }
 

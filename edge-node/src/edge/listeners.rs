@@ -380,7 +380,10 @@ fn request_service(
                 proxy, connection, request,
             )))))
         } else {
-            Either::Right(Box::pin(respond(proxy, connection, request)))
+            // With its memory allocated first, the future is built in place instead of being copied there.
+            let memory = Box::new_uninit();
+            let responding = Box::write(memory, respond(proxy, connection, request));
+            Either::Right(Box::into_pin(responding))
         })
     })
 }

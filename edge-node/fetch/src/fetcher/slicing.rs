@@ -65,12 +65,12 @@ impl Fetcher {
     /// Checks whether a request without a range is served from slices, because the file does not fit on the disk.
     fn downloads_in_slices(&self, request: &SiteRequest) -> bool {
         let whole = request.object.key;
-        let Some(record) = self.services.cache.version_record(whole) else {
+        let record = (!request.may_expire()).then(|| self.services.cache.version_record(whole));
+        let Some(record) = record.flatten() else {
             return false;
         };
         self.is_recorded_as_large(request, &record, key::slice_key(whole, 0))
             && validator::range_condition(&record.head.headers).is_some()
-            && !request.may_expire()
             && request.first_slice(RangeMode::Large, None).is_some()
     }
 

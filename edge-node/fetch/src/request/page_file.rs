@@ -22,6 +22,9 @@ const SAME_HEADERS: [HeaderName; 3] = [
     header::USER_AGENT,
 ];
 
+const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
+const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
+
 impl SiteRequest {
     /// Checks whether a browser sent this request for a page that it will show.
     pub(crate) fn is_for_page(&self) -> bool {
@@ -32,7 +35,7 @@ impl SiteRequest {
                 .is_some_and(|sent| sent == value)
         };
         self.head.method == Method::GET
-            && (has("sec-fetch-mode", "navigate") || has("sec-fetch-dest", "document"))
+            && (has(SEC_FETCH_MODE, "navigate") || has(SEC_FETCH_DEST, "document"))
     }
 
     /// Records that this request gets `entry`, which may be a file of a page.

@@ -137,11 +137,7 @@ impl Pool {
             return self.stream_or_freed(to, is_new, timeouts).await;
         }
         let opened = if is_new {
-            timeout(
-                self.opener.timeout(timeouts),
-                self.opener.open(to, slot, timeouts.connect),
-            )
-            .await
+            self.opener.open_in_time(to, slot, timeouts).await
         } else {
             self.open_or_freed(to, slot, timeouts).await
         };
@@ -186,14 +182,7 @@ impl Pool {
     ) -> Result<Result<Link, SendError>, Elapsed> {
         let pool = self.clone();
         let destination = to.clone();
-        let opening = async move {
-            let opener = &pool.opener;
-            timeout(
-                opener.timeout(timeouts),
-                opener.open(&destination, slot, timeouts.connect),
-            )
-            .await
-        };
+        let opening = async move { pool.opener.open_in_time(&destination, slot, timeouts).await };
         let mut opening = Box::pin(opening);
         tokio::select! {
             biased;

@@ -14,7 +14,7 @@ use runtime::{
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::unconstrained,
-    time::{Instant, timeout},
+    time::{Instant, error::Elapsed, timeout},
 };
 
 use super::{
@@ -200,6 +200,20 @@ impl Opener {
             .establish(to, self.connect_within(to, limit).await?, tls, opened)
             .await?;
         Ok(Link { slot, ..link })
+    }
+
+    /// [Opens](Self::open) a connection within its [time](Self::timeout).
+    pub(super) async fn open_in_time(
+        &self,
+        to: &Destination,
+        slot: Option<OwnedSemaphorePermit>,
+        timeouts: RequestTimeouts,
+    ) -> Result<Result<Link, SendError>, Elapsed> {
+        timeout(
+            self.timeout(timeouts),
+            self.open(to, slot, timeouts.connect),
+        )
+        .await
     }
 
     /// Starts TLS, if any, and HTTP/1.1 on a stream whose connection attempt began at `opened`.

@@ -98,6 +98,7 @@ impl Shields {
     /// origin connection, and WebDAV headers depend on the origin that is chosen, and gRPC calls have no
     /// timeouts, so such requests have none.
     pub fn relay(&self, site: &Site, request: &Request<Body>) -> Option<Relay> {
+        let pool = &self.peers.client().ok()?.pool;
         let view = self.peers.view();
         let relays = self.routes(&view, site)?.relays();
         let headers = request.headers();
@@ -118,7 +119,6 @@ impl Shields {
         } else {
             RESERVED_STREAMS
         };
-        let pool = &self.peers.client().ok()?.pool;
         let health = self.peers.health();
         relays.into_iter().find_map(|hop| {
             let id = &hop.node.id;
