@@ -32,6 +32,8 @@ const NEAR_ORIGIN_MAX: usize = 16;
 const NEAR_ORIGIN_FACTOR: f64 = 2.0;
 /// A node whose origin latency is within this many milliseconds of the lowest always counts as near.
 const NEAR_ORIGIN_MS: f64 = 10.0;
+/// An uplink is slow below this percentage of the fastest.
+const UPLINK_PERCENT_MIN: u64 = 40;
 /// Capacity assumed for a node that publishes none: the default cache size of an edge.
 const CAPACITY_DEFAULT: u64 = 10 << 30;
 
@@ -126,11 +128,16 @@ pub fn origin_label(site: &Site) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Sorts `nodes` into their order as shields of `key`, highest score first.
+/// Sorts `nodes` into their order as shields of `key`, highest score first. Those with a slow uplink come last, because the
+/// size of an object is not known before its shield is chosen.
 pub fn order(key: Key, nodes: Vec<&NodeInfo>) -> Vec<&NodeInfo> {
+    let fastest = nodes.iter().map(|node| node.compared_uplink()).max();
+    let is_slow =
+        |node: &NodeInfo| node.compared_uplink() * 100 < fastest.unwrap_or(0) * UPLINK_PERCENT_MIN;
     let scored = nodes.into_iter().map(|node| (score(key, node), node));
     let mut scored: Vec<(f64, &NodeInfo)> = scored.collect();
     scored.sort_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.id.cmp(&b.1.id)));
+    scored.sort_by_key(|(_, node)| is_slow(node));
     scored.into_iter().map(|(_, node)| node).collect()
 }
 
@@ -165,7 +172,7 @@ fn hash(key: Key, id: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
+    use std::collections::{BTreeSet, HashMap};
 
     use proptest::prelude::*;
 
@@ -254,6 +261,24 @@ mod tests {
                 "{}: {share:.3}, expected {expected:.3}",
                 node.id
             );
+        }
+    }
+
+    #[test]
+    fn edges_with_a_slow_uplink_are_shields_last() {
+        for (mbits, fast) in [
+            ([0, 200, 20, 100], 2),
+            ([40, 20, 13, 7], 2),
+            ([10_000, 1_000, 0, 150], 4),
+            ([5, 5, 5, 5], 4),
+        ] {
+            let mut nodes = edges(4);
+            for (node, mbit) in nodes.iter_mut().zip(mbits) {
+                node.uplink_bytes_per_s = mbit * 125_000;
+            }
+            let first = BTreeSet::from_iter((0..100).map(|number| shields(number, &nodes)[0]));
+            let expected = BTreeSet::from_iter(nodes[..fast].iter().map(|node| node.id.as_str()));
+            assert_eq!(first, expected, "{mbits:?}");
         }
     }
 

@@ -16,3 +16,4 @@ pub(crate) mod sites;
 pub(crate) mod summaries;
 pub(crate) mod trust;
 pub(crate) mod tunnels;
+pub(crate) mod uplink;

@@ -34,6 +34,9 @@ pub const UNREACHABLE_MS: f64 = 1e6;
 /// Maximum number of origin latencies that a node publishes. Earlier versions read the first 32.
 pub const ORIGINS_MAX: usize = 64;
 
+/// The uplink from which edges count as equally fast, in bytes per second: 300 Mbit/s.
+pub const FAST_UPLINK: u64 = 37_500_000;
+
 /// A node's name: 1 to 64 characters of `a-z 0-9 . _ -`, unique in the cluster and stable across restarts. Clones share
 /// the string, because every cached object records the node that fetched it.
 #[derive(
@@ -181,6 +184,9 @@ pub struct NodeInfo {
     pub round_trips_ms: BTreeMap<NodeId, f64>,
     /// The cache size in bytes, or 0 if unknown. Used as the node's weight in key placement.
     pub capacity_bytes: u64,
+    /// The rate at which the node can send, as declared or measured; 0 if unknown.
+    #[serde(skip)]
+    pub uplink_bytes_per_s: u64,
     /// Clock skew relative to the control planes in seconds, positive if ahead. 0 if unknown, or small enough for
     /// [requests between nodes](crate::link::auth).
     pub clock_ahead_s: i64,
@@ -221,6 +227,7 @@ impl NodeInfo {
             trust_version: 0,
             round_trips_ms: BTreeMap::new(),
             capacity_bytes: 0,
+            uplink_bytes_per_s: 0,
             clock_ahead_s: 0,
             origins_ms: BTreeMap::new(),
             steering: SteeringInfo::default(),
@@ -268,6 +275,17 @@ impl NodeInfo {
     /// Checks whether the node is a serving edge with traffic to spare for other edges.
     pub fn serves_peers(&self) -> bool {
         self.is_serving_edge() && !self.steering.is_spent
+    }
+
+    /// Returns the uplink in bytes per second, if it is known.
+    pub fn uplink(&self) -> Option<u64> {
+        Some(self.uplink_bytes_per_s).filter(|rate| *rate > 0)
+    }
+
+    /// Returns the uplink for comparisons with other edges: at most [`FAST_UPLINK`], which an unknown one counts as.
+    pub fn compared_uplink(&self) -> u64 {
+        self.uplink()
+            .map_or(FAST_UPLINK, |rate| rate.min(FAST_UPLINK))
     }
 
     /// Returns the HTTPS URL for clients: that of the node's own listener, or of a TLS terminator in front of it.
@@ -334,6 +352,7 @@ impl NodeInfo {
             ("rtt", times(round_trips)),
             ("origins", times(origins)),
             ("capacity", self.capacity_bytes.to_string()),
+            ("uplink", self.uplink_bytes_per_s.to_string()),
             ("clock", self.clock_ahead_s.to_string()),
             ("https", self.https.clone()),
             ("certs", self.certificates_version.to_string()),
@@ -404,6 +423,7 @@ impl NodeInfo {
         node.certificates_version = get("certs").map_or(Ok(0), |text| number("certs", text))?;
         node.trust_version = get("trust").map_or(Ok(0), |text| number("trust", text))?;
         node.capacity_bytes = get("capacity").map_or(Ok(0), |text| number("capacity", text))?;
+        node.uplink_bytes_per_s = get("uplink").map_or(Ok(0), |text| number("uplink", text))?;
         node.clock_ahead_s = get("clock").map_or(Ok(0), |text| number("clock", text))?;
         for time in times_of("rtt", get("rtt"), ROUND_TRIPS_MAX) {
             let (id, ms) = time?;
@@ -539,6 +559,7 @@ mod tests {
         node.purged = Position { log: 9, seq: 4 };
         node.round_trips_ms.insert("edge-2".parse().unwrap(), 12.5);
         node.capacity_bytes = 10 << 30;
+        node.uplink_bytes_per_s = 2_500_000;
         node.clock_ahead_s = -3_600;
         node.origins_ms.insert("www".into(), 31.5);
         node

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::{
     geo::{GeoPoint, LIGHT_MS_PER_KM, MS_PER_KM, NEAR_MS},
-    membership::node::{Load, NodeInfo},
+    membership::node::NodeInfo,
 };
 
 /// Assumed RTT within a region, when either location is unknown.
@@ -18,8 +18,8 @@ const RTT_MS_MIN: f64 = 0.1;
 
 /// The number of in-flight requests that doubles a node's cost.
 const IN_FLIGHT_DOUBLES: f64 = 200.0;
-/// The bytes per second that double a node's cost: 1 Gbit/s.
-const BYTES_PER_S_DOUBLES: f64 = 125e6;
+/// The bytes per second that double a node's cost are its uplink, or else this: 1 Gbit/s.
+const UPLINK_DEFAULT: u64 = 125_000_000;
 /// Maximum cost that load adds, as a multiple of the base cost. At that load, a distant node is better anyway.
 const LOAD_FACTOR_MAX: f64 = 9.0;
 
@@ -106,9 +106,10 @@ impl NetworkPath {
 }
 
 /// Returns the cost that a node's load adds, as a multiple of its base cost; 0 when idle.
-pub fn load_factor(load: Load) -> f64 {
+pub fn load_factor(node: &NodeInfo) -> f64 {
+    let load = node.load;
     let requests = f64::from(load.in_flight) / IN_FLIGHT_DOUBLES;
-    let bytes = load.bytes_per_s as f64 / BYTES_PER_S_DOUBLES;
+    let bytes = load.bytes_per_s as f64 / node.uplink().unwrap_or(UPLINK_DEFAULT) as f64;
     requests.max(bytes).min(LOAD_FACTOR_MAX)
 }
 

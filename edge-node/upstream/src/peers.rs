@@ -34,6 +34,7 @@ pub mod ranking;
 mod report;
 mod request;
 pub mod selection;
+mod uplink;
 pub mod warm_links;
 
 use std::{

@@ -64,7 +64,7 @@ def live_rule(folder):
     return f'\n[[site.rule]]\npath = "{folder}*.m3u8"\nttl_override = "5s"\nstrip_cookies = true\n'
 
 
-def start_cdn(world, fleet, name, programs, cluster_extra="", hosts=SITE, site_extra=""):
+def start_cdn(world, fleet, name, programs, cluster_extra="", hosts=SITE, site_extra="", declares_uplinks=False):
     folder = world.work / name
     folder.mkdir()
     (folder / "secret").write_text("0123456789abcdef0123456789abcdef\n")
@@ -78,7 +78,8 @@ origins = [{{ url = "https://{fleet.origin.ip}", sni = "{SITE}" }}]\nhttp = "all
         (folder / f"{e.name}.toml").write_text(f"""[node]\nid = "{e.name}"\nregion = "{e.region}"\nlatitude = {PLACE[e.city][0]}\nlongitude = {PLACE[e.city][1]}
 data_dir = "{folder}/{e.name}"\n[listen]\nhttp = "127.0.0.1:8080"\nhttps = "{e.ip}:443"\npeer = "{e.ip}:7947"\ngossip = "{e.ip}:7946"
 {cluster}{cluster_extra}\nseeds = ["{fleet.origin.ip}:7946"]\ncontrol_plane = ["http://{fleet.origin.ip}:7900"]
-[[certificate]]\ncert = "{world.work}/cert.pem"\nkey = "{world.work}/key.pem"\n""")
+[[certificate]]\ncert = "{world.work}/cert.pem"\nkey = "{world.work}/key.pem"
+[traffic]\nbytes_per_s = {int(e.up_mbit * 125_000) if declares_uplinks else 0}\n""")
         yield world.start(e, f"{name}-{e.name}.log", programs / "edge-node", "--config", folder / f"{e.name}.toml")
     time.sleep(15)  # the nodes find and measure each other
 

@@ -55,7 +55,7 @@ pub fn peers_for<'a>(
                 distance_km: path.distance_km,
                 rtt_ms: path.rtt_ms(),
                 load: other.node.load,
-                score: path.cost().0 * (1.0 + load_factor(other.node.load)),
+                score: path.cost().0 * (1.0 + load_factor(other.node)),
                 why: path.explain(),
             }
         });
@@ -88,7 +88,7 @@ pub(crate) fn edges_for<'a>(
             https: placed.node.https_url().unwrap_or_default().to_owned(),
             distance_km: path.distance_km,
             load: placed.node.load,
-            score: path.cost().0 * (1.0 + load_factor(placed.node.load)),
+            score: path.cost().0 * (1.0 + load_factor(placed.node)),
         }
     });
     best_first(edges.collect(), limit, |edge| (edge.score, &edge.id))
@@ -303,7 +303,10 @@ mod tests {
         fn cost_grows_with_load_and_distance(km in 0.0..20_000f64, more in 0.0..1_000f64, n in any::<u32>()) {
             let cost = |km| NetworkPath { distance_km: Some(km), ..NetworkPath::default() }.cost().0;
             prop_assert!(cost(km) <= cost(km + more));
-            let load = |in_flight| load_factor(Load { in_flight, bytes_per_s: 0 });
+            let load = |in_flight| load_factor(&NodeInfo {
+                load: Load { in_flight, bytes_per_s: 0 },
+                ..NodeInfo::new("edge".parse().unwrap(), Role::Edge)
+            });
             prop_assert!(load(n) <= load(n.saturating_add(1)));
         }
     }

@@ -18,7 +18,11 @@ use cache::entry::{
     Entry,
     growing::{BodyError, Follower},
 };
-use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES, timeouts};
+use cluster::{
+    membership::node::{FAST_UPLINK, NodeId},
+    object::manifest::PIECE_BYTES,
+    timeouts,
+};
 use runtime::sync::locked;
 use state::Services;
 use tokio::{
@@ -60,6 +64,7 @@ struct SwarmState {
 struct Seat {
     id: NodeId,
     region: String,
+    uplink: u64,
     /// Whether the member has the whole object, and only sends.
     is_complete: bool,
     /// The assignments that it has yet to be told, at most two for each piece of its window.
@@ -88,6 +93,9 @@ impl Swarms {
                 .node(&id)
                 .map(|node| node.region.clone())
                 .unwrap_or_default(),
+            uplink: view
+                .node(&id)
+                .map_or(FAST_UPLINK, |node| node.compared_uplink()),
             id,
             is_complete: false,
             unsent: Vec::new(),
@@ -163,6 +171,9 @@ impl SwarmState {
                 .chain(is_near.then_some(SEED)),
         );
         self.seats.insert(number, seat);
+        let seats = self.seats.iter();
+        self.tracker
+            .set_uplinks(seats.map(|(number, seat)| (*number, seat.uplink)));
         Some(number)
     }
 

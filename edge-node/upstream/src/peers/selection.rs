@@ -66,10 +66,11 @@ impl Claim<'_> {
     /// Returns the expected cost of fetching `bytes` from the peer, in milliseconds: its distance and transfer time,
     /// multiplied by factors for load and failures.
     pub(super) fn score(&self, bytes: f64) -> f64 {
-        // Zero without a measurement, so that the peer is tried and its rate measured.
-        let rate = self.bytes_per_s;
+        // Zero without a measurement or an uplink, so that the peer is tried and its rate measured.
+        let uplink = self.distance.node.uplink().map(|rate| rate as f64);
+        let rate = self.bytes_per_s.into_iter().chain(uplink).reduce(f64::min);
         let transfer_ms = rate.map_or(0.0, |rate| bytes / rate.max(1.0) * 1e3);
-        let load = 1.0 + load_factor(self.distance.node.load);
+        let load = 1.0 + load_factor(&self.distance.node);
         let errors = 1.0 + ERRORS_WEIGHT * self.errors;
         let busy = match self.state {
             PeerState::Busy => BUSY_FACTOR,

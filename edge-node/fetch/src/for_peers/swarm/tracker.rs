@@ -1,7 +1,7 @@
 //! Decides which node of a swarm sends which piece to which other. No I/O: the caller reports events and the time.
 //!
 //! A node gets its next transfer when an earlier one has ended. So each uploads as much as its link carries, and no rate
-//! has to be known.
+//! has to be known. Only a member with a very slow uplink sends nothing, because all others would wait for its pieces.
 
 #[cfg(test)]
 mod model;
@@ -26,6 +26,8 @@ pub(super) const NODES_MAX: usize = NodeSet::CAPACITY;
 const UPLOADS_MIN: usize = 3;
 /// A node sends one less if its transfers take this multiple of the average time.
 const SLOW_FACTOR: f64 = 1.5;
+/// A member only receives if the median uplink is more than this multiple of its own.
+const MEDIAN_UPLINK_FACTOR: u64 = 4;
 /// The transfers that a member may always receive at once. A member that hangs occupies that many senders.
 const DOWNLOADS_MIN: usize = 10;
 /// The time over which a node's rate is measured.
@@ -70,6 +72,8 @@ pub(super) struct Tracker {
     /// The average time of a transfer.
     piece_time: Duration,
     late_margin: Duration,
+    /// The members that only receive.
+    receivers: NodeSet,
 }
 
 /// A node. The default value is a vacant number, which neither has nor wants a piece.
@@ -124,8 +128,8 @@ impl Tracker {
             nodes: vec![Node::default(); NODES_MAX],
             transfers: BTreeMap::new(),
             piece_time: PIECE_TIME_UNKNOWN,
-
             late_margin,
+            receivers: NodeSet::default(),
         }
     }
 
@@ -135,6 +139,17 @@ impl Tracker {
             self.nodes[member].neighbours.insert(neighbour);
             self.nodes[neighbour].neighbours.insert(member);
         }
+    }
+
+    /// Sets the uplinks of all members.
+    pub(super) fn set_uplinks(&mut self, uplinks: impl Iterator<Item = (usize, u64)>) {
+        let mut uplinks = Vec::from_iter(uplinks);
+        uplinks.sort_by_key(|(_, uplink)| *uplink);
+        let median = uplinks
+            .get(uplinks.len() / 2)
+            .map_or(0, |(_, uplink)| *uplink);
+        uplinks.retain(|(_, uplink)| uplink * MEDIAN_UPLINK_FACTOR < median);
+        self.receivers = uplinks.into_iter().map(|(member, _)| member).collect();
     }
 
     /// Records that a member has got the pieces before `next` outside the swarm.
@@ -236,6 +251,7 @@ impl Tracker {
                 {
                     copies.wanting.remove(transfer.to);
                     copies.receiving.insert(transfer.to);
+                    copies.receiving = copies.receiving - self.receivers;
                     capacities[transfer.from].uploads -= 1;
                     capacities[transfer.from].backlog += 1.0;
                     let receiver = &mut capacities[transfer.to];
@@ -279,9 +295,11 @@ impl Tracker {
             }
         }
         for (piece, copies) in &mut pieces {
-            copies.holders = (0..NODES_MAX)
+            let holders: NodeSet = (0..NODES_MAX)
                 .filter(|number| self.nodes[*number].has(*piece))
                 .collect();
+            copies.holders = holders - self.receivers;
+            copies.receiving = copies.receiving - self.receivers;
         }
         pieces
     }
@@ -363,10 +381,9 @@ impl Tracker {
             Some(Transfer { to, piece, from })
         });
         transfers.min_by_key(|&Transfer { to, from, .. }| {
-            self.link_time(from, to)
-                + self
-                    .upload_time(to)
-                    .mul_f64(BACKLOG_WEIGHT * (capacities[to].backlog + 1.0))
+            let backlog = BACKLOG_WEIGHT * (capacities[to].backlog + 1.0);
+            let time = self.link_time(from, to) + self.upload_time(to).mul_f64(backlog);
+            (self.receivers.contains(to), time)
         })
     }
 

@@ -52,6 +52,11 @@ impl Model {
             );
             tracker.set_window(member, WINDOW);
         }
+        tracker.set_uplinks(
+            members
+                .clone()
+                .map(|member| (member, (self.uplinks[member] * 1e6) as u64)),
+        );
         let start = Instant::now();
         let mut all = Vec::new();
 
