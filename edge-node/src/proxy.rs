@@ -5,7 +5,8 @@
 //! 3. [`Proxy::apply_access_rules`] applies the access checks. Those for misses follow in its [`Gate`], if it needs the origin.
 //! 4. [`Proxy::serve`] carries out the plan's action: this node's own response, a pass, or a lookup, for which a
 //!    [`VisitorSearch`](fetch::VisitorSearch) finds or fetches the object.
-//! 5. [`Proxy::finish`] turns an error into a response, and applies the site's response headers.
+//! 5. [`Proxy::admit_transfer`] takes the memory for a large body.
+//! 6. [`Proxy::finish`] turns an error into a response, and applies the site's response headers.
 //!
 //! A cacheable response is always read from an entry, complete or growing, so the same code delivers a hit, a miss and
 //! a coalesced request.
@@ -57,6 +58,11 @@ pub(crate) use self::{
     receive::purge_methods::is_purge,
 };
 use crate::{certificates::Certificates, config::Config, telemetry::records::Records};
+
+/// The memory of a response that its client reads slowly: chunks, TLS records and the kernel's send queue.
+const HTTP1_BYTES: u64 = 192 << 10;
+/// The same over HTTP/2 and HTTP/3, whose libraries hold a further chunk.
+const STREAM_BYTES: u64 = 256 << 10;
 
 /// The handler for client requests. A cloneable handle.
 #[derive(Clone)]
@@ -163,10 +169,6 @@ impl Proxy {
         let mut response = self.respond(request, connection).await;
         self.add_alt_svc(connection, version, response.headers_mut());
         response.body_mut().attach_guard(request_guard);
-        response.body_mut().limit_stall(
-            &self.services().cache.budget().stalled,
-            (version < Version::HTTP_2).then_some(connection),
-        );
         response
     }
 
@@ -234,6 +236,10 @@ impl Proxy {
         let mut gate = Gate::new(self, site_request, cookies);
         let result = match admitted {
             Ok(()) => self.serve(&mut gate, upgrade, body, has_body).await,
+            Err(error) => Err(error),
+        };
+        let result = match result {
+            Ok(response) => self.admit_transfer(&gate.request, response).await,
             Err(error) => Err(error),
         };
         if let Ok(response) = &result {
@@ -327,6 +333,23 @@ impl Proxy {
         }
         let body = body.filter(|_| has_body);
         self.pass(gate, body, &Miss::new(Fwd::Bypass)).await
+    }
+
+    /// Waits for the memory that the body of `response` needs on its way to the client.
+    async fn admit_transfer(
+        &self,
+        request: &SiteRequest,
+        mut response: Response<Payload>,
+    ) -> Result<Response<Payload>, ServeError> {
+        let bytes = if request.head.version < Version::HTTP_2 {
+            HTTP1_BYTES
+        } else {
+            STREAM_BYTES
+        };
+        let transfer = response.body().transfer(response.headers(), bytes);
+        let memory = self.fetcher().transfer_memory(transfer, request).await?;
+        response.body_mut().hold(memory);
+        Ok(response)
     }
 
     /// Stops interim responses, and returns the final response with the site's changes. An error `closes` the

@@ -33,6 +33,8 @@ pub enum Condition {
     Write,
     /// Work was dropped.
     Drop,
+    /// Requests are refused for lack of memory.
+    Full,
     /// Alerts are not delivered.
     Notify,
     /// The resolver gives no result for the subject.

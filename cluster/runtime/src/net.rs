@@ -234,6 +234,12 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 #[cfg(target_os = "linux")]
 const SAME_MACHINE_BYTES: usize = 1 << 20;
 
+/// Within this round trip, a receive buffer of this size carries more than 1 Gbit/s. The kernel would let it grow to
+/// several MiB with the first burst of a response, and the sender would then fill it for each slow visitor. Over longer
+/// paths, the buffer grows only as fast as the response is read.
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(1);
+const NEAR_RECEIVE_BYTES: usize = 128 << 10;
+
 /// Connects to an address. `segment_bytes` limits the segments in both directions.
 async fn connect_to(to: SocketAddr, segment_bytes: Option<u32>) -> io::Result<DialedStream> {
     let socket = tcp_socket(to)?;
@@ -245,8 +251,14 @@ async fn connect_to(to: SocketAddr, segment_bytes: Option<u32>) -> io::Result<Di
     stream.set_nodelay(true)?;
     // The probes also keep an idle connection in the tables of NAT routers and firewalls.
     SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+    let from = stream.local_addr().ok();
+    let round_trip = from.and_then(|from| RoundTrips::open().ok()?.of(from, to));
+    if round_trip.is_some_and(|time| time < NEAR_ROUND_TRIP) {
+        // The connection works with the kernel's own choice too.
+        let _ = SockRef::from(&stream).set_recv_buffer_size(NEAR_RECEIVE_BYTES);
+    }
     Ok(DialedStream {
-        from: stream.local_addr().ok(),
+        from,
         to: Some(to),
         stream: boxed(stream, to),
     })

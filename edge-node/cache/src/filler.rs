@@ -28,6 +28,7 @@ use crate::{
         meta::Meta,
         variants::{Variant, Variants},
     },
+    memory::transfers::TransferMemory,
     tiers::fill::{Fill, FillObserver, FillWaiter, Outcome, abandoned},
 };
 
@@ -46,6 +47,8 @@ pub struct Filler {
     /// The fill level of the body once it is shared, which decides which requests may wait for it; see
     /// [`set_reach`](crate::entry::growing::GrowingBody::set_reach).
     pub(super) body_reach: u8,
+    /// The memory for the body while it arrives.
+    memory: Option<TransferMemory>,
     concluded: bool,
 }
 
@@ -65,6 +68,7 @@ impl Filler {
             dropped: Vec::new(),
             fill,
             body_reach: 0,
+            memory: None,
             concluded: false,
         }
     }
@@ -85,6 +89,11 @@ impl Filler {
     /// [`set_reach`](crate::entry::growing::GrowingBody::set_reach). By default the body waits for no other fill.
     pub fn set_body_reach(&mut self, reach: u8) {
         self.body_reach = reach;
+    }
+
+    /// Holds `memory` for as long as the body needs it.
+    pub fn hold(&mut self, memory: Option<TransferMemory>) {
+        self.memory = memory;
     }
 
     /// Returns an observer of this fill's outcome that does not count as a waiter.

@@ -6,8 +6,7 @@
 //! objects.
 
 pub mod budget;
-pub mod fill_queue;
-pub mod stalled;
+pub mod transfers;
 
 use std::{
     sync::{

@@ -8,6 +8,7 @@ pub(crate) mod last_hop;
 pub(crate) mod origin_request;
 pub(crate) mod outage;
 mod paused_folders;
+pub(crate) mod runs;
 mod slicing;
 mod trial;
 mod verification;
@@ -19,7 +20,11 @@ use sites::rules::access::Verdict;
 use state::Services;
 use upstream::origin::queue::OriginSlot;
 
-use cache::{entry::Entry, policy::refusals::Refusals};
+use cache::{
+    entry::Entry,
+    memory::transfers::{Transfer, TransferMemory},
+    policy::refusals::Refusals,
+};
 use runtime::{log_limit::LogLimit, request_error::ServeError};
 use tokio::sync::Semaphore;
 
@@ -29,6 +34,7 @@ use self::{
     duplicates::Duplicates,
     outage::Outages,
     paused_folders::PausedFolders,
+    runs::Runs,
 };
 use super::{
     invalidation::Invalidation,
@@ -49,6 +55,7 @@ pub struct Fetcher {
     pub(super) paused_folders: PausedFolders,
     pub(super) playlists: PlaylistReader,
     pub(super) viewers: Viewers,
+    pub(super) runs: Runs,
     /// The slot that allows one probe for a purged object at a time.
     pub(super) purge_probe_slot: Semaphore,
     /// The rate limit for warnings about edges that fetched a body that does not match its digest.
@@ -61,6 +68,8 @@ pub struct Fetcher {
 pub struct FetcherConfig {
     /// Maximum number of concurrent fills.
     pub fills: usize,
+    /// The memory for the admission of transfers.
+    pub transfer_bytes: u64,
     /// The share of objects from other nodes that is audited.
     pub audits: Share,
     /// Checks whether an address belongs to a single client, which then gets only its share of an origin's slots.
@@ -72,7 +81,12 @@ impl Fetcher {
     pub fn new(services: Services, config: FetcherConfig, refusals: Refusals) -> Self {
         let services = Arc::new(services);
         Self {
-            admission: Admission::new(services.clone(), config.fills, config.is_one_client),
+            admission: Admission::new(
+                services.clone(),
+                config.fills,
+                config.transfer_bytes,
+                config.is_one_client,
+            ),
             takedowns: TakedownCheck(services.clone()),
             outages: Outages::default(),
             duplicates: Duplicates::default(),
@@ -82,6 +96,7 @@ impl Fetcher {
             paused_folders: PausedFolders::default(),
             playlists: PlaylistReader::default(),
             viewers: Viewers::default(),
+            runs: Runs::default(),
             purge_probe_slot: Semaphore::new(1),
             digest_mismatch_log: LogLimit::default(),
             unsigned_object_log: LogLimit::default(),
@@ -105,6 +120,15 @@ impl Fetcher {
     /// Acquires a slot at the site's origins, queueing if necessary.
     pub async fn origin_slot(&self, request: &SiteRequest) -> Result<OriginSlot, ServeError> {
         self.admission.origin_slot(request).await
+    }
+
+    /// Acquires the memory for the `transfer` of a response to `request`, queueing if necessary.
+    pub async fn transfer_memory(
+        &self,
+        transfer: Option<Transfer>,
+        request: &SiteRequest,
+    ) -> Result<Option<TransferMemory>, ServeError> {
+        self.admission.memory(transfer, Some(request)).await
     }
 
     /// Waits briefly for running fills to finish, then refuses new ones.

@@ -16,6 +16,7 @@
 mod detach_on_drop;
 mod next_source;
 mod origin;
+mod origin_slices;
 mod peer_copy;
 mod peer_slices;
 mod peers;
@@ -342,9 +343,13 @@ impl Fill {
     }
 
     /// Shares and stores `object`. The checks of other nodes' copies follow, because they compare them with it.
-    async fn store(self: Box<Self>, object: Object, is_from_origin: bool) {
+    async fn store(mut self: Box<Self>, object: Object, is_from_origin: bool) {
         let fetcher = &self.fetcher;
         let request = &self.request;
+        match (fetcher.admission.memory(object.transfer(), Some(request))).await {
+            Ok(memory) => self.filler.hold(memory),
+            Err(error) => return self.filler.fail(error),
+        }
         if let Some(since) = self.upstream_since
             && self.is_own_miss()
             && object.head.status.is_success()

@@ -44,6 +44,7 @@ pub use self::{
     audit::{Auditor, Forgeries},
     fetcher::{
         Fetcher, FetcherConfig,
+        admission::transfer_of,
         origin_request::{UpstreamResponse, origin_error},
     },
     fill::mark_if_conditions_ignored,

@@ -7,10 +7,12 @@
 //! (RFC 9110 §13.1.5, RFC 9111 §3.4). Otherwise the rest of the range comes from the origin in one request.
 
 pub(crate) mod first_range;
+mod rest;
 pub(crate) mod unreadable;
 
 use std::{
     collections::VecDeque,
+    mem,
     ops::Range,
     sync::{
         Arc,
@@ -21,32 +23,26 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use cache::{
-    Source,
-    deliver::{self, Content, cache_status::Fwd, range},
+    Cache, Source,
+    deliver::{self, Content, cache_status::Fwd},
     entry::{Body, Entry, growing::BodyError},
     key,
-    policy::{
-        self,
-        part::{Extent, Part},
-        validator,
-        version::whole_length,
-    },
-    tiers::body_reader::{self, BodyReader, BodyStream},
+    memory::budget::Reservation,
+    policy::{part::Part, validator},
+    tiers::body_reader::{BodyReader, BodyStream},
 };
 use cluster::object::{key::Key, manifest::PIECE_BYTES};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderName, StatusCode, header};
-use http_body_util::BodyExt as _;
 use runtime::request_error::{Kind, ServeError};
 use tokio::{
     task::JoinHandle,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tracing::{debug, info};
 
 use crate::{
-    fetcher::{Fetcher, origin_request::UpstreamResponse},
-    fill::version::changed_error,
+    fetcher::{Fetcher, origin_request::UpstreamResponse, runs},
     lookup::{Found, Search, delivery::DeliveryInfo},
     player::Player,
     request::{
@@ -64,9 +60,6 @@ const TRIES: u32 = 3;
 const UNRESERVED_BYTES_MAX: u64 = 128 << 10;
 /// Backoff step: the first retry waits this long, the second twice as long.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum origin requests for the rest of a range. Servers behind a load balancer may have different ETags for the
-/// same file, and only the one that sent the first slice can continue it.
-const REST_REQUESTS_MAX: u32 = 16;
 /// The digest of one response's bytes (RFC 9530 §2), which no longer applies once slices are joined.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
 
@@ -99,6 +92,17 @@ fn object_of(slice: &Entry, key: Key, length: u64) -> Entry {
     Entry::new(key, 0, head, empty, slice.from.clone())
 }
 
+/// Reserves the memory for a whole slice that waits to be sent. One that `is_cached` takes nothing from cold transfers.
+fn reserve_slice(cache: &Cache, is_cached: bool) -> Option<Reservation> {
+    let budget = cache.budget();
+    let share = if is_cached {
+        &budget.readers
+    } else {
+        &budget.slices
+    };
+    share.reserve(PIECE_BYTES as u64)
+}
+
 /// Derives the cache status of a range request from that of its first slice.
 fn range_delivery(slice: DeliveryInfo, fwd: Fwd) -> DeliveryInfo {
     DeliveryInfo {
@@ -124,6 +128,8 @@ pub struct Slices {
     peer_file: SharedPeerFile,
     /// The slice that was fetched early to compare versions, and its source. Its bytes do not count as a cache hit.
     early: Option<(u32, Source)>,
+    /// Whether the client reads too slowly to keep an origin's response open.
+    is_slow: bool,
 }
 
 /// The result of [`Slices::fetch`].
@@ -154,6 +160,8 @@ pub struct SlicedResponse {
     pub source: Source,
     /// The body, unless the response has none.
     pub body: Option<SlicedBody>,
+    /// Whether this edge has all slices of the body.
+    pub is_cached: bool,
 }
 
 /// The body of a [`SlicedResponse`], before it is opened.
@@ -202,6 +210,7 @@ struct SliceStream {
     /// The bytes of the slice that is being delivered; `piece` is the slice's index.
     current: BodyStream,
     piece: u32,
+    piece_began: Instant,
     /// Whether `current` is the whole rest of the range instead of one slice.
     is_rest: bool,
     /// Number of retries left for a slice that ends early.
@@ -220,6 +229,7 @@ impl Slices {
             mode: miss.range_mode,
             peer_file: miss.peer_file.clone().unwrap_or_default(),
             early: None,
+            is_slow: false,
         }
     }
 
@@ -311,6 +321,7 @@ impl Slices {
             first,
             delivery: range_delivery(delivery, fwd),
             source,
+            is_cached: self.fetcher.has_slices(request.object.key, pieces),
             body: range.map(|range| SlicedBody {
                 object,
                 range,
@@ -324,12 +335,13 @@ impl Slices {
     fn fetch_missing_now(&self, pieces: Range<u32>) -> bool {
         let request = &self.request;
         let services = &self.fetcher.services;
-        if !services
-            .upstream
-            .peers
-            .holders(request.object.key)
-            .is_empty()
-        {
+        let has_whole = services.cache.growing_entry(request.object.key).is_some()
+            || !services
+                .upstream
+                .peers
+                .holders(request.object.key)
+                .is_empty();
+        if has_whole {
             return true;
         }
         let is_missing = |piece: &u32| {
@@ -419,7 +431,12 @@ impl Slices {
     /// Fails if the fetch fails or the object is taken down.
     async fn slice(&self, piece: u32) -> Result<Found, ServeError> {
         let fetcher = &self.fetcher;
-        let mut request = self.request.for_slice(piece, &fetcher.services);
+        let length = (fetcher.services.cache).recorded_length(self.request.object.key);
+        let wanted = slices_of(self.request.slice_inputs(self.mode), length);
+        let end = wanted
+            .filter(|wanted| wanted.contains(&piece) && !self.is_slow)
+            .map_or(piece, |wanted| wanted.end);
+        let mut request = self.request.for_first_slice(piece..end, &fetcher.services);
         request.check_purge_state().await;
         let request = Arc::new(request);
         let mut search = Search::new(fetcher, &request);
@@ -480,7 +497,7 @@ impl SlicedRange {
         let offset = bytes_of(piece, self.length()).start;
         let Range { start, end } = self.of_piece(piece);
         let cache = &self.slices.fetcher.services.cache;
-        let memory = cache.budget().slices.reserve(PIECE_BYTES as u64);
+        let memory = reserve_slice(cache, fetched_from.is_none());
         let end = if memory.is_some() {
             end
         } else {
@@ -553,6 +570,8 @@ impl SlicedRange {
                 Err(error) if error.kind == Kind::Blocked => {
                     return Err(BodyError::other(error.detail));
                 }
+                // This response has the memory for the origin's.
+                Err(error) if error.kind == Kind::Overloaded => return Ok(None),
                 Err(error) => failed = Some(error.detail),
             }
             if attempt < TRIES {
@@ -562,58 +581,29 @@ impl SlicedRange {
         failed.map_or(Ok(None), |detail| Err(BodyError::other(detail)))
     }
 
-    /// Requests the rest of the range from the origin, for this client only. It must be of the same version.
+    /// Returns the rest of the range from the origin, or else from the whole file.
     async fn fetch_rest(&self) -> Result<BodyStream, BodyError> {
-        let fetcher = &self.slices.fetcher;
-        let stored = &self.object.head.headers;
-        let range = self.range.clone();
-        let of = self.length();
-        let condition = validator::range_condition(stored).ok_or_else(changed_error)?;
-        let request = self.slices.request.for_slice(self.first, &fetcher.services);
-        let mut headers = fetcher.whole_object_headers(&request);
-        headers.insert(header::RANGE, range::header_value(&range, of));
-        headers.insert(header::IF_RANGE, condition);
-        let wanted = Part { range, of };
-        let mut errors = 0;
-        for _ in 0..REST_REQUESTS_MAX {
-            let sent = fetcher.request_origin(&request, headers.clone());
-            let response = sent.await.map_err(|e| BodyError::other(e.detail))?.message;
-            let status = response.status();
-            if policy::is_error(status) && errors < TRIES {
-                // The requests for slices may still count towards the origin's limit.
-                drop(response);
-                errors += 1;
-                sleep(PAUSE * errors).await;
-                continue;
-            }
-            let received = response.headers();
-            if status.is_success() && !validator::same_strong_validator(stored, received) {
-                // This server has another version. Dropping its response closes the connection, so a retry may reach
-                // another server behind the load balancer.
-                continue;
-            }
-            let sent = match Extent::of(status, received) {
-                Extent::Part(part) if part == wanted => part.range,
-                // The origin may have ignored the range.
-                Extent::Whole(_)
-                    if matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT)
-                        && whole_length(received) == Some(of) =>
-                {
-                    0..of
-                }
-                _ => {
-                    let detail =
-                        format!("origin responded with {status} instead of the rest of a range");
-                    return Err(BodyError::other(detail));
-                }
-            };
-            let body = response.into_body().into_data_stream();
-            let body = body.map_err(BodyError::other);
-            let range = wanted.range.start - sent.start..wanted.range.end - sent.start;
-            let body = body_reader::trim(Box::pin(body), range);
-            return Ok(self.counted(Source::Origin, BodyReader::Stream(body)));
-        }
-        Err(changed_error())
+        let wanted = Part {
+            range: self.range.clone(),
+            of: self.length(),
+        };
+        let Slices {
+            fetcher, request, ..
+        } = &self.slices;
+        let error = match rest::fetch(fetcher, request, &self.object.head.headers, wanted).await {
+            Ok(body) => return Ok(self.counted(Source::Origin, BodyReader::Stream(body))),
+            Err(error) => error,
+        };
+        // The request's permission may have expired, while a fill of the whole file needs it no longer.
+        let cache = &fetcher.services.cache;
+        let whole = cache
+            .arriving_or_stored(request.object.key, &request.head.headers)
+            .await;
+        let whole = whole
+            .filter(|whole| is_same_version(whole, &self.object))
+            .ok_or(error)?;
+        let body = request.open(&whole, self.range.clone(), cache, &self.from_disk)?;
+        Ok(body.into_stream())
     }
 }
 
@@ -624,6 +614,7 @@ impl SliceStream {
             wanted,
             current,
             piece: pieces.start,
+            piece_began: Instant::now(),
             is_rest: false,
             tries: TRIES,
             ahead: VecDeque::new(),
@@ -637,8 +628,13 @@ impl SliceStream {
     /// Starts fetching the next slices. The look-ahead grows the longer the client keeps reading, and ends while memory is short.
     fn look_ahead(&mut self) {
         let delivered = (self.piece - self.wanted.first) as usize;
-        let budget = self.wanted.slices.fetcher.services.cache.budget();
-        let count = if budget.slices.reserve(PIECE_BYTES as u64).is_some() {
+        let slices = &self.wanted.slices;
+        let cache = &slices.fetcher.services.cache;
+        let is_cached = !cache.is_absent(key::slice_key(
+            slices.request.object.key,
+            self.unrequested.start,
+        ));
+        let count = if reserve_slice(cache, is_cached).is_some() {
             AHEAD_MAX.min(delivered + 1)
         } else {
             delivered.min(1)
@@ -683,6 +679,8 @@ impl SliceStream {
                 }
                 Some(Err(_)) | None => {
                     self.piece += 1;
+                    let began = mem::replace(&mut self.piece_began, Instant::now());
+                    self.wanted.slices.is_slow = began.elapsed() > runs::IDLE_MAX / 2;
                     self.look_ahead();
                     let next = self.ahead.front_mut()?.await;
                     self.ahead.pop_front();

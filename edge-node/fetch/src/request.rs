@@ -381,10 +381,14 @@ impl SiteRequest {
     }
 
     /// Turns this request into a request for one slice of its object.
-    pub(crate) fn select_slice(&mut self, piece: u32, cache: &Cache) {
+    pub(crate) fn select_slice(&mut self, piece: u32, wanted_end: u32, cache: &Cache) {
         let whole = self.object.key;
         self.object.key = key::slice_key(whole, piece);
-        self.object.slice = Some(Slice { piece, whole });
+        self.object.slice = Some(Slice {
+            piece,
+            whole,
+            wanted_end,
+        });
         self.object.changed_ms = cache.changed_ms(whole);
     }
 

@@ -86,6 +86,9 @@ impl<'a> VisitorSearch<'a> {
             }
             return Ok(Some(Found::Unconfirmed));
         }
+        if self.is_likely_personal() {
+            return Ok(Some(Found::Pass));
+        }
         let cache = &fetcher.services.cache;
         // No fill is registered for the whole object, so that no request waits for one that never starts.
         if self.prefers_slices()
@@ -93,9 +96,6 @@ impl<'a> VisitorSearch<'a> {
             && !request.is_in_passing_group(cache)
         {
             return Ok(Some(self.try_slices()));
-        }
-        if self.is_likely_personal() {
-            return Ok(Some(Found::Pass));
         }
         let (role, stale) = match self.search.look_up().await {
             Lookup::Fresh(entry, permit) => {

@@ -241,12 +241,6 @@ impl Connection {
         self.responses.begin()
     }
 
-    /// Aborts the connection, because its client does not read.
-    pub fn abort_slow_reader(&self) {
-        self.set_flood(Flood::SlowReader);
-        self.close_and_abort();
-    }
-
     /// Marks the connection as a tunnel, which carries no HTTP and is not scanned. Call it before returning the 101.
     pub fn set_tunnel(&self) {
         self.is_tunnel.store(true, Ordering::Release);

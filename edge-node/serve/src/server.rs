@@ -1,6 +1,7 @@
 //! Serves one connection: HTTP/1.1 with hyper, and [HTTP/2](http2) with h2.
 
 pub(crate) mod http2;
+mod paced_body;
 
 use std::{
     convert::Infallible,
@@ -14,6 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use http::{Request, Response};
 use hyper::{
     body::Incoming,
@@ -27,6 +29,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
+use self::paced_body::PacedBody;
 use super::{
     connection::{Connection, ConnectionInfo, NotHttp, OpenedConnection},
     fast_path::FastPath,
@@ -168,7 +171,8 @@ impl<F> Server<F> {
             Ok(false) if must_be_http2 => Err("no HTTP/2 preface (RFC 9113 §3.4)".into()),
             Ok(_) => {
                 let service = service_fn(move |request: Request<Incoming>| {
-                    service.call(request.map(Into::into))
+                    let responding = service.call(request.map(Into::into));
+                    responding.map_ok(|response| response.map(PacedBody::new))
                 });
                 http1 = Box::pin(
                     self.http1

@@ -22,6 +22,8 @@ const PROGRAM_BYTES: u64 = 128 << 20;
 const STEERING_BYTES: u64 = 12 << 20;
 /// Minimum memory for the tables of all disks: enough for 300,000 objects.
 const TABLE_BYTES_MIN: u64 = 16 << 20;
+/// Minimum memory for transfers: enough for the files of a few pages.
+const TRANSFER_BYTES_MIN: u64 = 32 << 20;
 /// Maximum number of volumes. Each lookup checks them all.
 const VOLUMES_MAX: usize = 64;
 
@@ -105,6 +107,19 @@ impl CacheSection {
         }
     }
 
+    /// Returns the memory for the admission of transfers: most of what the tier, the program and the other work leave.
+    pub(crate) fn transfer_bytes(&self) -> u64 {
+        let left = self.bytes_left();
+        (left - left / 8).max(TRANSFER_BYTES_MIN)
+    }
+
+    /// Returns the memory of the machine besides the tier and the program.
+    fn bytes_left(&self) -> u64 {
+        let total = memory::total_bytes().unwrap_or(u64::MAX);
+        // A tier that is too large for the machine is a mistake, which must not cost the objects on disk.
+        (total - self.memory.0.min(total / 2)).saturating_sub(PROGRAM_BYTES)
+    }
+
     /// Returns the size of the memory tier. A name server takes up to a quarter of it for its steering table.
     pub(crate) fn tier_bytes(&self, is_name_server: bool) -> u64 {
         if is_name_server {
@@ -138,9 +153,7 @@ impl CacheSection {
     /// Returns the memory for the table of a disk of `size`. All tables get a third of what the machine has left,
     /// because loading one takes almost three times its size.
     pub(crate) fn table_bytes(&self, size: Bytes) -> u64 {
-        let total = memory::total_bytes().unwrap_or(u64::MAX);
-        // A tier that is too large for the machine is a mistake, which must not cost the objects on disk.
-        let left = (total - self.memory.0.min(total / 2)).saturating_sub(PROGRAM_BYTES);
+        let left = self.bytes_left();
         let share = size.0 as f64 / self.disk_bytes() as f64;
         ((left / 3).max(TABLE_BYTES_MIN) as f64 * share) as u64
     }

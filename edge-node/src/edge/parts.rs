@@ -91,6 +91,7 @@ impl Parts {
         let current = self.config.clone();
         let fetcher_config = FetcherConfig {
             fills: config.limits.fills,
+            transfer_bytes: config.cache.transfer_bytes(),
             audits: config.peer.audits,
             is_one_client: Box::new(move |address| current.load().is_one_client(address)),
         };
@@ -189,9 +190,14 @@ impl Parts {
             self.reports.is_some(),
         ));
         tasks.spawn_boxed(self.floods.clone().run_logger());
-        tasks.spawn_boxed(self.cache.budget().stalled.clone().run());
         if let Some(membership) = membership {
             self.spawn_cluster_workers(membership, &mut tasks);
+            tasks.spawn_boxed(workers::uplink::run(
+                self.config.clone(),
+                upstream.peers.clone(),
+                self.metrics.clone(),
+                membership.clone(),
+            ));
         }
         tasks.spawn_boxed(certificates.clone().run());
         tasks.spawn_boxed(workers::publish::run(

@@ -25,7 +25,7 @@ async fn buffering_edge() -> (WireOrigin, Cluster, Wire) {
     let rules = "body_max = '4MiB'\nbuffer = true\nrule = [{ path = '/live/', buffer = false }]";
     let plan = Plan::standalone(&origin.url()).site(|site| apply_rules(site, rules));
     let cluster = started(plan).await;
-    let client = Wire::open_narrow(cluster.edges[0].http).await.unwrap();
+    let client = Wire::open(cluster.edges[0].http).await.unwrap();
     (origin, cluster, client)
 }
 

@@ -5,6 +5,7 @@ mod disk;
 mod memory;
 mod permissions;
 mod pieces;
+mod runs;
 
 use std::{
     ops::Range,
@@ -80,6 +81,7 @@ impl Fixture {
             .into()
         });
         let default = Plan::new(3, &origin.url())
+            .clock(origin.clock())
             .site(|site| site.shield = None)
             .edge_setting("peer", "audits", 0);
         Self {

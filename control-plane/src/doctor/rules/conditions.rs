@@ -23,6 +23,10 @@ fn finding(node: &str, active: &ActiveCondition) -> Finding {
         Condition::Apply => ("cannot apply", "Undo the change, or upgrade the node"),
         Condition::Write => ("cannot write", "Check free space and permissions"),
         Condition::Drop => ("has dropped", "Fix the cause, or more will be lost"),
+        Condition::Full => (
+            "is full, and refuses",
+            "Add memory or edges, or lower `cache.memory`",
+        ),
         Condition::Notify => ("cannot notify", "Check `webhook.url` and `webhook.format`"),
         Condition::Resolve => ("cannot resolve", "Check its resolver, in /etc/resolv.conf"),
         Condition::Crash => ("keeps restarting", "Check its memory limit and `dmesg`"),

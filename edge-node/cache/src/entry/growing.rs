@@ -32,13 +32,16 @@ use tokio::{
     time::{Duration, timeout},
 };
 
-use crate::{locked, store::PieceRef};
+use crate::{
+    locked,
+    memory::{budget::Reservation, transfers::TransferMemory},
+    store::PieceRef,
+};
 
-/// Finished pieces that may wait for the disk, per fill: enough to hide one slow write, small
-/// enough that a thousand fills of large bodies do not fill the memory.
+/// Finished pieces that may wait for the disk, per fill: enough to hide one slow write.
 pub(crate) const UNWRITTEN_PIECES_MAX: usize = 4;
-/// Pieces kept in memory for readers of a body that is not stored.
-const WINDOW_PIECES: usize = 4;
+/// Pieces kept in memory for readers of a body that is not stored; only one while memory is short.
+pub(crate) const WINDOW_PIECES: usize = 4;
 /// How long a reader of such a body may hold up the others.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
@@ -51,9 +54,6 @@ pub enum BodyError {
     /// A part of the body that a reader still needed is no longer in memory or on disk.
     #[error("part of the body is no longer available")]
     Gone,
-    /// The reader read nothing while memory was short.
-    #[error("the client stopped reading while memory was short")]
-    Stalled,
     /// The fill's task ended without a result.
     #[error("the fill was abandoned")]
     Abandoned,
@@ -80,7 +80,7 @@ pub struct GrowingBody {
     state: Mutex<State>,
     /// Signalled on every change that a reader could wait for.
     changed: watch::Sender<()>,
-    /// Notified when a reader moves on or leaves; a fill without storage or memory waits for it.
+    /// Notified when a reader moves on or leaves; a fill without storage waits for it.
     reader_advanced: Notify,
     trailers: OnceLock<HeaderMap>,
     author: OnceLock<Option<Arc<Author>>>,
@@ -103,13 +103,26 @@ struct State {
     /// The position of each reader, by reader ID.
     followers: HashMap<u64, u64>,
     next_follower: u64,
-    /// Whether finished pieces no longer go to the store.
-    unstored: bool,
+    /// Set once finished pieces no longer go to the store.
+    window: Option<Window>,
     /// The offset from which bytes are withheld from readers until the body ends successfully.
     withheld: Option<u64>,
 }
 
+/// The memory for the pieces of a body that is not stored. They may outlast its fill.
+pub(crate) struct Window {
+    pub(crate) _first: Option<TransferMemory>,
+    /// The memory for the rest of [`WINDOW_PIECES`].
+    pub(crate) further: Option<Reservation>,
+}
+
 impl State {
+    /// Returns the number of finished pieces that may wait for readers.
+    fn window_pieces(&self) -> usize {
+        let is_small = (self.window.as_ref()).is_some_and(|window| window.further.is_none());
+        if is_small { 1 } else { WINDOW_PIECES }
+    }
+
     /// Returns how many bytes a reader at `position` may read before it reaches the withheld ones.
     fn allowed_from(&self, position: u64) -> usize {
         let withheld = self.withheld.filter(|_| self.end != Some(Ok(())));
@@ -365,8 +378,8 @@ impl GrowingBody {
     }
 
     /// Stops storing: from now on, finished pieces stay in memory only until all readers have passed them.
-    pub fn stop_storing(&self) {
-        locked(&self.state).unstored = true;
+    pub(crate) fn stop_storing(&self, window: Window) {
+        locked(&self.state).window.get_or_insert(window);
     }
 
     /// Returns how many bytes have arrived beyond the position of the furthest reader.
@@ -375,32 +388,11 @@ impl GrowingBody {
         self.length().saturating_sub(first.unwrap_or(0))
     }
 
-    /// Waits until a reader has all bytes that have arrived.
-    pub(crate) async fn wait_for_demand(&self) {
-        while self.lead() > 0 {
-            self.reader_advanced.notified().await;
-        }
-    }
-
     /// Waits until the body has had a reader.
     pub(crate) async fn wait_for_first_reader(&self) {
         while locked(&self.state).next_follower == 0 {
             self.reader_advanced.notified().await;
         }
-    }
-
-    /// Returns each reader's share of the pieces that stay in memory for the readers.
-    pub(crate) fn bytes_per_reader(&self) -> u64 {
-        let state = locked(&self.state);
-        if !state.unstored && state.end.is_none() {
-            return 0;
-        }
-        let last_pieces = state.done.iter().rev().take(WINDOW_PIECES);
-        let bytes = last_pieces.map(|piece| match piece {
-            Piece::Memory(bytes) => bytes.len(),
-            Piece::Disk(..) | Piece::Gone => 0,
-        });
-        (bytes.sum::<usize>() / state.followers.len().max(1)) as u64
     }
 
     /// Waits until there is room in memory for another piece of a body that is not stored. `false` when no readers are
@@ -413,11 +405,11 @@ impl GrowingBody {
             let length = self.length();
             let mut state = locked(&self.state);
             let readable = length.min(state.withheld.unwrap_or(length));
+            let window = state.window_pieces();
             let followers = &mut state.followers;
             if followers.values().any(|position| *position >= readable) {
-                followers.retain(|_, position| {
-                    piece_index(*position) + WINDOW_PIECES > piece_index(length)
-                });
+                followers
+                    .retain(|_, position| piece_index(*position) + window > piece_index(length));
             }
         }
     }
@@ -440,7 +432,7 @@ impl GrowingBody {
                     .iter()
                     .filter(|p| matches!(p, Piece::Memory(_)))
                     .count();
-                if kept < WINDOW_PIECES {
+                if kept < state.window_pieces() {
                     return true;
                 }
             }
@@ -641,7 +633,7 @@ impl Drop for Follower {
     fn drop(&mut self) {
         let mut state = locked(&self.body.state);
         state.followers.remove(&self.number);
-        if state.unstored && state.followers.is_empty() && state.end.is_none() {
+        if state.window.is_some() && state.followers.is_empty() && state.end.is_none() {
             // A closed response may refer to this body for long, for its trailers.
             state.done.fill_with(|| Piece::Gone);
         }
@@ -659,7 +651,6 @@ mod tests {
         let body = GrowingBody::new(0);
         let mut stalled = body.follow(0).unwrap();
         let mut other = body.follow(0).unwrap();
-        body.stop_storing();
         for _ in 0..WINDOW_PIECES {
             body.push(vec![0; PIECE_BYTES].into());
             body.finish_piece();

@@ -21,10 +21,10 @@ use super::{Filler, pace::Pace, stored_body, whole::storable};
 use crate::{
     entry::{
         Body, Entry, Head, Provenance,
-        growing::{BodyError, GrowingBody, UNWRITTEN_PIECES_MAX},
+        growing::{BodyError, GrowingBody, UNWRITTEN_PIECES_MAX, WINDOW_PIECES, Window},
         meta::Meta,
     },
-    memory::{Item, budget::Reservation},
+    memory::Item,
     sharing::Admitted,
     store::{IN_DIGEST, Store, new_object_id},
     tiers::fill::Outcome,
@@ -32,8 +32,6 @@ use crate::{
 
 /// Maximum bytes that are checked against a digest inline; more go to a blocking thread.
 const CHECK_INLINE_MAX: usize = 32 << 10;
-/// A body needs no memory from the budget up to this size, so that a page's files never wait behind downloads.
-const UNRESERVED_BYTES_MAX: u64 = 256 << 10;
 /// How long a body that is not stored waits for its first reader.
 const FIRST_READER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -50,23 +48,12 @@ pub struct BodyWriter {
     storing: bool,
     stored_bytes_max: u64,
     pace: Option<Pace>,
-    memory: FillMemory,
     /// Set once the last piece is closed; holds the body if that is its only piece.
     closed: Option<SinglePiece>,
     /// The check of the body against the digests in its headers.
     check: Option<Box<Check>>,
     /// The node that fetched the body, and its author, if they differ from those in the head.
     authorship: Option<(NodeId, Option<Arc<Author>>)>,
-}
-
-/// The memory for the bytes that a [`BodyWriter`] has not stored yet.
-enum FillMemory {
-    /// The growing piece has yet to pass the [queue](crate::memory::fill_queue).
-    Needed,
-    /// The growing piece has passed it.
-    Piece(Option<Reservation>),
-    /// The source has memory for all pieces.
-    Source,
 }
 
 /// The bytes of a body that has at most one piece; `None` if it has more.
@@ -100,7 +87,6 @@ impl Filler {
             disk: None,
             unwritten: Arc::new(Semaphore::new(UNWRITTEN_PIECES_MAX)),
             storing: true,
-            memory: FillMemory::Needed,
             stored_bytes_max: u64::MAX,
             closed: None,
             check: None,
@@ -120,39 +106,7 @@ impl BodyWriter {
         self.stored_bytes_max = bytes;
     }
 
-    /// Records that the source has reserved the memory for its pieces.
-    pub fn use_memory_of_source(&mut self) {
-        self.memory = FillMemory::Source;
-    }
-
-    /// Waits for the memory for the growing piece of a body that is about to have `length` bytes.
-    async fn reserve_piece(&mut self, length: u64) {
-        let declared = self.entry.head.length;
-        if matches!(self.memory, FillMemory::Needed)
-            && declared.unwrap_or(length) > UNRESERVED_BYTES_MAX
-        {
-            let bytes = declared.unwrap_or(u64::MAX).min(PIECE_BYTES as u64);
-            let admitting = self
-                .filler
-                .cache
-                .budget()
-                .fills
-                .admit(bytes, self.growing.wait_for_demand());
-            self.memory = FillMemory::Piece(Box::pin(admitting).await);
-        }
-    }
-
-    /// Takes the reservation of the piece that has just been finished.
-    fn take_reservation(&mut self) -> Option<Reservation> {
-        let FillMemory::Piece(reservation) = &mut self.memory else {
-            return None;
-        };
-        let reservation = reservation.take();
-        self.memory = FillMemory::Needed;
-        reservation
-    }
-
-    /// Appends `bytes`. Waits for memory, when the disk is behind, or, for a body that is not stored, when the slowest reader is. A
+    /// Appends `bytes`. Waits when the disk is behind, or, for a body that is not stored, when the slowest reader is. A
     /// film also keeps its [`Pace`].
     ///
     /// # Errors
@@ -175,8 +129,6 @@ impl BodyWriter {
             if self.growing.piece_space() == 0 {
                 self.finish_piece().await?;
                 self.keep_pace().await;
-            } else {
-                self.reserve_piece(length).await;
             }
         }
         Ok(())
@@ -297,7 +249,6 @@ impl BodyWriter {
         bytes: Bytes,
         hash: PieceHash,
     ) -> Result<(), BodyError> {
-        let reservation = self.take_reservation();
         self.hashes.push(hash);
         if self.check.is_some() {
             self.add_to_check(vec![bytes.clone()]).await;
@@ -309,7 +260,6 @@ impl BodyWriter {
             self.stop_storing();
         }
         if !self.storing {
-            drop(reservation);
             let _ = timeout(FIRST_READER_TIMEOUT, self.growing.wait_for_first_reader()).await;
             return if self.growing.wait_for_window().await {
                 Ok(())
@@ -330,6 +280,9 @@ impl BodyWriter {
         let unwritten = self.unwritten.clone();
         let memory = &cache.shared.memory;
         memory.insert_piece(object, index, bytes.clone());
+        let reservation = cache.budget().fills.reserve(bytes.len() as u64);
+        let has_memory = reservation.is_some();
+        let disk = store.clone();
         runtime::spawn(async move {
             let _held = (slot, reservation);
             match store.append_piece(object, index, bytes).await {
@@ -342,7 +295,18 @@ impl BodyWriter {
                 }
             }
         });
+        // Without memory of its own, this piece must be on disk before the next one begins.
+        if !has_memory && disk.wait_for_readers(self.all_written()).await != Some(true) {
+            self.unwritten.close();
+            self.stop_storing();
+        }
         Ok(())
+    }
+
+    /// Waits until all finished pieces are on disk. Returns false after a failed write.
+    async fn all_written(&self) -> bool {
+        let slots = u32::try_from(UNWRITTEN_PIECES_MAX).expect("a small constant");
+        self.unwritten.acquire_many(slots).await.is_ok()
     }
 
     /// Returns the disk for the body. It is chosen once, so that all pieces are on one.
@@ -360,7 +324,11 @@ impl BodyWriter {
     /// Gives the body only to the readers that it has.
     pub fn stop_storing(&mut self) {
         self.storing = false;
-        self.growing.stop_storing();
+        let further_bytes = (WINDOW_PIECES - 1) * PIECE_BYTES;
+        self.growing.stop_storing(Window {
+            _first: self.filler.memory.take(),
+            further: (self.filler.cache.budget().fills).reserve(further_bytes as u64),
+        });
         // A new request could no longer read the start of this body, so it must not join the fill.
         self.filler.release();
     }
@@ -431,11 +399,7 @@ impl BodyWriter {
     /// Ends the body, and waits until all of it is on disk.
     async fn finish_pieces(&mut self) {
         self.growing.end(Ok(()));
-        if self.storing {
-            // All pieces are on disk when all permits are free again; a failed write closes the semaphore.
-            let slots = u32::try_from(UNWRITTEN_PIECES_MAX).expect("a small constant");
-            self.storing = self.unwritten.acquire_many(slots).await.is_ok();
-        }
+        self.storing = self.storing && self.all_written().await;
     }
 
     /// Builds the entry with its complete body (`bytes`, or else its pieces) and its meta block; `None` if it is not to

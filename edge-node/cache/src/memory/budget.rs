@@ -1,11 +1,9 @@
 //! The memory that work in progress may use besides the tier. Work that finds its share used up is done in a cheaper
-//! way, except for fills, which [wait](super::fill_queue).
+//! way. The least that a transfer needs is a matter of its [admission](super::transfers).
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use super::{fill_queue::FillQueue, stalled::StalledResponses};
 
 /// Minimum size of a share: enough for one job of any kind.
 const SHARE_BYTES_MIN: u64 = 4 << 20;
@@ -21,14 +19,12 @@ pub struct Budget {
     pub cached_encoders: Share,
     /// For encoders of single responses, which a slow client keeps for long.
     pub response_encoders: Share,
-    /// For whole pieces that wait to be sent.
+    /// For whole pieces from the cache that wait to be sent.
     pub readers: Share,
-    /// For slices that wait to be sent.
+    /// For slices from upstream that wait to be sent.
     pub slices: Share,
-    /// For pieces on their way to the disk.
-    pub fills: FillQueue,
-    /// For the upstream buffers of responses that are not being read.
-    pub stalled: StalledResponses,
+    /// For pieces that a fill holds beyond its first, on their way to the disk or to its readers.
+    pub fills: Share,
 }
 
 impl Budget {
@@ -40,8 +36,7 @@ impl Budget {
             response_encoders: Share::new(bytes / 8),
             readers: Share::new(bytes / 8),
             slices: Share::new((bytes / 8).max(TRANSFER_BYTES_MIN)),
-            fills: FillQueue::new(Share::new((bytes / 8).max(TRANSFER_BYTES_MIN)).0),
-            stalled: StalledResponses::new((bytes / 4).max(TRANSFER_BYTES_MIN)),
+            fills: Share::new((bytes / 8).max(TRANSFER_BYTES_MIN)),
         }
     }
 }

@@ -1,13 +1,21 @@
 //! Load shedding on this node. Fills without waiters, such as background revalidations, are shed first; then new misses
-//! and pass-through requests. Cache hits are unaffected, because they need none of the slots managed here.
+//! and pass-through requests. Of the cache hits, only large ones need anything that is managed here: memory.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use state::{Services, metrics::Shed};
 
-use cache::Filler;
+use cache::{
+    Filler,
+    memory::transfers::{Transfer, TransferKind, TransferMemory, Transfers, UPSTREAM_BYTES},
+    policy::credentials::has_file_type,
+};
 use cluster::membership::node::NodeId;
+use http::{HeaderMap, Response};
+use http_body::Body as _;
 use runtime::{
+    clients,
+    conditions::Condition,
     log_limit::LogLimit,
     request_error::{Kind, ServeError},
 };
@@ -20,7 +28,7 @@ use tracing::warn;
 use upstream::{
     http_client::Fault,
     origin::{
-        OriginError,
+        OriginBody, OriginError, is_endless,
         queue::{OriginSlot, QueueError},
     },
 };
@@ -31,13 +39,17 @@ use crate::request::SiteRequest;
 /// and an incomplete one is not worth waiting for.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The memory of a response to another node: the blocks that wait for it, and the buffers of its connection.
+pub(crate) const TO_NODE_BYTES: u64 = 384 << 10;
+
 /// Admission control: decides which work may start on this node, and counts the work it sheds.
 pub(crate) struct Admission {
     fills: Arc<Semaphore>,
     fills_max: u32,
+    pub(crate) transfers: Transfers,
     services: Arc<Services>,
     is_one_client: ClientCheck,
-    /// The rate limit for warnings about overloaded origins.
+    /// The rate limit for warnings about overloaded origins, and about memory.
     overload_log: LogLimit,
 }
 
@@ -48,11 +60,17 @@ pub(crate) type ClientCheck = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
 pub(crate) type FillSlot = OwnedSemaphorePermit;
 
 impl Admission {
-    pub(crate) fn new(services: Arc<Services>, fills: usize, is_one_client: ClientCheck) -> Self {
+    pub(crate) fn new(
+        services: Arc<Services>,
+        fills: usize,
+        transfer_bytes: u64,
+        is_one_client: ClientCheck,
+    ) -> Self {
         let fills_max = u32::try_from(fills).unwrap_or(u32::MAX);
         Self {
             fills: Arc::new(Semaphore::new(fills_max as usize)),
             fills_max,
+            transfers: Transfers::new(transfer_bytes),
             services,
             is_one_client,
             overload_log: LogLimit::default(),
@@ -73,6 +91,31 @@ impl Admission {
     /// Tries to acquire a fill slot, for callers that can do without one. A failure is not counted as load shedding.
     pub(crate) fn try_fill_slot(&self) -> Option<FillSlot> {
         self.fills.clone().try_acquire_owned().ok()
+    }
+
+    /// Acquires the memory for a `transfer`, if it needs any. It counts against the client of `request`.
+    pub(crate) async fn memory(
+        &self,
+        transfer: Option<Transfer>,
+        request: Option<&SiteRequest>,
+    ) -> Result<Option<TransferMemory>, ServeError> {
+        let Some(transfer) = transfer else {
+            return Ok(None);
+        };
+        let client = request.and_then(|request| self.client(request));
+        let transfer = transfer.by(client.map(clients::client));
+        if let Some(memory) = self.transfers.try_admit(transfer) {
+            return Ok(Some(memory));
+        }
+        let memory = Box::pin(self.transfers.admit(transfer)).await;
+        memory.map(Some).ok_or_else(|| {
+            let reason = "running transfers take all of its memory";
+            if self.overload_log.is_due("the memory") {
+                warn!("edge is full, and refuses downloads: {reason}. Add memory or edges, or lower cache.memory");
+            }
+            Condition::Full.occur("downloads", reason);
+            self.shed(Shed::Memory, reason)
+        })
     }
 
     /// Waits up to `DRAIN_TIMEOUT` for running fills to finish, then refuses new ones.
@@ -162,4 +205,23 @@ impl Admission {
         self.services.metrics.shed(reason);
         ServeError::new(kind, detail)
     }
+}
+
+/// Describes the transfer of a body with these `headers`, which holds at most `bytes`; `None` if it needs no admission. A
+/// stream of messages is idle most of the time, and holds nothing then.
+pub fn transfer_of(
+    kind: TransferKind,
+    bytes: u64,
+    length: Option<u64>,
+    headers: &HeaderMap,
+) -> Option<Transfer> {
+    let is_file = length.is_none() && has_file_type(headers);
+    Transfer::new(kind, bytes, length, is_file).filter(|_| !is_endless(headers))
+}
+
+/// Describes the transfer of the origin's `response` to another node.
+pub(crate) fn relayed(response: &Response<OriginBody>) -> Option<Transfer> {
+    let length = response.body().size_hint().exact();
+    let bytes = UPSTREAM_BYTES + TO_NODE_BYTES;
+    transfer_of(TransferKind::Private, bytes, length, response.headers())
 }

@@ -42,6 +42,8 @@ pub struct UpstreamResponse {
     pub(crate) moment: Moment,
     /// Set for a range or a download whose pieces may be stored as slices while its visitor reads it.
     pub(crate) storable_range: Option<StorableRange>,
+    /// Whether the origin may be asked for the rest of the body if the shield fails.
+    pub(crate) is_resumable: bool,
 }
 
 /// The kind of slices that the pieces of a response become.
@@ -61,6 +63,7 @@ impl UpstreamResponse {
             via: None,
             moment,
             storable_range: None,
+            is_resumable: false,
         }
     }
 

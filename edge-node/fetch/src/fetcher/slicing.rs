@@ -1,5 +1,7 @@
 //! Decides whether a miss is served from [slices](crate::request::slice), or needs a confirmation first.
 
+use std::ops::Range;
+
 use cache::{
     entry::Entry,
     key,
@@ -15,6 +17,9 @@ use crate::request::{
     pieces,
     slice::{AHEAD_MAX, RangeMode, no_slicing_key, slices_of},
 };
+
+/// Maximum number of slices that are looked for to judge whether a range is cached.
+const CHECKED_SLICES_MAX: usize = 256;
 
 impl Fetcher {
     /// Returns the mode in which slices serve this `miss`; `None` if they do not. They need a URL that is known to be
@@ -62,16 +67,33 @@ impl Fetcher {
         is_large.then_some(RangeMode::Large)
     }
 
-    /// Checks whether a request without a range is served from slices, because the file does not fit on the disk.
+    /// Checks whether a request without a range is served from slices, because this edge has all of them, or the file
+    /// does not fit on the disk.
     fn downloads_in_slices(&self, request: &SiteRequest) -> bool {
         let whole = request.object.key;
-        let record = (!request.may_expire()).then(|| self.services.cache.version_record(whole));
-        let Some(record) = record.flatten() else {
+        let Some(record) = self.services.cache.version_record(whole) else {
             return false;
         };
-        self.is_recorded_as_large(request, &record, key::slice_key(whole, 0))
-            && validator::range_condition(&record.head.headers).is_some()
+        let headers = &record.head.headers;
+        let exceeds_disk = self.is_recorded_as_large(request, &record, key::slice_key(whole, 0));
+        // A takedown by hash can be checked only on the whole body.
+        let is_cached = |length| {
+            !request.site.takedowns.has_hashes() && self.has_slices(whole, pieces::all(length))
+        };
+        validator::range_condition(headers).is_some()
             && request.first_slice(RangeMode::Large, None).is_some()
+            && (exceeds_disk && !request.may_expire()
+                || whole_length(headers).is_some_and(is_cached))
+    }
+
+    /// Checks whether this edge has the slices of all these `pieces` of the file `whole`, as far as it is worth looking.
+    pub(crate) fn has_slices(&self, whole: Key, pieces: Range<u32>) -> bool {
+        let step = pieces.len().div_ceil(CHECKED_SLICES_MAX).max(1);
+        let cache = &self.services.cache;
+        pieces
+            .rev()
+            .step_by(step)
+            .all(|piece| !cache.is_absent(key::slice_key(whole, piece)))
     }
 
     /// Checks whether the file with this version `record` is too large to be fetched whole for `request`, and its slice

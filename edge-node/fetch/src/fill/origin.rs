@@ -37,6 +37,17 @@ use crate::{
 impl Fill {
     /// Sends the leader's request, without regard to a stored response.
     pub(super) async fn request_missing(&mut self) -> Result<Step, ServeError> {
+        let response = match self.request.object.slice {
+            Some(slice) => Box::pin(self.fetch_slice(slice)).await?,
+            None => self.fetch_object().await?,
+        };
+        if self.may_replace(&response) {
+            return Ok(self.replace(response));
+        }
+        Ok(Step::Decide(response))
+    }
+
+    async fn fetch_object(&self) -> Result<Box<UpstreamResponse>, ServeError> {
         let fetcher = &self.fetcher;
         let request = &self.request;
         let headers = fetcher.origin_headers(request, fetcher.fill_headers(request));
@@ -51,17 +62,17 @@ impl Fill {
             Path::Direct
         };
         let mut response = self.send(Method::GET, headers, path).await?;
-        if self.may_replace(&response) {
-            return Ok(self.replace(response));
-        }
         if is_conditional {
             response.message.extensions_mut().insert(ConditionsSent);
         }
-        Ok(Step::Decide(response))
+        Ok(response)
     }
 
     /// Revalidates the `stale` entry. A leader's HEAD request stays one.
     pub(super) async fn revalidate(&mut self, stale: Arc<Entry>) -> Result<Step, ServeError> {
+        if let Some(response) = self.earlier_renewal(&stale) {
+            return Ok(self.renew(stale, response).await);
+        }
         let stored = &stale.head.headers;
         let headers = self.fetcher.conditional_headers(&self.request, stored);
         let headers = headers.unwrap_or_else(|| self.fetcher.unconditional_headers(&self.request));
@@ -168,7 +179,7 @@ impl Fill {
     }
 
     /// Sends a request to the origin within the fill's deadline, if it has one.
-    async fn send(
+    pub(super) async fn send(
         &self,
         method: Method,
         headers: HeaderMap,

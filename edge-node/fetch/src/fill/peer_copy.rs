@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use cache::{entry::Head, memory::budget::Reservation, sharing::Admitted};
+use cache::{entry::Head, sharing::Admitted};
 use cluster::{membership::node::NodeId, object::manifest::witnesses::is_witnessed};
 use upstream::peers::{PeerObject, selection::Candidate};
 
@@ -27,8 +27,6 @@ pub(super) struct PeerCopy {
     pub(super) head: Admitted<Head>,
     /// The pieces that the request needs.
     pub(super) pieces: Range<u32>,
-    /// The memory for the pieces in transit.
-    pub(super) _memory: Option<Reservation>,
 }
 
 impl PeerCopy {

@@ -10,10 +10,7 @@ use cache::{
     sharing::{self, Admitted, Occasion},
 };
 use cluster::{
-    membership::node::NodeId,
-    object::{integrity::Check, manifest::PIECE_BYTES},
-    purge::Position,
-    site::rules::Shield,
+    membership::node::NodeId, object::integrity::Check, purge::Position, site::rules::Shield,
     timeouts,
 };
 use http::Method;
@@ -266,18 +263,6 @@ impl Fill {
         } else {
             pieces::all(length)
         };
-        let memory = if length > PIECE_BYTES as u64 {
-            let bytes = pieces.len().min(FIRST_PIECES as usize) * PIECE_BYTES;
-            self.fetcher
-                .services
-                .cache
-                .budget()
-                .fills
-                .admit(bytes as u64, async {})
-                .await
-        } else {
-            None
-        };
         let wait_max = timeouts::FIRST_PIECE.get();
         if let Err(error) = verify_first_piece(&mut object.pieces, &pieces, wait_max).await {
             debug!(peer = %holder.id, %error, "cannot verify peer's object against its manifest");
@@ -289,7 +274,6 @@ impl Fill {
             object,
             head,
             pieces,
-            _memory: memory,
         }))
     }
 

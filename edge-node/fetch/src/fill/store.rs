@@ -6,11 +6,14 @@ use bytes::Bytes;
 use cache::{
     BodyWriter, Filler,
     entry::{Entry, Head, Provenance, growing::BodyError},
+    memory::transfers::{Transfer, TransferKind, UPSTREAM_BYTES},
     sharing::Admitted,
 };
 use cluster::membership::node::NodeId;
+use cluster::object::manifest::PIECE_BYTES;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::StatusCode;
+use http::header;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyStream;
 use tokio::time::timeout;
@@ -22,6 +25,7 @@ use upstream::{
         protocol::ShieldBody,
         route::{self, ShieldTarget},
     },
+    transfer::WINDOW_MIN,
 };
 
 use super::{
@@ -32,7 +36,7 @@ use super::{
     version::strong_etag,
 };
 use crate::{
-    fetcher::Fetcher,
+    fetcher::{Fetcher, admission::transfer_of},
     request::{RANGE_AHEAD_MAX, SiteRequest, audit_item::AuditItem, pieces},
 };
 
@@ -82,6 +86,33 @@ impl Object {
             to_audit: None,
         })
     }
+
+    /// Describes the transfer of the body, unless that needs no admission.
+    pub(super) fn transfer(&self) -> Option<Transfer> {
+        let piece = PIECE_BYTES as u64;
+        let bytes = match &self.body {
+            ObjectBody::Stored(_) | ObjectBody::Whole(_) | ObjectBody::UnsignedSlice(_) => {
+                return None;
+            }
+            // The chunks of the growing piece keep their read buffers, which are larger.
+            ObjectBody::Origin { .. } | ObjectBody::Shield { .. } => {
+                piece + piece / 4 + UPSTREAM_BYTES
+            }
+            ObjectBody::Holders(copy) => {
+                (copy.pieces.len() as u64).min(WINDOW_MIN.into()) * piece + piece
+            }
+        };
+        // A slice is part of a download, whatever its length.
+        if self.head.headers.contains_key(header::CONTENT_RANGE) {
+            return Transfer::new(TransferKind::Cold, bytes, None, true);
+        }
+        transfer_of(
+            TransferKind::Cold,
+            bytes,
+            self.head.length,
+            &self.head.headers,
+        )
+    }
 }
 
 /// The writer of the object that a fill has fetched for `request`.
@@ -125,8 +156,7 @@ impl ObjectWriter<'_> {
                 if self.should_swarm(&copy) {
                     filler.set_body_reach(RESUME_LEVEL as u8);
                 }
-                let mut writing = self.share_copy(filler, head, from, &copy.holders[0].id);
-                writing.use_memory_of_source();
+                let writing = self.share_copy(filler, head, from, &copy.holders[0].id);
                 Box::pin(self.write_from_holders(writing, *copy)).await;
             }
         }

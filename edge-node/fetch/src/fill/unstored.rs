@@ -13,7 +13,7 @@ use cache::{
         version::Version,
     },
 };
-use cluster::object::manifest::PIECE_BYTES;
+use cluster::object::{integrity::Check, manifest::PIECE_BYTES};
 use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Response, StatusCode, header};
 use http_body::Frame;
@@ -86,6 +86,11 @@ impl Fill {
         } else {
             decision.finding(status, request.object.slice.is_some())
         };
+        // A digest is verified only on an unbroken response.
+        response.is_resumable = shield.is_some()
+            && finding == Finding::Cacheable
+            && status.is_success()
+            && Check::of(response.headers()).is_none();
         let is_newly_cacheable = finding == Finding::Cacheable && !cache.is_cacheable(key);
         if is_newly_cacheable {
             cache.mark_cacheable(key);

@@ -8,12 +8,12 @@ use futures_util::{
     Stream, StreamExt as _,
     stream::{self, BoxStream},
 };
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper_util::rt::TokioIo;
+use runtime::request_error::RETRY_AFTER;
 use sites::rules::selection::Selection;
-use state::Services;
 use tokio::sync::{mpsc, oneshot};
 use upstream::{
     http_client::{self, Body, OnInterim, header_case},
@@ -25,18 +25,21 @@ use upstream::{
 };
 
 use super::frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone};
-use crate::{fetcher::last_hop, server_timing};
+use crate::{
+    fetcher::{Fetcher, admission::relayed, last_hop},
+    server_timing,
+};
 
 /// The body of the response to the requesting node.
 type ResponseStream = BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>>;
 
 /// Starts to send `passed` to the origin. Returns the protocol's frames, followed by the origin's body.
-pub(super) fn serve(services: Arc<Services>, passed: PassedRequest) -> ResponseStream {
+pub(super) fn serve(fetcher: Arc<Fetcher>, passed: PassedRequest) -> ResponseStream {
     let (frames, mut received) = mpsc::channel(FRAME_QUEUE_MAX);
     let (send_body, body) = oneshot::channel();
     tokio::spawn(async move {
         // A requester that disconnects early is not an error.
-        if let Ok(Some(body)) = fetch(&services, FrameSender::new(frames), passed).await {
+        if let Ok(Some(body)) = fetch(&fetcher, FrameSender::new(frames), passed).await {
             let _ = send_body.send(body);
         }
     });
@@ -51,7 +54,7 @@ pub(super) fn serve(services: Arc<Services>, passed: PassedRequest) -> ResponseS
 
 /// Sends the frames up to the origin's headers, and returns the origin's body if there is a response.
 async fn fetch(
-    services: &Services,
+    fetcher: &Fetcher,
     mut out: FrameSender,
     PassedRequest {
         site,
@@ -61,6 +64,7 @@ async fn fetch(
         request,
     }: PassedRequest,
 ) -> Result<Option<ResponseStream>, RequesterGone> {
+    let services = &*fetcher.services;
     let site = services.sites.load().compiled_site(&site).cloned();
     let started_ms = services.now();
     let Some((site, slot)) = site
@@ -105,6 +109,11 @@ async fn fetch(
                 .map(|()| None);
         }
     };
+    let memory = fetcher.admission.memory(relayed(&response), None);
+    let memory = out.wait(memory).await?.unwrap_or_else(|_| {
+        response = unavailable();
+        None
+    });
     server_timing::add_hop(services, &site.config, started_ms, response.headers_mut());
     let extensions = response.extensions().clone();
     header_case::pack(response.headers_mut(), &extensions).await;
@@ -116,12 +125,25 @@ async fn fetch(
             Some(from_visitor) => connect(response, from_visitor).await,
             None => {
                 let frames = BodyStream::new(response.into_body());
-                Some(stream_of(
-                    services.cache.budget().stalled.watch_frames(frames, length),
-                ))
+                Some(stream_of(frames.inspect(move |_| {
+                    let _held = &memory;
+                })))
             }
         },
     )
+}
+
+/// Returns the response in place of one that this node has no memory for. After a refusal, the requester would send
+/// the request to the origin again.
+fn unavailable() -> Response<OriginBody> {
+    let mut response = Response::new(OriginBody::from_node(Bytes::new()));
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    let no_store = HeaderValue::from_static("no-store");
+    (response.headers_mut()).extend([
+        (header::RETRY_AFTER, RETRY_AFTER),
+        (header::CACHE_CONTROL, no_store),
+    ]);
+    response
 }
 
 /// Makes the first read of `body` send `100 Continue` to the requester, which holds back all or most of the

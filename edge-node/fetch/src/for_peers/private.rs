@@ -1,6 +1,5 @@
 //! Sends a response that is not stored to the one node that forwarded its request.
 
-use cache::memory::stalled::StalledResponses;
 use cluster::object::source_error::SourceError;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::Response;
@@ -17,11 +16,10 @@ use super::frame_sender::{FrameSender, RequesterGone};
 pub(super) async fn send(
     out: &mut FrameSender,
     response: Response<OriginBody>,
-    stalled: &StalledResponses,
 ) -> Result<(), RequesterGone> {
     let length = response.body().size_hint().exact();
     let head = ResponseHead::of(&response, length);
-    let mut body = stalled.watch_frames(BodyStream::new(response.into_body()), length);
+    let mut body = BodyStream::new(response.into_body());
     let mut frames = vec![Frame::Private(Box::new(head))];
     let mut total = 0;
     let mut unsent = 0;
@@ -41,7 +39,7 @@ pub(super) async fn send(
                 continue;
             }
             Some(Err(error)) => {
-                frames.push(Frame::Failed(SourceError::Other(error)));
+                frames.push(Frame::Failed(SourceError::other(error)));
                 return out.send(&frames).await;
             }
             None => {

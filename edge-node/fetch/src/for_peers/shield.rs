@@ -14,6 +14,7 @@ use cache::{
         Body, Entry, Provenance,
         growing::{BodyError, Follower},
     },
+    memory::transfers::TransferKind,
     policy,
     tiers::body_reader::BodyStream,
 };
@@ -50,7 +51,10 @@ use super::{
     swarm::{Member, Swarms},
 };
 use crate::{
-    fetcher::Fetcher,
+    fetcher::{
+        Fetcher,
+        admission::{TO_NODE_BYTES, relayed, transfer_of},
+    },
     fill::version::strong_etag,
     lookup::{Found, delivery::DeliveryInfo},
     request::{
@@ -283,7 +287,7 @@ impl PeerService {
         &self,
         request: PassedRequest,
     ) -> BoxStream<'static, Result<http_body::Frame<Bytes>, BodyError>> {
-        pass::serve(self.fetcher.services.clone(), request)
+        pass::serve(self.fetcher.clone(), request)
     }
 
     async fn respond(
@@ -308,8 +312,12 @@ impl PeerService {
             Ok(Found::Private(response)) => {
                 let mut message = response.into_message(&self.fetcher, &request);
                 self.add_timing(&request, message.headers_mut());
-                let stalled = &self.services().cache.budget().stalled;
-                return private::send(&mut out, message, stalled).await;
+                let memory = (self.fetcher.admission).memory(relayed(&message), Some(&request));
+                let Ok(_memory) = out.wait(memory).await? else {
+                    // The origin has had the request, so the requester must not send it again.
+                    return out.send(&[Frame::Refused(Refusal::OriginBusy)]).await;
+                };
+                return private::send(&mut out, message).await;
             }
             Ok(_) => return out.send(&[Frame::Refused(Refusal::Pass)]).await,
             Err(refusal) => return out.send(&[Frame::Refused(refusal)]).await,
@@ -376,6 +384,18 @@ impl PeerService {
             head.from = options.first_piece;
         }
         let start = u64::from(head.from) * PIECE_BYTES as u64;
+        let transfer = transfer_of(
+            TransferKind::Cached,
+            TO_NODE_BYTES,
+            entry.length(),
+            &entry.head.headers,
+        );
+        let Ok(_memory) = out
+            .wait(self.fetcher.admission.memory(transfer, Some(request)))
+            .await?
+        else {
+            return out.send(&[Frame::Refused(Refusal::Busy)]).await;
+        };
         let cache = &self.services().cache;
         let Ok(reading) = entry.open(start..entry.length().unwrap_or(u64::MAX), cache) else {
             cache.forget(entry.key).await;
@@ -520,8 +540,11 @@ impl PeerService {
         if let Some(version) = confirmed {
             request.select_version(version);
         }
-        if let Some(Slice { piece, .. }) = slice {
-            request.select_slice(piece, &self.services().cache);
+        if let Some(Slice {
+            piece, wanted_end, ..
+        }) = slice
+        {
+            request.select_slice(piece, wanted_end, &self.services().cache);
         }
         (request.object.key == fill_request.key).then_some(request)
     }

@@ -23,7 +23,7 @@ use upstream::{
     origin::{OriginBody, OriginError},
 };
 
-use super::{CONTENT_DIGEST, SliceStream, SlicedRange, Slices, object_of};
+use super::{CONTENT_DIGEST, SliceStream, SlicedRange, Slices, object_of, rest};
 use crate::{
     fetcher::{
         Fetcher,
@@ -64,6 +64,9 @@ impl UpstreamResponse {
         fetcher: &Arc<Fetcher>,
         request: &SiteRequest,
     ) -> Response<OriginBody> {
+        if self.is_resumable {
+            return rest::resumable(fetcher, request, self.message);
+        }
         let Some(collector) = SliceCollector::new(fetcher, request, &self) else {
             return self.message;
         };

@@ -84,7 +84,7 @@ impl SiteRequest {
         if let FileKind::Slice(piece) = file.kind {
             // Players request the file many times, so its link does not work only once.
             services.cache.mark_cacheable(request.object.key);
-            request.select_slice(piece, &services.cache);
+            request.select_slice(piece, piece, &services.cache);
         }
         Some(request)
     }

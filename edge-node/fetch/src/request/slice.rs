@@ -167,8 +167,13 @@ impl SiteRequest {
 
     /// Returns the request for one slice of this request's object.
     pub(crate) fn for_slice(&self, piece: u32, services: &Services) -> Self {
+        self.for_first_slice(piece..piece, services)
+    }
+
+    /// Returns the request for the first of `pieces`, whose reader will want the others too.
+    pub(crate) fn for_first_slice(&self, pieces: Range<u32>, services: &Services) -> Self {
         let mut request = self.for_whole(services.now());
-        request.select_slice(piece, &services.cache);
+        request.select_slice(pieces.start, pieces.end, &services.cache);
         request
     }
 }

@@ -2,7 +2,11 @@
 
 mod exchange;
 
-use std::task::{Poll, ready};
+use std::{
+    mem,
+    task::{Poll, ready},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -12,15 +16,17 @@ use h2::{
 };
 use http::{Request, header::CONTENT_LENGTH};
 use runtime::receive_window::WINDOW_MIN;
+use tokio::time::sleep;
 
 use self::exchange::Exchange;
 use super::{BoxError, HttpService, drive};
 use crate::{
     body::{RequestBody, expects_continue, http2::Http2Body, interim_queue::StreamInterimQueue},
     connection::{
-        Connection,
+        Connection, WaitingFor,
         priority::{Priority, body::Ticket},
     },
+    floods::Flood,
     limits::ConnectionLimits,
     stream::ConnectionStream,
 };
@@ -30,7 +36,11 @@ use crate::{
 const H2_RESETS_MAX: usize = 128;
 const PEER_RESETS_MAX: usize = 16_384;
 /// A stream's body is not read further while h2 has this many unsent bytes of it.
-const SEND_BUFFER_BYTES: usize = 400 << 10;
+const SEND_BUFFER_BYTES: usize = 32 << 10;
+
+/// The number of checks within the write timeout, and the bytes between two that are more than replies to PING frames.
+const UNREAD_CHECKS: u32 = 4;
+const READ_BYTES_MIN: u64 = 1 << 10;
 
 /// Serves requests until the connection ends.
 pub(crate) async fn serve(
@@ -42,7 +52,7 @@ pub(crate) async fn serve(
     let mut handshake = builder(limits).handshake(stream);
     let mut streams = drive(connection, move |context, _| handshake.poll_unpin(context)).await?;
     let streams = &mut streams;
-    drive(connection, move |context, must_close| {
+    let serving = drive(connection, move |context, must_close| {
         if must_close {
             streams.graceful_shutdown();
         }
@@ -50,8 +60,30 @@ pub(crate) async fn serve(
             start_exchange(request, responder, &service, connection, limits);
         }
         Poll::Ready(Ok::<_, h2::Error>(()))
-    })
-    .await
+    });
+    tokio::select! {
+        biased;
+        ended = serving => ended,
+        // A node passes on the pauses of its visitors, and closes their streams itself.
+        () = unread(connection, limits.write_timeout), if !limits.gated => {
+            connection.set_flood(Flood::SlowReader);
+            Err("the client reads none of its responses".into())
+        }
+    }
+}
+
+/// Returns once the client has taken nothing of its responses for `timeout`. Flow control lets it do so without ever
+/// blocking a write.
+async fn unread(connection: &Connection, timeout: Duration) {
+    let mut sent = 0;
+    let mut checks = 0;
+    while checks < UNREAD_CHECKS {
+        sleep(timeout / UNREAD_CHECKS).await;
+        let before = mem::replace(&mut sent, connection.bytes_sent());
+        let is_unread =
+            connection.waits_for() == WaitingFor::Client && sent - before < READ_BYTES_MIN;
+        checks = if is_unread { checks + 1 } else { 0 };
+    }
 }
 
 fn start_exchange(

@@ -71,7 +71,7 @@ impl Proxy {
                 let from_disk = trace.from_disk.clone();
                 let fetched = trace.fetched.insert(Arc::default()).clone();
                 let opening = slices.open(&first, body, from_disk, fetched);
-                Payload::sliced(opening.await?, sliced.length, trace)
+                Payload::sliced(opening.await?, sliced.length, sliced.is_cached, trace)
             }
         };
         let mut response = build_response(status, headers, payload);

@@ -13,18 +13,18 @@ use bytes::Bytes;
 use cache::{
     coding::{encoder::Encoder, streaming},
     entry::growing::{BodyError, GrowingBody},
-    memory::stalled::{
-        Buffers, OnClose, PASS_BUFFER_BYTES, StalledResponses, WatchedSource, can_stall,
-    },
+    memory::transfers::{Transfer, TransferKind, TransferMemory, UPSTREAM_BYTES},
     policy,
     tiers::body_reader::{BodyReader, BodyStream},
 };
-use fetch::PageReader;
+use cluster::object::manifest::PIECE_BYTES;
+use fetch::{PageReader, transfer_of};
 use futures_util::TryStreamExt as _;
+use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyDataStream;
 use runtime::request_error::ServeError;
-use serve::{ResponseGuard, connection::Connection};
+use serve::ResponseGuard;
 use tracing::debug;
 use upstream::{http_client::grpc, origin::OriginBody};
 
@@ -33,8 +33,8 @@ pub(crate) use self::{
     trace::{Account, Trace},
 };
 
-/// The buffers of a response from slices: the one that is being sent, and the next.
-const SLICE_BUFFER_BYTES: u64 = 2 << 20;
+/// The part of a slice that a response holds while memory is short.
+const SLICE_BYTES: u64 = 128 << 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -42,8 +42,10 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) struct Payload {
     bytes: Content,
     length: Option<u64>,
-    /// The memory that the source holds while the client does not read.
-    buffers: Option<Buffers>,
+    /// The kind of transfer, and the most memory that the source holds.
+    source: (TransferKind, u64),
+    /// The memory with which the transfer was admitted.
+    _memory: Option<TransferMemory>,
     /// The cached body that is still growing, if trailers may follow it.
     growing: Option<Arc<GrowingBody>>,
     /// The request's trace; `None` if the response was already counted when it was created.
@@ -65,8 +67,6 @@ enum Content {
     Whole(Bytes),
     Stream(BodyStream),
     Origin(Box<OriginBody>),
-    /// A stream or an origin body that is closed if its client stalls while memory is short.
-    Watched(WatchedSource<Self>),
 }
 
 impl Content {
@@ -88,9 +88,6 @@ impl Content {
             Self::Origin(body) => Pin::new(body.as_mut())
                 .poll_frame(context)
                 .map_err(Into::into),
-            Self::Watched(source) => source
-                .poll(|content| content.poll_frame(context))
-                .unwrap_or_else(|| Poll::Ready(Some(Err(BodyError::Stalled.into())))),
         }
     }
 
@@ -100,7 +97,6 @@ impl Content {
             Self::Whole(bytes) => bytes.is_empty(),
             Self::Stream(_) => false,
             Self::Origin(body) => body.is_end_stream(),
-            Self::Watched(source) => source.is_open_and(Self::has_ended),
         }
     }
 }
@@ -140,7 +136,7 @@ impl Payload {
             Content::Empty => Bytes::new(),
             Content::Whole(bytes) => std::mem::take(bytes),
             Content::Origin(body) => body.whole()?,
-            Content::Stream(_) | Content::Watched(_) => return None,
+            Content::Stream(_) => return None,
         };
         self.bytes = Content::Empty;
         self.copy_to_reader(&whole);
@@ -186,8 +182,7 @@ impl Payload {
         let whole = streaming::encoded_whole;
         let stream = |body, encoder| BodyReader::Stream(streaming::encoded(body, encoder, length));
         let encoded = match std::mem::replace(&mut self.bytes, Content::Empty) {
-            // A body is watched only after all changes to it.
-            Content::Empty | Content::Watched(_) => return None,
+            Content::Empty => return None,
             Content::Whole(bytes) => whole(bytes, encoder),
             Content::Stream(body) => stream(body, encoder),
             Content::Origin(body) => match body.whole() {
@@ -211,21 +206,17 @@ impl Payload {
         self.set_waiting(false);
     }
 
-    /// Counts the buffers of the body's source towards the budget for `stalled` responses. A connection that carries only
-    /// this response is closed with it.
-    pub(crate) fn limit_stall(
-        &mut self,
-        stalled: &StalledResponses,
-        own_connection: Option<&Arc<Connection>>,
-    ) {
-        let Some(buffers) = self.buffers.take().filter(|_| can_stall(self.length)) else {
-            return;
-        };
-        let source = std::mem::replace(&mut self.bytes, Content::Empty);
-        let on_close = own_connection
-            .cloned()
-            .map(|connection| Box::new(move || connection.abort_slow_reader()) as OnClose);
-        self.bytes = Content::Watched(stalled.watch(source, buffers, on_close));
+    /// Describes the transfer of this body with these `headers`, over a connection whose buffers hold `bytes`; `None` if it
+    /// needs no admission.
+    pub(crate) fn transfer(&self, headers: &HeaderMap, bytes: u64) -> Option<Transfer> {
+        let is_streamed = matches!(self.bytes, Content::Stream(_) | Content::Origin(_));
+        let (kind, of_source) = self.source;
+        is_streamed.then(|| transfer_of(kind, of_source + bytes, self.length, headers))?
+    }
+
+    /// Holds `memory` until the response ends.
+    pub(crate) fn hold(&mut self, memory: Option<TransferMemory>) {
+        self._memory = memory;
     }
 
     /// Reports to the connection whether the body is waiting for its next chunk.
@@ -268,15 +259,27 @@ impl Payload {
         trace: Trace,
     ) -> Self {
         let mut payload = Self::reading(reading, length, trace);
-        payload.growing = length.is_none().then(|| growing.clone());
-        payload.buffers = Some(Buffers::Of(growing));
+        payload.growing = length.is_none().then_some(growing);
+        if let Some(length) = length.filter(|length| *length <= PIECE_BYTES as u64) {
+            // A body of one piece stays in memory for as long as it has readers.
+            payload.source = (TransferKind::Cached, length);
+        }
         payload
     }
 
-    /// Creates a body that is assembled from slices.
-    pub(crate) fn sliced(reading: BodyReader, length: Option<u64>, trace: Trace) -> Self {
+    /// Creates a body that is assembled from slices. Unless it `is_cached`, its rest may come straight from the origin.
+    pub(crate) fn sliced(
+        reading: BodyReader,
+        length: Option<u64>,
+        is_cached: bool,
+        trace: Trace,
+    ) -> Self {
         let mut payload = Self::reading(reading, length, trace);
-        payload.buffers = Some(Buffers::Fixed(SLICE_BUFFER_BYTES));
+        payload.source = if is_cached {
+            (TransferKind::Cached, SLICE_BYTES)
+        } else {
+            (TransferKind::Private, SLICE_BYTES + UPSTREAM_BYTES)
+        };
         payload
     }
 
@@ -284,7 +287,7 @@ impl Payload {
     pub(crate) fn origin(body: OriginBody, trace: Trace) -> Self {
         let length = body.size_hint().exact();
         let mut payload = Self::new(Content::Origin(Box::new(body)), length, Some(trace));
-        payload.buffers = Some(Buffers::Fixed(PASS_BUFFER_BYTES));
+        payload.source = (TransferKind::Private, UPSTREAM_BYTES);
         payload
     }
 
@@ -292,7 +295,8 @@ impl Payload {
         Self {
             bytes,
             length,
-            buffers: None,
+            source: (TransferKind::Cached, 0),
+            _memory: None,
             growing: None,
             trace: trace.map(Box::new),
             response_guard: None,
@@ -355,10 +359,8 @@ impl Body for Payload {
             let what = this.trace.as_ref().map_or("", |trace| &trace.request_line);
             debug!(what, %error, "response ended early");
             if let Some(trace) = &mut this.trace {
-                // A stream of unknown length may end like this by design, and a stall is the client's doing.
-                trace.is_broken = trace.status.is_success()
-                    && this.length.is_some()
-                    && error.downcast_ref() != Some(&BodyError::Stalled);
+                // A stream of unknown length may end like this by design.
+                trace.is_broken = trace.status.is_success() && this.length.is_some();
             }
             // On an error, hyper discards its write buffer. Let it flush first, so that the client gets the headers.
             this.error = Some(error);
@@ -381,10 +383,10 @@ impl Body for Payload {
             (Content::Empty, _) => SizeHint::with_exact(0),
             (Content::Whole(bytes), _) => SizeHint::with_exact(bytes.len() as u64),
             (Content::Origin(body), _) => body.size_hint(),
-            (Content::Stream(_) | Content::Watched(_), Some(length)) => {
+            (Content::Stream(_), Some(length)) => {
                 SizeHint::with_exact(length.saturating_sub(self.sent))
             }
-            (Content::Stream(_) | Content::Watched(_), None) => SizeHint::default(),
+            (Content::Stream(_), None) => SizeHint::default(),
         }
     }
 }

@@ -32,6 +32,8 @@ label! {
         Unwanted = "unwanted",
         /// A miss while the limit of concurrent fills was reached.
         Fills = "fills",
+        /// A transfer for which there was no memory.
+        Memory = "memory",
         /// A request to an origin with a full queue.
         OriginQueueFull = "origin-queue-full",
         /// A request to an origin that waited in the queue for too long.

@@ -120,10 +120,9 @@ async fn a_shield_fetches_a_piece_again_that_its_disk_has_evicted() {
         fixture.download(edge).await;
     }
     for request in &fixture.origin.received(PATH)[1..] {
-        let range = request.header("range");
-        let is_piece =
-            |piece| range == Some(&*format!("bytes={}-{}", piece * MIB, (piece + 1) * MIB - 1));
-        assert!((0..48).any(is_piece), "{range:?}");
+        let range = request.header("range").unwrap();
+        let is_at_piece = |piece| range.starts_with(&format!("bytes={}-", piece * MIB));
+        assert!((0..48).any(is_at_piece), "{range}");
     }
 }
 

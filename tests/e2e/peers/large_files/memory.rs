@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use harness::nodes::{cluster::HOST, process::eventually};
 use tokio::{
-    io::AsyncWriteExt as _,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream},
 };
 
@@ -42,14 +42,17 @@ async fn stalled_downloads(directives: &str) -> (Origin, Cluster, Vec<TcpStream>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_longest_stalled_responses_are_closed() {
-    let (_origin, cluster, _clients) = stalled_downloads("no-store").await;
-    let edge = &cluster.edges[0];
-    edge.log()
-        .wait_for("unread responses exceed the memory budget")
-        .await
-        .unwrap();
+async fn paused_downloads_hold_little_memory_and_can_continue() {
+    let (origin, mut cluster, clients) = stalled_downloads("no-store").await;
+    let edge = &mut cluster.edges[0];
+    crate::reached(&origin, &format!("/{}", DOWNLOADS - 1), 1).await;
     assert_eq!(edge.get("/0").await.unwrap().body.len() as u64, 3 * MIB);
+    let used = edge.process().anonymous_bytes().unwrap();
+    assert!(used < 100 * MIB, "{} MiB", used / MIB);
+    for client in clients.into_iter().step_by(20) {
+        let read = tokio::io::copy(&mut client.take(3 * MIB), &mut tokio::io::sink()).await;
+        assert_eq!(read.unwrap(), 3 * MIB);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

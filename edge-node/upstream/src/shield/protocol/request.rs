@@ -23,6 +23,8 @@ use crate::{
 /// Request header for a slice, a piece that is cached as an object of its own: the piece number and the key of the
 /// whole object, `PIECE,KEY`.
 pub const SLICE_HEADER: &str = "cdn-slice";
+/// Request for a slice: the end of the pieces that its reader will want.
+const SLICES_END_HEADER: &str = "cdn-slices-end";
 /// Request: the version that the origin has confirmed for the visitor, if the key is that of its body.
 const CONFIRMED_HEADER: &str = "cdn-confirmed";
 /// Request: the entity tag of the requester's copy.
@@ -185,6 +187,8 @@ pub struct Slice {
     pub piece: u32,
     /// The key of the object.
     pub whole: Key,
+    /// The end of the pieces that the reader will want, so that one origin request can fetch them.
+    pub wanted_end: u32,
 }
 
 /// Sets `cdn-next` if `shield` is a second shield.
@@ -261,10 +265,15 @@ pub fn request_headers(wanted: ShieldRequest<'_>) -> Result<HeaderMap, PeerError
     if let Ok(purged) = HeaderValue::try_from(format!("{log},{seq}")) {
         headers.insert(PURGED_HEADER, purged);
     }
-    if let Some(Slice { piece, whole }) = wanted.slice
+    if let Some(Slice {
+        piece,
+        whole,
+        wanted_end,
+    }) = wanted.slice
         && let Ok(slice) = HeaderValue::try_from(format!("{piece},{whole}"))
     {
         headers.insert(SLICE_HEADER, slice);
+        headers.insert(SLICES_END_HEADER, wanted_end.into());
     }
     if let Some(version) = wanted.confirmed {
         headers.insert(CONFIRMED_HEADER, joined(&[version.to_string().as_bytes()])?);
@@ -294,7 +303,12 @@ pub fn parse_confirmed(headers: &HeaderMap) -> Option<Key> {
 /// Returns the requested slice; `None` for a whole object.
 pub fn parse_slice(headers: &HeaderMap) -> Option<Slice> {
     let (piece, whole) = parse_pair(headers, SLICE_HEADER)?;
-    Some(Slice { piece, whole })
+    let wanted_end = parse_header(headers, SLICES_END_HEADER).unwrap_or(0);
+    Some(Slice {
+        piece,
+        whole,
+        wanted_end,
+    })
 }
 
 /// Returns the purge log position up to which the requester knows every purge; zero if the header is absent.

@@ -35,15 +35,17 @@ async fn zsync_updates_from_a_cached_file() {
 #[ignore = "slow: needs aria2"]
 async fn aria2_with_16_connections_costs_one_copy() {
     let length = 128 * MIB;
-    let workspace = Workspace::with_original(length);
-    let origin = public_origin(&workspace, &["original"]).await;
-    let testbed = Testbed::start(workspace, default_site(&origin.url())).await;
-
-    let download = "
-        aria2c --max-connection-per-server=16 --split=16 --min-split-size=1M --max-tries=1 http://$SITE/original
-        cmp original ../original";
-    testbed.download_six_times(download).await;
-    assert_one_copy(origin.body_bytes(), length);
+    for query in ["", "?token=a1"] {
+        let workspace = Workspace::with_original(length);
+        let origin = public_origin(&workspace, &["original"]).await;
+        let testbed = Testbed::start(workspace, default_site(&origin.url())).await;
+        let download = format!(
+            "aria2c --max-connection-per-server=16 --split=16 --min-split-size=1M --max-tries=1 http://$SITE/original{query}
+            cmp original ../original"
+        );
+        testbed.download_six_times(&download).await;
+        assert_one_copy(origin.body_bytes(), length);
+    }
 }
 
 async fn public_origin(workspace: &Workspace, files: &[&str]) -> Origin {
