@@ -223,7 +223,7 @@ async fn the_index_at_the_end_of_a_film_follows_its_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browser_that_leaves_a_film_costs_only_some_slices() {
+async fn an_open_range_of_a_film_is_fetched_in_slices() {
     let (origin, cluster) =
         standalone(|plan| plan.site(|site| site.range_miss = Some(RangeMiss::Part))).await;
     origin.route("/a.mp4", film(10 * MIB));
@@ -236,7 +236,10 @@ async fn a_browser_that_leaves_a_film_costs_only_some_slices() {
         Pattern::new(2, 10 * MIB).hash()
     );
     // The first response shows that the film is cacheable, and is dropped.
-    assert_eq!(ranges(&origin, "/a.mp4").len(), 1 + 10);
+    // The last slice may be fetched ahead by itself, because it may have the index.
+    let mut requested = ranges(&origin, "/a.mp4");
+    requested.retain(|range| !range.starts_with(&format!("bytes={}-", 9 * MIB)));
+    assert_eq!(requested, ["bytes=0-"; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

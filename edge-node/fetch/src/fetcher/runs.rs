@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cache::{FillWaiter, memory::transfers::TransferMemory};
+use cache::{FillWaiter, Filler, memory::transfers::TransferMemory};
 use cluster::object::key::Key;
 use futures_util::stream;
 use http_body::Frame;
@@ -31,15 +31,17 @@ use crate::request::slice::AHEAD_MAX;
 /// How long a response stays open for the fill of its next piece. It occupies a worker of the origin meanwhile.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(10);
 /// How long a fill waits for those of the pieces before it, whose requests it may have overtaken.
-const ORDER_WAIT_MAX: Duration = Duration::from_millis(100);
+const ORDER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The runs of this node, by their file and their next piece. Their number is limited by their memory.
 #[derive(Clone, Default)]
 pub(crate) struct Runs(Arc<Shared>);
 
+type Offers = HashMap<(Key, u32), Offer>;
+
 #[derive(Default)]
 struct Shared {
-    offers: Mutex<HashMap<(Key, u32), Offer>>,
+    offers: Mutex<Offers>,
     offered: Notify,
 }
 
@@ -50,7 +52,7 @@ pub(crate) struct Offer {
     /// The fill of the piece before, whose entry has the run's headers.
     pub(crate) before: FillWaiter,
     pub(crate) turn: Turn,
-    pub(crate) memory: Arc<TransferMemory>,
+    memory: Arc<TransferMemory>,
     /// Ends the task that would withdraw the offer.
     _expiry: oneshot::Receiver<()>,
 }
@@ -68,48 +70,73 @@ struct Rest {
 }
 
 impl Runs {
-    /// Takes the offer for a `piece` of `file`, if a run is there or about to get there.
-    pub(crate) async fn take(&self, file: Key, piece: u32) -> Option<Offer> {
-        let taking = async {
+    /// Takes the offer for a `piece` of `file`, if a run is there or about to get there. The `filler` then offers the next.
+    pub(crate) async fn join(
+        &self,
+        file: Key,
+        piece: u32,
+        filler: &Filler,
+    ) -> Option<(Offer, Option<Handover>)> {
+        let joining = async {
             loop {
                 let offered = pin!(self.0.offered.notified());
                 {
                     let mut offers = locked(&self.0.offers);
-                    let offer = offers.remove(&(file, piece));
+                    if let Some(offer) = offers.remove(&(file, piece)) {
+                        let memory = offer.memory.clone();
+                        let next = self.offer(&mut offers, file, piece..offer.end, filler, memory);
+                        return Some((offer, next));
+                    }
                     let reaches =
                         |earlier| (offers.get(&(file, earlier))).is_some_and(|run| piece < run.end);
-                    if offer.is_some()
-                        || !(piece.saturating_sub(AHEAD_MAX as u32)..piece).any(reaches)
-                    {
-                        return offer;
+                    if !(piece.saturating_sub(AHEAD_MAX as u32)..piece).any(reaches) {
+                        return None;
                     }
                 }
                 offered.await;
             }
         };
-        timeout(ORDER_WAIT_MAX, taking).await.ok()?
+        timeout(ORDER_WAIT_MAX, joining).await.ok()?
     }
 
-    /// Offers the `pieces` of `file` that follow the one which the fill `before` reads.
-    pub(crate) fn offer(
+    /// Begins a run with these `pieces` of `file`, if they are several. The `filler` reads the first.
+    pub(crate) fn begin(
         &self,
         file: Key,
         pieces: Range<u32>,
-        before: FillWaiter,
+        filler: &Filler,
+        memory: TransferMemory,
+    ) -> Option<Handover> {
+        self.offer(
+            &mut locked(&self.0.offers),
+            file,
+            pieces,
+            filler,
+            Arc::new(memory),
+        )
+    }
+
+    /// Offers the `pieces` after the first, which the `filler` reads.
+    fn offer(
+        &self,
+        offers: &mut Offers,
+        file: Key,
+        mut pieces: Range<u32>,
+        filler: &Filler,
         memory: Arc<TransferMemory>,
-    ) -> Handover {
+    ) -> Option<Handover> {
+        let place = (file, pieces.nth(1)?);
         let (rest, turn) = mpsc::channel(1);
         let (handing_over, handed_over) = oneshot::channel();
         let (mut is_open, expiry) = oneshot::channel();
         let offer = Offer {
             end: pieces.end,
-            before,
+            before: filler.follow(),
             turn: Turn(turn),
             memory,
             _expiry: expiry,
         };
-        let place = (file, pieces.start);
-        locked(&self.0.offers).insert(place, offer);
+        offers.insert(place, offer);
         self.0.offered.notify_waiters();
         let runs = self.clone();
         tokio::spawn(async move {
@@ -124,7 +151,7 @@ impl Runs {
                 () = idle => drop(locked(&runs.0.offers).remove(&place)),
             }
         });
-        Handover(rest, handing_over)
+        Some(Handover(rest, handing_over))
     }
 
     /// Closes the responses that no fill is reading. Returns whether there were any.

@@ -78,7 +78,10 @@ impl Fetcher {
         let exceeds_disk = self.is_recorded_as_large(request, &record, key::slice_key(whole, 0));
         // A takedown by hash can be checked only on the whole body.
         let is_cached = |length| {
-            !request.site.takedowns.has_hashes() && self.has_slices(whole, pieces::all(length))
+            let pieces = pieces::all(length);
+            pieces.len() > 1
+                && !request.site.takedowns.has_hashes()
+                && self.has_slices(whole, pieces)
         };
         validator::range_condition(headers).is_some()
             && request.first_slice(RangeMode::Large, None).is_some()

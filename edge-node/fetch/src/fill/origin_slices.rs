@@ -1,7 +1,7 @@
 //! The origin step of a slice's fill. One origin request fetches a [run](crate::fetcher::runs) of missing slices, and one
 //! 304 renews all slices of a file.
 
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 
 use bytes::Bytes;
 use cache::{
@@ -39,21 +39,15 @@ impl Fill {
         slice: Slice,
     ) -> Result<Box<UpstreamResponse>, ServeError> {
         let runs = &self.fetcher.runs;
-        let offer = runs.take(slice.whole, slice.piece).await;
-        let (end, memory) = match &offer {
-            Some(offer) => (offer.end, Some(offer.memory.clone())),
-            None => {
-                let transfer = Transfer::new(TransferKind::Cold, RUN_BYTES, None, true);
-                let memory =
-                    transfer.and_then(|run| self.fetcher.admission.transfers.try_admit(run));
-                (self.run_end(slice), memory.map(Arc::new))
-            }
+        let Some((offer, next)) = runs.join(slice.whole, slice.piece, &self.filler).await else {
+            let pieces = slice.piece..self.run_end(slice);
+            let transfer = Transfer::new(TransferKind::Cold, RUN_BYTES, None, true);
+            let memory = transfer.and_then(|run| self.fetcher.admission.transfers.try_admit(run));
+            let next = memory
+                .and_then(|memory| runs.begin(slice.whole, pieces.clone(), &self.filler, memory));
+            return self.start_run(pieces, next).await;
         };
-        let following = slice.piece.saturating_add(1)..end;
-        let next = (memory.filter(|_| !following.is_empty()))
-            .map(|memory| runs.offer(slice.whole, following, self.filler.follow(), memory));
-        if let Some(offer) = offer
-            && let Outcome::Shared(before) = offer.before.outcome().await
+        if let Outcome::Shared(before) = offer.before.outcome().await
             && !offer.turn.is_over()
             && self.would_hit(&before, &CacheControl::default())
             && let Some(Part { of, .. }) = Part::of(&before.head.headers)
@@ -68,12 +62,9 @@ impl Fill {
             );
             return Ok(Box::new(UpstreamResponse::new(message, moment_of(head))));
         }
-        let end = if next.is_some() {
-            end
-        } else {
-            slice.piece.saturating_add(1)
-        };
-        self.start_run(slice.piece..end, next).await
+        // This closes the response of the run that cannot be continued.
+        drop(offer.turn);
+        self.start_run(slice.piece..offer.end, next).await
     }
 
     /// Returns the end of the wanted pieces from `slice` on that no edge has.
@@ -91,12 +82,19 @@ impl Fill {
         (following.take(HORIZON_PIECES).find(is_present)).unwrap_or(slice.wanted_end)
     }
 
-    /// Requests `pieces` from the origin, and returns the response for the first of them.
+    /// Requests `pieces` from the origin, and returns the response for the first of them. Without `next`, only that one
+    /// is requested.
     async fn start_run(
         &self,
         pieces: Range<u32>,
         next: Option<Handover>,
     ) -> Result<Box<UpstreamResponse>, ServeError> {
+        let single = pieces.start..pieces.start.saturating_add(1);
+        let pieces = if next.is_some() {
+            pieces
+        } else {
+            single.clone()
+        };
         let mut response = self.request_pieces(&pieces).await?;
         // The origin may limit the connections of a client.
         if policy::is_error(response.status()) && self.fetcher.runs.close_idle() {
@@ -115,7 +113,7 @@ impl Fill {
         // The digest of the run could be verified only at its end.
         if response.headers().contains_key(CONTENT_DIGEST) {
             drop((response, next));
-            return self.request_pieces(&(pieces.start..pieces.start + 1)).await;
+            return self.request_pieces(&single).await;
         }
         let (head, body) = response.message.into_parts();
         let first = bytes_of(pieces.start, part.of);

@@ -63,7 +63,9 @@ async fn one_304_renews_all_pieces() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resumed_download_survives_a_crash_of_the_shield() {
     let origin = Origin::start().await.unwrap();
-    let mut cluster = shield::settled(Plan::new(2, &origin.url())).await;
+    let mut plan = Plan::new(2, &origin.url());
+    plan.regions[1] = plan.regions[0];
+    let mut cluster = shield::settled(plan).await;
     let path = shield::path_at(&cluster.edges[1], "film").await;
     let file = Pattern::new(0, LENGTH);
     let response = public(MockResponse::pattern(&file)).header("etag", "\"0\"");
