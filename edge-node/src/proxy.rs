@@ -27,7 +27,12 @@ pub(crate) mod respond;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use cache::{Source, deliver::cache_status::Fwd, policy::headers::FALLBACK};
+use cache::{
+    Source,
+    deliver::cache_status::Fwd,
+    memory::transfers::{Transfer, TransferKind, UPSTREAM_BYTES},
+    policy::headers::FALLBACK,
+};
 use cluster::wire::visit;
 use fetch::{Fetcher, GuestRequests, Miss, MissRules as _, Page, SiteRequest, add_server_timing};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
@@ -326,6 +331,9 @@ impl Proxy {
             return Box::pin(self.tunnel(gate, upgrade)).await;
         }
         if !matches!(request.head.method, Method::GET | Method::HEAD) {
+            // The response cannot be refused, so the request waits until there is room for one.
+            let page = Transfer::new(TransferKind::Page, UPSTREAM_BYTES, None, false);
+            self.fetcher().transfer_memory(page, request, true).await?;
             return self.pass(gate, body, &Miss::new(Fwd::Method)).await;
         }
         if request.cache_control.only_if_cached && !has_body {
@@ -347,7 +355,9 @@ impl Proxy {
             STREAM_BYTES
         };
         let transfer = response.body().transfer(response.headers(), bytes);
-        let memory = self.fetcher().transfer_memory(transfer, request).await?;
+        // After a 503, the client would repeat what the origin has already done.
+        let may_fail = request.head.method.is_safe();
+        let memory = (self.fetcher().transfer_memory(transfer, request, may_fail)).await?;
         response.body_mut().hold(memory);
         Ok(response)
     }

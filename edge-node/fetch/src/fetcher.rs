@@ -122,13 +122,16 @@ impl Fetcher {
         self.admission.origin_slot(request).await
     }
 
-    /// Acquires the memory for the `transfer` of a response to `request`, queueing if necessary.
+    /// Acquires the memory for the `transfer` of a response to `request`, queueing if it `may_fail`.
     pub async fn transfer_memory(
         &self,
         transfer: Option<Transfer>,
         request: &SiteRequest,
+        may_fail: bool,
     ) -> Result<Option<TransferMemory>, ServeError> {
-        self.admission.memory(transfer, Some(request)).await
+        self.admission
+            .memory(transfer, Some(request), may_fail)
+            .await
     }
 
     /// Waits briefly for running fills to finish, then refuses new ones.

@@ -346,7 +346,11 @@ impl Fill {
     async fn store(mut self: Box<Self>, object: Object, is_from_origin: bool) {
         let fetcher = &self.fetcher;
         let request = &self.request;
-        match (fetcher.admission.memory(object.transfer(), Some(request))).await {
+        match (fetcher
+            .admission
+            .memory(object.transfer(), Some(request), true))
+        .await
+        {
             Ok(memory) => self.filler.hold(memory),
             Err(error) => return self.filler.fail(error),
         }

@@ -64,7 +64,7 @@ pub use self::{
         unreadable::RequestedObject,
     },
     request::{
-        Caller, Credentials, CrossSiteCookie, Navigation, PreviousHop, RequestHead, SiteRequest,
+        Caller, Credentials, Navigation, PreviousHop, RequestHead, SiteRequest,
         miss::Miss,
         slice::{SliceInputs, wanted_slices},
         validity::{SiteUrl, ValidityCheck},

@@ -679,6 +679,7 @@ impl SliceStream {
                 }
                 Some(Err(_)) | None => {
                     self.piece += 1;
+                    self.tries = TRIES;
                     let began = mem::replace(&mut self.piece_began, Instant::now());
                     self.wanted.slices.is_slow = began.elapsed() > runs::IDLE_MAX / 2;
                     self.look_ahead();

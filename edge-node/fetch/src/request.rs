@@ -146,16 +146,8 @@ pub struct Navigation {
     pub is_reload: bool,
     /// The `Referer` of the first request.
     pub referer: Option<HeaderValue>,
-    /// Set if another site has caused the first request.
-    pub cross_site: Option<CrossSiteCookie>,
-}
-
-/// The `Set-Cookie` values by which the reload of a challenge page stays a cross-site request.
-pub struct CrossSiteCookie {
-    /// The value for a challenge.
-    pub with_challenge: HeaderValue,
-    /// The value for any other response, if the request has the cookie.
-    pub removal: Option<HeaderValue>,
+    /// The `Set-Cookie` of a challenge, by which the reload stays cross-site if the first request was.
+    pub challenge_cookie: Option<HeaderValue>,
 }
 
 /// The sender of a request: a client or another node, with the shield level it addresses.

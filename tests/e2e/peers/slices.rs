@@ -192,8 +192,8 @@ async fn slices_are_hits_and_are_fetched_from_peers() {
         status.stored && status.source() == Source::Origin,
         "{status:?}"
     );
-    // The visitor's own range, which shows that the object is cacheable, and four slices.
-    assert_eq!(fixture.origin.requests(), 1 + 4);
+    // The visitor's own range, which shows that the object is cacheable, and one for four slices.
+    assert_eq!(fixture.origin.requests(), 2);
     // Any range within the slices is a hit as soon as they are stored; until then it joins their fill.
     eventually("the range is a hit", async || {
         let within = range(one, 1, 6 * PIECE - 1, 7 * PIECE).await;
@@ -220,7 +220,7 @@ async fn slices_are_hits_and_are_fetched_from_peers() {
     assert!(then.starts_with("assembled from slices: "), "{there}");
     let response = range(other, 1, 5 * PIECE, 9 * PIECE - 1).await;
     assert!(matches!(response.cache_status().source(), Source::Peer(_)));
-    assert_eq!(fixture.origin.requests(), 1 + 4);
+    assert_eq!(fixture.origin.requests(), 2);
     // The last slice is short, and reveals the total length, which a suffix range depends on.
     range(one, 1, BYTES - 3, BYTES - 1).await;
     let tail = one.get_with(PATH, &[("range", "bytes=-4")]).await.unwrap();
@@ -535,12 +535,12 @@ async fn stale_slices_are_revalidated() {
         "a slice was fetched again"
     );
     let seen = fixture.origin.received(PATH);
-    assert_eq!(seen.len(), 1 + 6);
-    assert!(
-        seen[4..]
-            .iter()
-            .all(|seen| seen.header("if-none-match") == Some("\"1\""))
+    assert_eq!(
+        seen.len(),
+        3,
+        "the visitor's range, the slices, and one revalidation"
     );
+    assert_eq!(seen[2].header("if-none-match"), Some("\"1\""));
 }
 
 /// If an origin does not support ranges or has no strong validator, no response is assembled from slices, and every

@@ -485,7 +485,6 @@ async fn a_cross_site_request_gains_no_cookies_from_a_challenge_at_another_edge(
     let cookies = format!("lax=1; strict=2; {marker}; {solved}");
     let reload = open(1, "same-origin", &cookies).await;
     assert_eq!(reload.text(), "done");
-    assert!(reload.header("set-cookie").unwrap().contains("Max-Age=0"));
     let request = &origin.received("/logout")[0];
     assert_eq!(request.header("cookie"), Some("lax=1"));
     assert_eq!(request.header("sec-fetch-site"), Some("cross-site"));

@@ -261,7 +261,10 @@ impl BodyWriter {
         }
         if !self.storing {
             let _ = timeout(FIRST_READER_TIMEOUT, self.growing.wait_for_first_reader()).await;
-            return if self.growing.wait_for_window().await {
+            // Readers finish the last piece only after the body has ended.
+            let is_last =
+                bytes.len() < PIECE_BYTES || self.entry.head.length == Some(self.length());
+            return if is_last || self.growing.wait_for_window().await {
                 Ok(())
             } else {
                 Err(BodyError::Abandoned)

@@ -18,7 +18,7 @@ const SMALL_BYTES_MAX: u64 = 64 << 10;
 pub const UPSTREAM_BYTES: u64 = 384 << 10;
 /// The transfers of one kind hold at most this multiple of the free memory, so that there is always room for the others.
 const KIND_FACTOR: u64 = 4;
-/// The same for the transfers of one client.
+/// The same for the downloads of one client. Its pages hold at most that fraction of the free memory.
 const CLIENT_FACTOR: u64 = 2;
 /// How long a transfer waits. Servers close a response that is not read for a minute.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -71,6 +71,11 @@ impl Transfer {
     pub fn by(self, client: Option<IpAddr>) -> Self {
         Self { client, ..self }
     }
+
+    /// Returns the client, and whether the transfer counts among its pages.
+    fn account(self) -> Option<(IpAddr, bool)> {
+        Some((self.client?, self.kind == TransferKind::Page))
+    }
 }
 
 /// The memory for transfers. Clones share it.
@@ -90,7 +95,7 @@ struct State {
 struct Accounts {
     free: u64,
     by_kind: [u64; 4],
-    by_client: HashMap<IpAddr, u64>,
+    by_client: HashMap<(IpAddr, bool), u64>,
 }
 
 /// A guard for the memory of a transfer. Dropping it admits others.
@@ -127,7 +132,12 @@ impl Transfers {
                 return Some(self.memory(transfer));
             }
             state.waiting.retain(|(_, waiter)| !waiter.is_closed());
-            if state.waiting.len() >= state.waiting_max {
+            let is_own = |(other, _): &&(Transfer, _)| {
+                other.client.is_some() && other.client == transfer.client
+            };
+            let own = state.waiting.iter().filter(is_own).count();
+            // A client may have twice as many places as are left.
+            if state.waiting.len() + own / CLIENT_FACTOR as usize >= state.waiting_max {
                 return None;
             }
             let (waiter, admitted) = oneshot::channel();
@@ -169,15 +179,20 @@ impl Accounts {
     /// Takes the memory for `transfer`, if its kind and its client leave enough for others.
     fn take(&mut self, transfer: Transfer) -> bool {
         let of_kind = &mut self.by_kind[transfer.kind as usize];
-        let of_client = (transfer.client).and_then(|client| self.by_client.get(&client));
-        let fits = transfer.bytes <= self.free
-            && *of_kind / KIND_FACTOR <= self.free - transfer.bytes
-            && of_client.is_none_or(|held| held / CLIENT_FACTOR <= self.free - transfer.bytes);
+        let of_client = transfer
+            .account()
+            .and_then(|account| self.by_client.get(&account));
+        let left_min = match (of_client, transfer.kind) {
+            (None, _) => 0,
+            (Some(held), TransferKind::Page) => held * CLIENT_FACTOR,
+            (Some(held), _) => held / CLIENT_FACTOR,
+        };
+        let fits = transfer.bytes + left_min.max(*of_kind / KIND_FACTOR) <= self.free;
         if fits {
             self.free -= transfer.bytes;
             *of_kind += transfer.bytes;
-            if let Some(client) = transfer.client {
-                *self.by_client.entry(client).or_default() += transfer.bytes;
+            if let Some(account) = transfer.account() {
+                *self.by_client.entry(account).or_default() += transfer.bytes;
             }
         }
         fits
@@ -186,11 +201,11 @@ impl Accounts {
     fn give_back(&mut self, transfer: Transfer) {
         self.free += transfer.bytes;
         self.by_kind[transfer.kind as usize] -= transfer.bytes;
-        if let Some(client) = transfer.client
-            && let Some(held) = self.by_client.remove(&client)
+        if let Some(account) = transfer.account()
+            && let Some(held) = self.by_client.remove(&account)
             && held > transfer.bytes
         {
-            self.by_client.insert(client, held - transfer.bytes);
+            self.by_client.insert(account, held - transfer.bytes);
         }
     }
 }
@@ -244,6 +259,7 @@ mod tests {
         .map(|transfer| fill_up(&transfers, transfer));
         assert_eq!(held.each_ref().map(Vec::len), [200, 40, 48, 9, 2]);
         drop(held);
+        assert_eq!(fill_up(&transfers, download(Page).by(client)).len(), 100);
         let state = locked(&transfers.0);
         assert!(state.accounts.free == 300 * MIB && state.accounts.by_client.is_empty());
     }

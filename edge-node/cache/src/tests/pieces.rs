@@ -32,6 +32,34 @@ async fn large_body_is_the_same_for_readers_during_and_after_the_fill() {
 }
 
 #[tokio::test]
+async fn large_bodies_reach_their_readers_without_spare_memory() {
+    for (length, is_stored) in [
+        (3 * PIECE_BYTES, false),
+        (3 * PIECE_BYTES + 5, false),
+        (3 * PIECE_BYTES + 5, true),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = open(dir.path(), 1 << 30);
+        let _taken = Vec::from_iter(std::iter::from_fn(|| cache.budget().fills.reserve(1 << 20)));
+        let body = pattern(length);
+        let length = Some(length as u64);
+        let head = plain().map(|head| Head { length, ..head });
+        let mut writing = filler(&cache).await.share(head, Provenance::Origin);
+        writing.withhold_end();
+        if !is_stored {
+            writing.stop_storing();
+        }
+        let entry = writing.entry().clone();
+        let (received, ()) = tokio::join!(
+            read(&entry, &cache),
+            writing.commit_with(body.clone().into())
+        );
+        assert!(received.unwrap() == body);
+        assert_eq!(cache.store().contains(KEY), is_stored);
+    }
+}
+
+#[tokio::test]
 async fn large_body_reaches_its_readers_while_the_disk_is_stalled() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 1 << 30);

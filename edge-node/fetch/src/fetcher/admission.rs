@@ -93,19 +93,22 @@ impl Admission {
         self.fills.clone().try_acquire_owned().ok()
     }
 
-    /// Acquires the memory for a `transfer`, if it needs any. It counts against the client of `request`.
+    /// Acquires the memory for a `transfer`, if it needs any. It counts against the client of `request`. Unless it
+    /// `may_fail`, it goes on at once even without memory.
     pub(crate) async fn memory(
         &self,
         transfer: Option<Transfer>,
         request: Option<&SiteRequest>,
+        may_fail: bool,
     ) -> Result<Option<TransferMemory>, ServeError> {
         let Some(transfer) = transfer else {
             return Ok(None);
         };
         let client = request.and_then(|request| self.client(request));
         let transfer = transfer.by(client.map(clients::client));
-        if let Some(memory) = self.transfers.try_admit(transfer) {
-            return Ok(Some(memory));
+        let memory = self.transfers.try_admit(transfer);
+        if memory.is_some() || !may_fail {
+            return Ok(memory);
         }
         let memory = Box::pin(self.transfers.admit(transfer)).await;
         memory.map(Some).ok_or_else(|| {

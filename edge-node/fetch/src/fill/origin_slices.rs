@@ -5,11 +5,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use cache::{
-    Outcome,
+    Outcome, PurgeCheck as _, Validity,
     deliver::{conditional, range},
     entry::{Entry, Head},
     key,
-    memory::transfers::{Transfer, TransferKind, UPSTREAM_BYTES},
+    memory::transfers::{Transfer, TransferKind, TransferMemory, UPSTREAM_BYTES},
     policy::{self, CacheControl, part::Part, validator},
 };
 use cluster::object::{integrity::CONTENT_DIGEST, manifest::PIECE_BYTES};
@@ -41,8 +41,7 @@ impl Fill {
         let runs = &self.fetcher.runs;
         let Some((offer, next)) = runs.join(slice.whole, slice.piece, &self.filler).await else {
             let pieces = slice.piece..self.run_end(slice);
-            let transfer = Transfer::new(TransferKind::Cold, RUN_BYTES, None, true);
-            let memory = transfer.and_then(|run| self.fetcher.admission.transfers.try_admit(run));
+            let memory = self.admit_run();
             let next = memory
                 .and_then(|memory| runs.begin(slice.whole, pieces.clone(), &self.filler, memory));
             return self.start_run(pieces, next).await;
@@ -65,6 +64,14 @@ impl Fill {
         // This closes the response of the run that cannot be continued.
         drop(offer.turn);
         self.start_run(slice.piece..offer.end, next).await
+    }
+
+    /// Returns the memory for a run, unless that or the origin's slots are in demand. A run keeps its slot between fills.
+    fn admit_run(&self) -> Option<TransferMemory> {
+        let origins = &self.fetcher.services.upstream.origins;
+        origins.acquire_spare_slot(self.request.site())?;
+        let transfer = Transfer::new(TransferKind::Cold, RUN_BYTES, None, true)?;
+        self.fetcher.admission.transfers.try_admit(transfer)
     }
 
     /// Returns the end of the wanted pieces from `slice` on that no edge has.
@@ -145,6 +152,7 @@ impl Fill {
             && head.fetched_at > stale.head.fetched_at
             && head.selected_by == stale.head.selected_by
             && validator::same_strong_validator(&head.headers, &stale.head.headers)
+            && self.request.validity(&record) == Validity::Good
             && self.would_hit(&record, &self.request.cache_control);
         applies.then(|| {
             let mut message = Response::new(OriginBody::from_node(Bytes::new()));

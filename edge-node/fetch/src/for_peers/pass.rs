@@ -89,6 +89,7 @@ async fn fetch(
     if let Some(applicant) = Applicant::new(&site.config, claim) {
         request.extensions_mut().insert(applicant);
     }
+    let is_safe = request.method().is_safe();
     let fetching = last_hop::fetch(
         &services.upstream.origins,
         SiteObject {
@@ -109,7 +110,7 @@ async fn fetch(
                 .map(|()| None);
         }
     };
-    let memory = fetcher.admission.memory(relayed(&response), None);
+    let memory = fetcher.admission.memory(relayed(&response), None, is_safe);
     let memory = out.wait(memory).await?.unwrap_or_else(|_| {
         response = unavailable();
         None

@@ -312,7 +312,8 @@ impl PeerService {
             Ok(Found::Private(response)) => {
                 let mut message = response.into_message(&self.fetcher, &request);
                 self.add_timing(&request, message.headers_mut());
-                let memory = (self.fetcher.admission).memory(relayed(&message), Some(&request));
+                let memory =
+                    (self.fetcher.admission).memory(relayed(&message), Some(&request), true);
                 let Ok(_memory) = out.wait(memory).await? else {
                     // The origin has had the request, so the requester must not send it again.
                     return out.send(&[Frame::Refused(Refusal::OriginBusy)]).await;
@@ -391,7 +392,7 @@ impl PeerService {
             &entry.head.headers,
         );
         let Ok(_memory) = out
-            .wait(self.fetcher.admission.memory(transfer, Some(request)))
+            .wait(self.fetcher.admission.memory(transfer, Some(request), true))
             .await?
         else {
             return out.send(&[Frame::Refused(Refusal::Busy)]).await;

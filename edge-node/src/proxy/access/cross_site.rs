@@ -2,11 +2,10 @@
 //! adds its `SameSite=Strict` cookies. A cookie of the challenge tells every edge which cookies the first request had. Pure.
 
 use cache::headers::cookie::{self, CHALLENGE, cookies};
-use fetch::CrossSiteCookie;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// How long a browser may take for a challenge, in seconds.
-const COOKIE_TTL_S: u64 = 600;
+const COOKIE_TTL_S: u64 = 120;
 /// The most cookies that browsers keep for a site.
 const COOKIES_MAX: usize = 180;
 /// Number of hex digits that stand for a URL or the name of a cookie.
@@ -14,34 +13,44 @@ const HASH_DIGITS: usize = 8;
 
 pub(super) const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Makes the `headers` of a request for the page `target` cross-site again, if it is the reload of such a request. Returns
-/// the cookie for the response to a cross-site request.
-pub(super) fn restore(target: &str, headers: &mut HeaderMap) -> Option<CrossSiteCookie> {
-    let initiator = headers.get(SEC_FETCH_SITE)?;
-    let is_cross_site = initiator == "cross-site";
-    // Each URL has its own cookie, because several tabs may be challenged at once.
-    let own_name = format!("{CHALLENGE}_{}", hash(target.as_bytes()));
-    let own = cookies(headers).find(|(name, _)| *name == own_name.as_bytes());
-    let first_names = own.map(|(_, value)| String::from_utf8_lossy(value).into_owned());
-    if !is_cross_site {
-        let first_names = first_names
-            .as_ref()
-            .filter(|_| initiator == "same-origin")?;
-        headers.insert(SEC_FETCH_SITE, HeaderValue::from_static("cross-site"));
-        cookie::retain(headers, |name| {
-            cookie::is_own(name) || first_names.split('.').any(|first| first == hash(name))
-        });
+/// Makes the `headers` of a request for the page `target` cross-site again, if it may be the reload of such a request.
+/// The cookie stays until it expires, because another window may have the same URL.
+pub(super) fn restore(target: &str, headers: &mut HeaderMap) {
+    let is_automatic = headers
+        .get(SEC_FETCH_SITE)
+        .is_some_and(|site| site == "same-origin")
+        && !headers.contains_key("sec-fetch-user");
+    if !is_automatic {
+        return;
     }
-    let names = cookies(headers).filter(|(name, _)| !cookie::is_own(name));
-    let names = Vec::from_iter(names.take(COOKIES_MAX).map(|(name, _)| hash(name)));
-    let set = |value: &str, ttl_s: u64| {
-        let line = format!("{own_name}={value}; Path=/; Max-Age={ttl_s}; SameSite=Lax; HttpOnly");
-        HeaderValue::try_from(line).expect("hashes are visible ASCII")
+    let own_name = cookie_name(target);
+    let Some((_, first_names)) = cookies(headers).find(|(name, _)| *name == own_name.as_bytes())
+    else {
+        return;
     };
-    Some(CrossSiteCookie {
-        with_challenge: set(&names.join("."), COOKIE_TTL_S),
-        removal: first_names.map(|_| set("", 0)),
-    })
+    let first_names = String::from_utf8_lossy(first_names).into_owned();
+    headers.insert(SEC_FETCH_SITE, HeaderValue::from_static("cross-site"));
+    cookie::retain(headers, |name| {
+        cookie::is_own(name) || first_names.split('.').any(|first| first == hash(name))
+    });
+}
+
+/// Returns the `Set-Cookie` for a challenge of the request for `target`, if that is cross-site.
+pub(super) fn challenge_cookie(target: &str, headers: &HeaderMap) -> Option<HeaderValue> {
+    headers
+        .get(SEC_FETCH_SITE)
+        .filter(|site| *site == "cross-site")?;
+    let names = cookies(headers).filter(|(name, _)| !cookie::is_own(name));
+    let names = Vec::from_iter(names.take(COOKIES_MAX).map(|(name, _)| hash(name))).join(".");
+    let own_name = cookie_name(target);
+    let line =
+        format!("{own_name}={names}; Path=/; Max-Age={COOKIE_TTL_S}; SameSite=Lax; HttpOnly");
+    HeaderValue::try_from(line).ok()
+}
+
+/// Each URL has its own cookie, because several tabs may be challenged at once.
+fn cookie_name(target: &str) -> String {
+    format!("{CHALLENGE}_{}", hash(target.as_bytes()))
 }
 
 fn hash(text: &[u8]) -> String {
@@ -63,31 +72,25 @@ mod tests {
 
     #[test]
     fn the_reload_of_a_cross_site_request_has_no_further_cookies() {
-        assert!(restore("/page", &mut request("none", "lax=1")).is_none());
-        let first = restore("/page", &mut request("cross-site", "lax=1")).unwrap();
-        assert!(first.removal.is_none());
-        let (own, _) = first
-            .with_challenge
-            .to_str()
-            .unwrap()
-            .split_once(';')
-            .unwrap();
-        for (target, initiator, is_restored) in [
-            ("/page", "same-origin", true),
-            ("/page", "none", false),
-            ("/other", "same-origin", false),
+        assert!(challenge_cookie("/page", &request("none", "lax=1")).is_none());
+        let set = challenge_cookie("/page", &request("cross-site", "lax=1")).unwrap();
+        let (own, _) = set.to_str().unwrap().split_once(';').unwrap();
+        for (target, initiator, is_click, is_restored) in [
+            ("/page", "same-origin", false, true),
+            ("/page", "same-origin", true, false),
+            ("/page", "none", false, false),
+            ("/other", "same-origin", false, false),
         ] {
             let mut headers = request(initiator, &format!("lax=1; strict=2; {own}"));
-            let unchanged = headers.clone();
-            let second = restore(target, &mut headers);
-            if is_restored {
-                assert_eq!(headers, request("cross-site", &format!("lax=1; {own}")));
-                let second = second.unwrap();
-                assert_eq!(second.with_challenge, first.with_challenge);
-                assert!(second.removal.is_some());
-            } else {
-                assert!(second.is_none() && headers == unchanged);
+            if is_click {
+                headers.insert("sec-fetch-user", HeaderValue::from_static("?1"));
             }
+            let mut expected = headers.clone();
+            if is_restored {
+                expected = request("cross-site", &format!("lax=1; {own}"));
+            }
+            restore(target, &mut headers);
+            assert_eq!(headers, expected);
         }
     }
 }

@@ -64,7 +64,7 @@ impl Reloads {
             page_key,
             is_reload: false,
             referer: referer.cloned(),
-            cross_site: None,
+            challenge_cookie: None,
         };
         let previous_page = referer.and_then(|url| target_at(url, request.site));
         // A second link to the page must leave the entry to the reload. Some browsers reload with the link's headers.
@@ -108,7 +108,9 @@ pub(in crate::proxy) fn restore(navigation: &mut Navigation, uri: &Uri, headers:
         headers.remove(header::REFERER);
         headers.extend(navigation.referer.clone().map(|url| (header::REFERER, url)));
     }
-    navigation.cross_site = cross_site::restore(target_of(uri), headers);
+    let target = target_of(uri);
+    cross_site::restore(target, headers);
+    navigation.challenge_cookie = cross_site::challenge_cookie(target, headers);
 }
 
 fn target_of(uri: &Uri) -> &str {

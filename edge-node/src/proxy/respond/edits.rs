@@ -34,7 +34,7 @@ impl Proxy {
         request: &SiteRequest,
         response: &mut Response<Payload>,
         error: Option<&ServeError>,
-        mut cookies: Vec<HeaderValue>,
+        cookies: Vec<HeaderValue>,
     ) {
         let denial = error.and_then(ServeError::cause::<Denial>);
         let refusal = denial.map(|denial| denial.refusal);
@@ -42,7 +42,6 @@ impl Proxy {
             Some(of_service) => replace_error(request, response, *of_service),
             None => self.use_error_page(request, response, error, refusal),
         }
-        cookies.extend(cross_site_cookie(request, refusal));
         let status = response.status();
         let rules = &request.settings.headers;
         let headers = response.headers_mut();
@@ -81,6 +80,9 @@ impl Proxy {
             (Some(refusal @ (Refusal::Challenge(_) | Refusal::OverloadChallenge)), _) => {
                 if let Some(navigation) = &request.client.navigation {
                     (self.state.access.reloads).expect(navigation, self.services().now());
+                    if let Some(cookie) = navigation.challenge_cookie.clone() {
+                        headers.append(header::SET_COOKIE, cookie);
+                    }
                 }
                 // The reload is recognised by its `Referer`.
                 headers.insert(
@@ -156,17 +158,6 @@ impl Proxy {
         if request.head.method == http::Method::HEAD {
             response.body_mut().discard();
         }
-    }
-}
-
-/// Returns the cookie for the response to a cross-site `request`, if it needs one.
-fn cross_site_cookie(request: &SiteRequest, refusal: Option<Refusal>) -> Option<HeaderValue> {
-    let cookie = request.client.navigation.as_ref()?.cross_site.as_ref()?;
-    match refusal {
-        Some(Refusal::Challenge(_) | Refusal::OverloadChallenge) => {
-            Some(cookie.with_challenge.clone())
-        }
-        _ => cookie.removal.clone(),
     }
 }
 
