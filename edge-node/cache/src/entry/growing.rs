@@ -32,11 +32,7 @@ use tokio::{
     time::{Duration, timeout},
 };
 
-use crate::{
-    locked,
-    memory::{budget::Reservation, transfers::TransferMemory},
-    store::PieceRef,
-};
+use crate::{locked, store::PieceRef};
 
 /// Finished pieces that may wait for the disk, per fill: enough to hide one slow write.
 pub(crate) const UNWRITTEN_PIECES_MAX: usize = 4;
@@ -109,18 +105,16 @@ struct State {
     withheld: Option<u64>,
 }
 
-/// The memory for the pieces of a body that is not stored. They may outlast its fill.
+/// The pieces of a body that is not stored, as far as they wait for readers.
 pub(crate) struct Window {
-    pub(crate) _first: Option<TransferMemory>,
-    /// The memory for the rest of [`WINDOW_PIECES`].
-    pub(crate) further: Option<Reservation>,
+    pub(crate) pieces: usize,
+    /// The guard for their memory, because they may outlast the fill.
+    pub(crate) _memory: Box<dyn Send>,
 }
 
 impl State {
-    /// Returns the number of finished pieces that may wait for readers.
     fn window_pieces(&self) -> usize {
-        let is_small = (self.window.as_ref()).is_some_and(|window| window.further.is_none());
-        if is_small { 1 } else { WINDOW_PIECES }
+        (self.window.as_ref()).map_or(WINDOW_PIECES, |window| window.pieces)
     }
 
     /// Returns how many bytes a reader at `position` may read before it reaches the withheld ones.

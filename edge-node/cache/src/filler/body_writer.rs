@@ -328,9 +328,10 @@ impl BodyWriter {
     pub fn stop_storing(&mut self) {
         self.storing = false;
         let further_bytes = (WINDOW_PIECES - 1) * PIECE_BYTES;
+        let further = (self.filler.cache.budget().fills).reserve(further_bytes as u64);
         self.growing.stop_storing(Window {
-            _first: self.filler.memory.take(),
-            further: (self.filler.cache.budget().fills).reserve(further_bytes as u64),
+            pieces: if further.is_some() { WINDOW_PIECES } else { 1 },
+            _memory: Box::new((self.filler.memory.take(), further)),
         });
         // A new request could no longer read the start of this body, so it must not join the fill.
         self.filler.release();
