@@ -77,14 +77,15 @@ impl Reloads {
         // A request from anywhere else may be that of another visitor.
         let is_from_itself = previous_page.is_some_and(|page| page == target);
         let mut generations = locked(&self.generations);
-        if let Some(first) = generations.take(navigation.key, request.now_ms) {
-            navigation.is_reload = true;
-            if is_from_itself {
-                navigation.referer = first.referer;
-            }
-        } else if is_from_itself {
-            // Some visitors have another address for each connection.
-            navigation.is_reload = generations.take(page_key, request.now_ms).is_some();
+        let first = generations.take(navigation.key, request.now_ms);
+        if first.is_none() && !is_from_itself {
+            return navigation;
+        }
+        // Some visitors have another address for each connection.
+        let from_any_address = generations.take(page_key, request.now_ms);
+        navigation.is_reload = first.is_some() || from_any_address.is_some();
+        if let Some(first) = first.filter(|_| is_from_itself) {
+            navigation.referer = first.referer;
         }
         navigation
     }
@@ -208,7 +209,8 @@ mod tests {
                 .referer
                 .is_some_and(|url| url == "https://mail.test/");
             assert_eq!(is_restored, is_reload && referer == OWN && address == 1);
-            assert!(!open(&reloads, address, target, "", now_ms).is_reload);
+            let third = open(&reloads, address, target, referer, now_ms);
+            assert!(!third.is_reload);
         }
     }
 
