@@ -481,9 +481,9 @@ mod tests {
             ]
         );
         for reported in ["edge-1 corrupt", "edge-2 closed_early", "edge-4 other"] {
-            assert_eq!(
-                fixture.events.of(reported),
-                1,
+            // A holder starts with two pieces, and both may fail before it is dropped.
+            assert!(
+                (1..=2).contains(&fixture.events.of(reported)),
                 "{reported}: {:?}",
                 fixture.events.all()
             );
