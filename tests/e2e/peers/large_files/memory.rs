@@ -69,6 +69,8 @@ async fn stalled_fills_reach_the_disk_without_being_held_in_memory() {
         .await
         .unwrap();
     }
-    assert!(peak < (16 + 150) * MIB, "{} MiB", peak / MIB);
+    // The tier, the program, and what each fill and its reader were admitted with.
+    let admitted = DOWNLOADS * (1_664 + 192) * 1_024;
+    assert!(peak < (16 + 100) * MIB + admitted, "{} MiB", peak / MIB);
     assert_eq!(origin.requests(), DOWNLOADS);
 }
