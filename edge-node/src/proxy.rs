@@ -34,7 +34,9 @@ use cache::{
     policy::headers::FALLBACK,
 };
 use cluster::wire::visit;
-use fetch::{Fetcher, GuestRequests, Miss, MissRules as _, Page, SiteRequest, add_server_timing};
+use fetch::{
+    Fetcher, GuestRequests, Miss, MissRules as _, Page, SiteRequest, WhenFull, add_server_timing,
+};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use runtime::{
@@ -332,8 +334,10 @@ impl Proxy {
         }
         if !matches!(request.head.method, Method::GET | Method::HEAD) {
             // The response cannot be refused, so the request waits until there is room for one.
-            let page = Transfer::new(TransferKind::Page, UPSTREAM_BYTES, None, false);
-            self.fetcher().transfer_memory(page, request, true).await?;
+            let page = Transfer::new(TransferKind::Page, UPSTREAM_BYTES);
+            self.fetcher()
+                .transfer_memory(Some(page), request, WhenFull::Wait)
+                .await?;
             return self.pass(gate, body, &Miss::new(Fwd::Method)).await;
         }
         if request.cache_control.only_if_cached && !has_body {
@@ -355,9 +359,8 @@ impl Proxy {
             STREAM_BYTES
         };
         let transfer = response.body().transfer(response.headers(), bytes);
-        // After a 503, the client would repeat what the origin has already done.
-        let may_fail = request.head.method.is_safe();
-        let memory = (self.fetcher().transfer_memory(transfer, request, may_fail)).await?;
+        let when_full = WhenFull::for_response_to(&request.head.method);
+        let memory = (self.fetcher().transfer_memory(transfer, request, when_full)).await?;
         response.body_mut().hold(memory);
         Ok(response)
     }

@@ -29,7 +29,7 @@ use runtime::{log_limit::LogLimit, request_error::ServeError};
 use tokio::sync::Semaphore;
 
 use self::{
-    admission::{Admission, ClientCheck, FillSlot},
+    admission::{Admission, ClientCheck, FillSlot, WhenFull},
     audit_queue::AuditQueue,
     duplicates::Duplicates,
     outage::Outages,
@@ -122,15 +122,15 @@ impl Fetcher {
         self.admission.origin_slot(request).await
     }
 
-    /// Acquires the memory for the `transfer` of a response to `request`, queueing if it `may_fail`.
+    /// Acquires the memory for the `transfer` of a response to `request`.
     pub async fn transfer_memory(
         &self,
         transfer: Option<Transfer>,
         request: &SiteRequest,
-        may_fail: bool,
+        when_full: WhenFull,
     ) -> Result<Option<TransferMemory>, ServeError> {
         self.admission
-            .memory(transfer, Some(request), may_fail)
+            .memory(transfer, Some(request), when_full)
             .await
     }
 

@@ -61,7 +61,10 @@ use self::{
 };
 use crate::{
     fetcher::{
-        Fetcher, admission::FillSlot, origin_request::UpstreamResponse, outage::AttemptGuard,
+        Fetcher,
+        admission::{FillSlot, WhenFull},
+        origin_request::UpstreamResponse,
+        outage::AttemptGuard,
     },
     request::{SiteRequest, audit_item::AuditItem, miss::Miss},
 };
@@ -346,11 +349,9 @@ impl Fill {
     async fn store(mut self: Box<Self>, object: Object, is_from_origin: bool) {
         let fetcher = &self.fetcher;
         let request = &self.request;
-        match (fetcher
-            .admission
-            .memory(object.transfer(), Some(request), true))
-        .await
-        {
+        let admission = &fetcher.admission;
+        let memory = admission.memory(object.transfer(), Some(request), WhenFull::Wait);
+        match memory.await {
             Ok(memory) => self.filler.hold(memory),
             Err(error) => return self.filler.fail(error),
         }

@@ -44,7 +44,7 @@ pub use self::{
     audit::{Auditor, Forgeries},
     fetcher::{
         Fetcher, FetcherConfig,
-        admission::transfer_of,
+        admission::{WhenFull, transfer_of},
         origin_request::{UpstreamResponse, origin_error},
     },
     fill::mark_if_conditions_ignored,

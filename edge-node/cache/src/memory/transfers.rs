@@ -49,22 +49,25 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Describes the transfer of a body that holds at most `bytes` of memory; `None` if it needs no admission. A body of
-    /// unknown `length` is a page unless it `is_file`.
-    pub fn new(kind: TransferKind, bytes: u64, length: Option<u64>, is_file: bool) -> Option<Self> {
-        let is_download = length.map_or(is_file, |length| length > PIECE_BYTES as u64);
-        length
-            .is_none_or(|length| length > SMALL_BYTES_MAX)
-            .then(|| Self {
-                kind: if is_download {
-                    kind
-                } else {
-                    TransferKind::Page
-                },
-                // A short body may be in memory twice while it is copied.
-                bytes: length.map_or(bytes, |length| bytes.min(length.saturating_mul(2))),
-                client: None,
-            })
+    /// Describes a transfer that holds at most `bytes` of memory.
+    pub fn new(kind: TransferKind, bytes: u64) -> Self {
+        Self {
+            kind,
+            bytes,
+            client: None,
+        }
+    }
+
+    /// Adjusts the transfer to the `length` of its body; `None` if that needs no admission.
+    pub fn of_length(self, length: u64) -> Option<Self> {
+        let kind = if length > PIECE_BYTES as u64 {
+            self.kind
+        } else {
+            TransferKind::Page
+        };
+        // A short body may be in memory twice while it is copied.
+        let bytes = self.bytes.min(length.saturating_mul(2));
+        (length > SMALL_BYTES_MAX).then(|| Self::new(kind, bytes))
     }
 
     /// Counts the transfer against `client`, if there is one.
@@ -222,7 +225,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn download(kind: TransferKind) -> Transfer {
-        Transfer::new(kind, MIB, None, true).unwrap()
+        Transfer::new(kind, MIB)
     }
 
     fn fill_up(transfers: &Transfers, transfer: Transfer) -> Vec<TransferMemory> {
@@ -231,17 +234,15 @@ mod tests {
 
     #[test]
     fn the_length_decides_the_kind_and_limits_the_memory() {
-        for (length, is_file, expected) in [
-            (Some(SMALL_BYTES_MAX), true, None),
-            (Some(100_000), true, Some((Page, 200_000))),
-            (Some(MIB), true, Some((Page, MIB))),
-            (Some(MIB + 1), false, Some((Cold, MIB))),
-            (None, false, Some((Page, MIB))),
-            (None, true, Some((Cold, MIB))),
+        for (length, expected) in [
+            (SMALL_BYTES_MAX, None),
+            (100_000, Some((Page, 200_000))),
+            (MIB, Some((Page, MIB))),
+            (MIB + 1, Some((Cold, MIB))),
         ] {
-            let transfer = Transfer::new(Cold, MIB, length, is_file);
+            let transfer = download(Cold).of_length(length);
             let found = transfer.map(|transfer| (transfer.kind, transfer.bytes));
-            assert_eq!(found, expected, "{length:?}");
+            assert_eq!(found, expected, "{length}");
         }
     }
 

@@ -11,7 +11,7 @@ use cache::{
     policy::credentials::has_file_type,
 };
 use cluster::membership::node::NodeId;
-use http::{HeaderMap, Response};
+use http::{HeaderMap, Method, Response};
 use http_body::Body as _;
 use runtime::{
     clients,
@@ -59,6 +59,26 @@ pub(crate) type ClientCheck = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
 /// A slot for one fill. Dropping it lets another fill start.
 pub(crate) type FillSlot = OwnedSemaphorePermit;
 
+/// The choice of a transfer for which there is no memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WhenFull {
+    /// It waits, and may be refused.
+    Wait,
+    /// It goes on without.
+    Proceed,
+}
+
+impl WhenFull {
+    /// Returns the choice for a response to `method`. After a 503, a client would repeat what the origin has already done.
+    pub fn for_response_to(method: &Method) -> Self {
+        if method.is_safe() {
+            Self::Wait
+        } else {
+            Self::Proceed
+        }
+    }
+}
+
 impl Admission {
     pub(crate) fn new(
         services: Arc<Services>,
@@ -93,13 +113,12 @@ impl Admission {
         self.fills.clone().try_acquire_owned().ok()
     }
 
-    /// Acquires the memory for a `transfer`, if it needs any. It counts against the client of `request`. Unless it
-    /// `may_fail`, it goes on at once even without memory.
+    /// Acquires the memory for a `transfer`, if it needs any. It counts against the client of `request`.
     pub(crate) async fn memory(
         &self,
         transfer: Option<Transfer>,
         request: Option<&SiteRequest>,
-        may_fail: bool,
+        when_full: WhenFull,
     ) -> Result<Option<TransferMemory>, ServeError> {
         let Some(transfer) = transfer else {
             return Ok(None);
@@ -107,7 +126,7 @@ impl Admission {
         let client = request.and_then(|request| self.client(request));
         let transfer = transfer.by(client.map(clients::client));
         let memory = self.transfers.try_admit(transfer);
-        if memory.is_some() || !may_fail {
+        if memory.is_some() || when_full == WhenFull::Proceed {
             return Ok(memory);
         }
         let memory = Box::pin(self.transfers.admit(transfer)).await;
@@ -218,8 +237,12 @@ pub fn transfer_of(
     length: Option<u64>,
     headers: &HeaderMap,
 ) -> Option<Transfer> {
-    let is_file = length.is_none() && has_file_type(headers);
-    Transfer::new(kind, bytes, length, is_file).filter(|_| !is_endless(headers))
+    let transfer = match length {
+        Some(length) => Transfer::new(kind, bytes).of_length(length)?,
+        None if has_file_type(headers) => Transfer::new(kind, bytes),
+        None => Transfer::new(TransferKind::Page, bytes),
+    };
+    (!is_endless(headers)).then_some(transfer)
 }
 
 /// Describes the transfer of the origin's `response` to another node.

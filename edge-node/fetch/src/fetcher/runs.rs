@@ -204,12 +204,13 @@ impl Piece {
         if self.left == 0 {
             return Ok(None);
         }
+        let ended = || ended_early("the response with several slices has ended early");
         let mut rest = match self.rest.take() {
             Some(rest) => rest,
-            None => self.turn.0.recv().await.ok_or_else(ended_early)?,
+            None => self.turn.0.recv().await.ok_or_else(ended)?,
         };
         while rest.chunk.is_empty() {
-            let frame = rest.body.frame().await.ok_or_else(ended_early)??;
+            let frame = rest.body.frame().await.ok_or_else(ended)??;
             rest.chunk = frame.into_data().unwrap_or_default();
         }
         let bytes = rest.chunk.split_to(self.left.min(rest.chunk.len()));
@@ -225,10 +226,11 @@ impl Piece {
     }
 }
 
-fn ended_early() -> OriginError {
+/// Returns the error of a body that consists of slices.
+pub(crate) fn ended_early(detail: impl ToString) -> OriginError {
     OriginError {
         kind: Fault::ClosedEarly,
         origin: "(slices)".to_owned(),
-        detail: "the response with several slices has ended early".to_owned(),
+        detail: detail.to_string(),
     }
 }

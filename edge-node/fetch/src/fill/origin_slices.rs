@@ -24,7 +24,10 @@ use crate::{
         origin_request::{Path, UpstreamResponse},
         runs::{Handover, Turn},
     },
-    request::{pieces, slice::bytes_of},
+    request::{
+        pieces,
+        slice::{self, bytes_of},
+    },
 };
 
 /// The number of pieces ahead in which a run looks for its end.
@@ -54,7 +57,7 @@ impl Fill {
             let head = &before.head;
             let message = piece_of(
                 HeaderMap::clone(&head.headers),
-                bytes_of(slice.piece, of),
+                slice.piece,
                 of,
                 offer.turn,
                 next,
@@ -70,7 +73,7 @@ impl Fill {
     fn admit_run(&self) -> Option<TransferMemory> {
         let origins = &self.fetcher.services.upstream.origins;
         origins.acquire_spare_slot(self.request.site())?;
-        let transfer = Transfer::new(TransferKind::Cold, RUN_BYTES, None, true)?;
+        let transfer = Transfer::new(TransferKind::Cold, RUN_BYTES);
         self.fetcher.admission.transfers.try_admit(transfer)
     }
 
@@ -123,8 +126,7 @@ impl Fill {
             return self.request_pieces(&single).await;
         }
         let (head, body) = response.message.into_parts();
-        let first = bytes_of(pieces.start, part.of);
-        response.message = piece_of(head.headers, first, part.of, Turn::first(body), next);
+        response.message = piece_of(head.headers, pieces.start, part.of, Turn::first(body), next);
         Ok(response)
     }
 
@@ -174,21 +176,17 @@ impl Fill {
     }
 }
 
-/// Builds the 206 for `bytes` of a file of `length` bytes, which a run with these `headers` has at its `turn`.
+/// Builds the 206 for a `piece` of a file of `length` bytes, which a run with these `headers` has at its `turn`.
 fn piece_of(
-    mut headers: HeaderMap,
-    bytes: Range<u64>,
+    headers: HeaderMap,
+    piece: u32,
     length: u64,
     turn: Turn,
     next: Option<Handover>,
 ) -> Response<OriginBody> {
-    let piece_length = bytes.end - bytes.start;
-    headers.insert(header::CONTENT_LENGTH, piece_length.into());
-    headers.insert(header::CONTENT_RANGE, range::content_range(&bytes, length));
-    let mut response = Response::new(turn.read(piece_length, next));
-    *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-    *response.headers_mut() = headers;
-    response
+    let bytes = bytes_of(piece, length);
+    let body = turn.read(bytes.end - bytes.start, next);
+    slice::response_of(headers, piece, length, body)
 }
 
 fn moment_of(head: &Head) -> Moment {

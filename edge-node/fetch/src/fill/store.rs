@@ -9,11 +9,9 @@ use cache::{
     memory::transfers::{Transfer, TransferKind, UPSTREAM_BYTES},
     sharing::Admitted,
 };
-use cluster::membership::node::NodeId;
-use cluster::object::manifest::PIECE_BYTES;
+use cluster::{membership::node::NodeId, object::manifest::PIECE_BYTES};
 use futures_util::{Stream, StreamExt as _, stream};
-use http::StatusCode;
-use http::header;
+use http::{StatusCode, header};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyStream;
 use tokio::time::timeout;
@@ -104,7 +102,7 @@ impl Object {
         };
         // A slice is part of a download, whatever its length.
         if self.head.headers.contains_key(header::CONTENT_RANGE) {
-            return Transfer::new(TransferKind::Cold, bytes, None, true);
+            return Some(Transfer::new(TransferKind::Cold, bytes));
         }
         transfer_of(
             TransferKind::Cold,

@@ -26,7 +26,11 @@ use upstream::{
 
 use super::frame_sender::{FRAME_QUEUE_MAX, FrameSender, RequesterGone};
 use crate::{
-    fetcher::{Fetcher, admission::relayed, last_hop},
+    fetcher::{
+        Fetcher,
+        admission::{WhenFull, relayed},
+        last_hop,
+    },
     server_timing,
 };
 
@@ -89,7 +93,7 @@ async fn fetch(
     if let Some(applicant) = Applicant::new(&site.config, claim) {
         request.extensions_mut().insert(applicant);
     }
-    let is_safe = request.method().is_safe();
+    let when_full = WhenFull::for_response_to(request.method());
     let fetching = last_hop::fetch(
         &services.upstream.origins,
         SiteObject {
@@ -110,7 +114,9 @@ async fn fetch(
                 .map(|()| None);
         }
     };
-    let memory = fetcher.admission.memory(relayed(&response), None, is_safe);
+    let memory = fetcher
+        .admission
+        .memory(relayed(&response), None, when_full);
     let memory = out.wait(memory).await?.unwrap_or_else(|_| {
         response = unavailable();
         None

@@ -53,7 +53,7 @@ use super::{
 use crate::{
     fetcher::{
         Fetcher,
-        admission::{TO_NODE_BYTES, relayed, transfer_of},
+        admission::{TO_NODE_BYTES, WhenFull, relayed, transfer_of},
     },
     fill::version::strong_etag,
     lookup::{Found, delivery::DeliveryInfo},
@@ -312,8 +312,8 @@ impl PeerService {
             Ok(Found::Private(response)) => {
                 let mut message = response.into_message(&self.fetcher, &request);
                 self.add_timing(&request, message.headers_mut());
-                let memory =
-                    (self.fetcher.admission).memory(relayed(&message), Some(&request), true);
+                let admission = &self.fetcher.admission;
+                let memory = admission.memory(relayed(&message), Some(&request), WhenFull::Wait);
                 let Ok(_memory) = out.wait(memory).await? else {
                     // The origin has had the request, so the requester must not send it again.
                     return out.send(&[Frame::Refused(Refusal::OriginBusy)]).await;
@@ -391,10 +391,9 @@ impl PeerService {
             entry.length(),
             &entry.head.headers,
         );
-        let Ok(_memory) = out
-            .wait(self.fetcher.admission.memory(transfer, Some(request), true))
-            .await?
-        else {
+        let admission = &self.fetcher.admission;
+        let memory = admission.memory(transfer, Some(request), WhenFull::Wait);
+        let Ok(_memory) = out.wait(memory).await? else {
             return out.send(&[Frame::Refused(Refusal::Busy)]).await;
         };
         let cache = &self.services().cache;

@@ -6,7 +6,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use cache::{
     Outcome,
-    deliver::{cache_status::Fwd, range},
+    deliver::cache_status::Fwd,
     key,
     memory::budget::Reservation,
     policy::{confirmed, part::Part, validator, version::whole_length},
@@ -14,24 +14,27 @@ use cache::{
 };
 use cluster::object::manifest::PIECE_BYTES;
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderMap, Response, StatusCode, header};
+use http::{HeaderMap, Response};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt as _;
 use state::Moment;
-use upstream::{
-    http_client::Fault,
-    origin::{OriginBody, OriginError},
-};
+use upstream::origin::{OriginBody, OriginError};
 
 use super::{CONTENT_DIGEST, SliceStream, SlicedRange, Slices, object_of, rest};
 use crate::{
     fetcher::{
         Fetcher,
         origin_request::{StorableRange, UpstreamResponse},
+        runs,
     },
     fill::Fill,
     lookup::Search,
-    request::{SiteRequest, miss::Miss, pieces, slice::bytes_of},
+    request::{
+        SiteRequest,
+        miss::Miss,
+        pieces,
+        slice::{self, bytes_of},
+    },
 };
 
 /// A response changes to slices once other requests have fetched this many of its next pieces. A single one is a seek.
@@ -98,11 +101,7 @@ impl CollectedBody {
             }
             Self::Slices(rest) => match rest.next().await? {
                 Ok(bytes) => Ok(Frame::data(bytes)),
-                Err(error) => Err(OriginError {
-                    kind: Fault::ClosedEarly,
-                    origin: "(slices)".to_owned(),
-                    detail: error.to_string(),
-                }),
+                Err(error) => Err(runs::ended_early(error)),
             },
         };
         Some((frame, self))
@@ -198,15 +197,8 @@ impl SliceCollector {
         let slot = fetcher.admission.try_fill_slot()?;
         let search = Search::new(fetcher, &request);
         let filler = search.claim().await?;
-        let mut headers = self.headers.clone();
-        headers.insert(header::CONTENT_LENGTH, body.len().into());
-        headers.insert(
-            header::CONTENT_RANGE,
-            range::content_range(&bytes_of(index, self.rest.of), self.rest.of),
-        );
-        let mut response = Response::new(OriginBody::from_node(body));
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        *response.headers_mut() = headers;
+        let body = OriginBody::from_node(body);
+        let response = slice::response_of(self.headers.clone(), index, self.rest.of, body);
         let observer = filler.observe();
         let fill = Fill::new(fetcher, filler, &request, &search.miss, slot);
         fill.adopt(UpstreamResponse::new(response, self.moment))

@@ -14,7 +14,7 @@ use cache::{
     },
 };
 use cluster::object::{integrity::CONTENT_DIGEST, key::Key};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use state::Services;
 use upstream::shield::protocol::Slice;
 
@@ -105,15 +105,33 @@ pub(crate) fn bytes_of(piece: u32, length: u64) -> Range<u64> {
 
 /// Converts the `head` of a whole file of `length` bytes to that of a slice.
 pub(crate) fn head_of(mut head: Head, piece: u32, length: u64) -> Head {
-    let bytes = bytes_of(piece, length);
     head.headers.remove(CONTENT_DIGEST);
-    head.headers
-        .insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
-    head.headers
-        .insert(header::CONTENT_RANGE, range::content_range(&bytes, length));
-    head.length = Some(bytes.end - bytes.start);
+    head.length = Some(describe(&mut head.headers, piece, length));
     head.author = None;
     head
+}
+
+/// Builds the 206 with a `piece` of a file of `length` bytes, from the `headers` of a longer response.
+pub(crate) fn response_of<B>(
+    mut headers: HeaderMap,
+    piece: u32,
+    length: u64,
+    body: B,
+) -> Response<B> {
+    describe(&mut headers, piece, length);
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    *response.headers_mut() = headers;
+    response
+}
+
+/// Makes `headers` describe a `piece` of a file of `length` bytes, and returns the length of the piece.
+fn describe(headers: &mut HeaderMap, piece: u32, length: u64) -> u64 {
+    let bytes = bytes_of(piece, length);
+    let piece_length = bytes.end - bytes.start;
+    headers.insert(header::CONTENT_LENGTH, piece_length.into());
+    headers.insert(header::CONTENT_RANGE, range::content_range(&bytes, length));
+    piece_length
 }
 
 impl SiteRequest {
