@@ -82,6 +82,11 @@ impl Position {
     pub fn is_plausible(self, now_ms: u64) -> bool {
         self.log <= now_ms.saturating_add(LOG_AHEAD_MS)
     }
+
+    /// Checks whether a node at this position has the record at `other`. A node in a later log ignores earlier ones.
+    pub fn includes(self, other: Self) -> bool {
+        self.log == other.log && self.seq >= other.seq
+    }
 }
 
 /// A set of objects within a site.

@@ -156,6 +156,7 @@ async fn gather_facts(
     let is_trusted = |node: &NodeId| !untrusted.contains(node);
     // Read the node list after querying the edges, so that edges that have left meanwhile are not reported as failing.
     let topology = app.topology();
+    let superseded = &sites.superseded;
     let sites = sites.map().sites();
     let secret = Some(&app.config.secret);
     let mistake = |site: &Arc<Site>| Some((site.name.clone(), site.access_mistake(secret)?));
@@ -176,6 +177,7 @@ async fn gather_facts(
         exposed_to: app.rotation.exposure().map(|one| (one.node, one.at)),
         exposed_tunnels: trust.exposed_tunnels(),
         store_id: trust.store,
+        other_stores: other_stores(app, &topology),
         certificates: certificates.map_or_else(|_| Vec::new(), |(_, statuses)| statuses),
         uncovered: all_uncovered(app),
         overreaching: overreaching(app),
@@ -197,17 +199,21 @@ async fn gather_facts(
         sites: sites.to_vec(),
         orphans: app.sites.orphans(),
         has_unreadable_keys: app.certificates.has_unreadable_keys(),
-        outdated_in_file: app
-            .sites
-            .snapshot()
-            .superseded
-            .in_file
-            .keys()
-            .cloned()
-            .collect(),
-        adopted_in_file: Vec::from_iter(app.sites.snapshot().superseded.adopted.keys().cloned()),
+        outdated_in_file: superseded.in_file.keys().cloned().collect(),
+        adopted_in_file: superseded.adopted.keys().cloned().collect(),
         is_private_kept: app.sites.is_private_kept(),
     }
+}
+
+/// Returns the live control planes with another purge log. All that share a store have the same.
+fn other_stores(app: &App, topology: &Topology) -> Vec<NodeId> {
+    let own = app.purge_log.end().log;
+    let nodes = topology.live_nodes().map(|placed| placed.node);
+    let others = nodes.filter(|node| node.role == Role::Control && node.id != app.config.id);
+    others
+        .filter(|node| own != 0 && ![0, own].contains(&node.purged.log))
+        .map(|node| node.id.clone())
+        .collect()
 }
 
 /// Returns the traffic of each site in the last [`TRAFFIC_MS`].

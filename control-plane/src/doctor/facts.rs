@@ -56,6 +56,8 @@ pub(crate) struct Facts {
     pub exposed_tunnels: Vec<(String, NodeId)>,
     /// The identity of the store.
     pub store_id: cluster::wire::StoreId,
+    /// The live control planes whose purge log is not that of this one.
+    pub other_stores: Vec<NodeId>,
     pub sites: Vec<Arc<Site>>,
     /// The recent traffic, by site.
     pub traffic: BTreeMap<Arc<str>, cluster::wire::Traffic>,

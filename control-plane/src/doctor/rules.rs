@@ -85,6 +85,7 @@ const RULES: &[Rule] = &[
     nodes::stopped,
     nodes::without_gossip,
     nodes::unreachable,
+    nodes::other_stores,
     nodes::lost_store,
     nodes::not_reporting,
     nodes::no_serving_edge,

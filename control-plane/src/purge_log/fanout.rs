@@ -275,7 +275,10 @@ impl Worker {
         let gossip_is_new = (self.last_response).is_none_or(|at| at.elapsed() > GOSSIP_LAG);
         let is_open = (self.connection.as_ref()).is_some_and(EdgeConnection::is_open);
         let is_responding = is_open && self.last_response.is_some();
-        if (purged > self.applied && !is_responding) || (purged < self.applied && gossip_is_new) {
+        let is_news =
+            (purged > self.applied && !is_responding) || (purged < self.applied && gossip_is_new);
+        // A position in a later log says nothing about this one.
+        if is_news && target.purged.log <= known.log {
             self.applied = purged;
             self.update_receipts(&[]);
         }

@@ -269,7 +269,8 @@ impl Receipts {
         let ReceiptState { purges, open, .. } = &mut *state;
         for seq in open.iter() {
             if let Some(tracked) = purges.get_mut(seq)
-                && (pushed.contains(seq) || applied >= tracked.required_position())
+                && applied.log == tracked.record.at.log
+                && (pushed.contains(seq) || applied.includes(tracked.required_position()))
             {
                 tracked.acknowledge(node, now_ms);
             }
@@ -321,7 +322,7 @@ impl Receipts {
         let state = self.state();
         let nodes = state.edges.counted().map(|(id, edge)| PurgeReceipt {
             node: id.clone(),
-            state: if edge.applied >= record.at {
+            state: if edge.applied.includes(record.at) {
                 PurgeState::Acknowledged
             } else {
                 PurgeState::Late

@@ -98,7 +98,7 @@ impl PeerApi {
         let deadline = Instant::now() + CONFIRM_TIMEOUT.get();
         while Instant::now() < deadline {
             if self.purges.catch_up(last, CONFIRM_INTERVAL).await {
-                return true;
+                return self.purges.as_of().log == last.log;
             }
         }
         if self.unconfirmed_log_limit.is_due(from.as_str()) {

@@ -670,3 +670,58 @@ async fn a_change_after_the_loss_wins_over_one_that_a_wrong_clock_has_dated_late
     assert!(is_shop_closed(control).await);
     wait_for_site(edge, "shop", false).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_control_plane_that_runs_again_confirms_no_purge() {
+    let origin = Origin::start().await.unwrap();
+    origin.route("/a", MockResponse::bytes("a").max_age(600));
+    let mut cluster = started(Plan::new(1, &origin.url()).short_timeouts()).await;
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &cluster.edges[0];
+    let file = cluster.root.join("backup");
+    wait_for_file(edge, "trust.json", "\"control\"").await;
+    eventually("the backup lists the edge", async || {
+        command(control, &["backup", text(&file)], None).await;
+        ensure!(fs::read_to_string(&file)?.contains("edges/edge-1"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    control.kill9().await.unwrap();
+    let old_api = control.url("");
+    let old_config = cluster.root.join("old.toml");
+    let old_dir = cluster.root.join("old");
+    fs::copy(&control.config, &old_config).unwrap();
+    super::rollback::copy(&control.data_dir, &old_dir).await;
+    control.configure("node", "id", "successor").unwrap();
+    control
+        .configure("listen", "steer", format!("127.0.0.1:{}", free_port()))
+        .unwrap();
+    control.start().await.unwrap();
+    restore_elsewhere(control, text(&file)).await;
+    let purge = ["purge", "http://site.test/a"];
+    for arguments in [&["nodes", "adopt"], &purge] {
+        let (code, output) = command(control, arguments, None).await;
+        assert_eq!(code, 0, "{output}");
+    }
+
+    let serve = [
+        "serve",
+        "--config",
+        text(&old_config),
+        "--data-dir",
+        text(&old_dir),
+    ];
+    let _old = Process::start("old", &control.binary, &serve, &[]).unwrap();
+    doctor_prints(
+        control,
+        &["two stores: those of successor and control"],
+        &[],
+    )
+    .await;
+    crate::stored(edge, "/a").await;
+    let (code, output) = command(control, &[&purge[..], &["--api", &old_api]].concat(), None).await;
+    let is_purged = !edge.get("/a").await.unwrap().cache_status().hit;
+    assert!(output.contains("of 1 edge"), "{output}");
+    assert!(code != 0 || is_purged, "{output}");
+}

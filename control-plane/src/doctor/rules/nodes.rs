@@ -152,6 +152,18 @@ pub(super) fn without_gossip(facts: &Facts) -> Vec<Finding> {
     late.map(|(id, _)| finding(id)).collect()
 }
 
+/// Finds control planes that do not share this one's store, such as a replaced one that has booted again.
+pub(super) fn other_stores(facts: &Facts) -> Vec<Finding> {
+    let finding = |id: &NodeId| {
+        let summary = format!("the cluster has two stores: those of {} and {id}", facts.me);
+        let hint = "Edges follow only one, so purges and changes through the other may have no effect. If a control \
+            plane was replaced, run `systemctl disable --now control-plane` on its machine. Several control planes \
+            need the same `store`.";
+        Finding::new(format!("store-{id}"), Severity::Bad, summary, hint).at(id)
+    };
+    facts.other_stores.iter().map(finding).collect()
+}
+
 /// Finds edges that keep sites, certificates or revocations of an earlier store.
 pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
     let edges: Vec<_> = facts.edges_with_lost_state().collect();

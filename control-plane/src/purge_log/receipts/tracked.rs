@@ -89,7 +89,7 @@ impl TrackedPurge {
         now_ms: u64,
     ) -> Self {
         let ms = now_ms.saturating_sub(record.taken_at);
-        let is_applied = |edge: &Edge| (edge.applied >= record.at).then_some(ms);
+        let is_applied = |edge: &Edge| edge.applied.includes(record.at).then_some(ms);
         let counting = edges.counted();
         let receipts = counting.map(|(id, edge)| (id.clone(), is_applied(edge)));
         let receipts: BTreeMap<_, _> = receipts.collect();
@@ -121,7 +121,7 @@ impl TrackedPurge {
     /// purge was accepted.
     pub(super) fn add_edge(&mut self, id: &NodeId, applied: Position, now_ms: u64) {
         if self.silent.remove(id) || self.accepts_new_edges {
-            let is_applied = applied >= self.required_position();
+            let is_applied = applied.includes(self.required_position());
             let ms = now_ms.saturating_sub(self.record.taken_at);
             let receipt = self.edges.entry(id.clone()).or_insert(None);
             if is_applied {
