@@ -77,8 +77,9 @@ pub(super) fn same_ids(facts: &Facts) -> Vec<Finding> {
         let count = same.addresses.len();
         let summary = format!("{count} nodes have the id {node}");
         let hint = format!(
-            "Give each its own `node.id`, and restart it. They are at {}, and only the first gets requests. If one is not \
-             yours, `control-plane secret rotate` locks out all but the first.",
+            "Give each its own `node.id`, and restart it. A cloned machine also needs its own addresses under \
+             `[advertise]`. They announce {}, and only the first gets requests. If one is not yours, \
+             `control-plane secret rotate` locks out all but the first.",
             list(&same.addresses, NODES_SHOWN_MAX)
         );
         Finding::new(format!("id-{node}"), Severity::Bad, summary, hint).at(node)
@@ -415,9 +416,9 @@ mod tests {
         assert_eq!(id, "id-edge-1");
         assert_eq!(
             text,
-            "2 nodes have the id edge-1: Give each its own `node.id`, and restart it. They are at 192.0.2.1:7946 and \
-             192.0.2.2:7946, and only the first gets requests. If one is not yours, `control-plane secret rotate` \
-             locks out all but the first."
+            "2 nodes have the id edge-1: Give each its own `node.id`, and restart it. A cloned machine also needs \
+             its own addresses under `[advertise]`. They announce 192.0.2.1:7946 and 192.0.2.2:7946, and only the \
+             first gets requests. If one is not yours, `control-plane secret rotate` locks out all but the first."
         );
     }
 
