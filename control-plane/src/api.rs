@@ -266,7 +266,7 @@ impl App {
 
     /// Returns the edges that have stopped responding, each with that as the reason why a query lacks them.
     fn silent_edges<T>(&self) -> Vec<(NodeId, Result<T, String>)> {
-        let nodes = self.topology().statuses().into_iter();
+        let nodes = nodes::statuses(self, &self.topology()).into_iter();
         let silent = nodes
             .filter(|node| node.role == Role::Edge && !node.alive && node.phase != Phase::Draining);
         silent
@@ -318,6 +318,10 @@ impl App {
 /// Builds the router of the API listener.
 pub(crate) fn router(app: Arc<App>) -> Router {
     let all: Router = resources()
+        .layer(middleware::from_fn_with_state(
+            app.clone(),
+            nodes::wait_for_members,
+        ))
         .layer(middleware::from_fn_with_state(
             app.clone(),
             purges::handle_vendor_purge,

@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use axum::{
     Json,
     body::Bytes,
-    extract::State,
+    extract::{Request, State},
     http::{HeaderMap, StatusCode, Uri},
+    middleware::Next,
     response::Response,
 };
 use cluster::{
@@ -23,7 +24,7 @@ use cluster::{
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::Serialize;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use tracing::debug;
 
 use super::{
@@ -277,6 +278,32 @@ pub(super) fn overdue_purges(app: &App, node: &NodeInfo) -> (usize, Option<u64>)
     } else {
         (0, None)
     }
+}
+
+/// Holds an operator's request after a start or a reload, until gossip has shown the known edges or had the time to.
+pub(super) async fn wait_for_members(
+    State(app): State<Arc<App>>,
+    caller: Caller,
+    request: Request,
+    next: Next,
+) -> Response {
+    if !caller.is_node()
+        && request.uri().path().starts_with("/v1/")
+        && let Some(settled_at) = app.receipts.settles_at()
+    {
+        let mut nodes = app.topology.clone();
+        let _ = timeout_at(
+            settled_at,
+            nodes.wait_for(|topology| shows_known_edges(&app, topology)),
+        )
+        .await;
+    }
+    next.run(request).await
+}
+
+/// Checks whether all known edges are alive in `topology`.
+pub(super) fn shows_known_edges(app: &App, topology: &Topology) -> bool {
+    app.known_edges.current(topology).len() <= topology.live_edges().count()
 }
 
 /// Waits until gossip shows a change to a node. A timeout is ignored, because the change has been made anyway.

@@ -99,9 +99,7 @@ pub(crate) async fn run_checks(app: Arc<App>) {
     let mut memory = Memory::default();
     let mut next = Instant::now() + FIRST_CHECK_DELAY;
     // Right after a start, gossip has not shown the edges yet.
-    let has_all = |topology: &Topology| {
-        app.known_edges.current(topology).len() <= topology.live_edges().count()
-    };
+    let has_all = |topology: &Topology| super::nodes::shows_known_edges(&app, topology);
     super::nodes::wait_for_gossip(&app, has_all).await;
     for number in 0.. {
         let trigger = tokio::select! {

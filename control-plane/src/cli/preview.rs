@@ -31,7 +31,8 @@ pub(super) struct PreviewOptions {
     /// Make the change at once, without trying it on recent requests.
     #[arg(long)]
     force: bool,
-    /// Fail if the change would harm recent requests. By default a terminal asks, and a script gets a warning.
+    /// Fail if the change would harm recent requests, or cannot be tried on them. By default a terminal asks, and a
+    /// script gets a warning.
     #[arg(long, conflicts_with = "force")]
     strict: bool,
 }

@@ -523,3 +523,18 @@ async fn an_exception_lifts_only_its_own_rule() {
         assert_eq!(response.unwrap().status, status, "{address} {agent} {path}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_strict_change_is_checked_after_a_reload_and_refused_if_it_cannot_be() {
+    let (origin, mut cluster) = visited(1).await;
+    let control = cluster.control.as_mut().unwrap();
+    let file = file_with(&denying(&origin, "Safari"));
+    let apply = ["sites", "apply", "--strict", "-f", text(file.path())];
+    reload(control).await;
+    let (code, output) = command(control, &apply, None).await;
+    assert!(code == 1 && output.contains("would get 403"), "{output}");
+
+    cluster.edges[0].kill9().await.unwrap();
+    let (code, output) = command(control, &apply, None).await;
+    assert!(code == 1 && output.contains("could not check"), "{output}");
+}

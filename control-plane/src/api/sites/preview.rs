@@ -59,6 +59,9 @@ pub(crate) struct FileDraft<S = Site> {
 pub(crate) struct Previews {
     /// The previews, by the name of each changed site and of each site that loses requests to one.
     pub sites: BTreeMap<String, Preview>,
+    /// The reason why the change could not be tried on the requests of a running edge.
+    #[serde(skip)]
+    failure: Option<String>,
 }
 
 /// Previews the sites of a configuration file.
@@ -98,12 +101,16 @@ pub(crate) async fn reload_warnings(app: &App, configured: Vec<Site>) -> Vec<Str
     previews.warnings().collect()
 }
 
+fn not_checked(edge: &NodeId, reason: &str) -> String {
+    format!("the requests of {edge}: {reason}")
+}
+
 impl Previews {
     /// Previews changes before they are made, as the request's `headers` ask.
     ///
     /// # Errors
     ///
-    /// The changes are invalid, or they are harmful and the request asks to refuse those.
+    /// The changes are invalid, or the request asks to refuse harmful ones, and they are harmful or cannot be checked.
     pub(super) async fn of_changes(
         app: &App,
         headers: &HeaderMap,
@@ -123,7 +130,9 @@ impl Previews {
             .draft(edits.to_vec(), &cluster_members(app))
             .await?;
         let previews = Self::of_draft(app, draft).await?;
-        let warnings = Vec::from_iter(previews.warnings());
+        let failure = previews.failure.iter();
+        let unchecked = failure.map(|reason| format!("the preview could not check {reason}"));
+        let warnings = Vec::from_iter(previews.warnings().chain(unchecked));
         if refuses && !warnings.is_empty() {
             let reason = warnings.join("\n");
             return Err(ApiError::of_field(
@@ -147,6 +156,7 @@ impl Previews {
             sites: existing
                 .map(|name| (name.clone(), Preview::default()))
                 .collect(),
+            failure: None,
         };
         previews.add_lifted_protections(now.map().sites(), &draft.sites);
         // A new site has no requests, unless it takes hosts from another.
@@ -160,7 +170,10 @@ impl Previews {
         }
         let edges = app.live_edges();
         if edges.is_empty() {
-            previews.skip("all requests: the control plane knows no running edge");
+            let reason = "all requests: the control plane knows no running edge";
+            previews.skip(reason);
+            // An edge that gossip does not show may still be serving.
+            previews.failure = (!app.silent_edges::<()>().is_empty()).then(|| reason.to_owned());
             return Ok(previews);
         }
         let older = app.topology().lacking_site_keys();
@@ -182,7 +195,9 @@ impl Previews {
         })
         .await?;
         if with_trials.len() > DRAFT_BYTES_MAX {
-            previews.skip("all requests: the change is too large; apply fewer sites at a time");
+            let reason = "all requests: the change is too large; apply fewer sites at a time";
+            previews.skip(reason);
+            previews.failure = Some(reason.to_owned());
             return Ok(previews);
         }
         let query = EdgeQuery {
@@ -194,6 +209,9 @@ impl Previews {
             app.edges.post_all(edges, query, with_trials),
             app.edges.post_all(others, query, without),
         );
+        let mut responses = first.iter().chain(&rest);
+        previews.failure = responses
+            .find_map(|(node, response)| Some(not_checked(node, response.as_ref().err()?)));
         previews.combine(first.into_iter().chain(rest).chain(app.silent_edges()));
         Ok(previews)
     }
@@ -230,7 +248,7 @@ impl Previews {
                         self.sites.entry(site).or_default().merge(preview);
                     }
                 }
-                Err(why) => failures.push(format!("the requests of {node}: {why}")),
+                Err(why) => failures.push(not_checked(&node, &why)),
             }
         }
         for failure in failures {
