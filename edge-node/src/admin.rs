@@ -11,7 +11,11 @@ mod replay;
 mod requests;
 mod why;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use axum::{
@@ -70,8 +74,8 @@ pub(crate) struct Admin {
     pub certificates: Certificates,
     /// The steering state.
     pub dns: Dns,
-    /// Gossip membership; `None` on a standalone node.
-    pub membership: Option<Arc<Membership>>,
+    /// Gossip membership, unless the node is standalone. A weak reference, because gossip must end with this node.
+    pub membership: Weak<Membership>,
     /// The TLS links to other nodes; `None` on a standalone node.
     pub links: Option<Links>,
     /// The list of untrusted nodes and of control planes; `None` on a standalone node.
@@ -222,7 +226,7 @@ async fn overloaded(error: BoxError) -> Response {
 }
 
 async fn ready(State(admin): State<Admin>) -> Response {
-    let membership = admin.membership.as_ref();
+    let membership = admin.membership.upgrade();
     let is_drained = membership.is_some_and(|membership| membership.is_drained());
     match &*admin.ready.borrow() {
         Readiness::Ready if is_drained => {

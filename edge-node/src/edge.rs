@@ -299,13 +299,7 @@ impl Edge {
         let mut listeners = Listeners::new(config.limits.drain.0);
         listeners.serve_visitors(self.public, &parts, &self.proxy, limits);
         if let Some((listener, api)) = self.peer {
-            let operator = Admin {
-                // Hold no membership handle here: at shutdown, the node can leave gossip only if no other handle
-                // exists.
-                membership: None,
-                ..parts.admin(readiness.subscribe())
-            };
-            let api = api.with_operator(operator);
+            let api = api.with_operator(parts.admin(readiness.subscribe()));
             listeners.serve_peers(listener, api, parts.links.clone(), handover.clone());
         }
         let mut admin = Listeners::new(ADMIN_DRAIN);

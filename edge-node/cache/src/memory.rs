@@ -146,7 +146,8 @@ impl Memory {
         {
             self.forget_pieces_of(&old);
         }
-        self.items.insert(name, Value::Item(item));
+        self.items
+            .insert_with_lifecycle(name, Value::Item(item), &mut Some(name));
     }
 
     /// Removes `key` and the pieces of its object.
@@ -245,10 +246,12 @@ struct Counts {
 }
 
 impl Lifecycle<TierKey, Value> for Counts {
-    type RequestState = ();
+    /// The item that is being inserted. Its earlier value is replaced, not evicted.
+    type RequestState = Option<TierKey>;
 
-    fn on_evict(&self, (): &mut (), name: TierKey, _: Value) {
+    fn on_evict(&self, inserted: &mut Option<TierKey>, name: TierKey, _: Value) {
         match name {
+            TierKey::Item(_) if *inserted == Some(name) => return,
             TierKey::Item(_) => self.evicted.fetch_add(1, Relaxed),
             TierKey::Piece { .. } => self.pieces.fetch_sub(1, Relaxed),
         };

@@ -75,7 +75,7 @@ impl Admin {
         if let Some(links) = &self.links {
             raise_all(&metrics.cluster.links, &links.stats().by_kind());
         }
-        let Some(membership) = &self.membership else {
+        let Some(membership) = self.membership.upgrade() else {
             return metrics.members(&[("ready", 1), ("starting", 0), ("draining", 0), ("gone", 0)]);
         };
         let view = membership.view().borrow().clone();

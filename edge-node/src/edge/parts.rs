@@ -154,7 +154,7 @@ impl Parts {
             upstream: self.upstream.clone(),
             certificates: self.certificates.clone(),
             dns: self.dns.clone(),
-            membership: self.membership.clone(),
+            membership: (self.membership.as_ref().map(Arc::downgrade)).unwrap_or_default(),
             links: self.links.clone(),
             trust: self.trust.clone(),
             refusals: self.refusals.clone(),

@@ -32,6 +32,22 @@ async fn cluster_with_traffic() -> (Origin, Cluster) {
     (origin, cluster)
 }
 
+/// Starts Prometheus with `config`, and returns it with its address.
+fn start_prometheus(cluster: &Cluster, config: &str) -> (Process, String) {
+    let file = cluster.root.join("prometheus.yml");
+    fs::write(&file, config).unwrap();
+    let address = format!("127.0.0.1:{}", free_port());
+    let data = cluster.root.join("prometheus");
+    let args = [
+        format!("--config.file={}", file.display()),
+        format!("--web.listen-address={address}"),
+        format!("--storage.tsdb.path={}", data.display()),
+    ];
+    let args: Vec<_> = args.iter().map(String::as_str).collect();
+    let process = Process::start("prometheus", &installed("prometheus"), &args, &[]).unwrap();
+    (process, address)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_exports_its_metrics() {
     let (_origin, cluster) = cluster_with_traffic().await;
@@ -79,7 +95,6 @@ async fn every_node_exports_its_metrics() {
 #[cfg_attr(not(feature = "external"), ignore = "needs promtool and prometheus")]
 async fn prometheus_accepts_the_metrics_of_every_node() {
     let promtool = installed("promtool");
-    let prometheus = installed("prometheus");
     let (_origin, cluster) = cluster_with_traffic().await;
     for node in cluster.nodes() {
         let text = node.get_admin("/metrics").await.unwrap().text();
@@ -126,17 +141,7 @@ async fn prometheus_accepts_the_metrics_of_every_node() {
     config = config
         .replace("scrape_interval: 5s", "scrape_interval: 1s")
         .replace("scrape_timeout: 4s", "scrape_timeout: 1s");
-    let file = cluster.root.join("prometheus.yml");
-    fs::write(&file, config).unwrap();
-    let address = format!("127.0.0.1:{}", free_port());
-    let data = cluster.root.join("prometheus");
-    let args = [
-        format!("--config.file={}", file.display()),
-        format!("--web.listen-address={address}"),
-        format!("--storage.tsdb.path={}", data.display()),
-    ];
-    let args: Vec<_> = args.iter().map(String::as_str).collect();
-    let _process = Process::start("prometheus", &prometheus, &args, &[]).unwrap();
+    let (_process, address) = start_prometheus(&cluster, &config);
     let client = Client::new();
     eventually("every node is scraped", async || {
         let url = format!("http://{address}/api/v1/query?query=up");
@@ -215,4 +220,104 @@ async fn an_edge_explains_what_is_cached_and_why() {
             .status
             >= 400
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_relay_has_the_same_series_as_the_admin_port() {
+    let (_origin, cluster) = cluster_with_traffic().await;
+    let control = cluster.control.as_ref().unwrap();
+    let relayed = control
+        .get_admin("/v1/targets/edge-1")
+        .await
+        .unwrap()
+        .text();
+    for series in [
+        "edge_members{state=\"ready\"} 4",
+        "edge_gossip_datagrams_total{",
+    ] {
+        assert!(relayed.contains(series), "no {series}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_object_is_no_eviction() {
+    let (origin, cluster) = crate::alone_with_clock().await;
+    let edge = &cluster.edges[0];
+    origin.route("/a", MockResponse::bytes("a").max_age(120));
+    stored(edge, "/a").await;
+    crate::expire(&cluster).await;
+    stored(edge, "/a").await;
+    assert_eq!(origin.received("/a").len(), 2);
+    assert_eq!(
+        edge.metric("edge_evictions_total", &["tier=\"memory\""])
+            .await
+            .unwrap(),
+        0.0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs prometheus")]
+async fn the_manuals_prometheus_alerts_only_for_a_killed_edge() {
+    let (_origin, mut cluster) = cluster_with_traffic().await;
+    let manual = fs::read_to_string(checkout().join("docs/monitoring.md")).unwrap();
+    let config = manual
+        .split("```yaml\n")
+        .nth(1)
+        .unwrap()
+        .split("```")
+        .next()
+        .unwrap();
+    // Edges that seem to be on another machine than Prometheus are scraped through the relay.
+    let api = format!("0.0.0.0:{}", cluster.control().admin.port());
+    let config = config
+        .replace(
+            "/usr/share/skerry",
+            checkout().join("deploy").to_str().unwrap(),
+        )
+        .replace("localhost:7900", &api);
+    let config = format!("global: {{ scrape_interval: 2s, evaluation_interval: 1s }}\n{config}");
+    let (_process, address) = start_prometheus(&cluster, &config);
+    let client = Client::new();
+    let query = async |expression: &str, label: &str| {
+        let response = client
+            .get(&format!("http://{address}/api/v1/query?query={expression}"))
+            .await?
+            .json()?;
+        let series = response["data"]["result"].as_array().context("no result")?;
+        let mut labels = Vec::from_iter(
+            series
+                .iter()
+                .filter_map(|one| Some(one["metric"][label].as_str()?.to_owned())),
+        );
+        labels.sort();
+        anyhow::Ok(labels.join(" "))
+    };
+    // An alert is listed from the first time that its condition holds.
+    eventually(
+        "the rules have seen three scrapes of each edge",
+        async || {
+            let scraped =
+                query("count_over_time(edge_members_max%5B5m%5D)%3E2", "instance").await?;
+            let alerts = query("ALERTS", "alertname").await?;
+            ensure!(
+                scraped == "edge-1 edge-2 edge-3" && alerts.is_empty(),
+                "{scraped}: {alerts}"
+            );
+            Ok(())
+        },
+    )
+    .await
+    .unwrap();
+    cluster.edges[1].kill9().await.unwrap();
+    eventually("the killed edge is reported", async || {
+        let alerts = [
+            query("ALERTS", "alertname").await?,
+            query("ALERTS", "instance").await?,
+        ];
+        ensure!(alerts == ["EdgeDown", "edge-2"], "{alerts:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
