@@ -73,8 +73,13 @@ impl<T: Clone> Replica<T> {
     /// Returns the recent deletions.
     pub fn deletions(&self) -> LastChanges {
         let deleted = self.changes.iter().filter(|(_, change)| change.is_deletion);
-        let deleted =
-            deleted.map(|(name, change)| (name.clone(), LastChange::deletion(change.at_ms)));
+        let deleted = deleted.map(|(name, change)| {
+            let deletion = LastChange {
+                earlier: change.earlier.clone(),
+                ..LastChange::deletion(change.at_ms)
+            };
+            (name.clone(), deletion)
+        });
         let mut deleted = deleted.collect();
         prune_deletions(&mut deleted);
         deleted

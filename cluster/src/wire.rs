@@ -37,7 +37,7 @@ pub use self::{
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,
     },
-    last_change::{LastChange, LastChanges},
+    last_change::{LastChange, LastChanges, fingerprint_of},
     misbehaviour_reports::{
         AUDIT, AUDIT_BYTES_MAX, AuditResponse, AuditTarget, MISBEHAVIOUR_REPORT_BYTES_MAX,
         MISBEHAVIOUR_REPORTS, MisbehaviourReport,

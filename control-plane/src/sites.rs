@@ -199,6 +199,7 @@ impl Sites {
             private: self.private.clone(),
             is_private_kept: self.is_private_kept,
             members,
+            secret: self.secret.clone(),
         }
     }
 

@@ -42,7 +42,6 @@ use self::{
     running::{RunningEdge, StopReason},
 };
 use crate::{
-    admin::Admin,
     certificates::Certificates,
     config::{
         Config,

@@ -3,17 +3,56 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashSet},
+    iter,
 };
 
 use super::Replica;
 use crate::{
     crypto::secret::ClusterSecret,
     site::Site,
-    wire::{LastChange, LastChanges, version_time_ms},
+    wire::{LastChange, LastChanges, fingerprint_of, version_time_ms},
 };
 
-/// Maximum number of earlier definitions that an edge remembers of a site.
-const EARLIER_MAX: usize = 32;
+/// The state of a site in one copy.
+#[derive(PartialEq)]
+struct Version<'a> {
+    change: &'a LastChange,
+    /// The site; `None` after its deletion.
+    site: Option<&'a Site>,
+}
+
+impl Version<'_> {
+    /// Returns the time of this version, or `None` if it is older than one of `all`, whatever its change says.
+    fn time(&self, all: &[Self], secret: &ClusterSecret) -> Option<u64> {
+        let is_older = self.is_from_old_file(all, secret) || self.is_reduced(all, secret);
+        (!is_older).then_some(self.change.at_ms)
+    }
+
+    /// A store knows only when it read a configuration file. The definition is older if it was replaced or adopted before.
+    fn is_from_old_file(&self, all: &[Self], secret: &ClusterSecret) -> bool {
+        let own = self.change;
+        let Some(site) = self.site.filter(|_| own.is_undated) else {
+            return false;
+        };
+        let mut changes = all.iter().map(|other| other.change);
+        let before = changes.clone().filter(|change| change.at_ms < own.at_ms);
+        let last = before.max_by_key(|change| (change.at_ms, change.is_adopted));
+        last.is_some_and(|last| last.is_adopted && last.earlier.len() >= own.earlier.len())
+            || changes.any(|change| change.has_replaced(own, || fingerprint(site, secret)))
+    }
+
+    /// An edge of release 0.3.0 got a placeholder for some sites, and others without their newer keys.
+    fn is_reduced(&self, all: &[Self], secret: &ClusterSecret) -> bool {
+        let of = |site: &Site| fingerprint(site, secret);
+        let mut pairs = all.iter().filter_map(|other| self.site.zip(other.site));
+        pairs.any(|(site, whole)| {
+            site.is_placeholder_for(whole)
+                || self.change.is_estimated
+                    && of(site) != of(whole)
+                    && of(site) == of(&whole.on_previous_release())
+        })
+    }
+}
 
 impl Replica<Site> {
     /// Creates a replica of a site set with this `version`.
@@ -48,102 +87,37 @@ impl Replica<Site> {
     }
 
     /// Returns the newest of each site in this replica and in `others`. This replica wins ties. Of two sites that claim
-    /// a host, the newer one gets it. Whatever the times, a placeholder does not replace its site, and a configuration
-    /// file does not take back an adopted one.
+    /// a host, the newer one gets it.
     #[must_use]
     pub fn merged(&self, others: &[Self], secret: &ClusterSecret) -> Self {
-        let mut merged = self.clone();
-        let copies = Vec::from_iter(others.iter().chain([self]));
-        let mut others = others.to_vec();
-        for replica in others.iter_mut().chain([&mut merged]) {
-            replica.restore_keys(&copies, secret);
-        }
-        for (name, read_ms) in self.adopted_in(&others) {
-            for replica in others.iter_mut().chain([&mut merged]) {
-                replica.forget_file_since(name, read_ms);
-            }
-        }
-        let all = others.iter().chain([&merged]);
-        let undated = HashSet::<_>::from_iter(all.flat_map(|replica| replica.undated(secret)));
-        for mut other in others {
-            // An outdated configuration file does not undo the changes that followed its definition.
-            for (name, definition, at_ms) in &undated {
-                if let Some(change) = other.changes.get_mut(name)
-                    && let Some(index) = change.earlier.iter().position(|one| one == definition)
-                {
-                    let changes_since = (change.earlier.len() - index) as u64;
-                    change.at_ms = change.at_ms.max(at_ms.saturating_add(changes_since));
-                    change.is_undated = false;
+        let mut versions = BTreeMap::<_, Vec<_>>::new();
+        for copy in iter::once(self).chain(others) {
+            for (name, change) in &copy.changes {
+                let site = copy.items.get(name);
+                let version = Version { change, site };
+                let known = versions.entry(name).or_default();
+                if !known.contains(&version) {
+                    known.push(version);
                 }
             }
-            merged.merge_by(&other, |_, site, own| {
-                if site.is_placeholder_for(own) {
-                    Some(false)
-                } else {
-                    own.is_placeholder_for(site).then_some(true)
-                }
-            });
+        }
+        let mut merged = Self::new(BTreeMap::new(), LastChanges::new(), 0);
+        for (name, all) in versions {
+            if let Some(newest) = all.iter().min_by_key(|one| Reverse(one.time(&all, secret))) {
+                merged.changes.insert(name.clone(), newest.change.clone());
+                merged
+                    .items
+                    .extend(newest.site.map(|site| (name.clone(), site.clone())));
+            }
         }
         merged.assign_hosts();
         merged
-    }
-
-    /// Gives the sites that an edge has kept from release 0.3.0 their newer keys, where one of the `copies` has them.
-    fn restore_keys(&mut self, copies: &[&Self], secret: &ClusterSecret) {
-        for (name, site) in &mut self.items {
-            let Some(own) = self.changes.get_mut(name).filter(|own| own.is_estimated) else {
-                continue;
-            };
-            let definition = fingerprint(site, secret);
-            let newest = copies
-                .iter()
-                .filter_map(|copy| copy.items.get(name).zip(copy.changes.get(name)))
-                .filter(|(_, change)| !change.is_estimated)
-                .filter(|(whole, _)| {
-                    fingerprint(&whole.on_previous_release(), secret) == definition
-                })
-                .max_by_key(|(_, change)| change.at_ms);
-            if let Some((whole, _)) = newest {
-                site.clone_from(whole);
-                own.is_estimated = false;
-            }
-        }
-    }
-
-    /// Returns the sites that this replica has read from a configuration file although the API had adopted them, as
-    /// `others` know. Each comes with the time of that reading.
-    fn adopted_in(&self, others: &[Self]) -> Vec<(&String, u64)> {
-        let from_file = self.changes.iter().filter(|(_, change)| change.is_undated);
-        let adopted = from_file.filter(|(name, own)| {
-            let changes = others.iter().filter_map(|other| other.changes.get(*name));
-            let earlier = changes.filter(|change| change.at_ms < own.at_ms);
-            let last = earlier.max_by_key(|change| (change.at_ms, change.is_adopted));
-            last.is_some_and(|change| change.is_adopted)
-        });
-        adopted.map(|(name, own)| (name, own.at_ms)).collect()
-    }
-
-    /// Removes a site if it was read from a configuration file at `since_ms` or later.
-    fn forget_file_since(&mut self, name: &str, since_ms: u64) {
-        let change = self.changes.get(name);
-        if change.is_some_and(|change| change.is_undated && change.at_ms >= since_ms) {
-            self.changes.remove(name);
-            self.items.remove(name);
-        }
     }
 
     /// Checks whether `store` has a site from a configuration file that this replica knows to be adopted.
     pub fn has_adoption_lost_by(&self, store: &Self) -> bool {
         let mut adopted = self.changes.iter().filter(|(_, change)| change.is_adopted);
         adopted.any(|(name, _)| store.changes.get(name).is_some_and(|own| own.is_undated))
-    }
-
-    /// Returns the name, fingerprint and time of each site whose real age is unknown.
-    fn undated(&self, secret: &ClusterSecret) -> impl Iterator<Item = (String, u32, u64)> {
-        self.items.iter().filter_map(|(name, site)| {
-            let change = self.changes.get(name).filter(|change| change.is_undated)?;
-            Some((name.clone(), fingerprint(site, secret), change.at_ms))
-        })
     }
 
     fn assign_hosts(&mut self) {
@@ -167,17 +141,17 @@ impl Replica<Site> {
             let Some(previous) = before.changes.get(name) else {
                 continue;
             };
-            change.earlier.clone_from(&previous.earlier);
             let old = before.items.get(name);
             let new = self.items.get(name);
             let of = |site| fingerprint(site, secret);
-            if old == new || old.map(of) == new.map(of) {
+            let is_same = old == new || old.map(of) == new.map(of);
+            if is_same {
                 change.at_ms = change.at_ms.max(previous.at_ms);
-            } else {
-                change.earlier.extend(old.map(of));
-                change
-                    .earlier
-                    .drain(..change.earlier.len().saturating_sub(EARLIER_MAX));
+            }
+            // A store that was lost knows less than this copy.
+            let seen = LastChange::after(Some(previous), old.filter(|_| !is_same).map(of), 0);
+            if seen.earlier.len() >= change.earlier.len() {
+                change.earlier = seen.earlier;
             }
         }
     }
@@ -191,7 +165,5 @@ pub fn fingerprint(site: &Site, secret: &ClusterSecret) -> u32 {
         // A secret that cannot be decrypted counts in its encrypted form.
         let _ = site.seal(&secret.for_fingerprints());
     }
-    let json = serde_json::to_vec(&site).expect("sites are plain data with text keys");
-    let [a, b, c, d, ..] = *blake3::hash(&json).as_bytes();
-    u32::from_le_bytes([a, b, c, d])
+    fingerprint_of(&site)
 }

@@ -1,6 +1,6 @@
 //! The DNS zone that edges serve, and the requests about steering.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use settings::{
@@ -10,6 +10,7 @@ use settings::{
     require,
 };
 
+use super::{LastChange, fingerprint_of};
 use crate::geo::GeoPoint;
 
 /// Peer listener of a name server: `GET {STEERING}` describes the edges, and `GET {STEERING}?client=IP` explains the choice
@@ -37,6 +38,8 @@ pub struct Zone {
     /// The owner's records, from `dns.zone_file`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub records: Vec<ZoneRecord>,
+    /// The last change of the records.
+    pub changed: LastChange,
 }
 
 /// A record from a zone file.
@@ -63,15 +66,42 @@ pub struct LocatedNetwork {
 }
 
 impl Zone {
-    /// Takes the records of `newer` if this zone lacks any of them. Returns whether it did.
-    pub fn keep_records_of(&mut self, newer: &Self) -> bool {
-        let own = std::collections::BTreeSet::from_iter(&self.records);
-        let lacks_any =
-            self.name == newer.name && newer.records.iter().any(|record| !own.contains(record));
-        if lacks_any {
-            self.records.clone_from(&newer.records);
+    /// Takes the records of an edge's `copy` if this zone lacks any of them, or is older. Returns whether it did.
+    pub fn keep_records_of(&mut self, copy: &Self) -> bool {
+        let keeps = self.name == copy.name
+            && (copy.record_not_in(self).is_some() || self.revived_record(copy).is_some());
+        if keeps {
+            self.records.clone_from(&copy.records);
+            self.changed.clone_from(&copy.changed);
         }
-        lacks_any
+        keeps
+    }
+
+    /// Returns a record of this zone that `other` lacks.
+    pub fn record_not_in(&self, other: &Self) -> Option<&ZoneRecord> {
+        let others = BTreeSet::from_iter(&other.records);
+        self.records.iter().find(|record| !others.contains(record))
+    }
+
+    /// Returns a record of this zone that was deleted in a later version, `copy`.
+    pub fn revived_record(&self, copy: &Self) -> Option<&ZoneRecord> {
+        let is_older = copy
+            .changed
+            .has_replaced(&self.changed, || self.fingerprint());
+        self.record_not_in(copy).filter(|_| is_older)
+    }
+
+    /// Continues the history of the `stored` zone, which this one replaces at `now_ms`.
+    pub fn follow(&mut self, stored: &Self, now_ms: u64) {
+        self.changed = if self.records == stored.records {
+            stored.changed.clone()
+        } else {
+            LastChange::after(Some(&stored.changed), Some(stored.fingerprint()), now_ms)
+        };
+    }
+
+    fn fingerprint(&self) -> u32 {
+        fingerprint_of(&BTreeSet::from_iter(&self.records))
     }
 
     /// Validates `dns.zone` and `dns.name_servers`. Returns `None` if neither is set.

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// Maximum number of earlier definitions in a history.
+const EARLIER_MAX: usize = 32;
+
 /// The last change of a site or a certificate. Unlike a version, it stays the same when the item moves to another store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -22,7 +25,7 @@ pub struct LastChange {
     /// Whether the API has adopted the site from a configuration file that still defines it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_adopted: bool,
-    /// On an edge, the fingerprints of the site's earlier definitions, oldest first.
+    /// The fingerprints of the site's earlier definitions, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<u32>,
 }
@@ -47,8 +50,31 @@ impl LastChange {
         }
     }
 
+    /// Returns a change of a site at `now_ms` that follows `previous`, and ends the definition with the fingerprint `replaced`.
+    pub fn after(previous: Option<&Self>, replaced: Option<u32>, now_ms: u64) -> Self {
+        let mut earlier = previous.map_or_else(Vec::new, |previous| previous.earlier.clone());
+        earlier.extend(replaced);
+        earlier.drain(..earlier.len().saturating_sub(EARLIER_MAX));
+        Self {
+            earlier,
+            ..Self::at(Self::time_after(previous, now_ms))
+        }
+    }
+
+    /// Checks whether the history of this change goes beyond that of `other`, and has replaced its definition.
+    pub fn has_replaced(&self, other: &Self, definition: impl FnOnce() -> u32) -> bool {
+        self.earlier.len() > other.earlier.len() && self.earlier.contains(&definition())
+    }
+
     /// Returns the time of a change that is made at `now_ms` and follows `previous`.
     pub fn time_after(previous: Option<&Self>, now_ms: u64) -> u64 {
         now_ms.max(previous.map_or(0, |previous| previous.at_ms.saturating_add(1)))
     }
+}
+
+/// Returns a short hash of a definition, for its history.
+pub fn fingerprint_of(definition: &impl Serialize) -> u32 {
+    let json = serde_json::to_vec(definition).expect("definitions are plain data with text keys");
+    let [a, b, c, d, ..] = *blake3::hash(&json).as_bytes();
+    u32::from_le_bytes([a, b, c, d])
 }

@@ -137,6 +137,7 @@ async fn list(
                 members.insert("newer".into(), newer.filter_map(|one| one.name()).collect());
             }
             let mut sent = None;
+            let is_first = since.as_ref().is_none_or(String::is_empty);
             if let Some(since) = since {
                 members.insert("hash".into(), now.head().hash.into());
                 if let Some((names, changed)) = now.changes(&since, generation.unwrap_or(KEYS)) {
@@ -146,8 +147,8 @@ async fn list(
                 }
             }
             if let Some(copy) = copy {
-                // An edge with a copy from another store compares all sites.
-                let sent = sent.filter(|_| copy.store == store);
+                // An edge with a copy from another store compares all sites. One that has just started may lack any deletion.
+                let sent = sent.filter(|_| copy.store == store && !is_first);
                 members.insert(
                     "changes".into(),
                     serde_json::json!(now.last_changes(sent.as_ref())),

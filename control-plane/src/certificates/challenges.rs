@@ -62,7 +62,11 @@ impl Certificates {
             tracing::error!(reason, "zone file rejected; keeping the current records");
             runtime::conditions::Condition::Reload.set("the zone file", Some(reason));
         }
-        let change = match config.zone_after(stored.as_deref()) {
+        let mut zone = config.zone_after(stored.as_deref());
+        if let Some((zone, stored)) = zone.as_mut().zip(stored.as_deref()) {
+            zone.follow(stored, self.clock.unix_ms());
+        }
+        let change = match zone {
             zone if zone.as_ref() == stored.as_deref() => return Ok(()),
             Some(zone) => Change::put(ZONE_KEY, json(&zone)),
             None => Change::delete(ZONE_KEY),

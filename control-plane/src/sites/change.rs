@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use axum::http::Uri;
 use cluster::{
+    crypto::secret::ClusterSecret,
     membership::node::NodeId,
+    replica::fingerprint,
     site::{
         BadSite, SITES_MAX, Site, SiteMap, origin::Origin, private_origins::PrivateOrigins,
         switches::Switches,
@@ -89,13 +91,26 @@ impl Precondition {
 }
 
 /// The cluster settings that a change is validated against.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct ChangeContext {
     /// The private origins that edges may connect to.
     pub private: PrivateOrigins,
     /// Whether `private` is only kept for existing sites, because the configuration lacks it.
     pub is_private_kept: bool,
     pub members: Members,
+    pub secret: ClusterSecret,
+}
+
+#[cfg(test)]
+impl Default for ChangeContext {
+    fn default() -> Self {
+        Self {
+            private: PrivateOrigins::default(),
+            is_private_kept: false,
+            members: Members::default(),
+            secret: ClusterSecret::random(),
+        }
+    }
 }
 
 /// The facts about the cluster's nodes that a change is validated against.
@@ -198,13 +213,16 @@ pub(crate) fn plan(
         }
         check_site(before, edit, context)?;
         let previous = before.last_change(&edit.name);
+        // Only a file can bring an old definition back as if it were new.
+        let from_file = before
+            .record(&edit.name)
+            .filter(|one| one.in_file_of.is_some());
+        let replaced =
+            from_file.and_then(|one| Some(fingerprint(one.site.as_deref()?, &context.secret)));
         let record = Record {
             version,
             at_ms: now_ms,
-            changed: Some(LastChange::at(LastChange::time_after(
-                previous.as_ref(),
-                now_ms,
-            ))),
+            changed: Some(LastChange::after(previous.as_ref(), replaced, now_ms)),
             by: edit.by.clone(),
             action: edit.action,
             in_file_of: None,

@@ -160,7 +160,6 @@ impl Sites {
                 at_ms,
                 changed: Some(LastChange {
                     is_adopted: false,
-                    earlier: Vec::new(),
                     ..change
                 }),
                 by: sources.by.clone(),

@@ -249,9 +249,10 @@ fn change_in_file(
     let previous = existing
         .map(|record| record.last_change())
         .or_else(|| stored.head.superseded.deleted.get(name).cloned());
+    let replaced = existing.and_then(|record| record.site.as_deref()).map(of);
     LastChange {
         is_undated: site.is_some(),
-        ..LastChange::at(LastChange::time_after(previous.as_ref(), now_ms))
+        ..LastChange::after(previous.as_ref(), replaced, now_ms)
     }
 }
 

@@ -468,7 +468,7 @@ async fn recover(control: &Node, options: &[&str]) {
 }
 
 /// Removes the sites of a stopped edge, as if it were to join for the first time.
-fn forget_sites(edge: &Node) {
+pub(super) fn forget_sites(edge: &Node) {
     for name in ["sites.json", "sites-changes.json"] {
         fs::remove_file(edge.data_dir.join(name)).unwrap();
     }
@@ -724,4 +724,38 @@ async fn a_replaced_control_plane_that_runs_again_confirms_no_purge() {
     let is_purged = !edge.get("/a").await.unwrap().cache_status().hit;
     assert!(output.contains("of 1 edge"), "{output}");
     assert!(code != 0 || is_purged, "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_file_undoes_no_change_that_the_edge_has_not_seen_happen() {
+    let (_origin, mut cluster) = cluster(1).await;
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &mut cluster.edges[0];
+    let mut old = control.read_config().unwrap();
+    let mut new = old.clone();
+    let mut closed = old["site"][0].clone();
+    closed["name"] = "closed".into();
+    closed["hosts"] = vec!["closed.test"].into();
+    old["site"].as_array_mut().unwrap().push(closed);
+    let denial = "access = [{ action = 'deny' }]"
+        .parse::<toml::Table>()
+        .unwrap();
+    new["site"][0].as_table_mut().unwrap().extend(denial);
+    edge.terminate().await.unwrap();
+    forget_sites(edge);
+    for config in [&old, &new] {
+        control.write_config(config).unwrap();
+        reload(control).await;
+    }
+    edge.start().await.unwrap();
+    wait_for_file(edge, "sites-changes.json", "closed").await;
+
+    lose_disk(control).await;
+    control.write_config(&old).unwrap();
+    control.start().await.unwrap();
+    wait_for_finding(control, true).await;
+    recover(control, &[]).await;
+    wait_for_finding(control, false).await;
+    assert_eq!(status(edge, "site").await.unwrap(), 403);
+    assert_eq!(status(edge, "closed").await.unwrap(), 421);
 }

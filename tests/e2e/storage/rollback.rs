@@ -21,7 +21,10 @@ use super::lost_store::{
     wait_for_file, wait_for_site,
 };
 use crate::{
-    operations::doctor::{doctor_finds, doctor_prints},
+    operations::{
+        doctor::{doctor_finds, doctor_prints},
+        reload::reload,
+    },
     security::tokens::{call, command, create_token},
     stored, text,
 };
@@ -45,6 +48,23 @@ async fn snapshot(cluster: &mut Cluster) -> PathBuf {
     control.start().await.unwrap();
     cluster.settled().await.unwrap();
     path
+}
+
+/// Restarts the control plane with a zone that has these `records`, and returns its file.
+async fn with_zone(cluster: &mut Cluster, records: &str) -> PathBuf {
+    let zone_file = cluster.root.join("zone");
+    fs::write(&zone_file, records).unwrap();
+    let control = cluster.control();
+    let dns = format!(
+        "zone = 'cdn.test'\nname_servers = ['ns.test']\nresolver = '127.0.0.1:{}'\nzone_file = {zone_file:?}",
+        free_port()
+    );
+    let mut config = control.read_config().unwrap();
+    config.insert("dns".to_owned(), dns.parse::<toml::Table>().unwrap().into());
+    control.write_config(&config).unwrap();
+    control.terminate().await.unwrap();
+    control.start().await.unwrap();
+    zone_file
 }
 
 async fn roll_back(control: &mut Node, snapshot: &Path) {
@@ -236,18 +256,8 @@ async fn an_edge_that_was_offline_does_not_miss_a_purge_that_the_store_has_lost(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() {
     let (_origin, mut cluster) = cluster(1).await;
-    let zone_file = cluster.root.join("zone");
-    fs::write(&zone_file, "old TXT a\n").unwrap();
-    let control = cluster.control();
-    let dns = format!(
-        "zone = 'cdn.test'\nname_servers = ['ns.test']\nresolver = '127.0.0.1:{}'\nzone_file = {zone_file:?}",
-        free_port()
-    );
-    let mut config = control.read_config().unwrap();
-    config.insert("dns".to_owned(), dns.parse::<toml::Table>().unwrap().into());
-    control.write_config(&config).unwrap();
-    control.terminate().await.unwrap();
-    control.start().await.unwrap();
+    let zone_file = with_zone(&mut cluster, "old TXT a\n").await;
+    let config = cluster.control().read_config().unwrap();
     let snapshot = snapshot(&mut cluster).await;
     let control = cluster.control.as_mut().unwrap();
     let edge = &cluster.edges[0];
@@ -300,4 +310,34 @@ async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() 
     control.write_config(&config).unwrap();
     control.process().signal_reload();
     wait_for_site(edge, "site", true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_does_not_bring_back_a_deleted_record() {
+    let (_origin, mut cluster) = cluster(1).await;
+    let records = "kept TXT a\ndeleted TXT b\n";
+    let zone_file = with_zone(&mut cluster, records).await;
+    let snapshot = snapshot(&mut cluster).await;
+    let control = cluster.control.as_mut().unwrap();
+    let edge = &cluster.edges[0];
+    fs::write(&zone_file, "kept TXT a\n").unwrap();
+    reload(control).await;
+    wait_for_certificates(control, edge).await;
+
+    fs::write(&zone_file, records).unwrap();
+    roll_back(control, &snapshot).await;
+    doctor_finds(control, &[ROLLED_BACK]).await;
+    let (_, output) = command(control, &["restore", "--from-edges"], None).await;
+    assert!(
+        output.contains("deleted DNS record of deleted.cdn.test: remove it"),
+        "{output}"
+    );
+    assert!(
+        !wait_for_certificates(control, edge)
+            .await
+            .contains("deleted.cdn.test")
+    );
+    fs::write(&zone_file, "kept TXT a\n").unwrap();
+    reload(control).await;
+    doctor_prints(control, &[], &[ROLLED_BACK]).await;
 }

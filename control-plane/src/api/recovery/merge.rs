@@ -214,24 +214,24 @@ fn trust_changes(before: &Trust, after: &Trust) -> Vec<String> {
     removed.chain(added).collect()
 }
 
-/// Describes a zone or a record that only edges have. It cannot be imported, because the next start would replace it
-/// with the configured one. Pure.
+/// Describes how the zone of an edge is newer than the configured one. It cannot be imported, because the next start would
+/// replace it with the configured one. Pure.
 fn zone_conflict(own: Option<&Zone>, sources: &Sources) -> Option<String> {
-    let records = BTreeSet::from_iter(own.iter().flat_map(|own| &own.records));
     sources.edges.iter().find_map(|(id, copies)| {
         let zone = copies.zone.as_ref()?;
-        if own.is_none() {
+        let Some(own) = own else {
             return Some(format!(
                 "{id} serves a zone that this control plane lacks: set dns.zone = {:?} and dns.name_servers = {:?}, \
                  and reload",
                 zone.name, zone.name_servers
             ));
-        }
-        let lost = zone.records.iter().find(|record| !records.contains(record))?;
+        };
+        let conflict = match zone.record_not_in(own) {
+            Some(lost) => format!("{id} has a DNS record of {} that the zone file lacks: add it", lost.name),
+            None => format!("the zone file has a deleted DNS record of {}: remove it", own.revived_record(zone)?.name),
+        };
         Some(format!(
-            "{id} has a DNS record of {} that the zone file lacks: add it, and reload. If you removed it yourself, \
-             run `control-plane restore --discard` while all edges are online",
-            lost.name
+            "{conflict}, and reload. If the file is right, run `control-plane restore --discard` while all edges are online"
         ))
     })
 }

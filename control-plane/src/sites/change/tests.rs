@@ -17,11 +17,11 @@ fn delete(name: &str) -> SiteEdit {
 fn context(nodes: &[&str]) -> ChangeContext {
     ChangeContext {
         private: PrivateOrigins::All(false),
-        is_private_kept: false,
         members: Members {
             urls: nodes.iter().map(|&node| node.to_owned()).collect(),
             older: Vec::new(),
         },
+        ..ChangeContext::default()
     }
 }
 
@@ -230,8 +230,7 @@ fn private_origins_must_be_allowed_by_the_operator() {
     );
     let allowed = ChangeContext {
         private: PrivateOrigins::In(vec!["10.0.0.0/8".parse().unwrap()]),
-        is_private_kept: false,
-        members: Members::default(),
+        ..ChangeContext::default()
     };
     let conditional = (inside, Precondition::Anything);
     let planned = plan(&Snapshot::default(), &[conditional], &allowed, NOW_MS);

@@ -19,7 +19,10 @@ use serde_json::{Value, json};
 use super::operator::{Operator, secret_in};
 use crate::{
     security::tokens::{command, create_token},
-    storage::{lost_store::wait_for_file, rollback::copy},
+    storage::{
+        lost_store::{forget_sites, wait_for_file},
+        rollback::copy,
+    },
     text,
 };
 
@@ -36,6 +39,8 @@ enum Event {
     Change(&'static str),
     Delete(&'static str),
     StopEdge,
+    /// The running edges are replaced by ones that have seen no earlier sites.
+    ReplaceEdges,
     Rotate,
     RevokeEdge,
     RevokeToken,
@@ -170,6 +175,7 @@ impl History {
             (Event::Change(IN_FILE), 2),
             (Event::Delete(name), 3),
             (Event::StopEdge, 3),
+            (Event::ReplaceEdges, 2),
             (Event::Rotate, 1),
             (Event::RevokeEdge, 1),
             (Event::RevokeToken, 1),
@@ -188,6 +194,13 @@ impl History {
                 self.sites.insert(name, None);
             }
             Event::StopEdge if running.len() > 1 => self.switch_edge(running[0], false).await?,
+            Event::ReplaceEdges => {
+                for edge in running {
+                    self.switch_edge(edge, false).await?;
+                    forget_sites(&self.operator.cluster.edges[edge]);
+                    self.switch_edge(edge, true).await?;
+                }
+            }
             Event::Rotate => drop(self.operator.run("secret rotate").await?),
             Event::RevokeEdge if running.len() > 1 && !self.is_edge_revoked => {
                 self.operator
