@@ -428,6 +428,17 @@ fn check_network(network: &NetworkPlace) -> Result<(), BadConfig> {
     Err(bad("geo.network", reason))
 }
 
+/// The embedded store's subdirectory in the data directory.
+pub(crate) const EMBEDDED_STORE: &str = "store";
+
+impl Config {
+    /// Returns the directory of an embedded store that exists although `store` names another.
+    pub(crate) fn unused_store(&self) -> Option<PathBuf> {
+        let dir = self.data_dir.join(EMBEDDED_STORE);
+        (self.store != StoreAddress::Embedded && dir.exists()).then_some(dir)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,7 +28,7 @@ use edge_node::{
 };
 use runtime::{
     clock::Clock,
-    process::{self, sockets},
+    process::{self, owner::as_owner, sockets},
 };
 use settings::{ConfigSource, listen::parse_listen_address, network::Network};
 use toml::Value;
@@ -450,8 +450,17 @@ fn root(mut args: ServeArgs) -> anyhow::Result<()> {
         );
     }
     let data_dir = &file.node.data_dir;
-    let authority = edge_node::authority(data_dir, &Clock::system())
-        .with_context(|| format!("node.data_dir {}", data_dir.display()))?;
+    if data_dir.is_relative() && !data_dir.exists() {
+        bail!(
+            "there is no {} here: run this in the node's working directory, or give --data-dir",
+            data_dir.display()
+        );
+    }
+    let authority = as_owner(data_dir, || {
+        edge_node::authority(data_dir, &Clock::system())
+    })
+    .flatten()
+    .with_context(|| format!("node.data_dir {}", data_dir.display()))?;
     print(authority.root().as_bytes())
 }
 

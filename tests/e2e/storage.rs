@@ -6,6 +6,7 @@ mod disk_faults;
 mod etcd_auth;
 mod etcd_compaction;
 mod lost_store;
+mod owners;
 mod rollback;
 mod store_contract;
 mod two_control_planes;

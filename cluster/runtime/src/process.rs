@@ -1,5 +1,5 @@
 //! Process infrastructure shared by both programs: logging, signals and configuration changes ([`reload`]); the data
-//! [`directory`], [atomic replacement](replace) of its files, and background writes ([`write_behind`]); and, for
+//! [`directory`] and its [`owner`], [atomic replacement](replace) of its files, and background writes ([`write_behind`]); and, for
 //! upgrades, [`sockets`] that outlive a process, the [`handover`] to a new process, and systemd notifications
 //! ([`notify`]). [`lifecycle`] has the steps that both programs share, and [`memory`] the limit on their memory.
 
@@ -9,6 +9,7 @@ pub mod json_file;
 pub mod lifecycle;
 pub mod memory;
 pub mod notify;
+pub mod owner;
 pub mod reload;
 pub mod replace;
 pub mod sockets;

@@ -18,7 +18,10 @@ use cluster::{
 use runtime::{
     clock::Clock,
     net::SystemNet,
-    process::replace::{Readers, replace_concurrently},
+    process::{
+        owner::as_owner,
+        replace::{Readers, replace_concurrently},
+    },
 };
 
 use super::{
@@ -31,6 +34,7 @@ use super::{
 use crate::{
     access::rights::BACKUP,
     api::recovery::{RECOVERY, Recovery, RecoveryRequest, Refusals},
+    config::{Config, StoreAddress},
     control::open_store,
     sites::recovery::claim_file,
     store::{backup::Backup, data_dir::DataDir, json},
@@ -76,28 +80,32 @@ impl BackupArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("source").required(true).args(["file", "from_edges", "from_edge", "discard"])))]
+#[command(group(ArgGroup::new("source").required(true).args(["file", "from_embedded", "from_edges", "from_edge", "discard"])))]
+#[command(group(ArgGroup::new("offline").args(["file", "from_embedded"])))]
 pub(super) struct RestoreArgs {
     /// Take the newest of each site, certificate, tunnel and revocation from the store and all edges. The control plane
     /// must be running. The command can be repeated.
     #[arg(long)]
     from_edges: bool,
     /// With --from-edges: also use this file from `control-plane backup`.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "from_edge", "discard"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["offline", "from_edge", "discard"])]
     backup: Option<PathBuf>,
     /// With --from-edges: only show what would change.
-    #[arg(long, conflicts_with_all = ["file", "from_edge", "discard"])]
+    #[arg(long, conflicts_with_all = ["offline", "from_edge", "discard"])]
     dry_run: bool,
-    /// Set the store back to this backup. Stop all control planes first, and run this command as their user.
+    /// Set the store back to this backup. Stop all control planes first.
     file: Option<PathBuf>,
+    /// Like FILE, but move the embedded store into the etcd that the configuration names.
+    #[arg(long)]
+    from_embedded: bool,
     /// With FILE: the control plane's configuration file (default: /etc/cdn/control-plane.toml).
-    #[arg(long, requires = "file")]
+    #[arg(long, requires = "offline")]
     config: Option<PathBuf>,
     /// With FILE: the control plane's data directory, if the configuration does not name it.
-    #[arg(long, requires = "file")]
+    #[arg(long, requires = "offline")]
     data_dir: Option<String>,
     /// With FILE: overwrite a store that has already been used. Its content is saved in the data directory.
-    #[arg(long, requires = "file")]
+    #[arg(long, requires = "offline")]
     replace: bool,
     /// Like --from-edges, but only from this edge.
     #[arg(long, value_name = "EDGE")]
@@ -117,10 +125,10 @@ impl RestoreArgs {
                 .api
                 .print(&response, |_: Recovery| DISCARDED.to_owned());
         }
-        let Some(file) = &self.file else {
+        if self.file.is_none() && !self.from_embedded {
             return self.recover();
-        };
-        let mut backup = read_backup(file)?;
+        }
+        let backup = self.file.as_deref().map(read_backup).transpose()?;
         let mut arguments = ServeArguments {
             config: self.config,
             data_dir: self.data_dir,
@@ -128,21 +136,9 @@ impl RestoreArgs {
         };
         arguments.select_file();
         let (_, config) = arguments.read(env)?;
-        claim_file(&mut backup, config.id.as_str())?;
-        let now_ms = Clock::system().unix_ms();
-        let dir = DataDir::open(&config.data_dir)?;
-        tokio::runtime::Runtime::new()?.block_on(async {
-            let store = open_store(&config.store, &dir, Arc::new(SystemNet)).await?;
-            if !store.is_new().await? {
-                ensure!(self.replace, NOT_EMPTY);
-                let copy = config
-                    .data_dir
-                    .join(format!("replaced-store-{now_ms}.json"));
-                replace_concurrently(&copy, Readers::ThisUser, &json(&store.backup().await?))
-                    .with_context(|| copy.display().to_string())?;
-            }
-            anyhow::Ok(store.restore(backup, now_ms).await?)
-        })?;
+        let restoring =
+            || tokio::runtime::Runtime::new()?.block_on(restore(&config, backup, self.replace));
+        as_owner(&config.data_dir, restoring)??;
         let dir = config.data_dir.display();
         print(&format!(
             "restored the store of {dir}; start the control plane, then run `control-plane doctor`\n"
@@ -167,6 +163,40 @@ impl RestoreArgs {
             None => Ok(()),
         }
     }
+}
+
+/// Replaces the configured store with `backup`, or else with the embedded store, which is then set aside.
+async fn restore(config: &Config, backup: Option<Backup>, may_replace: bool) -> anyhow::Result<()> {
+    let now_ms = Clock::system().unix_ms();
+    let dir = DataDir::open(&config.data_dir)?;
+    let open = |address| open_store(address, &dir, Arc::new(SystemNet));
+    let unused = config.unused_store().filter(|_| backup.is_none());
+    let mut backup = match backup {
+        Some(backup) => backup,
+        None if unused.is_some() => open(&StoreAddress::Embedded).await?.backup().await?,
+        None => bail!(
+            "there is nothing to move: `store` must name an etcd, and node.data_dir must have an embedded store"
+        ),
+    };
+    claim_file(&mut backup, config.id.as_str())?;
+    let store = open(&config.store).await?;
+    if !store.is_new().await? {
+        ensure!(may_replace, NOT_EMPTY);
+        let copy = config
+            .data_dir
+            .join(format!("replaced-store-{now_ms}.json"));
+        replace_concurrently(&copy, Readers::ThisUser, &json(&store.backup().await?))
+            .with_context(|| copy.display().to_string())?;
+    }
+    store.restore(backup, now_ms).await?;
+    if let Some(unused) = unused {
+        fs::rename(
+            &unused,
+            unused.with_file_name(format!("moved-store-{now_ms}")),
+        )
+        .with_context(|| unused.display().to_string())?;
+    }
+    Ok(())
 }
 
 fn read_backup(file: &Path) -> anyhow::Result<Backup> {

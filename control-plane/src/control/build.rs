@@ -28,7 +28,7 @@ use crate::{
     access::keyring::Keyring,
     api::{App, RequestState, live::Live},
     certificates::{Certificates, identities::TlsIdentities},
-    config::{Config, ListenSection, StoreAddress},
+    config::{Config, EMBEDDED_STORE, ListenSection, StoreAddress},
     doctor::Doctor,
     journal::Journal,
     metrics::Metrics,
@@ -49,8 +49,6 @@ use crate::{
     warm::Warming,
 };
 
-/// The embedded store's subdirectory in the data directory.
-const STORE: &str = "store";
 /// The file in which the first preview release kept its sites, before there was a store.
 const LEGACY_SITES_FILE: &str = "sites.json";
 
@@ -65,6 +63,11 @@ impl Control {
         let files = Files::open(&config, &clock).await?;
         info!(database = files.places.describe(), "geolocation configured");
         let store = open_store(&config.store, &files.data_dir, net.clone()).await?;
+        if let Some(unused) = config.unused_store()
+            && store.is_new().await?
+        {
+            return Err(StartError::UnusedStore(unused));
+        }
         let registries = Registries::open(&mut config, &store, &files, &clock).await?;
 
         let listeners = Listeners::open(&net, &config.listen).await?;
@@ -215,7 +218,7 @@ pub(crate) async fn open_store(
 ) -> Result<Store, StartError> {
     match address {
         StoreAddress::Embedded => {
-            let dir = dir.subdirectory(STORE);
+            let dir = dir.subdirectory(EMBEDDED_STORE);
             let opened = spawn_blocking(move || Store::embedded(Path::new(&dir))).await;
             let opened = opened.expect("opening neither panics nor is aborted");
             opened.map_err(StartError::Store)

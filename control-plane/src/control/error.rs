@@ -1,6 +1,6 @@
 //! Startup errors of a control plane. Each names the configuration key to correct.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, path::PathBuf};
 
 use cluster::{crypto::secret::SecretError, geo::GeoError, membership::MembershipError};
 
@@ -36,6 +36,13 @@ pub enum StartError {
     /// The store cannot be opened.
     #[error("store: {0}")]
     Store(io::Error),
+    /// The configured etcd is empty, and the embedded store is in this directory.
+    #[error(
+        "store: this etcd is empty, but {} has a store: stop the control plane, and run `control-plane restore \
+         --from-embedded`. To start without its content, delete it",
+        .0.display()
+    )]
+    UnusedStore(PathBuf),
     /// The store does not respond.
     #[error("store: {0}")]
     StoreUnavailable(#[from] StoreError),

@@ -32,6 +32,7 @@ use runtime::{
     net::SystemNet,
     process::{
         directory::{is_in_use, to_absolute},
+        owner::other_owner,
         replace::{Readers, UNFINISHED, replace},
     },
 };
@@ -44,6 +45,9 @@ use crate::{Cli, load, print_notice, variables};
 /// The hint shown when the node is already running.
 const RUNNING: &str =
     "the node is already running: reload its secret with `systemctl reload edge-node` or SIGHUP";
+
+/// The directory that exists while systemd is running.
+const SYSTEMD_DIR: &str = "/run/systemd/system";
 
 #[derive(Args)]
 pub(crate) struct JoinArgs {
@@ -160,9 +164,13 @@ fn exec_node(config: &Path, data_dir: &Path, no_start: bool) -> anyhow::Result<(
     load(&Cli::try_parse_from(as_started)?.serve)
         .with_context(|| format!("{} is invalid", config.display()))?;
     let is_running = is_in_use(data_dir);
-    if no_start {
+    // As root, the node would leave files that the service cannot use.
+    let is_service = other_owner(data_dir).is_some() && Path::new(SYSTEMD_DIR).exists();
+    if no_start || is_service {
         print_notice(&if is_running {
             RUNNING.to_owned()
+        } else if is_service {
+            "to run it: systemctl enable --now edge-node".to_owned()
         } else {
             format!("to run it: edge-node --config {}", config.display())
         });

@@ -19,8 +19,10 @@ use tokio::{task::JoinHandle, time::Instant};
 
 use crate::{
     SECOND, installed,
-    security::tokens::{call, create_token},
-    started, stored,
+    security::tokens::{call, command, create_token},
+    started,
+    storage::lost_store::{add_site, wait_for_site},
+    stored, text,
 };
 
 /// Number of writes by each of two writers.
@@ -473,4 +475,37 @@ async fn a_frozen_etcd_member_neither_blocks_nor_duplicates_a_purge() {
     for member in 0..3 {
         fixture.etcd.thaw(member);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "external"), ignore = "needs etcd")]
+async fn an_empty_etcd_is_refused_until_the_embedded_store_is_moved_there() {
+    let etcd = Etcd::start(&installed("etcd"), 1).await.unwrap();
+    let (origin, mut cluster) = super::lost_store::cluster(1).await;
+    let control = cluster.control.as_mut().unwrap();
+    let token = create_token(control, &["--name", "ops", "--role", "admin"], None).await;
+    control.terminate().await.unwrap();
+    let mut config = control.read_config().unwrap();
+    config.insert("store".to_owned(), etcd.url().into());
+    control.write_config(&config).unwrap();
+    let error = format!("{:#}", control.start().await.unwrap_err());
+    let advised = error
+        .split("`control-plane ")
+        .last()
+        .unwrap()
+        .split('`')
+        .next()
+        .unwrap();
+    let arguments = Vec::from_iter(
+        advised
+            .split(' ')
+            .chain(["--config", text(&control.config)]),
+    );
+    let (code, output) = command(control, &arguments, None).await;
+    assert_eq!(code, 0, "{error}: {output}");
+    control.start().await.unwrap();
+    let (code, output) = command(control, &["tokens", "list"], Some(&token)).await;
+    assert!(code == 0 && output.contains("ops"), "{output}");
+    add_site(control, &origin, "shop", Some(&token)).await;
+    wait_for_site(&cluster.edges[0], "shop", true).await;
 }
