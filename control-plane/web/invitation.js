@@ -33,7 +33,7 @@ export function invitationCard(until) {
   function show(invitation) {
     const { token, warnings = [], ...first } = invitation;
     kept = first.uses > 1 ? invitation : null;
-    const command = h('code', { class: 'secret', tabindex: '0' }, `edge-node join ${token}`), progress = h('div', { role: 'status' });
+    const command = h('code', { class: 'secret', tabindex: '0' }, `edge-node join ${token} --no-start && systemctl enable --now edge-node`), progress = h('div', { role: 'status' });
     const withdraw = press('quiet', 'Withdraw', () => attempt('Could not withdraw the invitation.', async () => {
       await ask('DELETE', `${PATH}/${first.id}`);
       reset();
@@ -52,7 +52,7 @@ export function invitationCard(until) {
       if (now && progress.isConnected) draw(now);
     }, POLL_MS);
     draw(first);
-    put(body, h('p', 'Run this command as root on the new machine. It is shown only once.'), command,
+    put(body, h('p', 'Run this command as root on the new machine, after you have installed the edge’s package. It is shown only once.'), command,
       warnings.map((warning) => h('p', state('warn', h('span', coded(asSentence(warning.replace('--url', '“Control plane address”'))))))), progress,
       h('p', { class: 'row' }, copy('button', 'Copy', command.textContent, command), withdraw, press('quiet', 'Invite another', reset)));
     title.focus();

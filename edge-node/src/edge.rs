@@ -80,11 +80,25 @@ impl Environment {
     }
 }
 
+/// Says what to do about an address that is in use.
+fn bind_advice(listener: &str, error: &io::Error) -> &'static str {
+    match listener {
+        _ if error.kind() != io::ErrorKind::AddrInUse => "",
+        "admin" => {
+            "; Prometheus and Cockpit also use port 9090: choose another address with --admin or listen.admin"
+        }
+        _ => "; stop the program that `ss -tulpn` shows there, or choose another address",
+    }
+}
+
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A listener cannot be bound.
-    #[error("listen.{listener} = \"{address}\": {error}")]
+    #[error(
+        "listen.{listener} = \"{address}\": {error}{}",
+        bind_advice(listener, error)
+    )]
     Bind {
         /// The listener's key in `[listen]`.
         listener: &'static str,

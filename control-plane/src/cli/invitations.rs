@@ -61,7 +61,8 @@ impl InviteArgs {
                 uses, expires_at, ..
             } = created.status;
             print_stderr(&format!(
-                "For {}, until {}. On each new machine:\n\n    edge-node join {token}\n\n\
+                "For {}, until {}. On each new machine with the edge's package, as root:\n\n    \
+                 edge-node join {token} --no-start && systemctl enable --now edge-node\n\n\
                  Or, to install the edge too, as root (LOCATION has the files of a release):\n\n    \
                  curl -fsSL LOCATION/install.sh | sh -s -- --from LOCATION {token}\n",
                 machines(uses),

@@ -512,3 +512,59 @@ async fn a_node_without_the_secret_is_kept_out_and_logged_once() {
     let warnings = warnings.await.unwrap();
     assert!(warnings.len() <= 2, "{warnings:#?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_ends_with_the_settings_that_have_no_effect_and_a_verdict() {
+    let cluster = Plan::standalone("http://origin.test")
+        .prepare()
+        .await
+        .unwrap();
+    let edge = &cluster.edges[0];
+    let plain = edge.read_config().unwrap();
+    let allow = "{ action = 'allow', paths = ['/admin/'], addresses = ['10.0.0.0/8'] }";
+    for (keys, expected) in [
+        (String::new(), &["is valid."][..]),
+        (
+            "tls = 'auto'".to_owned(),
+            &[
+                "edge-node: warning: site site: `tls` has no effect",
+                "with 1 warning.",
+            ],
+        ),
+        (
+            format!("access = [{{ action = 'deny', paths = ['/admin/'] }}, {allow}]"),
+            &["warning: site site: access rule 2 has no effect"],
+        ),
+        (
+            format!("access = [{allow}]"),
+            &[r#"with action = "deny" and paths = ["/admin/"]"#],
+        ),
+    ] {
+        let mut config = plain.clone();
+        config["site"][0]
+            .as_table_mut()
+            .unwrap()
+            .extend(keys.parse::<toml::Table>().unwrap());
+        edge.write_config(&config).unwrap();
+        let arguments = ["check", "--config", crate::text(&edge.config)];
+        let (_, output) = run(&edge.binary, &arguments, &[]).await.unwrap();
+        assert!(
+            expected.iter().all(|words| output.contains(words)),
+            "{output}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_taken_admin_port_is_reported_with_its_flag() {
+    let mut cluster = Plan::standalone("http://origin.test")
+        .prepare()
+        .await
+        .unwrap();
+    let edge = &mut cluster.edges[0];
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    edge.configure("listen", "admin", other.local_addr().unwrap().to_string())
+        .unwrap();
+    let error = failed_start(edge).await;
+    assert!(error.contains("another address with --admin"), "{error}");
+}

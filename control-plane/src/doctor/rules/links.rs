@@ -152,9 +152,9 @@ pub(super) fn left_behind(facts: &Facts) -> Vec<Finding> {
     let missing = facts.left_behind.iter().filter(|id| !alive.contains(id));
     let found = missing.map(|id| {
         let summary = format!("{id} was offline while the cluster secret was rotated");
-        let hint = "Other nodes refuse it. If it is an edge, run `edge-node join TOKEN` there, with a token from \
-            `control-plane nodes invite`. If it is a control plane, its log says what to do. If the node was removed \
-            permanently, this warning ends a day after the rotation.";
+        let hint = "Other nodes refuse it. If it is an edge, run `edge-node join TOKEN --no-start` there, with a \
+            token from `control-plane nodes invite`, and restart it. If it is a control plane, its log says what to do. \
+            If the node was removed permanently, this warning ends a day after the rotation.";
         Finding::new(format!("secret-{id}"), Severity::Warn, summary, hint).at(id)
     });
     found.collect()

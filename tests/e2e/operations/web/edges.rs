@@ -165,10 +165,13 @@ async fn a_machine_joins_with_an_invitation_from_the_page() {
     let (mut page, _) = signed_in(cluster.control.as_ref().unwrap(), &chromium).await;
     let dir = tempfile::tempdir().unwrap();
     let join = async |command: &str| {
+        let command = command
+            .strip_suffix(" && systemctl enable --now edge-node")
+            .unwrap();
         let ports = ["http", "peer", "gossip", "admin"]
             .map(|listener| format!("--{listener} 127.0.0.1:{}", free_port()));
         let line = format!(
-            "{command} --id fra-9 --config {0}/edge.toml --data-dir {0}/data --no-start {1}",
+            "{command} --id fra-9 --config {0}/edge.toml --data-dir {0}/data {1}",
             dir.path().display(),
             ports.join(" ")
         );
