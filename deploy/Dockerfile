@@ -31,7 +31,7 @@ COPY --from=debian /usr/share/doc/gcc-12-base/copyright /usr/share/doc/libgcc-s1
 # /srv is empty. A new volume gets the owner of its mount point.
 COPY --from=debian --chown=10001:10001 /srv /var/lib/cdn
 COPY LICENSE-* /usr/share/doc/cdn/
-ENV PATH=/usr/local/bin:/usr/bin:/bin
+ENV PATH=/usr/local/bin:/usr/bin:/bin STATE_DIRECTORY=/var/lib/cdn
 USER 10001:10001
 WORKDIR /var/lib/cdn
 VOLUME /var/lib/cdn

@@ -2,6 +2,7 @@
 //! an edge without a control plane.
 
 mod allowed_origins;
+mod learned_edges;
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +22,7 @@ use cluster::{
 use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
     net::{SystemNet, allows_bbr},
-    process::{self, notify},
+    process::{self, json_file, notify},
 };
 use settings::host::{authority, without_port};
 use tokio::sync::watch;
@@ -76,6 +77,8 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
         args.token.concat()
     };
     let mut token: TunnelToken = text.parse()?;
+    let learned_file = learned_edges::path(&token, variables());
+    let learned = watch::Sender::new(json_file::read(&learned_file).unwrap_or_default());
     if !args.edge.is_empty() {
         token.edges = args.edge;
     }
@@ -95,6 +98,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
     let connector = Connector {
         token,
         origins: origins.clone(),
+        learned: learned.clone(),
         proxies: proxies(variables()),
         net: Arc::new(SystemNet),
     };
@@ -104,6 +108,7 @@ pub(crate) fn connect(args: ConnectArgs) -> anyhow::Result<()> {
     runtime.block_on(async {
         let shutdown = process::shutdown_signal()?;
         runtime::spawn(allowed_origins::follow(args.to, origins));
+        runtime::spawn(learned_edges::save(learned_file, learned.subscribe()));
         notify::ready();
         connector.run(shutdown).await;
         Ok(())

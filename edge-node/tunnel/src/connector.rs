@@ -15,6 +15,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use runtime::{
     net::{BoxStream, Net},
     receive_window::WindowBudget,
+    sync::publish,
     timer::TimeLimit,
 };
 use settings::host::{strip_brackets, without_port};
@@ -60,6 +61,8 @@ pub struct Connector {
     /// The `host:port`, `unix:/path` or `/folder` of each origin that edges may reach. They may change at any time. Each
     /// connection to an origin holds a receiver.
     pub origins: watch::Sender<Vec<String>>,
+    /// The addresses that the edges have listed last. Those of an earlier run are tried beside the token's.
+    pub learned: watch::Sender<Vec<String>>,
     /// The HTTP proxies for the edges.
     pub proxies: Matcher,
     /// The network.
@@ -75,8 +78,13 @@ impl Connector {
         // Dropping an edge's sender drains its sessions.
         let mut wanted: BTreeMap<String, watch::Sender<()>> = BTreeMap::new();
         let mut tasks = JoinSet::new();
+        let first = [this.token.edges.clone(), this.learned.borrow().clone()].concat();
         loop {
-            let addresses = edges::wanted(&changes.borrow_and_update(), &this.token.edges);
+            let addresses = edges::wanted(&changes.borrow_and_update(), &first);
+            let listed = edges::wanted(&changes.borrow(), &[]);
+            if !listed.is_empty() {
+                publish(&this.learned, listed);
+            }
             wanted.retain(|address, _| addresses.contains(address));
             known.send_if_modified(|known| {
                 known.retain(|address, _| addresses.contains(address));
@@ -138,7 +146,8 @@ impl Connector {
                         if logged.as_ref() != Some(&error) {
                             warn!(
                                 edge = address,
-                                error, "cannot connect to an edge; will retry"
+                                error,
+                                "cannot connect to an edge; will retry. If all edges have moved, give one with --edge"
                             );
                         }
                         interval = RETRY_INTERVAL_MAX.min(2 * interval);

@@ -14,7 +14,7 @@ use harness::{
     doubles::origin::{MockResponse, Origin, Script},
     nodes::{
         cluster::{Cluster, HOST, Node, Plan},
-        process::{Process, Release, eventually, run},
+        process::{Process, Release, eventually, free_port, run},
         tunnels::{TUNNEL, start_connector},
     },
     pattern::Pattern,
@@ -435,4 +435,43 @@ async fn an_edge_of_0_2_0_never_dials_the_url_of_a_tunnel() {
     assert_eq!(cluster.edges[0].get("/private").await.unwrap().status, 403);
     assert_eq!(origin.requests(), before);
     doctor_finds(cluster.control(), &["edge-1 denies all requests for site"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_connector_finds_an_edge_that_its_token_lacks() {
+    let origin = home().await;
+    let (mut cluster, token) = with_tunnel(Plan::new(2, &origin.url()), 1).await;
+    let address = format!("127.0.0.1:{}", free_port());
+    let newer = &mut cluster.edges[1];
+    newer
+        .configure("listen", "https", address.as_str())
+        .unwrap();
+    newer.terminate().await.unwrap();
+    newer.start().await.unwrap();
+    let url = origin.url();
+    let state = cluster.root.join("connector");
+    let binary = cluster.edges[0].binary.clone();
+    let start = || {
+        let env = [("STATE_DIRECTORY", crate::text(&state))];
+        Process::start(
+            "connector",
+            &binary,
+            &["connect", &token, "--to", &url],
+            &env,
+        )
+        .unwrap()
+    };
+    let first = start();
+    eventually("the connector has saved the address", async || {
+        let mut files = std::fs::read_dir(&state)?.flatten().map(|file| file.path());
+        let file = files.find(|path| path.extension() == Some("json".as_ref()));
+        ensure!(std::fs::read_to_string(file.unwrap_or_default())?.contains(&address));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    drop(first);
+    cluster.edges[0].terminate().await.unwrap();
+    let _second = start();
+    responds(&cluster.edges[1], 200, "").await;
 }

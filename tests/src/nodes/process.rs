@@ -367,6 +367,11 @@ impl Process {
         let mut child = command
             .args(args)
             .env(TEST_SLACK, TIMEOUT_SLACK.as_millis().to_string())
+            // Otherwise connectors would write into the user's home directory.
+            .env(
+                "STATE_DIRECTORY",
+                std::env::temp_dir().join("cdn-test-connectors"),
+            )
             .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
