@@ -500,11 +500,20 @@ fn check(
         settings_of(env.into_iter()),
     ));
     let secret_file = file.cluster.secret_file.as_deref();
-    if let Some(warning) = secret_file.and_then(cluster::crypto::secret::permission_warning) {
-        text.push_str(&format!("\n# {warning}\n"));
-        // Also warn on standard error, because scripts discard standard output.
-        let _ = writeln!(io::stderr(), "control-plane: {warning}");
-    }
+    let mut warnings =
+        Vec::from_iter(secret_file.and_then(cluster::crypto::secret::permission_warning));
+    warnings.extend(config.unused_store().map(|dir| {
+        format!(
+            "`store` names an etcd, but {} has a store: move it with `control-plane restore --from-embedded`, or delete it",
+            dir.display()
+        )
+    }));
+    warnings.extend(
+        config
+            .sites
+            .iter()
+            .flat_map(cluster::site::Site::named_warnings),
+    );
     if let Some(remark) = config.secret.describe_source() {
         text.push_str(&format!("\n# {remark}\n"));
     }
@@ -514,7 +523,11 @@ fn check(
             .iter()
             .map(cluster::site::Site::describe_as_comments),
     );
-    print(&text)?;
+    // Warnings also go to standard error, because scripts discard the output.
+    for warning in &warnings {
+        let _ = writeln!(io::stderr(), "control-plane: warning: {warning}");
+    }
+    print(&(text + &settings::verdict(&warnings)))?;
     cluster.map_or(Ok(()), |api| {
         preview::check_file(api, config.id.to_string(), config.sites)
     })

@@ -416,11 +416,7 @@ fn check(mut args: ServeArgs) -> anyhow::Result<()> {
     let secret_file = file.cluster.secret_file.as_deref();
     let replaced = replaced_sites_warning(&config).map(str::to_owned);
     let permissions = secret_file.and_then(secret::permission_warning);
-    for warning in permissions.into_iter().chain(replaced) {
-        text.push_str(&format!("\n# {warning}\n"));
-        // Also print to stderr, because scripts discard stdout.
-        print_notice(&warning);
-    }
+    let mut warnings = Vec::from_iter(permissions.into_iter().chain(replaced));
     let secret = config.cluster.as_ref().map(|cluster| &cluster.secret);
     if let Some(remark) = secret.and_then(ClusterSecret::describe_source) {
         text.push_str(&format!("\n# {remark}\n"));
@@ -433,12 +429,18 @@ fn check(mut args: ServeArgs) -> anyhow::Result<()> {
             text.push_str(BEHIND_PROXY);
         }
         if ignores_purge_from(&config, site) {
-            text.push_str(&format!("# - its {WITHOUT_PURGES}\n"));
+            warnings.push(format!("site {}: {WITHOUT_PURGES}", site.name));
         }
+        warnings.extend(site.named_warnings());
     }
-    let certificates = edge_node::certificates_in_comments(&config).map_err(anyhow::Error::msg);
+    let certificates =
+        edge_node::certificates_in_comments(&config, &mut warnings).map_err(anyhow::Error::msg);
     text.push_str(&certificates.context("certificate")?);
-    print(text.as_bytes())
+    // Warnings also go to standard error, because scripts discard the output.
+    for warning in &warnings {
+        print_notice(&format!("warning: {warning}"));
+    }
+    print((text + &settings::verdict(&warnings)).as_bytes())
 }
 
 fn root(mut args: ServeArgs) -> anyhow::Result<()> {

@@ -122,3 +122,18 @@ pub fn to_toml(config: &impl Serialize) -> Result<String, toml::ser::Error> {
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the comments that end the output of `check`: the `warnings`, and a verdict.
+pub fn verdict(warnings: &[String]) -> String {
+    let lines = String::from_iter(
+        warnings
+            .iter()
+            .map(|warning| format!("# warning: {warning}\n")),
+    );
+    let count = match warnings.len() {
+        0 => String::new(),
+        1 => ", with 1 warning".to_owned(),
+        count => format!(", with {count} warnings"),
+    };
+    format!("\n{lines}# The configuration is valid{count}.\n")
+}

@@ -389,18 +389,11 @@ impl Site {
         let decides = |rule: &Access| {
             matches!(rule.action, Action::Allow | Action::Deny) && rule.conditions().is_empty()
         };
-        let last = self.access.iter().position(decides).map(|at| at + 1);
         let rules = self.access.iter().zip(1..);
         let mut sentences: Vec<_> = rules
-            .map(|(rule, number)| match last {
-                Some(last) if last < number => format!(
-                    "access rule {number} has no effect, because rule {last} matches every request: move it before \
-                     that rule"
-                ),
-                _ => format!("access rule {number}: {}", rule.describe()),
-            })
+            .map(|(rule, number)| format!("access rule {number}: {}", rule.describe()))
             .collect();
-        if !self.access.is_empty() && last.is_none() {
+        if !self.access.is_empty() && !self.access.iter().any(decides) {
             sentences.push("requests that no rule refuses are served".to_owned());
         }
         sentences.extend(
@@ -684,18 +677,26 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_after_a_catch_all_has_no_effect() {
-        let rules =
-            "[[access]]\naction = 'deny'\n[[access]]\naction = 'allow'\naddresses = ['10.0.0.0/8']";
-        let base = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']\n";
-        let site: Site = toml::from_str(&format!("{base}{rules}")).unwrap();
-        assert_eq!(
-            site.describe_access(),
-            [
-                "access rule 1: every request is denied with 403",
-                "access rule 2 has no effect, because rule 1 matches every request: move it before that rule",
-            ]
-        );
+    fn a_rule_after_a_denial_of_all_its_requests_has_no_effect() {
+        for (denied, allowed, is_shadowed) in [
+            ("", "", true),
+            ("paths = ['/admin/']", "paths = ['/admin/a']", true),
+            ("paths = ['/admin/']", "paths = ['/admin/', '/b']", false),
+            ("paths = ['/admin/']", "", false),
+            ("methods = ['POST']", "", false),
+        ] {
+            let rules = format!(
+                "[[access]]\naction = 'deny'\n{denied}\n[[access]]\naction = 'allow'\naddresses = ['10.0.0.0/8']\n{allowed}"
+            );
+            let base = "name = 'a'\nhosts = ['a.test']\norigins = ['http://o']\n";
+            let site: Site = toml::from_str(&format!("{base}{rules}")).unwrap();
+            let warning = "access rule 2 has no effect, because rule 1";
+            assert_eq!(
+                site.warnings().concat().contains(warning),
+                is_shadowed,
+                "{rules}"
+            );
+        }
     }
 
     #[test]

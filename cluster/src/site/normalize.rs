@@ -492,10 +492,23 @@ fn ineffective_allow_rules(rules: &[Access]) -> Option<FieldError> {
     };
     let allows = |rule: &Access| rule.action == Action::Allow;
     (rules.iter().all(allows) && rules.iter().any(is_for_some)).then(|| {
-        let reason = "no rule denies anything, so the allow rules have no effect; add a final rule with only \
-                      action = \"deny\"";
-        ("access.action", reason.to_owned())
+        let reason =
+            "no rule denies anything, so the allow rules have no effect; add a final rule with";
+        let keys = match restricted_paths(rules) {
+            Some(paths) => format!("action = \"deny\" and paths = {paths:?}"),
+            None => {
+                "only action = \"deny\", which refuses all other requests to the site".to_owned()
+            }
+        };
+        ("access.action", format!("{reason} {keys}"))
     })
+}
+
+/// Returns the paths of `allow` rules, if each names some and opens them only to certain requests.
+fn restricted_paths(rules: &[Access]) -> Option<Vec<&String>> {
+    let restricts = |rule: &Access| !rule.paths.is_empty() && !rule.is_for_whole_paths();
+    let paths = rules.iter().flat_map(|rule| rule.paths.iter());
+    rules.iter().all(restricts).then(|| paths.collect())
 }
 
 /// Reads the URL or prefix of a takedown. A URL with `*` at its end becomes a prefix.

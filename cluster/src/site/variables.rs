@@ -118,7 +118,9 @@ fn of_cloudflare(text: &str, place: Place) -> Option<(&str, Meaning)> {
 
 fn meaning(name: &str) -> Option<Meaning> {
     let is_match = |known: &str| {
-        (known.strip_suffix('*')).map_or(known == name, |start| name.starts_with(start))
+        // A name with a dot is never a variable of nginx, as in `request_form.pdf`.
+        known.contains('.') == name.contains('.')
+            && (known.strip_suffix('*')).map_or(known == name, |start| name.starts_with(start))
     };
     let found = KNOWN
         .iter()
@@ -192,6 +194,8 @@ mod tests {
         for (place, text) in [
             (Header, "{scheme} {request_id} $5 $ ${é"),
             (Header, "default-src cf.example.com https://http.host"),
+            (Header, "attachment; filename=request_form.pdf"),
+            (Target, "cookie_policy.html"),
             (Header, r#"{"group":"a.b"}"#),
             (Target, "/odata/$metadata?$top=$10"),
             (SignIn, "/in?rd={url}"),

@@ -34,6 +34,18 @@ impl Site {
         warnings
     }
 
+    /// Returns the warnings, each as one line that starts with the site's name.
+    pub fn named_warnings(&self) -> Vec<String> {
+        let line = |warning: String| {
+            format!(
+                "site {}: {}",
+                self.name,
+                warning.replace(char::is_control, " ")
+            )
+        };
+        self.warnings().into_iter().map(line).collect()
+    }
+
     /// Returns warnings about redirects that never apply, or that hide pages.
     pub(super) fn redirect_warnings(&self) -> Vec<String> {
         let redirects = self.parse_redirects().unwrap_or_default();
@@ -54,6 +66,9 @@ impl Site {
         let is_short = |key: &str| key.trim().len() < KEY_BYTES_MIN;
         let warning = |(rule, number): (&Access, usize)| {
             let text = match rule.action {
+                _ if let Some(first) = self.shadowing_rule(number) => {
+                    format!("has no effect, because rule {first} decides all its requests: move it before that rule")
+                }
                 Action::Deny if rule.is_for_whole_paths() => format!(
                     "denies {}, but a rewrite or fallback serves it under another URL: unless that is intended, deny \
                      that URL too",
@@ -75,6 +90,21 @@ impl Site {
         };
         let warnings = self.access.iter().zip(1..).filter_map(warning);
         warnings.chain(self.access_mistake(None)).collect()
+    }
+
+    /// Returns the number of an earlier rule that denies every request that the access rule with this number matches.
+    fn shadowing_rule(&self, number: usize) -> Option<usize> {
+        let rule = &self.access[number - 1];
+        let shadows = |first: &Access| {
+            let has_paths =
+                !rule.paths.is_empty() && rule.paths.iter().all(|path| first.has_path(path));
+            first.action == Action::Deny
+                && first.is_for_whole_paths()
+                && (first.hosts.is_empty() || first.hosts == rule.hosts)
+                && (first.paths.is_empty() || has_paths)
+        };
+        let first = self.access[..number - 1].iter().position(shadows)?;
+        (rule.action != Action::Deny).then_some(first + 1)
     }
 
     /// Checks whether the access rule with this number has the path of `target`, and no earlier `allow` rule has it.

@@ -10,21 +10,21 @@ use cluster::{
 use super::{files::PemFile, on_demand::DOMAIN_NAMES_PER_WEEK_MAX};
 use crate::config::Config;
 
-/// Describes a configuration's certificates as TOML comments. Reads the certificate files. Blocking.
+/// Describes a configuration's certificates as TOML comments, and adds to `warnings`. Reads the certificate files.
+/// Blocking.
 ///
 /// # Errors
 ///
 /// Fails if a certificate file cannot be used.
-pub fn in_comments(config: &Config) -> Result<String, String> {
+pub fn in_comments(config: &Config, warnings: &mut Vec<String>) -> Result<String, String> {
     let opened = config.certificates.iter().cloned().map(PemFile::open);
     let files = opened.collect::<Result<Vec<_>, _>>()?;
     let mut lines: Vec<_> = files.iter().map(describe_file).collect();
-    let warnings = files.iter().filter_map(PemFile::warning);
-    lines.extend(warnings.map(|warning| format!("warning: {warning}")));
+    warnings.extend(files.iter().filter_map(PemFile::warning));
     for site in &config.sites.sites {
         match site.tls.as_deref() {
             None => {}
-            Some(_) if config.listen.https.is_none() => lines.push(format!(
+            Some(_) if config.listen.https.is_none() => warnings.push(format!(
                 "site {}: `tls` has no effect on this node, because listen.https is not set",
                 site.name
             )),
@@ -35,7 +35,7 @@ pub fn in_comments(config: &Config) -> Result<String, String> {
                  must install",
                 site.name
             )),
-            Some(name) => lines.extend(uncovered(site, name, &files)),
+            Some(name) => warnings.extend(uncovered(site, name, &files)),
         }
     }
     Ok(lines.iter().map(|line| format!("# {line}\n")).collect())

@@ -146,7 +146,7 @@ async fn a_world_readable_secret_is_reported_by_check() {
         let control = fixture.control_plane(SITE, &[]);
         for result in [edge.await, control.await] {
             assert!(result.is_accepted, "{}", result.output);
-            let in_comment = result.output.contains(&format!("# {warning}"));
+            let in_comment = result.output.contains(&format!("# warning: {warning}"));
             assert_eq!(in_comment, is_reported, "{}", result.output);
         }
     }
@@ -205,7 +205,7 @@ async fn a_certificate_that_does_not_exist_is_reported_by_check() {
     let fixture = Fixture::new().await;
     let file = format!("{SITE}tls = 'letsencrypt'\n[listen]\nhttps = '127.0.0.1:1'\n");
     let result = fixture.edge(&file, &[]).await;
-    let expected = "# site a: there is no [[certificate]] with name = \"letsencrypt\"";
+    let expected = "# warning: site a: there is no [[certificate]] with name = \"letsencrypt\"";
     assert!(
         result.is_accepted && result.output.contains(expected),
         "{}",
