@@ -113,9 +113,10 @@ impl CompiledSite {
                 .then_some("origin"),
         );
         read_headers.extend((site.preset == Some(Preset::Wordpress)).then_some("accept"));
-        let purges_pages = by_path
-            .all()
-            .any(|rule| rule.written.purge_on_write == Some(true));
+        let purges_pages = site.preset == Some(Preset::Nextjs)
+            || by_path
+                .all()
+                .any(|rule| rule.written.purge_on_write == Some(true));
         let edits_requests = by_path
             .all()
             .any(|rule| !rule.written.request_headers.is_empty());

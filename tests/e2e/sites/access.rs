@@ -532,3 +532,26 @@ async fn browser_solves_the_challenge_once_for_all_edges() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_action_that_has_revalidated_a_page_purges_its_data() {
+    let (origin, cluster) = edge_with_rules("preset = 'nextjs'").await;
+    let edge = &cluster.edges[0];
+    origin.route_by("/notes", |request| {
+        let response = MockResponse::bytes("notes").header("content-type", "text/x-component");
+        match request.header("x-result") {
+            Some(result) => response.header("x-action-revalidated", result).into(),
+            None => response.header("cache-control", "s-maxage=31536000").into(),
+        }
+    });
+    for (result, is_kept) in [("[[],0,1]", true), ("[[],1,0]", false), ("1", false)] {
+        stored(edge, "/notes?_rsc=1").await;
+        let headers = [("host", HOST), ("x-result", result)];
+        let acted = Client::new()
+            .send(Method::POST, &edge.url("/notes"), &headers, Bytes::new())
+            .await;
+        assert_eq!(acted.unwrap().status, 200);
+        let data = edge.get("/notes?_rsc=1").await.unwrap();
+        assert_eq!(data.cache_status().hit, is_kept, "{result}");
+    }
+}

@@ -47,12 +47,15 @@ impl Invalidation {
     ) {
         let site = &request.site;
         let head = &request.head;
+        let is_by_editor = || {
+            site.purges_on_write(&request.settings, head.uri.query())
+                && (request.is_authorized()
+                    || site.session_cookie(&head.headers).is_some()
+                    || response.contains_key(header::SET_COOKIE))
+        };
         let is_write = site.purges_pages
             && is_accepted_write(&head.method, status, response)
-            && site.purges_on_write(&request.settings, head.uri.query())
-            && (request.is_authorized()
-                || site.session_cookie(&head.headers).is_some()
-                || response.contains_key(header::SET_COOKIE));
+            && (has_revalidated_pages(response) || is_by_editor());
         let reserve = || {
             self.write_budgets
                 .reserve(&site.config.name, Instant::now())
@@ -75,6 +78,13 @@ impl Invalidation {
             purging.await;
         });
     }
+}
+
+/// Checks whether a server action of Next.js has changed pages. Links load a page under other URLs than its own.
+fn has_revalidated_pages(response: &HeaderMap) -> bool {
+    let value = response.get("x-action-revalidated");
+    // Until version 15, the value is a list of the paths, the tags and the cookies.
+    value.is_some_and(|value| value == "1" || value.as_bytes().starts_with(b"[[],1"))
 }
 
 /// Checks whether the origin has carried out a write, as far as its response shows.

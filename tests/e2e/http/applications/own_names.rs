@@ -184,5 +184,8 @@ async fn webdav_urls_name_the_origin_that_gets_the_request() {
     let seen = &origin.received("/a")[0];
     let own = format!("http://{BACKEND}/b");
     assert_eq!(seen.header("destination"), Some(&*own));
+    // Radicale compares these with the destination.
+    assert_eq!(seen.header("x-forwarded-host"), Some(BACKEND));
+    assert_eq!(seen.header("x-forwarded-port"), Some("80"));
     assert_eq!(seen.header("if"), Some(&*format!("<{own}> (<urn:uuid:1>)")));
 }
