@@ -41,6 +41,22 @@ pub(super) fn check_json(text: &str, values_max: usize) -> Result<(), ApiError> 
     check(values, values_max)
 }
 
+/// Checks that JSON has at most [`BATCH_VALUES_MAX`] values, if its strings are not parsed.
+pub(super) fn check_outer_json(json: &[u8]) -> Result<(), ApiError> {
+    let mut values = 0;
+    let mut is_string = false;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_string = !is_string,
+            b'\\' => _ = bytes.next(),
+            b',' if !is_string => check(values, BATCH_VALUES_MAX).map(|()| values += 1)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 /// Checks that TOML has at most [`VALUES_MAX`] values and [`LEVELS_MAX`] levels.
 pub(super) fn check_toml(text: &str) -> Result<(), ApiError> {
     let mut values = 0;

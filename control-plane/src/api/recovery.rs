@@ -34,6 +34,7 @@ use tracing::info;
 pub(crate) use self::merge::Recovery;
 use super::{
     ApiError, App, blocking,
+    complexity::check_outer_json,
     error::truncated,
     extract::{FullBody, JsonBody, PathName},
 };
@@ -171,10 +172,13 @@ async fn recover(
     caller: Caller,
     FullBody(body): FullBody,
 ) -> Result<Json<Recovery>, ApiError> {
-    let request = blocking(move || serde_json::from_slice::<RecoveryRequest>(&body)).await?;
-    let request = request.map_err(|error| {
-        ApiError::new(StatusCode::BAD_REQUEST, format!("invalid JSON: {error}"))
-    })?;
+    let parsing = move || {
+        check_outer_json(&body)?;
+        serde_json::from_slice::<RecoveryRequest>(&body).map_err(|error| {
+            ApiError::new(StatusCode::BAD_REQUEST, format!("invalid JSON: {error}"))
+        })
+    };
+    let request = blocking(parsing).await??;
     if let Some(backup) = &request.backup {
         sources::check_backup(&app, backup)?;
     }

@@ -5,6 +5,7 @@ use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt as _};
 use anyhow::{Result, ensure};
 use cluster::certificate::authority::Authority;
 use harness::{
+    clients::client::Client,
     clock::TestClock,
     doubles::origin::{MockResponse, Origin},
     external::pebble::get_over_tls,
@@ -758,4 +759,20 @@ async fn an_old_file_undoes_no_change_that_the_edge_has_not_seen_happen() {
     wait_for_finding(control, false).await;
     assert_eq!(status(edge, "site").await.unwrap(), 403);
     assert_eq!(status(edge, "closed").await.unwrap(), 421);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_with_millions_of_items_is_refused() {
+    let mut cluster = started(Plan::new(0, "http://origin.test")).await;
+    let body = format!(
+        r#"{{"backup":{{"format":1,"items":{{{}"":""}}}}}}"#,
+        r#""":"","#.repeat(2_100_000)
+    );
+    let url = cluster.control().url("/v1/recovery");
+    let headers = [("content-type", "application/json")];
+    let response = Client::new()
+        .send(Method::POST, &url, &headers, body.into())
+        .await
+        .unwrap();
+    assert_eq!(response.status, 413, "{}", response.text());
 }
