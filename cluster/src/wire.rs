@@ -32,7 +32,7 @@ pub use self::{
     inspection::{
         ALL_ORIGINS, AddressFileProblem, CredentialName, EXPLAIN, EdgeHealth, ExplainResponse,
         HEALTH, HEALTH_PROBLEMS_MAX, LostHits, METRICS, ORIGIN_PROBE, OriginProblem, Outage,
-        Overload, RefusedLink, Regression, ShapeShare, StoredObject, origin_id,
+        Overload, RefusedLink, Regression, Remedy, ShapeShare, StoredObject, origin_id,
     },
     join::{
         ADMISSIONS, ADMITTED_BYTES_MAX, Admission, AdmissionResponse, INVITATIONS, JoinSettings,

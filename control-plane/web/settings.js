@@ -72,12 +72,24 @@ function inserted(access, fresh) {
   return [...access.slice(0, at), fresh, ...access.slice(at)];
 }
 
+/** Returns `site` with the keys of a `fix` from the Explain page in the rule for its path. Anybody can make a link, so other keys are ignored. */
+function withFix(site, fix) {
+  const { rule: rules = [] } = site;
+  const keys = Object.fromEntries(Object.entries(fix).filter(([key]) => ['path', 'strip_cookies', 'ttl_override', 'withhold_cookies'].includes(key)));
+  const own = rules.find((one) => (one.path ?? '/') === keys.path && !one.when);
+  return { ...site, rule: own ? rules.map((one) => (one === own ? { ...one, ...keys } : one)) : [...rules, keys] };
+}
+
 /**
  * Returns the draft that a link's `query` proposes as `site`, with a `note` for the user, or `null` if it proposes nothing.
  * `refusing` is the rule that has refused the request, as it was then. It gets an exception, because an `allow` rule
  * would skip logins too.
  */
 export function proposal(site, query, refusing) {
+  if (site && fitsForm(site) && query.has('fix')) {
+    const fix = JSON.parse(query.get('fix'));
+    return { site: withFix(site, fix), note: `The rule for ${fix.path} was added to the draft. Check it, then save.` };
+  }
   const key = ['addresses', 'agents', 'countries', 'paths'].find((name) => query.get(name));
   if (!site || !fitsForm(site) || !key) return null;
   const { access = [] } = site, value = query.get(key);

@@ -245,6 +245,22 @@ pub struct ExplainResponse {
     pub then: String,
     /// The reasons, in the order of the decisions.
     pub why: Vec<String>,
+    /// The reason why the last response was not stored, if none is.
+    pub refusal: Option<String>,
+    /// The time of that response, in Unix milliseconds.
+    pub refused_at_ms: Option<u64>,
+    /// The change of the site that would remove that reason.
+    pub remedy: Option<Remedy>,
+}
+
+/// A rule that lets responses be stored, if they are the same for all visitors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Remedy {
+    /// `strip_cookies`.
+    StripCookies,
+    /// `ttl_override`, with `withhold_cookies`.
+    Lifetime,
 }
 
 /// A cached object.

@@ -11,11 +11,12 @@ use axum::{
 use cluster::{
     membership::node::NodeId,
     site::hidden::HIDDEN,
-    wire::{EXPLAIN, ErrorResponse, ExplainResponse, StoredObject},
+    wire::{EXPLAIN, ErrorResponse, ExplainResponse, Remedy, StoredObject},
 };
 use runtime::timer::TimeLimit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use settings::quantity::Span;
 
 use super::{ApiError, App, authentication::sees_secrets, extract::Pairs};
@@ -55,12 +56,44 @@ pub(crate) struct Explanation {
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
     pub tags: Vec<String>,
-    /// The source of the freshness lifetime, as a sentence.
+    /// The source of the freshness lifetime, or the reason why nothing is stored, as a sentence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
+    /// A change of the site that would remove that reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fix: Option<Fix>,
     pub edges: Vec<EdgeExplanation>,
     /// The edges that did not respond.
     pub unanswered: Vec<FailedEdge>,
+}
+
+/// A `[[site.rule]]` that lets a URL be stored.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
+pub(crate) struct Fix {
+    /// The advice, as a sentence.
+    pub text: String,
+    /// The keys of the rule.
+    pub rule: Value,
+}
+
+impl Fix {
+    fn new(remedy: Remedy, path: &str) -> Self {
+        let (keys, rule) = match remedy {
+            Remedy::StripCookies => (
+                "`strip_cookies = true`",
+                json!({"path": path, "strip_cookies": true}),
+            ),
+            Remedy::Lifetime => (
+                "`ttl_override = \"10m\"` and `withhold_cookies = true`",
+                json!({"path": path, "ttl_override": "10m", "withhold_cookies": true}),
+            ),
+        };
+        let text = format!(
+            "If all URLs that begin with {path} are the same for every visitor, add a rule for that path with {keys}"
+        );
+        Self { text, rule }
+    }
 }
 
 /// One edge's cache state for the URL, and how it would handle the request.
@@ -130,6 +163,10 @@ pub(super) async fn explain(
             edge.why.iter_mut().for_each(hide_settings);
         }
     }
+    // A rule of the site decides alike on all edges.
+    if let Some(edge) = explanation.edges.iter().find(|edge| edge.held == "never") {
+        explanation.cause = edge.why.last().cloned();
+    }
     Ok(Json(explanation))
 }
 
@@ -157,6 +194,8 @@ fn combine(url: String, responses: Vec<(NodeId, QueryResult)>) -> Result<Explana
     };
     let mut newest = None;
     let mut refused = None;
+    let mut refused_at_ms = None;
+    let mut remedy = None;
     for (node, response) in responses {
         let why = match response {
             Ok((StatusCode::OK, body)) => match serde_json::from_slice::<ExplainResponse>(&body) {
@@ -166,6 +205,11 @@ fn combine(url: String, responses: Vec<(NodeId, QueryResult)>) -> Result<Explana
                     let fetched_at = |stored: &StoredObject| stored.fetched_at_ms;
                     if reported.stored.as_ref().map(fetched_at) > newest.as_ref().map(fetched_at) {
                         newest.clone_from(&reported.stored);
+                    }
+                    if reported.refused_at_ms > refused_at_ms {
+                        refused_at_ms = reported.refused_at_ms;
+                        explanation.cause.clone_from(&reported.refusal);
+                        remedy = reported.remedy;
                     }
                     explanation.site.clone_from(&reported.site);
                     explanation.key.clone_from(&reported.key);
@@ -196,6 +240,8 @@ fn combine(url: String, responses: Vec<(NodeId, QueryResult)>) -> Result<Explana
         explanation.length = newest.length;
         explanation.media_type = newest.content_type;
         explanation.tags = newest.tags;
+    } else if let Ok(url) = explanation.url.parse::<Uri>() {
+        explanation.fix = remedy.map(|remedy| Fix::new(remedy, url.path()));
     }
     Ok(explanation)
 }

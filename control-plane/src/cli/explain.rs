@@ -49,14 +49,25 @@ fn text(explanation: &Explanation) -> String {
         "" => format!("{}\n", explanation.url),
         site => format!("{} of site {site}\n", explanation.url),
     };
-    text.extend(explanation.cause.iter().map(|cause| wrapped("", cause)));
+    let cause = explanation.cause.as_deref();
+    text.extend(cause.map(|cause| wrapped("cause: ", cause)));
+    text.extend(
+        explanation
+            .fix
+            .iter()
+            .map(|fix| wrapped("fix: ", &fix.text)),
+    );
     for edge in &explanation.edges {
         let mut line = format!("cached: {}", edge.held);
         line.extend(edge.age_s.map(|age| format!(", age {age} s")));
         line.extend(edge.ttl_s.map(|ttl| format!(", TTL {ttl} s")));
         text.push_str(&format!("{}: {line}\n", edge.node));
         text.push_str(&wrapped("  action: ", &edge.then));
-        text.extend(edge.why.iter().map(|why| wrapped("  - ", why)));
+        let others = edge
+            .why
+            .iter()
+            .filter(|why| cause.is_none_or(|cause| !why.ends_with(cause)));
+        text.extend(others.map(|why| wrapped("  - ", why)));
     }
     for edge in &explanation.unanswered {
         text.push_str(&wrapped(

@@ -29,6 +29,7 @@ use cluster::{
     object::{key::Key, manifest::hash_in_hex},
     purge::{Hit, Position, Verdict},
     site::{hidden::HIDDEN, https::PlainHttp, takedown::Takedown},
+    wire::Remedy,
 };
 use fetch::{SiteUrl, ValidityCheck, wanted_slices};
 use serde::Serialize;
@@ -77,6 +78,10 @@ struct Explanation {
     is_never_stored: bool,
     then: String,
     why: Vec<String>,
+    /// The reason why the last response was not stored, if none is, and the rule that would remove it.
+    refusal: Option<String>,
+    refused_at_ms: Option<u64>,
+    remedy: Option<Remedy>,
     /// The settings for the path in order of precedence, each with the rule that it comes from.
     rules: Vec<String>,
 }
@@ -282,7 +287,14 @@ async fn explain_keyed(request: &KeyedRequest<'_>, sent_url: &str) -> Explanatio
         .reasons(&sources, now_ms)
         .with_trust(admin, key, stored, now_ms);
     let reasons = request.with_plan(reasons);
+    let refusal = admin
+        .refusals
+        .find(key)
+        .filter(|_| stored.is_none() && !reasons.is_never_stored);
     Explanation {
+        remedy: refusal.as_ref().and_then(|refusal| refusal.remedy),
+        refused_at_ms: refusal.as_ref().map(|refusal| refusal.at_ms),
+        refusal: refusal.map(|refusal| refusal.reason),
         action: request.plan.action.label(),
         is_never_stored: reasons.is_never_stored,
         then: reasons.then,

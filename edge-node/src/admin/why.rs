@@ -637,6 +637,7 @@ mod tests {
         let refusal = Refusal {
             reason: "the origin's last response had `no-store` in Cache-Control".to_owned(),
             at_ms: NOW_MS - 3_000,
+            remedy: None,
         };
         let rules = "[bypass]\ncookies = ['session*']\n[[access]]\naction = 'deny'\npaths = ['/x/']\n\
                      [[rule]]\npath = '/v/'\nrange_miss = 'part'";

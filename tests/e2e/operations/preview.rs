@@ -538,3 +538,38 @@ async fn a_strict_change_is_checked_after_a_reload_and_refused_if_it_cannot_be()
     let (code, output) = command(control, &apply, None).await;
     assert!(code == 1 && output.contains("could not check"), "{output}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn explain_leads_with_the_cause_and_a_fix_that_works() {
+    let (origin, cluster) = visited(2).await;
+    let control = cluster.control.as_ref().unwrap();
+    let edge = &cluster.edges[0];
+    origin.route(
+        "/news",
+        MockResponse::bytes("a").header("set-cookie", "id=1"),
+    );
+    let mut rule = json!({});
+    for (cause, key) in [
+        ("Set-Cookie", "strip_cookies"),
+        ("no lifetime", "ttl_override"),
+    ] {
+        assert_eq!(visit(edge, "/news", CHROME).await, 200);
+        let (_, output) = command(control, &["explain", "http://api.test/news"], None).await;
+        let output = Vec::from_iter(output.split_whitespace()).join(" ");
+        let (start, edges) = output.split_once("edge-1: ").unwrap();
+        assert!(
+            start.contains(cause) && start.contains(key) && !edges.contains(cause),
+            "{output}"
+        );
+        let explained = control
+            .get_admin("/v1/explain?url=http://api.test/news")
+            .await
+            .unwrap()
+            .json()
+            .unwrap();
+        let keys = explained["fix"]["rule"].as_object().unwrap().clone();
+        rule.as_object_mut().unwrap().extend(keys);
+        serve(&cluster, &site_with(&origin, json!({"rule": [rule]}))).await;
+    }
+    crate::hit(edge, "/news", &[("host", HOST)]).await;
+}

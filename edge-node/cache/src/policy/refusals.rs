@@ -8,7 +8,7 @@ use std::{
 use cluster::{
     membership::node::NodeId,
     object::{integrity::DigestMismatch, key::Key},
-    wire::CredentialName,
+    wire::{CredentialName, Remedy},
 };
 use http::{HeaderMap, HeaderName, StatusCode, header};
 use settings::quantity::Bytes;
@@ -40,6 +40,8 @@ pub struct Refusal {
     pub reason: String,
     /// The time of the refusal, in Unix milliseconds.
     pub at_ms: u64,
+    /// The rule that would remove the reason.
+    pub remedy: Option<Remedy>,
 }
 
 impl Refusals {
@@ -55,6 +57,14 @@ impl Refusals {
 }
 
 impl Refusal {
+    fn new(reason: String, at_ms: u64) -> Self {
+        Self {
+            reason,
+            at_ms,
+            remedy: None,
+        }
+    }
+
     /// Creates the diagnostic record for a response that is not stored because it may not be shared.
     pub fn of(
         reason: UnstorableReason,
@@ -63,8 +73,15 @@ impl Refusal {
         rules: &Rules,
         at_ms: u64,
     ) -> Self {
-        let why = describe(reason, status, headers, rules);
-        Self { reason: why, at_ms }
+        let remedy = match reason {
+            UnstorableReason::SetCookie => Some(Remedy::StripCookies),
+            UnstorableReason::NeverReusable if status == StatusCode::OK => Some(Remedy::Lifetime),
+            _ => None,
+        };
+        Self {
+            remedy,
+            ..Self::new(describe(reason, status, headers, rules), at_ms)
+        }
     }
 
     /// Creates the diagnostic record for a response that one of the request's `credentials` may have unlocked.
@@ -76,7 +93,7 @@ impl Refusal {
             UNLOCKED
         };
         let reason = format!("the last request had {names:.NAMES_CHARS_MAX$}: {why}");
-        Self { reason, at_ms }
+        Self::new(reason, at_ms)
     }
 
     /// Creates the diagnostic record for a body that is not stored because it exceeds the size limit.
@@ -84,7 +101,7 @@ impl Refusal {
         let length = Bytes(length);
         let limit = Bytes(limit);
         let why = format!("the body of {length} exceeds the size limit of {limit} (object_max)");
-        Self { reason: why, at_ms }
+        Self::new(why, at_ms)
     }
 
     /// Creates the diagnostic record for a partial response that cannot be stored.
@@ -92,7 +109,7 @@ impl Refusal {
         let why = "the origin sent a partial response that is too large to store, is not fresh, or does not \
                    match its Content-Range"
             .to_owned();
-        Self { reason: why, at_ms }
+        Self::new(why, at_ms)
     }
 
     /// Creates the diagnostic record for a body `from` another node that does not match the digest in its headers.
@@ -105,13 +122,13 @@ impl Refusal {
         let why = format!(
             "{from} sent a body that does not match its digest header ({mismatch}); {by} had fetched it from the origin"
         );
-        Self { reason: why, at_ms }
+        Self::new(why, at_ms)
     }
 
     /// Creates the diagnostic record for a response that is not stored because it is an event stream.
     pub fn event_stream(at_ms: u64) -> Self {
         let why = "the origin responded with an event stream (text/event-stream)".to_owned();
-        Self { reason: why, at_ms }
+        Self::new(why, at_ms)
     }
 }
 

@@ -94,6 +94,25 @@ async fn a_403_and_an_uncached_path_are_explained_in_three_clicks_each() {
         assert_page_clean(&mut page).await;
     }
 
+    page.click("Add this rule").await.unwrap();
+    page.wait_for_text(&["The rule for /cart was added"])
+        .await
+        .unwrap();
+    page.click("Save").await.unwrap();
+    page.click("Save anyway").await.unwrap();
+    page.wait_for_text(&["Site api saved"]).await.unwrap();
+    eventually("the page is cached", async || {
+        let response = cluster.edges[0].get_with("/cart", &headers).await?;
+        ensure!(
+            response
+                .header("cache-status")
+                .is_some_and(|status| status.contains("hit"))
+        );
+        Ok(())
+    })
+    .await
+    .unwrap();
+
     show(&mut page, control, "#/requests?address=127.0.0.9")
         .await
         .unwrap();
