@@ -115,12 +115,13 @@ impl Certificates {
 
     /// Stores the changes of a recovery. The set gets a new version in any case.
     pub(crate) async fn recover(&self, plan: Plan, by: &str) -> Result<(), CertificatesError> {
-        self.change_at(Vec::new(), &plan.times, by, None, plan.keys, None)
-            .await?;
         for batch in plan.replacements.chunks(CERTIFICATES_PER_COMMIT) {
             self.change_at(batch.to_vec(), &plan.times, by, None, Vec::new(), None)
                 .await?;
         }
+        // A recovered CA at once replaces the certificates of a newer one, and a later batch would undo that.
+        self.change_at(Vec::new(), &plan.times, by, None, plan.keys, None)
+            .await?;
         Ok(())
     }
 
