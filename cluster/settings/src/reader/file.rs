@@ -18,9 +18,15 @@ use crate::{
 
 /// Maximum size of a configuration file: many times what the maximum number of sites needs.
 const FILE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of tables: thirty for each site. A table may be written in three bytes, and takes 2 KiB once it is parsed.
+const TABLES_MAX: usize = 300_000;
 
 pub(super) fn read(path: &Path) -> Result<Setting, SettingsError> {
     let text = text::read(path, FILE_BYTES_MAX).map_err(|error| unreadable(path, error))?;
+    if let Some((line, reason)) = excess_of_tables(&text) {
+        let path = path.to_owned();
+        return Err(SettingsError::NotToml { path, line, reason });
+    }
     let source = Source {
         path: path.into(),
         lines: Lines::of(&text),
@@ -36,12 +42,30 @@ pub(super) fn read(path: &Path) -> Result<Setting, SettingsError> {
     })
 }
 
+/// Returns the line at which `text` exceeds [`TABLES_MAX`], and the error. Braces in strings count too.
+fn excess_of_tables(text: &str) -> Option<(usize, String)> {
+    let mut tables = 0;
+    let index = text.lines().position(|line| {
+        tables += line.matches('{').count() + usize::from(line.trim_start().starts_with('['));
+        tables > TABLES_MAX
+    })?;
+    Some((
+        index + 1,
+        format!(
+            "more than {TABLES_MAX} tables: shorten the lists, or split the sites into several files"
+        ),
+    ))
+}
+
 /// Parses TOML that does not come from a configuration file.
 ///
 /// # Errors
 ///
 /// The position and description of a syntax error, usually with a hint on how to fix it.
 pub fn parse_toml(text: &str) -> Result<toml::Table, String> {
+    if let Some((line, reason)) = excess_of_tables(text) {
+        return Err(format!("line {line}, {reason}"));
+    }
     toml::from_str(text).map_err(|error| {
         let (line, reason) = syntax_error(&Lines::of(text), &error);
         format!("line {line}, {reason}")

@@ -421,6 +421,14 @@ fn json_is_parsed_like_a_config_file() {
 }
 
 #[test]
+fn too_many_tables_are_refused_before_they_are_parsed() {
+    for table in ["{},", "[[rule]]\n"] {
+        let error = parse_toml(&table.repeat(400_000)).unwrap_err();
+        assert!(error.contains("more than 300000 tables"), "{error}");
+    }
+}
+
+#[test]
 fn a_toml_error_has_a_position_and_a_hint() {
     assert_eq!(parse_toml("a = 1").unwrap().len(), 1);
     let error = parse_toml("a = 1\nttl = 10m\n").unwrap_err();
