@@ -435,13 +435,19 @@ impl Store {
         piece.segment.dir().and_then(Path::parent) == Some(self.dir())
     }
 
-    /// Reads a piece and verifies it against its BLAKE3 hash, on a reading thread.
+    /// Reads a piece, verifies it against its BLAKE3 hash, and returns what `keep` makes of it. All that happens on a reading
+    /// thread, because these can be hundreds of pieces ahead of the tasks that wait for them.
     ///
     /// # Errors
     ///
     /// [`ReadError::Corrupt`] if the hash does not match: the caller should remove the object. [`ReadError::Evicted`]:
     /// a newer copy may exist by now.
-    pub async fn read_piece(&self, piece: &PieceRef, hash: &[u8; 32]) -> Result<Bytes, ReadError> {
+    pub async fn read_piece<T: Send + 'static>(
+        &self,
+        piece: &PieceRef,
+        hash: &[u8; 32],
+        keep: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> Result<T, ReadError> {
         let span = piece.span;
         let piece = piece.clone();
         let hash = *hash;
@@ -458,7 +464,7 @@ impl Store {
                 && shared.verified_crcs.verify(span.at, &record.body, || {
                     *blake3::hash(&record.body).as_bytes() == hash
                 });
-            right.then_some(record.body).ok_or(ReadError::Corrupt)
+            right.then(|| keep(record.body)).ok_or(ReadError::Corrupt)
         };
         self.read_pinned(span, read).await
     }
@@ -484,11 +490,11 @@ impl Store {
     }
 
     /// Runs `read` on a reading thread, for a `span` in a segment that may have been evicted.
-    async fn read_pinned(
+    async fn read_pinned<T: Send + 'static>(
         &self,
         span: Span,
-        read: impl FnOnce() -> Result<Bytes, ReadError> + Send + 'static,
-    ) -> Result<Bytes, ReadError> {
+        read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
         let read = self.pool.run(read).await?;
         if read.is_err() && self.shared.segment(span.at.segment).is_none() {
             return Err(ReadError::Evicted);

@@ -109,7 +109,7 @@ impl CacheSection {
 
     /// Returns the memory for the admission of transfers: most of what the tier, the program and the other work leave.
     pub(crate) fn transfer_bytes(&self) -> u64 {
-        let left = self.bytes_left();
+        let left = self.bytes_left().saturating_sub(self.budget_bytes() / 4);
         (left - left / 8).max(TRANSFER_BYTES_MIN)
     }
 

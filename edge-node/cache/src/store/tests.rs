@@ -122,7 +122,7 @@ async fn get(store: &Store, n: u64) -> Result<Option<Hash>, ReadError> {
     };
     let mut all = Vec::new();
     for (piece, hash) in pieces.iter().zip(object.meta.as_chunks::<32>().0) {
-        all.extend_from_slice(&store.read_piece(piece, hash).await?);
+        all.extend(store.read_piece(piece, hash, Vec::from).await?);
     }
     Ok(Some(blake3::hash(&all)))
 }

@@ -1,6 +1,7 @@
 //! Reading the body of an entry: from memory, from disk, or while it grows.
 
 use std::{
+    convert::identity,
     ops::Range,
     pin::Pin,
     sync::{
@@ -187,7 +188,7 @@ impl PieceReader {
     fn read(self, pieces: Vec<PieceRef>, range: Range<u64>, memory: Reservation) -> BodyStream {
         let read = move |piece| {
             let _held = &memory;
-            self.clone().part(piece, range.clone())
+            self.clone().part(piece, range.clone(), identity)
         };
         Box::pin(stream::iter(pieces).map(read).buffered(READ_AHEAD))
     }
@@ -206,8 +207,11 @@ impl PieceReader {
         piece: PieceRef,
         range: Range<u64>,
     ) -> Result<impl Stream<Item = Result<Bytes, BodyError>>, BodyError> {
-        let verified = self.clone().part(piece.clone(), range.clone()).await?;
-        let checksums: Vec<_> = verified.chunks(PART_BYTES).map(crc).collect();
+        let checksums_of = |verified: Bytes| Vec::from_iter(verified.chunks(PART_BYTES).map(crc));
+        let checksums = self
+            .clone()
+            .part(piece.clone(), range.clone(), checksums_of)
+            .await?;
         let parts = parts_of(piece.name().1, &range).zip(checksums);
         Ok(stream::iter(parts).then(move |(part, checksum)| {
             let cache = self.cache.clone();
@@ -222,18 +226,24 @@ impl PieceReader {
         }))
     }
 
-    /// Reads the part of a piece that is in `range`.
-    async fn part(self, piece: PieceRef, range: Range<u64>) -> Result<Bytes, BodyError> {
+    /// Reads the part of a piece that is in `range`, and returns what `keep` makes of it.
+    async fn part<T: Send + 'static>(
+        self,
+        piece: PieceRef,
+        range: Range<u64>,
+        keep: fn(Bytes) -> T,
+    ) -> Result<T, BodyError> {
         let (_, index) = piece.name();
         let hash = self.hashes.get(index as usize).ok_or(BodyError::Gone)?;
-        match self.cache.read_piece(&piece, hash).await {
-            Ok((bytes, source)) => {
-                let part = part_of(&bytes, index, &range).ok_or(BodyError::Gone)?;
+        let keep_part =
+            move |bytes| part_of(&bytes, index, &range).map(|part| (part.len() as u64, keep(part)));
+        match self.cache.read_piece(&piece, hash, keep_part).await {
+            Ok((part, source)) => {
+                let (length, kept) = part.ok_or(BodyError::Gone)?;
                 if source == Source::Disk {
-                    let length = part.len() as u64;
                     self.from_disk.fetch_add(length, Ordering::Relaxed);
                 }
-                Ok(part)
+                Ok(kept)
             }
             Err(error) => Err(self.cache.handle_read_error(self.key, &error).await),
         }
@@ -273,7 +283,11 @@ fn follow(
     memory: Option<Reservation>,
 ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send {
     let left = range.end - range.start;
-    let copies = memory.is_none();
+    let keep: fn(Bytes) -> Bytes = if memory.is_some() {
+        identity
+    } else {
+        |bytes| Bytes::copy_from_slice(&bytes)
+    };
     stream::unfold(
         (Some((follower, memory)), cache, left),
         move |(reading, cache, left)| async move {
@@ -282,16 +296,13 @@ fn follow(
                 return None;
             }
             let next = match follower.next().await? {
-                Ok(chunk) => cache.bytes_of(chunk).await,
+                Ok(chunk) => cache.bytes_of(chunk, keep).await,
                 Err(error) => Err(error),
             };
             match next {
                 Ok(mut bytes) => {
                     let take = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
                     bytes.truncate(take);
-                    if copies {
-                        bytes = Bytes::copy_from_slice(&bytes);
-                    }
                     let rest = (Some((follower, memory)), cache, left - take as u64);
                     Some((Ok(bytes), rest))
                 }

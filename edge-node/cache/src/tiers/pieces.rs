@@ -7,7 +7,7 @@
 //! so that a body that starts can also finish. The one exception is a range within a single piece: it is read in one
 //! step, and cannot be truncated.
 
-use std::{ops::Range, sync::Arc};
+use std::{convert::identity, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use cluster::object::{key::Key, manifest::PieceHash};
@@ -47,7 +47,7 @@ impl PinnedPieces {
         let piece = self.pieces.get(index as usize);
         let hash = self.hash(index);
         let (piece, hash) = piece.zip(hash).ok_or(BodyError::Gone)?;
-        match self.cache.read_piece(piece, &hash).await {
+        match self.cache.read_piece(piece, &hash, identity).await {
             Ok((bytes, _)) => Ok(bytes),
             Err(error) => Err(self.cache.handle_read_error(self.key, &error).await),
         }
@@ -79,25 +79,32 @@ impl Cache {
         })
     }
 
-    /// Returns a piece and the tier that had it. A piece that is not in memory is read from disk, verified, and kept in
-    /// memory.
+    /// Returns what `keep` makes of a piece, and the tier that had it. A piece that is not in memory is read from disk,
+    /// verified, and kept in memory.
     ///
     /// # Errors
     ///
     /// As [`Store::read_piece`](crate::store::Store::read_piece).
-    pub(crate) async fn read_piece(
+    pub(crate) async fn read_piece<T: Send + 'static>(
         &self,
         piece: &PieceRef,
         hash: &PieceHash,
-    ) -> Result<(Bytes, Source), ReadError> {
+        keep: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> Result<(T, Source), ReadError> {
         let CacheState { memory, store, .. } = &*self.shared;
         let (object, index) = piece.name();
         if let Some(bytes) = memory.piece(object, index) {
-            return Ok((bytes, Source::Memory));
+            return Ok((keep(bytes), Source::Memory));
         }
-        let bytes = store.owner(piece).read_piece(piece, hash).await?;
-        memory.insert_piece(object, index, bytes.clone());
-        Ok((bytes, Source::Disk))
+        let memory = memory.clone();
+        let cache_and_keep = move |bytes: Bytes| {
+            memory.insert_piece(object, index, bytes.clone());
+            (keep(bytes), Source::Disk)
+        };
+        store
+            .owner(piece)
+            .read_piece(piece, hash, cache_and_keep)
+            .await
     }
 
     /// Returns a copy of a part of a piece, which has this `checksum`. It does not keep the whole piece in memory.
@@ -129,14 +136,18 @@ impl Cache {
         BodyError::other(error)
     }
 
-    /// Returns the bytes of a chunk of a growing body.
-    pub(crate) async fn bytes_of(&self, chunk: Chunk) -> Result<Bytes, BodyError> {
+    /// Returns what `keep` makes of the bytes of a chunk of a growing body.
+    pub(crate) async fn bytes_of(
+        &self,
+        chunk: Chunk,
+        keep: fn(Bytes) -> Bytes,
+    ) -> Result<Bytes, BodyError> {
         match chunk {
-            Chunk::Memory(bytes) => Ok(bytes),
-            Chunk::Stored(piece, hash, part) => match self.read_piece(&piece, &hash).await {
-                Ok((bytes, _)) => Ok(bytes.slice(part)),
-                Err(error) => Err(BodyError::other(error)),
-            },
+            Chunk::Memory(bytes) => Ok(keep(bytes)),
+            Chunk::Stored(piece, hash, part) => {
+                let read = self.read_piece(&piece, &hash, move |bytes| keep(bytes.slice(part)));
+                Ok(read.await.map_err(BodyError::other)?.0)
+            }
         }
     }
 
@@ -146,7 +157,7 @@ impl Cache {
     ///
     /// The piece is no longer available, or cannot be read back.
     pub async fn piece_of(&self, body: &GrowingBody, index: u32) -> Result<Bytes, BodyError> {
-        self.bytes_of(body.piece(index)?).await
+        self.bytes_of(body.piece(index)?, identity).await
     }
 
     /// Discards up to `count` pieces of an object that will not be committed.

@@ -170,7 +170,7 @@ async fn a_large_object_is_whole_or_absent() {
                 continue; // replaced or evicted since
             };
             for (piece, hash) in pieces.iter().zip(object.meta.as_chunks::<32>().0) {
-                store.read_piece(piece, hash).await.unwrap();
+                store.read_piece(piece, hash, drop).await.unwrap();
             }
             read += 1;
         }

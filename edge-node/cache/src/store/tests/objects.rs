@@ -83,7 +83,10 @@ async fn updating_metadata_keeps_the_pieces() {
     assert_eq!((&read.meta[..], read.object), (&b"second"[..], id));
     assert_eq!(store.pieces(id, 0..1).unwrap().len(), 1);
     let hash = small(1, 100);
-    let body = store.read_piece(&piece, hash.as_bytes()).await.unwrap();
+    let body = store
+        .read_piece(&piece, hash.as_bytes(), Vec::from)
+        .await
+        .unwrap();
     assert_eq!(body, bytes_of(1, 100));
     store.forget_pieces(id);
     assert!(store.pieces(id, 0..1).is_some(), "the object was committed");
