@@ -169,7 +169,7 @@ impl Proxy {
                 let request = site_request.clone();
                 let floods = self.state.floods.clone();
                 let (body, upload) = upload::limited(body, request, limits, origins, floods);
-                let body = if settings.buffers() && !is_call {
+                let body = if settings.buffer() == Some(true) && !is_call {
                     let buffering = self.buffer_upload(site_request, body, &mut headers);
                     Box::pin(buffering).await.map_err(|error| {
                         if upload.is_too_large() {

@@ -209,11 +209,13 @@ impl Proxy {
         mut origin_response: UpstreamResponse,
         miss: &Miss,
     ) -> Response<Payload> {
-        if request.settings.buffers() {
-            let buffers = &self.services().upstream.buffers;
-            origin_response.message =
-                buffers.response(origin_response.message, request.client.visitor.address);
-        }
+        let buffers = &self.services().upstream.buffers;
+        let visitor = request.client.visitor.address;
+        origin_response.message = match request.settings.buffer() {
+            Some(true) => buffers.response(origin_response.message, visitor),
+            Some(false) => origin_response.message,
+            None => buffers.trickle(origin_response.message, visitor),
+        };
         let from = match &origin_response.via {
             Some(shield) => Provenance::Shield(shield.clone(), None),
             None => Provenance::Origin,

@@ -294,9 +294,9 @@ impl PathSettings {
         self.ambiguous_body_max.map_or(own, |size| own.min(size.0))
     }
 
-    /// Checks whether uploads and responses are buffered for slow visitors.
-    pub fn buffers(&self) -> bool {
-        self.first(|rule| rule.written.buffer).unwrap_or(false)
+    /// Returns whether uploads and responses are buffered for slow visitors, if the site says so.
+    pub fn buffer(&self) -> Option<bool> {
+        self.first(|rule| rule.written.buffer)
     }
 
     /// Returns the rule that says who responds: its origins, or the edge.

@@ -1,5 +1,8 @@
 //! Reads uploads and private responses ahead of a slow visitor, so that the visitor does not occupy a worker of the origin
-//! (`buffer = true`). The files have no name, so they vanish with the request, also at a crash.
+//! (`buffer = true`), or at least so that the origin does not [give up](trickle). The files have no name, so they vanish with the
+//! request, also at a crash.
+
+mod trickle;
 
 use std::{
     collections::VecDeque, fs::File, io, net::IpAddr, os::unix::fs::FileExt as _, path::Path,
@@ -104,17 +107,24 @@ impl Buffers {
         if body.is_end_stream() || body.whole().is_some() || is_endless(response.headers()) {
             return response;
         }
-        let unreadable = |error: io::Error| OriginError {
-            kind: Fault::ClosedEarly,
-            origin: "(buffer)".to_owned(),
-            detail: error.to_string(),
-        };
         response.map(|body| {
             let length = body.size_hint().exact();
             let backlog = self.backlog(visitor, self.response_files_max);
             let (frames, _) = read_ahead(body, backlog, unreadable);
             OriginBody::from_frames(frames, length)
         })
+    }
+
+    /// Reads the body of a download ahead only as far as its origin needs to see progress.
+    pub fn trickle(&self, response: Response<OriginBody>, visitor: IpAddr) -> Response<OriginBody> {
+        let length = response.body().size_hint().exact();
+        if length.is_some_and(|length| length <= FILE_BYTES_MAX as u64)
+            || is_endless(response.headers())
+        {
+            return response;
+        }
+        let backlog = self.backlog(visitor, self.response_files_max);
+        response.map(|body| OriginBody::from_frames(trickle::frames(body, backlog), length))
     }
 
     fn backlog(&self, visitor: IpAddr, files_max: usize) -> Backlog {
@@ -124,6 +134,14 @@ impl Buffers {
             files_max,
             files: VecDeque::new(),
         }
+    }
+}
+
+fn unreadable(error: io::Error) -> OriginError {
+    OriginError {
+        kind: Fault::ClosedEarly,
+        origin: "(buffer)".to_owned(),
+        detail: error.to_string(),
     }
 }
 
