@@ -226,7 +226,7 @@ impl Prefetcher {
     fn not_shared(&self, request: &SiteRequest) -> PrefetchError {
         let reason = self.fetcher.refusals.find(request.object.key).map_or_else(
             || "the response is not cacheable".to_owned(),
-            |refusal| refusal.reason,
+            |refusal| refusal.to_string(),
         );
         PrefetchError::new(RetryAdvice::Never, format!("may not be stored: {reason}"))
     }

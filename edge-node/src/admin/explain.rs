@@ -294,7 +294,7 @@ async fn explain_keyed(request: &KeyedRequest<'_>, sent_url: &str) -> Explanatio
     Explanation {
         remedy: refusal.as_ref().and_then(|refusal| refusal.remedy),
         refused_at_ms: refusal.as_ref().map(|refusal| refusal.at_ms),
-        refusal: refusal.map(|refusal| refusal.reason),
+        refusal: refusal.map(|refusal| refusal.to_string()),
         action: request.plan.action.label(),
         is_never_stored: reasons.is_never_stored,
         then: reasons.then,

@@ -267,7 +267,7 @@ fn why_uncached(exchange: &Exchange, handling: &Handling) -> Option<String> {
         }
         Err(reason) => Refusal::of(reason, exchange.status, &exchange.response, rules, at_ms),
     };
-    Some(refusal.reason)
+    Some(refusal.to_string())
 }
 
 fn credential_names(handling: &Handling) -> Vec<CredentialName> {

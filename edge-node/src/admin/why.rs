@@ -360,7 +360,7 @@ impl Case<'_> {
 
     fn describe_refusal(&self, refusal: &Refusal) -> String {
         let ago_s = self.now_ms.saturating_sub(refusal.at_ms) / 1000;
-        format!("not stored {ago_s} s ago: {}", refusal.reason)
+        format!("not stored {ago_s} s ago: {refusal}")
     }
 
     fn describe_request(&self) -> Vec<String> {
@@ -634,11 +634,7 @@ mod tests {
 
     #[test]
     fn a_miss_is_explained_by_what_prevents_caching() {
-        let refusal = Refusal {
-            reason: "the origin's last response had `no-store` in Cache-Control".to_owned(),
-            at_ms: NOW_MS - 3_000,
-            remedy: None,
-        };
+        let refusal = Refusal::event_stream(NOW_MS - 3_000);
         let rules = "[bypass]\ncookies = ['session*']\n[[access]]\naction = 'deny'\npaths = ['/x/']\n\
                      [[rule]]\npath = '/v/'\nrange_miss = 'part'";
         let fetched = "fetched from the origin: no peer advertises it";
@@ -650,7 +646,7 @@ mod tests {
                 ("GET", "/", &[]),
                 Some(&refusal),
                 fetched,
-                format!("not stored 3 s ago: {}", refusal.reason),
+                format!("not stored 3 s ago: {refusal}"),
             ),
             (
                 ("GET", "/", &[("cookie", "sessionid=1")]),

@@ -1,7 +1,7 @@
 //! Why responses were not stored, kept for diagnosis. Written when a response is refused, never read by a request.
 
 use std::{
-    fmt::Display,
+    fmt::{self, Display},
     sync::{Arc, Mutex},
 };
 
@@ -33,15 +33,36 @@ pub struct Refusals {
     shared: Arc<Mutex<RecentMap<Refusal, { REFUSALS_MAX / 2 }>>>,
 }
 
-/// The reason why a response was not stored.
+/// The reason why a response was not stored. Its text names the responsible header or rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// An explanation that names the responsible header or rule.
-    pub reason: String,
+    cause: Cause,
     /// The time of the refusal, in Unix milliseconds.
     pub at_ms: u64,
     /// The rule that would remove the reason.
     pub remedy: Option<Remedy>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Cause {
+    /// A directive in this header of the response. Every private response has one, so the text is made only when it is read.
+    Directive(&'static str, HeaderName),
+    Text(String),
+}
+
+impl Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.cause {
+            Cause::Directive(directive, header) => {
+                let header = display_name(header);
+                write!(
+                    f,
+                    "the origin's last response had `{directive}` in {header}"
+                )
+            }
+            Cause::Text(text) => f.write_str(text),
+        }
+    }
 }
 
 impl Refusals {
@@ -59,7 +80,7 @@ impl Refusals {
 impl Refusal {
     fn new(reason: String, at_ms: u64) -> Self {
         Self {
-            reason,
+            cause: Cause::Text(reason),
             at_ms,
             remedy: None,
         }
@@ -79,8 +100,9 @@ impl Refusal {
             _ => None,
         };
         Self {
+            cause: describe(reason, status, headers, rules),
+            at_ms,
             remedy,
-            ..Self::new(describe(reason, status, headers, rules), at_ms)
         }
     }
 
@@ -137,11 +159,13 @@ fn describe(
     status: StatusCode,
     headers: &HeaderMap,
     rules: &Rules,
-) -> String {
+) -> Cause {
     let governing = GoverningDirectives::of(headers, &rules.targets);
-    let header_name = display_name(&governing.header);
+    let header_name = fmt::from_fn(|f| f.write_str(&display_name(&governing.header)));
     let status = status.as_u16();
-    match reason {
+    let text = match reason {
+        UnstorableReason::NoStore => return Cause::Directive("no-store", governing.header),
+        UnstorableReason::Private => return Cause::Directive("private", governing.header),
         UnstorableReason::Method => "only responses to GET are stored".to_owned(),
         UnstorableReason::RequestNoStore => "the request had `no-store` in Cache-Control".to_owned(),
         UnstorableReason::Status => format!("responses with status {status} are never stored"),
@@ -165,8 +189,6 @@ fn describe(
             "the origin's last response had `must-understand` in {header_name}, and this cache has no rules \
              for status {status}"
         ),
-        UnstorableReason::NoStore => format!("the origin's last response had `no-store` in {header_name}"),
-        UnstorableReason::Private => format!("the origin's last response had `private` in {header_name}"),
         UnstorableReason::Authorization => format!(
             "the last request carried Authorization, and its response did not have `public`, `s-maxage` \
              or `must-revalidate` in {header_name}"
@@ -183,7 +205,8 @@ fn describe(
              {status} allows no heuristic lifetime"
         ),
         UnstorableReason::NeverReusable => describe_never_reusable(&governing, headers),
-    }
+    };
+    Cause::Text(text)
 }
 
 /// Says why a response without a validator was stale on arrival.
@@ -331,19 +354,11 @@ mod tests {
             let rules = Rules::default();
             let facts = RequestFacts::of(&Method::GET, &request_headers);
             let reason = storable(&facts, status, &headers, &rules, NOW_MS).unwrap_err();
-            let refusal = Refusal::of(reason, status, &headers, &rules, NOW_MS);
-            assert!(
-                refusal.reason.contains(expected),
-                "{header_map:?}: {}",
-                refusal.reason
-            );
+            let refusal = Refusal::of(reason, status, &headers, &rules, NOW_MS).to_string();
+            assert!(refusal.contains(expected), "{header_map:?}: {refusal}");
         }
-        let large = Refusal::too_large(2 << 20, 1 << 20, NOW_MS);
-        assert!(
-            large.reason.contains("2MiB") && large.reason.contains("1MiB"),
-            "{}",
-            large.reason
-        );
+        let large = Refusal::too_large(2 << 20, 1 << 20, NOW_MS).to_string();
+        assert!(large.contains("2MiB") && large.contains("1MiB"), "{large}");
     }
 
     /// Regression test: a key that was refused again kept its old position, and was dropped too early.

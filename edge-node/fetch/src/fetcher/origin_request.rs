@@ -112,6 +112,10 @@ impl SiteRequest {
         *request.headers_mut() = headers;
         // The extensions include the case of the client's header names, which hyper preserves.
         *request.extensions_mut() = self.head.extensions.clone();
+        if self.head.version >= Version::HTTP_2 && self.requester.node.is_none() {
+            // Our hyper then does not record the case of the response's names, which this visitor cannot see.
+            request.extensions_mut().insert(self.head.version);
+        }
         if let Some(login) = &self.client.login {
             request.extensions_mut().insert(login.clone());
         }
