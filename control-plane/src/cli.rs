@@ -43,7 +43,7 @@ use cluster::{
     site::parse_host_input,
     wire::{EDGES, PEERS},
 };
-use runtime::process::{error_chain, init_telemetry, sockets};
+use runtime::process::{error_chain, init_telemetry, owner::create_files_for_owner, sockets};
 use settings::{ConfigSource, text};
 use toml::Value;
 
@@ -458,6 +458,10 @@ fn serve(
             "{}",
             settings::IGNORED_VARIABLES
         );
+    }
+    // The node reports an invalid file when it loads it.
+    if let (Ok(file), _) = settings::tolerating(|| arguments.file(env.iter().cloned())) {
+        create_files_for_owner(&file.node.data_dir)?;
     }
     let load: Load = Arc::new(move || {
         let (loaded, mistakes) = settings::tolerating(|| arguments.read(env.iter().cloned()));

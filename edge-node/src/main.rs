@@ -13,7 +13,10 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use clap::{Args, Parser, Subcommand};
+use clap::{
+    Args, Parser, Subcommand,
+    builder::{PossibleValuesParser, TypedValueParser as _},
+};
 use cluster::{
     crypto::secret::{self, ClusterSecret},
     geo::Database,
@@ -28,7 +31,11 @@ use edge_node::{
 };
 use runtime::{
     clock::Clock,
-    process::{self, owner::as_owner, sockets},
+    process::{
+        self,
+        owner::{as_owner, create_files_for_owner},
+        sockets,
+    },
 };
 use settings::{ConfigSource, listen::parse_listen_address, network::Network};
 use toml::Value;
@@ -107,7 +114,14 @@ struct ServeArgs {
     #[arg(long, value_name = "URL", value_parser = folders::absolute)]
     origin: Option<String>,
     /// Settings for a well-known application at --origin: static, wordpress, nextjs, apt or app.
-    #[arg(long, value_name = "NAME", requires = "origin")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "origin",
+        ignore_case = true,
+        hide_possible_values = true
+    )]
+    #[arg(value_parser = PossibleValuesParser::new(PRESETS).try_map(|name| name.parse::<Preset>()))]
     preset: Option<Preset>,
     #[command(flatten)]
     timeouts: TimeoutArgs,
@@ -155,6 +169,8 @@ struct ServeArgs {
     take_over: bool,
 }
 
+/// The names that shells complete after `--preset`.
+const PRESETS: [&str; 5] = ["static", "wordpress", "nextjs", "apt", "app"];
 /// Prefix of the environment variables that are settings.
 const ENV_PREFIX: &str = "EDGE_";
 /// The configuration file of the packages.
@@ -315,6 +331,7 @@ fn serve(args: &ServeArgs) -> anyhow::Result<()> {
         tracing::info!(?file, "configuration loaded");
     }
     let config = &loaded.config;
+    create_files_for_owner(&config.data_dir)?;
     let others = settings::ignored_variables::<ConfigFile>(ENV_PREFIX, variables());
     if !others.is_empty() {
         tracing::warn!(

@@ -15,7 +15,7 @@
 
 mod requests;
 
-use std::{collections::HashMap, fmt, str::FromStr, time::Duration};
+use std::{collections::HashMap, fmt, time::Duration};
 
 use runtime::debug_by_name;
 use schemars::JsonSchema;
@@ -45,7 +45,9 @@ const SECRET_BYTES: usize = 32;
 const HASH_CONTEXT: &str = "geo cdn 2025 api token v1";
 
 /// The rights of a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema, clap::ValueEnum,
+)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
     /// Permission to do everything.
@@ -81,17 +83,6 @@ impl Role {
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.label())
-    }
-}
-
-impl FromStr for Role {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        [Self::Admin, Self::Purge, Self::Read, Self::Certificates]
-            .into_iter()
-            .find(|role| role.label() == text)
-            .ok_or_else(|| format!("{text:?} is not one of admin, purge, read, certificates"))
     }
 }
 

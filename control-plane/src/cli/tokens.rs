@@ -37,7 +37,7 @@ pub(super) enum Tokens {
         name: String,
         /// Role of the token: admin (everything), purge (the sites in --site), certificates (change the certificates in
         /// --certificate, and those used by the sites in --site), or read.
-        #[arg(long)]
+        #[arg(long, hide_possible_values = true)]
         role: Role,
         /// Site for which the token may purge, or change certificates. May be repeated.
         #[arg(long)]

@@ -6,6 +6,7 @@ use cluster::{
     certificate::names::{AUTO, INTERNAL, orderable},
     site::Site,
 };
+use runtime::process::owner::as_owner;
 
 use super::{files::PemFile, on_demand::DOMAIN_NAMES_PER_WEEK_MAX};
 use crate::config::Config;
@@ -17,8 +18,15 @@ use crate::config::Config;
 ///
 /// Fails if a certificate file cannot be used.
 pub fn in_comments(config: &Config, warnings: &mut Vec<String>) -> Result<String, String> {
-    let opened = config.certificates.iter().cloned().map(PemFile::open);
-    let files = opened.collect::<Result<Vec<_>, _>>()?;
+    let open = || -> Result<Vec<_>, _> {
+        (config.certificates.iter().cloned().map(PemFile::open)).collect()
+    };
+    let files = open()?;
+    if let Ok(Err(error)) = as_owner(&config.data_dir, open) {
+        warnings.push(format!(
+            "a service that runs as the owner of node.data_dir cannot start: {error}"
+        ));
+    }
     let mut lines: Vec<_> = files.iter().map(describe_file).collect();
     warnings.extend(files.iter().filter_map(PemFile::warning));
     for site in &config.sites.sites {
