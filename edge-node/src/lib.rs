@@ -34,4 +34,5 @@ pub use state::purges;
 pub use self::{
     certificates::{authority, in_comments as certificates_in_comments},
     config::site_files::check_credentials,
+    workers::seeds::with_remembered as seeds_with_remembered,
 };

@@ -251,6 +251,7 @@ impl JoinArgs {
         let external = machine::ExternalAddresses::of(admitted.address, &listen);
         let text = ConfigTemplate {
             config,
+            schema: installed_schema().as_deref(),
             node,
             listen,
             external,
@@ -287,6 +288,13 @@ impl JoinArgs {
         }
         Ok(())
     }
+}
+
+/// Returns the schema of the configuration that a package or an archive has installed with this program.
+fn installed_schema() -> Option<PathBuf> {
+    let program = std::env::current_exe().ok()?;
+    let path = (program.parent()?.parent()?).join("share/skerry/schemas/edge.json");
+    path.exists().then_some(path)
 }
 
 /// Checks that a file can be created at `path`.

@@ -21,7 +21,7 @@ const REMEMBERED_MAX: usize = 16;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the configured seeds and the remembered ones.
-pub(crate) fn with_remembered(configured: &[String], data_dir: &Path) -> Vec<String> {
+pub fn with_remembered(configured: &[String], data_dir: &Path) -> Vec<String> {
     let mut seeds = configured.to_vec();
     match json_file::read::<Vec<_>>(&data_dir.join(FILE)) {
         Ok(remembered) => seeds.extend(remembered.into_iter().take(REMEMBERED_MAX)),

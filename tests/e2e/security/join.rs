@@ -606,6 +606,22 @@ async fn a_machine_from_another_cluster_starts_with_empty_state() {
     assert!(config.exists() && !seeds.exists() && !objects.exists());
 }
 
+/// As after `nodes adopt` and a rotation that the edge has missed: its file has neither a current address nor the secret.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_rejoins_its_cluster_at_an_address_that_it_has_learned() {
+    let mut former = Fixture::new().await;
+    let mut moved = Fixture::new().await;
+    former
+        .join("fra-1", &former.invite("").await)
+        .await
+        .unwrap();
+    std::mem::swap(&mut former.dir, &mut moved.dir);
+    let learned = format!(r#"["{}"]"#, moved.control().gossip.unwrap());
+    fs::write(moved.file("fra-1/data/seeds.json"), learned).unwrap();
+    let joined = moved.join("fra-1", &moved.invite("").await).await.unwrap();
+    assert!(joined.contains("has the current secret"), "{joined}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_ends_earlier_invitations_and_a_later_one_restores_trust() {
     let fixture = Fixture::new().await;

@@ -19,7 +19,7 @@ use cluster::{
     membership::node::node_id,
     wire::JoinSettings,
 };
-use edge_node::config::ConfigFile;
+use edge_node::{config::ConfigFile, seeds_with_remembered};
 use runtime::process::{
     directory::to_absolute,
     replace::{Readers, replace},
@@ -114,7 +114,7 @@ impl ExistingConfig {
     }
 
     /// Checks that the configuration belongs to the cluster that admitted this machine, not to another one with the
-    /// same name: the two must share a secret or a node address.
+    /// same name: the two must share a secret, or a node address that is configured or was learned.
     pub(super) fn check_same_cluster(
         &self,
         token: &Token,
@@ -125,7 +125,8 @@ impl ExistingConfig {
             return Ok(());
         }
         let cluster = &self.file.cluster;
-        let own = addresses(cluster.control_plane.iter().chain(&cluster.seeds));
+        let seeds = seeds_with_remembered(&cluster.seeds, &self.file.node.data_dir);
+        let own = addresses(cluster.control_plane.iter().chain(&seeds));
         let advertised = admitted.control_planes.iter().chain(&admitted.seeds);
         let advertised = addresses(advertised.chain(token.urls()));
         if own.is_disjoint(&advertised) {

@@ -15,6 +15,8 @@ use super::{
 pub(super) struct ConfigTemplate<'a> {
     /// The file's path.
     pub(super) config: &'a Path,
+    /// The installed JSON Schema of the file, if any.
+    pub(super) schema: Option<&'a Path>,
     pub(super) node: &'a Node,
     pub(super) listen: ListenAddresses,
     pub(super) external: Option<ExternalAddresses>,
@@ -44,15 +46,19 @@ impl ConfigTemplate<'_> {
     }
 
     fn header(&self) -> String {
-        format!(
-            "# An edge node of the cluster {}, written by `edge-node join` {}.\n\
+        let schema = self
+            .schema
+            .map(|path| format!("#:schema {}\n", path.display()));
+        schema.unwrap_or_default()
+            + &format!(
+                "# An edge node of the cluster {}, written by `edge-node join` {}.\n\
              # You can edit this file: `join` does not overwrite it. docs/reference/configuration.md lists all keys.\n\
              #\n\
              #   edge-node check --config {}\n",
-            text(&self.admitted.cluster),
-            token_marker(self.token),
-            self.config.display()
-        )
+                text(&self.admitted.cluster),
+                token_marker(self.token),
+                self.config.display()
+            )
     }
 
     fn node(&self) -> String {
@@ -270,6 +276,7 @@ mod tests {
         let generated = |external| {
             let generated = ConfigTemplate {
                 config: Path::new("/etc/cdn/edge.toml"),
+                schema: Some(Path::new("/usr/share/skerry/schemas/edge.json")),
                 node: &node,
                 listen,
                 external,
@@ -279,6 +286,7 @@ mod tests {
             };
             let text = generated.text();
             assert!(text.lines().all(|line| line.len() <= 120), "{text}");
+            assert!(text.starts_with("#:schema /usr/share/"), "{text}");
             assert!(text.contains(&token_marker(&token)), "{text}");
             let file: ConfigFile = toml::from_str(&text).unwrap();
             file.check("").unwrap()
