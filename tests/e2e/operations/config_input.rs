@@ -278,6 +278,10 @@ async fn invalid_config_is_rejected_with_a_hint() {
         (b"[limits]\ndrain = 30s\n", "with quotation marks: \"30s\""),
         (b"[limits]\ndrian = '3s'\n", "did you mean `drain`?"),
         (b"id = 'a'\n", "it belongs under `[node]`"),
+        (
+            b"[[rule]]\npath = '/'\n",
+            "under `[[site]]`, as `[[site.rule]]`",
+        ),
         (b"[node]\nid = a\n", "node.toml:2: column 6: "),
         (
             b"[[site]]\nname = 'a'\nobject_max = '1,5GB'\n",

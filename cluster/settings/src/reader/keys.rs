@@ -34,12 +34,19 @@ pub(super) fn sections_with_key<T: DeserializeOwned>(key: &str) -> Vec<String> {
 
 fn find<T: DeserializeOwned>(key: &str, path: &mut Vec<&'static str>, sections: &mut Vec<String>) {
     let section = section_at::<T>(path);
-    if section.keys.contains(&key) {
-        let header = path.join(".");
-        sections.push(match (path.is_empty(), section.is_list) {
-            (true, _) => "at the top, above the first `[section]`".to_owned(),
-            (_, false) => format!("under `[{header}]`"),
-            (_, true) => format!("under `[[{header}]]`"),
+    if let Some(key) = section.keys.iter().find(|known| **known == key) {
+        let own_path = [path.as_slice(), &[*key]].concat();
+        let own = section_at::<T>(&own_path);
+        sections.push(if path.is_empty() {
+            "at the top, above the first `[section]`".to_owned()
+        } else if own.keys.is_empty() {
+            format!("under `{}`", section.header(path))
+        } else {
+            format!(
+                "under `{}`, as `{}`",
+                section.header(path),
+                own.header(&own_path)
+            )
         });
     }
     if path.len() < SECTION_DEPTH_MAX {
@@ -57,6 +64,18 @@ struct Section {
     keys: &'static [&'static str],
     /// Whether the table can be repeated.
     is_list: bool,
+}
+
+impl Section {
+    /// Returns the line that starts this table, which is at `path`.
+    fn header(self, path: &[&str]) -> String {
+        let name = path.join(".");
+        if self.is_list {
+            format!("[[{name}]]")
+        } else {
+            format!("[{name}]")
+        }
+    }
 }
 
 fn section_at<T: DeserializeOwned>(path: &[&'static str]) -> Section {
