@@ -4,7 +4,7 @@ import * as api from '../api-sites.js';
 import { attempt, field, form, twice } from '../forms.js';
 import { on } from '../live.js';
 import { sorted } from '../pem.js';
-import { asSentence, band, browse, calmly, choice, clock, coded, day, dayWithYear, h, plural, put, press, redraw, say, span, state, table, td, toast } from '../ui.js';
+import { asSentence, band, browse, calmly, choice, clock, coded, day, dayWithYear, h, plural, press, put, redraw, say, sitePage, span, state, table, td, toast } from '../ui.js';
 
 const STATES = {
   valid: ['good', 'valid'], ending: ['warn', 'expires soon'], expired: ['bad', 'expired'], ordering: ['wait', 'being ordered'],
@@ -104,7 +104,7 @@ export default async function certificates({ query, signal, until }) {
   });
   const row = (one) => h('tr',
     h('th', { scope: 'row' }, h('b', one.names.join(', ') || one.id.replace(/^\w+:/, '')), h('small', [one.id, issuerOf(one)].filter(Boolean).join(', '))),
-    td('Sites', '', one.sites.map((site, i) => [i > 0 && ', ', h('a', { href: `#/sites/${site}` }, site)])),
+    td('Sites', '', one.sites.map((site, i) => [i > 0 && ', ', h('a', { href: sitePage(site) }, site)])),
     td('State', 'top firm', term(one)),
     td('Expiry', 'firm value', ends(one) || '–', h('small', renews(one))),
     td('Edges', 'n', one.missing_at?.length ? `${one.served_by.length} of ${one.served_by.length + one.missing_at.length}` : String(one.served_by.length)),

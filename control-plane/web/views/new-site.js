@@ -7,7 +7,7 @@ import { previewed } from '../preview.js';
 import { HTTPS, PRESETS, edited, nameFor } from '../settings.js';
 import { written } from '../toml.js';
 import { tunnels, wanted } from '../tunnel.js';
-import { asSentence, band, coded, h, icon, toast } from '../ui.js';
+import { asSentence, band, coded, h, icon, sitePage, toast } from '../ui.js';
 
 export default async function newSite() {
   const hosts = input('hosts', 'www.example.com', { autofocus: true }), origins = input('origins', 'http://203.0.113.5');
@@ -41,7 +41,7 @@ export default async function newSite() {
     if (isPrivate.checked && !tunnel.value) wanted.add(id);
     const warnings = (answer.warnings ?? []).filter((warning) => !warning.includes('tunnels create'));
     toast(h('b', `Site ${id} created. `), warnings.map((warning) => h('p', coded(asSentence(warning)))));
-    location.hash = `#/sites/${encodeURIComponent(id)}?tab=setup`;
+    location.hash = `${sitePage(id)}?tab=setup`;
   },
   h('div', { class: 'fields' }, field('Host', hosts, 'The domain name that visitors use. Separate several with commas.'),
     field('Origin', origins, 'Your server, by an address or a name other than the host.')),

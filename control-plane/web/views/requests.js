@@ -4,7 +4,7 @@
 import * as api from '../api.js';
 import { isAdmin, perhaps, sites } from '../api-sites.js';
 import { field, input, select } from '../forms.js';
-import { asSentence, band, clock, coded, count, h, ms, percent, plural, press, put, say, state, table, td } from '../ui.js';
+import { asSentence, band, clock, coded, count, h, ms, percent, plural, press, put, say, sitePage, state, table, td } from '../ui.js';
 
 const QUESTIONS = {
   Newest: {}, Refused: { status: '4xx' }, Failed: { status: '5xx' }, 'Not cached': { cache: 'uncached', by: 'path' },
@@ -107,7 +107,7 @@ function actions(request, by) {
   const condition = isAdmin() && request.status !== 401 && conditionOf(request, by);
   const change = { tab: 'editor', ...(rule ? { rule, time: request.at_ms } : { action: 'deny' }), ...condition };
   return h('td', { class: 'does' }, h('p', { class: 'row' }, isAdmin() && h('a', { class: 'quiet', href: `#/explain?${explain}` }, 'Explain'),
-    condition && h('a', { class: 'quiet', href: api.query(`#/sites/${encodeURIComponent(site)}`, change) }, rule ? 'Allow' : 'Block')));
+    condition && h('a', { class: 'quiet', href: api.query(sitePage(site), change) }, rule ? 'Allow' : 'Block')));
 }
 
 /** Returns the condition of an access rule for a row, or nothing if the row is not about a kind of request. */

@@ -3,7 +3,7 @@
 import * as api from '../api-sites.js';
 import { attempt, field, form, input, twice } from '../forms.js';
 import { connectCommand, connection, createTunnel, deleteTunnel, poll, replaceButton, targetsOf, tunnels } from '../tunnel.js';
-import { band, day, h, press, put, say, table, td } from '../ui.js';
+import { band, day, h, press, put, say, sitePage, table, td } from '../ui.js';
 
 /** The number of a tunnel's sites whose origins are put into its command. */
 const SITES_MAX = 32;
@@ -30,7 +30,7 @@ export default async function tunnelsView({ until }) {
     await draw();
     say(`${name} is deleted.`);
   }));
-  const siteLink = (site, index) => [index > 0 && ', ', h('a', { href: `#/sites/${encodeURIComponent(site)}?tab=setup` }, site)];
+  const siteLink = (site, index) => [index > 0 && ', ', h('a', { href: `${sitePage(site)}?tab=setup` }, site)];
   const row = (one) => h('tr',
     h('th', { scope: 'row' }, h('b', one.name)),
     td('State', 'top', connection(one)),
