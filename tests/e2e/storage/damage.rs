@@ -9,6 +9,7 @@
 
 mod files;
 mod history;
+mod old_machine;
 mod operator;
 mod owner;
 

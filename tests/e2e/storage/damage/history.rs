@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fs, net::SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
 use cluster::site::signed::{Grant, sign};
 use harness::{
     doubles::origin::{MockResponse, Origin},
@@ -16,7 +17,10 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as 
 use runtime::clock::Clock;
 use serde_json::{Value, json};
 
-use super::operator::{Operator, secret_in};
+use super::{
+    old_machine::OldMachine,
+    operator::{Operator, secret_in},
+};
 use crate::{
     security::tokens::{command, create_token},
     storage::{
@@ -83,6 +87,7 @@ impl History {
     async fn new(seed: u64) -> Result<Self> {
         let origin = Origin::start().await?;
         origin.route("/signed/a", MockResponse::bytes("a"));
+        origin.route("/price", MockResponse::bytes("1").max_age(3_600));
         let plan = Plan::new(SPARE + 1, &origin.url())
             .control_setting("origins", "allow_private", true)
             .edge_setting("cache", "disk", "32MiB");
@@ -145,7 +150,9 @@ impl History {
             self.next_event().await?;
         }
         self.wait_until_in_force().await?;
-        self.lose_control_plane().await?;
+        self.operator.cluster.control().kill9().await?;
+        let old_machine = OldMachine::of(self.operator.control()).await?;
+        self.replace_control_plane().await?;
         self.operator.follow_doctor().await?;
         self.operator.log.push("all edges on".to_owned());
         for edge in self.trusted_edges() {
@@ -157,6 +164,9 @@ impl History {
             *roots += &self.operator.root_certificate().await?;
         }
         self.wait_until_in_force().await?;
+        if self.chance("old machine returns") {
+            self.run_beside(&old_machine).await?;
+        }
         self.check_revocations().await?;
 
         // The store governs the edges again, and the file its site.
@@ -282,9 +292,8 @@ impl History {
         self.wait_until_in_force().await
     }
 
-    /// Loses the control plane once or twice, while any edges are on.
-    async fn lose_control_plane(&mut self) -> Result<()> {
-        self.operator.cluster.control().kill9().await?;
+    /// Replaces the lost control plane once or twice, while any edges are on.
+    async fn replace_control_plane(&mut self) -> Result<()> {
         let always_on = self.rng.random_range(self.trusted_edges());
         for edge in self.trusted_edges() {
             let is_on = edge == always_on || self.chance(&format!("edge {edge} on"));
@@ -352,6 +361,45 @@ impl History {
             }
         }
         self.operator.cluster.control().start().await
+    }
+
+    /// Boots the lost machine. It must undo no change, and confirm no purge that an edge lacks.
+    async fn run_beside(&mut self, old_machine: &OldMachine) -> Result<()> {
+        self.change(IN_FILE).await?;
+        self.wait_until_in_force().await?;
+        let before = self.prices().await?;
+        self.origin
+            .route("/price", MockResponse::bytes("2").max_age(3_600));
+        let control = self.operator.control();
+        let token = self.operator.admin_token.as_deref();
+        let process = old_machine.boot(control, token).await?;
+        let url = format!("https://{IN_FILE}.test/price");
+        if old_machine.confirms_purge(control, &url, token).await {
+            let after = self.prices().await?;
+            let is_purged = after.iter().all(|price| !before.contains(price));
+            ensure!(
+                is_purged,
+                "the purge is confirmed, but the edges serve {after:?}"
+            );
+        }
+        self.wait_until_in_force().await?;
+        drop(process);
+        self.operator.follow_doctor().await
+    }
+
+    /// Returns the body of a cacheable object at each trusted edge.
+    async fn prices(&self) -> Result<Vec<Bytes>> {
+        let host = format!("{IN_FILE}.test");
+        let root = self.roots[IN_FILE].as_bytes();
+        let mut prices = Vec::new();
+        for edge in self.trusted_edges() {
+            prices.push(
+                get_over_tls(self.https[edge], &host, "/price", root)
+                    .await?
+                    .body,
+            );
+        }
+        Ok(prices)
     }
 
     /// Decides whether something happens, and logs it if so.
