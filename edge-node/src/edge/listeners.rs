@@ -31,7 +31,7 @@ use serve::{
 use settings::network::Network;
 use tokio::{
     sync::watch,
-    task::{JoinError, JoinHandle, JoinSet},
+    task::{JoinError, JoinHandle, JoinSet, yield_now},
 };
 use tower::Layer as _;
 
@@ -393,6 +393,11 @@ async fn respond(
     connection: Arc<Connection>,
     request: Request<RequestBody>,
 ) -> Result<Response<Payload>, Infallible> {
+    if request.version() == Version::HTTP_2 {
+        // The connection polls a response once, and only then gives it a task. Starting in that task saves polling all
+        // its steps twice, and lets the connection decode its other requests while that code is in the CPU's cache.
+        yield_now().await;
+    }
     Ok(proxy.handle(request, &connection).await)
 }
 
