@@ -1,6 +1,13 @@
 //! Work in a data directory as its owner. A file that root leaves there may keep the service from starting.
 
-use std::{ffi::CString, fs, io, os::unix::fs::MetadataExt as _, panic, path::Path, thread};
+use std::{
+    ffi::CString,
+    fs, io,
+    os::unix::fs::{MetadataExt as _, lchown},
+    panic,
+    path::Path,
+    thread,
+};
 
 use nix::unistd::{User, getgrouplist, setfsgid, setfsuid};
 use rustix::{
@@ -48,6 +55,18 @@ pub fn create_files_for_owner(dir: &Path) -> io::Result<()> {
     setfsgid(group.as_raw().into());
     setfsuid(user.as_raw().into());
     Ok(set_capabilities(None, rights)?)
+}
+
+/// Gives a file that root has created to the owner of its directory.
+///
+/// # Errors
+///
+/// The OS error.
+pub fn give_to_owner(path: &Path) -> io::Result<()> {
+    match path.parent().and_then(other_owner) {
+        Some((user, group)) => lchown(path, Some(user.as_raw()), Some(group.as_raw())),
+        None => Ok(()),
+    }
 }
 
 /// Returns the groups that systemd gives a service of `user`.

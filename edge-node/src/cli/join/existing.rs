@@ -22,6 +22,7 @@ use cluster::{
 use edge_node::{config::ConfigFile, seeds_with_remembered};
 use runtime::process::{
     directory::to_absolute,
+    owner::give_to_owner,
     replace::{Readers, replace},
 };
 
@@ -102,6 +103,7 @@ impl ExistingConfig {
     pub(super) fn record_token(&self, token: &Token) -> anyhow::Result<()> {
         let path = self.file.node.data_dir.join(INVITATION_FILE);
         replace(&path, Readers::Everybody, token_marker(token).as_bytes())
+            .and_then(|()| give_to_owner(&path))
             .with_context(|| path.display().to_string())
     }
 

@@ -9,7 +9,10 @@ use cluster::{
 };
 use runtime::{
     clock::Clock,
-    process::directory::{if_exists, is_in_use},
+    process::{
+        directory::{if_exists, is_in_use},
+        owner::give_to_owner,
+    },
 };
 
 use super::existing::{addresses, shares_secret};
@@ -41,6 +44,7 @@ pub(super) fn remove_state(dir: &Path, admitted: &JoinSettings) -> anyhow::Resul
 fn set_copies_aside(dir: &Path) -> io::Result<()> {
     let aside = dir.join(format!("previous-cluster-{}", Clock::system().unix_ms()));
     fs::create_dir(&aside)?;
+    give_to_owner(&aside)?;
     for path in copy_paths(dir) {
         if_exists(fs::rename(
             &path,
