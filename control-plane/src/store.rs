@@ -185,6 +185,12 @@ impl Watch {
     pub async fn next(&mut self) -> WatchEvent {
         self.0.recv().await.unwrap_or(WatchEvent::Reset)
     }
+
+    /// Checks whether the store has ended the watch. Events that are already queued can still be read.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.0.is_closed()
+    }
 }
 
 /// An error from a store request.

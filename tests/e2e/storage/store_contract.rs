@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use anyhow::ensure;
 use control_plane::store::{
     COMMIT_MAX, Change, CommitOutcome, Condition, EtcdConfig, Page, Store, StoreError,
     VALUE_BYTES_MAX, WATCH_QUEUE_MAX, WatchEvent,
 };
-use harness::{clients::client::Client, external::etcd::Etcd};
+use harness::{clients::client::Client, external::etcd::Etcd, nodes::process::eventually};
 use http::Method;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use runtime::net::SystemNet;
@@ -205,8 +206,13 @@ async fn a_watch_reports_every_change_in_order_or_a_reset(store: Store) {
         revisions.into_iter().eq(all),
         "each commit has its own revision"
     );
-    // Let the watch's queue overflow.
-    tokio::time::sleep(2 * SECOND).await;
+    // etcd reports a commit some time after acknowledging it. Reading before that would make room in the queue.
+    eventually("the watch's queue overflows", async || {
+        ensure!(slow.has_ended(), "the watch is still open");
+        Ok(())
+    })
+    .await
+    .unwrap();
     for n in 0..WATCH_QUEUE_MAX as u64 {
         let reported = next(&mut slow).await;
         assert!(
