@@ -64,7 +64,7 @@ impl Finding {
     /// Links the finding to a site.
     fn of_site(self, site: &str) -> Self {
         Self {
-            href: format!("#/sites/{site}"),
+            href: site_page(site),
             ..self
         }
     }
@@ -73,6 +73,12 @@ impl Finding {
     fn since(self, since: Option<u64>) -> Self {
         Self { since, ..self }
     }
+}
+
+/// Returns the link to a site's page. The name `new` is encoded, because `#/sites/new` is the form for a new site.
+fn site_page(site: &str) -> String {
+    let site = if site == "new" { "%6Eew" } else { site };
+    format!("#/sites/{site}")
 }
 
 /// A rule: a function that finds one kind of problem in the facts.
@@ -258,6 +264,12 @@ mod tests {
         facts.store.is_unavailable = true;
         let pages = run_all(&facts).into_iter().map(|one| one.href);
         assert!(pages.eq(["#/edges/edge-1", "#/problems"]));
+    }
+
+    #[test]
+    fn a_site_named_new_does_not_link_to_the_form_for_new_sites() {
+        let finding = Finding::new("x".to_owned(), Severity::Warn, "x".to_owned(), "Fix it.");
+        assert_eq!(finding.of_site("new").href, "#/sites/%6Eew");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use cluster::{
     wire::{CertificateKind, CertificateState, CertificateStatus, OriginProblem, origin_id},
 };
 
-use super::Finding;
+use super::{Finding, site_page};
 use crate::doctor::{
     Facts, Severity,
     format::{list, sentence, span},
@@ -309,7 +309,7 @@ fn certificate(status: &CertificateStatus, now_ms: u64) -> Option<Finding> {
     };
     let finding = Finding::new(format!("certificate-{}", status.id), kind, summary, then);
     let href = match &status.sites[..] {
-        [site] => format!("#/sites/{site}?at=certificates"),
+        [site] => format!("{}?at=certificates", site_page(site)),
         _ => "#/certificates".to_owned(),
     };
     Some(Finding {
