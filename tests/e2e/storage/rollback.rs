@@ -315,12 +315,13 @@ async fn an_older_configuration_file_does_not_replace_newer_sites_and_records() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_does_not_bring_back_a_deleted_record() {
     let (_origin, mut cluster) = cluster(1).await;
-    let records = "kept TXT a\ndeleted TXT b\n";
+    let records = "kept TXT a\ndeleted TXT b\nremoved TXT c\n";
+    let newer = "kept TXT a\nadded TXT d\n";
     let zone_file = with_zone(&mut cluster, records).await;
     let snapshot = snapshot(&mut cluster).await;
     let control = cluster.control.as_mut().unwrap();
     let edge = &cluster.edges[0];
-    fs::write(&zone_file, "kept TXT a\n").unwrap();
+    fs::write(&zone_file, newer).unwrap();
     reload(control).await;
     wait_for_certificates(control, edge).await;
 
@@ -328,16 +329,19 @@ async fn a_snapshot_does_not_bring_back_a_deleted_record() {
     roll_back(control, &snapshot).await;
     doctor_finds(control, &[ROLLED_BACK]).await;
     let (_, output) = command(control, &["restore", "--from-edges"], None).await;
-    assert!(
-        output.contains("deleted DNS record of deleted.cdn.test: remove it"),
-        "{output}"
-    );
+    for step in [
+        "deleted DNS record of deleted.cdn.test: remove it",
+        "deleted DNS record of removed.cdn.test: remove it",
+        "record of added.cdn.test that the zone file lacks: add it",
+    ] {
+        assert!(output.contains(step), "{output}");
+    }
     assert!(
         !wait_for_certificates(control, edge)
             .await
             .contains("deleted.cdn.test")
     );
-    fs::write(&zone_file, "kept TXT a\n").unwrap();
+    fs::write(&zone_file, newer).unwrap();
     reload(control).await;
     doctor_prints(control, &[], &[ROLLED_BACK]).await;
 }

@@ -226,12 +226,26 @@ fn zone_conflict(own: Option<&Zone>, sources: &Sources) -> Option<String> {
                 zone.name, zone.name_servers
             ));
         };
-        let conflict = match zone.record_not_in(own) {
-            Some(lost) => format!("{id} has a DNS record of {} that the zone file lacks: add it", lost.name),
-            None => format!("the zone file has a deleted DNS record of {}: remove it", own.revived_record(zone)?.name),
-        };
-        Some(format!(
-            "{conflict}, and reload. If the file is right, run `control-plane restore --discard` while all edges are online"
-        ))
+        // Name every difference: once the file is edited, it no longer counts as older, and its records win.
+        let mut steps = Vec::new();
+        if own.revived_record(zone).is_some() {
+            let remove = |name| format!("the zone file has a deleted DNS record of {name}: remove it");
+            steps.extend(names_only_in(own, zone).into_iter().map(remove));
+        }
+        let add = |name| format!("{id} has a DNS record of {name} that the zone file lacks: add it");
+        steps.extend(names_only_in(zone, own).into_iter().map(add));
+        (!steps.is_empty()).then(|| {
+            format!(
+                "{}, and reload. If the file is right, run `control-plane restore --discard` while all edges are online",
+                steps.join("; ")
+            )
+        })
     })
+}
+
+/// Returns the names of the records of `zone` that `other` lacks.
+fn names_only_in<'z>(zone: &'z Zone, other: &Zone) -> BTreeSet<&'z str> {
+    let others = BTreeSet::from_iter(&other.records);
+    let lacking = zone.records.iter().filter(|one| !others.contains(one));
+    lacking.map(|record| record.name.as_str()).collect()
 }
