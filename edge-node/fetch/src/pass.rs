@@ -98,7 +98,9 @@ impl Pass<'_> {
         let status = response.status();
         let headers = response.headers();
         if policy::invalidates(&request.head.method, status) {
-            invalidation.invalidate_changed(request, headers).await;
+            invalidation
+                .invalidate_changed(request, status, headers)
+                .await;
         }
         invalidation.purge_on_write(request, status, headers).await;
         // A response on a visitor's authenticated origin connection says nothing about the shared cached copy.

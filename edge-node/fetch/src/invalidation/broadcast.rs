@@ -6,7 +6,7 @@ use std::{iter, sync::Arc};
 use cache::{key, policy::media::MediaFile};
 use cluster::{membership::node::NodeId, object::key::Key, purge::Scope, timeouts};
 use futures_util::{StreamExt as _, stream};
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 use serve::visitor::Scheme;
 use sites::forward;
 use tokio::{sync::OwnedSemaphorePermit, task::JoinHandle, time::timeout};
@@ -29,10 +29,11 @@ struct InvalidatedKey {
 }
 
 impl Invalidation {
-    /// Invalidates the URLs changed by `request`, whose response has these headers.
+    /// Invalidates the URLs changed by `request`, whose response has this status and these headers.
     pub(crate) async fn invalidate_changed(
         &self,
         request: &SiteRequest,
+        status: StatusCode,
         response_headers: &HeaderMap,
     ) {
         let declared = declared::paths_in(response_headers);
@@ -43,8 +44,11 @@ impl Invalidation {
             }
             _ => None,
         });
-        let invalidated =
-            self.affected_keys(request, response_headers, urls.take(DECLARED_BROADCAST_MAX));
+        let head = &request.head;
+        let destination = targets::destination(&head.method, &head.headers, status)
+            .and_then(|url| targets::resolve(url, &head.uri, &request.client.visitor.host));
+        let others = urls.take(DECLARED_BROADCAST_MAX).chain(destination);
+        let invalidated = self.affected_keys(request, response_headers, others);
         let now_ms = self.services.clock.unix_ms();
         for InvalidatedKey { key, .. } in &invalidated {
             self.services.cache.invalidate(*key, now_ms).await;

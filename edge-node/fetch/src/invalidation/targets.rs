@@ -1,7 +1,7 @@
 //! The URLs that an unsafe request invalidates besides its own: those in the response's `Location` and
-//! `Content-Location`, if they have the same origin (RFC 9111 §4.4). Does no I/O.
+//! `Content-Location` (RFC 9111 §4.4) and WebDAV's `Destination`, if they have the same origin. Does no I/O.
 
-use http::{HeaderMap, Uri, header};
+use http::{HeaderMap, Method, StatusCode, Uri, header};
 use settings::path::without_dot_segments;
 
 /// Returns the path and query of every same-origin URL in `response_headers`, resolved against the request
@@ -16,6 +16,19 @@ pub(crate) fn same_origin_urls<'a>(
         .into_iter()
         .filter_map(|name| response_headers.get(name)?.to_str().ok());
     values.filter_map(move |reference| resolve(reference, target, host))
+}
+
+/// Returns the URL that a `MOVE` or `COPY` has written to (RFC 4918 §10.3). Many applications respond to any method with
+/// 200, which must not let a visitor invalidate other URLs.
+pub(crate) fn destination<'a>(
+    method: &Method,
+    request_headers: &'a HeaderMap,
+    status: StatusCode,
+) -> Option<&'a str> {
+    let has_written = matches!(method.as_str(), "MOVE" | "COPY")
+        && matches!(status, StatusCode::CREATED | StatusCode::NO_CONTENT);
+    let value = request_headers.get("destination").filter(|_| has_written)?;
+    value.to_str().ok()
 }
 
 /// Resolves `reference` against `target`. Returns `None` if it points to another origin. The scheme is ignored, because

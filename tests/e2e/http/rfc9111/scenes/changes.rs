@@ -28,7 +28,32 @@ use crate::{
 in_both_setups!(
     a_fill_invalidated_by_post_is_not_stored,
     a_late_304_does_not_restore_an_invalidated_response,
+    a_move_or_copy_invalidates_its_destination,
 );
+
+async fn a_move_or_copy_invalidates_its_destination(setup: Setup) {
+    let (origin, cluster) = setup.start().await;
+    let edge = &cluster.edges[0];
+    for (method, status, expected) in [
+        ("MOVE", 204, "new"),
+        ("COPY", 201, "new"),
+        ("MOVE", 200, "old"),
+        ("POST", 204, "old"),
+    ] {
+        let path = format!("/{method}-{status}");
+        origin.route(&path, MockResponse::bytes("old").max_age(600));
+        assert_eq!(edge.get(&path).await.unwrap().text(), "old");
+        origin.route(&path, MockResponse::bytes("new").max_age(600));
+        origin.route("/draft", MockResponse::status(status));
+        let destination = format!("http://{HOST}{path}");
+        let headers = [("host", HOST), ("destination", &destination)];
+        let url = edge.url("/draft");
+        let client = Client::new();
+        let sent = client.send(method.parse().unwrap(), &url, &headers, Bytes::new());
+        assert_eq!(sent.await.unwrap().status, status);
+        assert_eq!(edge.get(&path).await.unwrap().text(), expected, "{path}");
+    }
+}
 
 /// RFC 9111 §4.4: a fill that was in progress when its URL was invalidated serves no later request.
 async fn a_fill_invalidated_by_post_is_not_stored(setup: Setup) {
