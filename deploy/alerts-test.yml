@@ -60,6 +60,18 @@ tests:
           - { labels: '{alertname="ControlPlaneDown",instance="c"}', value: 1 }
           - { labels: '{alertname="MembersMissing",instance="b"}', value: 1 }
 
+  - name: a control plane that relayed all edges is gone
+    interval: 1m
+    input_series:
+      - { series: 'up{job="edge",instance="a"}', values: "1x10 0x20" }
+      - { series: 'up{job="edge",instance="b"}', values: "1x10 0x20" }
+      - { series: 'up{job="control-plane",instance="c"}', values: "1x10 0x20" }
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 13m
+        exp_samples:
+          - { labels: '{alertname="ClusterUnreachable"}', value: 1 }
+
   - name: a relay on the way between nodes
     interval: 1m
     input_series:
@@ -98,6 +110,20 @@ tests:
         exp_samples:
           - { labels: '{alertname="EdgeErrors",site="s"}', value: 1 }
           - { labels: '{alertname="OriginOverload",site="t"}', value: 1 }
+
+  - name: a site that blocks scrapers, and whose origin fails later
+    interval: 1m
+    input_series:
+      - { series: 'edge_requests_total{instance="a",site="s",outcome="hit"}', values: "0+600x40" }
+      - { series: 'edge_requests_total{instance="a",site="s",outcome="error"}', values: "0+600x40" }
+      - { series: 'edge_responses_total{instance="a",class="4xx"}', values: "0+600x20 12540+540x19" }
+      - { series: 'edge_responses_total{instance="a",class="5xx"}', values: "_x21 60+60x19" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS) or vector(0)', eval_time: 20m, exp_samples: [{ value: 0 }] }
+      - expr: 'count by (alertname, site) (ALERTS{alertstate="firing"})'
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="EdgeErrors",site="s"}', value: 1 }
 
   - name: too much to do, for a while
     interval: 1m

@@ -3,13 +3,24 @@
 groups:
   - name: nodes
     rules:
+      # A control plane relays the metrics of joined edges, so its failure makes all of them look down.
       - alert: EdgeDown
-        expr: up{job="edge"} == 0
+        expr: >
+          up{job="edge"} == 0
+          unless on () (max(up{job="edge"}) == 0 and min(up{job="control-plane"}) == 0)
         for: 1m
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} is unreachable"
           description: "Clients are steered to other edges. Check its log, then restart it. The cache survives a restart."
+
+      - alert: ClusterUnreachable
+        expr: max(up{job="edge"}) == 0 and min(up{job="control-plane"}) == 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "A control plane is unreachable, and no edge can be scraped"
+          description: "If the edges are scraped through it, they probably still serve: start the control plane. Otherwise check the network."
 
       - alert: ControlPlaneDown
         expr: up{job="control-plane"} == 0
@@ -52,10 +63,13 @@ groups:
 
   - name: serving
     rules:
+      # Refusals by access rules and takedowns count as errors too, so the cluster must send enough 5xx responses to match.
       - alert: EdgeErrors
         expr: >
           sum by (site) (rate(edge_requests_total{outcome="error", site!=""}[5m]))
           / sum by (site) (rate(edge_requests_total{site!=""}[5m])) > 0.01
+          unless scalar(sum(rate(edge_responses_total{class="5xx"}[5m])) or 0 * count(edge_responses_total))
+          / sum by (site) (rate(edge_requests_total{site!=""}[5m])) <= 0.01
         for: 5m
         labels: { severity: page }
         annotations:
