@@ -164,10 +164,10 @@ impl ReloadHandle {
 
 /// Logs the part of a preview that needs no recent requests. An edge without a control plane samples none.
 fn warn_of_lifted_protections(before: &SiteSet, after: &SiteSet) {
-    let before = BTreeMap::from_iter(before.sites.iter().map(|site| (&site.name, &site.access)));
+    let before = BTreeMap::from_iter(before.sites.iter().map(|site| (&site.name, site)));
     for site in &after.sites {
-        let rules = before.get(&site.name).into_iter();
-        for result in rules.flat_map(|old| lifted_protections(old, &site.access)) {
+        let old = before.get(&site.name).into_iter();
+        for result in old.flat_map(|old| lifted_protections(old, site)) {
             let warning = format!("site {}: some visitors would {result}", site.name);
             warn!(warning, "the reloaded sites may harm visitors");
         }

@@ -1,12 +1,31 @@
-//! Finds the logins, signed links and external checks that a change of the access rules lets somebody past.
+//! Finds the logins, signed links, external checks and takedowns that a change of a site lets somebody past.
 //!
 //! Conditions are compared as they are written. In doubt, a protection counts as lifted.
 
+use std::collections::BTreeSet;
+
 use super::{Access, Action, Addresses};
-use crate::site::{headers::HeaderSettings, path_pattern::PathPattern};
+use crate::site::{Site, headers::HeaderSettings, path_pattern::PathPattern, takedown::Takedown};
 
 /// Describes each protection in `before` that some requests no longer meet in `after`, as a phrase to follow "would".
-pub fn lifted_protections(before: &[Access], after: &[Access]) -> Vec<String> {
+pub fn lifted_protections(before: &Site, after: &Site) -> Vec<String> {
+    let mut lifted = lifted_rules(&before.access, &after.access);
+    lifted.extend(lifted_takedown(&before.takedown, &after.takedown));
+    lifted
+}
+
+/// Describes only the first lifted takedown, because a site can have thousands.
+fn lifted_takedown(before: &[Takedown], after: &[Takedown]) -> Option<String> {
+    let target = |one: &Takedown| (one.url.clone(), one.prefix.clone(), one.hash.clone());
+    let kept = BTreeSet::from_iter(after.iter().map(target));
+    let index = before.iter().position(|one| !kept.contains(&target(one)))?;
+    Some(format!(
+        "get the content that the current takedown {} blocks",
+        index + 1
+    ))
+}
+
+fn lifted_rules(before: &[Access], after: &[Access]) -> Vec<String> {
     let lifted = |(index, old): (usize, &Access)| {
         let name = match old.action {
             Action::Login => "login",
@@ -121,6 +140,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_takedown_is_lifted_only_if_its_target_is_gone() {
+        let site = |urls: &[&str], reason: &str| {
+            let takedown = |url: &&str| Takedown {
+                url: Some((*url).to_owned()),
+                reason: reason.to_owned(),
+                ..Takedown::default()
+            };
+            Site {
+                takedown: urls.iter().map(takedown).collect(),
+                ..Site::default()
+            }
+        };
+        let current = site(&["/a", "/b"], "copyright");
+        let reworded = site(&["/c", "/b", "/a"], "court order");
+        assert!(lifted_protections(&current, &reworded).is_empty());
+        assert_eq!(
+            lifted_protections(&current, &site(&["/a"], "copyright")),
+            ["get the content that the current takedown 2 blocks"]
+        );
+    }
+
+    #[test]
     fn a_protection_is_lifted_by_a_new_allow_rule_or_a_weaker_rule() {
         let rules = |text: &str| -> Vec<Access> {
             let rule = |keys: &str| {
@@ -147,9 +188,9 @@ mod tests {
             ("'deny' | 'login'", "'deny'; except.countries = ['FR'] | 'login'", 0),
         ];
         for (before, after, count) in changes {
-            let lifted = lifted_protections(&rules(before), &rules(after));
+            let lifted = lifted_rules(&rules(before), &rules(after));
             assert_eq!(lifted.len(), count, "{before} to {after}: {lifted:?}");
-            assert!(lifted_protections(&rules(after), &rules(after)).is_empty());
+            assert!(lifted_rules(&rules(after), &rules(after)).is_empty());
         }
     }
 }

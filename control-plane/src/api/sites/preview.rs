@@ -216,14 +216,14 @@ impl Previews {
         Ok(previews)
     }
 
-    /// Adds the logins, signed links and checks that `drafts` let somebody past. That needs no recent requests.
+    /// Adds the protections that `drafts` let somebody past. That needs no recent requests.
     fn add_lifted_protections(&mut self, current: &[Arc<Site>], drafts: &[Site]) {
         let drafts = BTreeMap::from_iter(drafts.iter().map(|site| (&site.name, site)));
         for site in current {
             let Some(draft) = drafts.get(&site.name) else {
                 continue;
             };
-            for result in lifted_protections(&site.access, &draft.access) {
+            for result in lifted_protections(site, draft) {
                 self.sites
                     .entry(site.name.clone())
                     .or_default()
