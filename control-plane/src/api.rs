@@ -231,8 +231,12 @@ impl App {
         let environment = self.certificate_context(&self.topology());
         let certificates = self.certificates.snapshot();
         let trust = self.trust.snapshot();
+        let others = problems::other_stores(self, &self.topology());
         move |site: &Site| {
             let mut warnings = site.warnings();
+            warnings.extend(others.first().map(|other| {
+                format!("edges may ignore this change, because {other} has another store: run `control-plane doctor`")
+            }));
             warnings.extend(needs::warnings(site, &environment, &certificates));
             let unknown = site.tunnels().find(|name| trust.tunnel(name).is_none());
             warnings.extend(unknown.map(|name| {

@@ -204,7 +204,7 @@ async fn gather_facts(
 }
 
 /// Returns the live control planes with another purge log. All that share a store have the same.
-fn other_stores(app: &App, topology: &Topology) -> Vec<NodeId> {
+pub(super) fn other_stores(app: &App, topology: &Topology) -> Vec<NodeId> {
     let own = app.purge_log.end().log;
     let nodes = topology.live_nodes().map(|placed| placed.node);
     let others = nodes.filter(|node| node.role == Role::Control && node.id != app.config.id);

@@ -725,6 +725,17 @@ async fn a_replaced_control_plane_that_runs_again_confirms_no_purge() {
     let is_purged = !edge.get("/a").await.unwrap().cache_status().hit;
     assert!(output.contains("of 1 edge"), "{output}");
     assert!(code != 0 || is_purged, "{output}");
+
+    let site = "name = 'late'\nhosts = ['late.test']\norigins = ['http://origin.test']";
+    fs::write(&file, site).unwrap();
+    let apply = ["sites", "apply", "-f", text(&file), "--api", &old_api];
+    eventually("the old control plane warns of a change", async || {
+        let (_, output) = command(control, &apply, None).await;
+        ensure!(output.contains("successor has another store"), "{output}");
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -175,6 +175,10 @@ pub(super) fn lost_store(facts: &Facts) -> Vec<Finding> {
     let behind = edges.iter().filter(|edge| is_behind(edge.sites_version));
     let behind = list(behind.map(|edge| &edge.id), NODES_SHOWN_MAX);
     if !behind.is_empty() {
+        // This may be the replaced control plane, and the edges must not return to it.
+        if !facts.other_stores.is_empty() {
+            return Vec::new();
+        }
         let summary = format!("the content of the new store has not reached {behind}");
         return vec![Finding::new("moved", Severity::Bad, summary, MOVED_HINT)];
     }
@@ -458,6 +462,8 @@ mod tests {
             assert_eq!(text.contains("--from-edges"), is_lost, "{text}");
             assert_eq!(text.contains("nodes adopt"), !is_lost, "{text}");
         }
+        facts.other_stores = vec!["control-2".parse().unwrap()];
+        assert_eq!(run_rule(lost_store, &facts), []);
     }
 
     #[test]
