@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     ffi::OsString,
-    net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    net::{Ipv4Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     sync::{Arc, Mutex, PoisonError},
@@ -18,6 +18,7 @@ use rustix::{
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, BufReader},
+    net::TcpSocket,
     process::{Child, Command},
     sync::{OnceCell, broadcast},
     task::JoinHandle,
@@ -218,7 +219,13 @@ pub fn free_port() -> u16 {
 /// Whether this loopback port is free.
 pub fn is_free(port: u16) -> bool {
     let at = (Ipv4Addr::LOCALHOST, port);
-    TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok()
+    // A process that another thread starts holds a copy of this socket for a moment. If the socket listened, that would
+    // keep the caller from binding the port.
+    let bound = TcpSocket::new_v4().and_then(|socket| {
+        socket.set_reuseaddr(true)?;
+        socket.bind(at.into())
+    });
+    bound.is_ok() && UdpSocket::bind(at).is_ok()
 }
 
 /// Returns which of the process IDs in `candidates` owns the loopback connection `from` one address `to` another.
@@ -634,7 +641,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_process_that_owns_a_connection_is_found() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let me = std::process::id();
         let from = near.local_addr().unwrap();
